@@ -30,8 +30,10 @@ def newly_accepted(folder: Path) -> Iterator[str]:
 
 
 def write_release(files: list[Path], lists: Path, release: str) -> None:
-    text = dump(public_items(files, {}))
-    (lists / "released.txt").write_text(f"# Written by .ci/api --release {release}, digest {digest(text)}\n{text}")
+    file = lists / "released.txt"
+    earlier = parse(file.read_text().split("\n", 1)[1]) if file.exists() else {}
+    text = dump(public_items(files, earlier, is_release=True))
+    file.write_text(f"# Written by .ci/api --release {release}, digest {digest(text)}\n{text}")
     (lists / "unreleased.txt").write_text("")
 
 
@@ -67,7 +69,8 @@ def main() -> int:
     problems = [*compare(files, lists, arguments.update), *newly_accepted(Path(".ci/compat-known"))]
     print("\n".join(problems) or f"The public items of {len(files)} libraries match {lists}.")
     if any(problem.startswith(("unlisted", "stale")) for problem in problems):
-        print("Make new items pub(crate) or export them from `internal`. For intended API, run .ci/api --update.")
+        print("Make new items pub(crate), export them from `internal`, or mark functions and methods #[doc(hidden)].")
+        print("For intended API, run .ci/api --update.")
     if arguments.release and not problems:
         write_release(files, lists, arguments.release)
     return 1 if problems else 0

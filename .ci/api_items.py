@@ -7,7 +7,7 @@ change, and using another type of the same name in a signature is one.
 import json
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +35,10 @@ class Item:
     @property
     def inner(self) -> Json:
         return self.data["inner"][self.kind]
+
+    @property
+    def is_hidden(self) -> bool:
+        return "doc(hidden)" in str(self.data["attrs"])
 
     def key(self, name: str | None = None) -> str:
         """Its name, marked where a module or a field can have the same one."""
@@ -72,7 +76,7 @@ class Libraries:
         named: dict[str, Item | None] = {}
         globbed: dict[str, Item | None] = {}
         for child in self.members(module, module.inner.get("items") or module.inner.get("variants", [])):
-            if child.kind == "module" and child.key() == "internal" and "doc(hidden)" in str(child.data["attrs"]):
+            if child.kind == "module" and child.key() == "internal" and child.is_hidden:
                 continue
             if child.kind != "use":
                 named[child.key()] = self.find(child.crate, child.id)
@@ -114,13 +118,18 @@ class Renderer:
 
     libraries: Libraries
     names: dict[Item, str]
+    released: Items
     crate: str
     self_type: str = "Self"
+
+    def is_internal(self, path: Key, item: Item) -> bool:
+        """Whether `item` is a hidden function or method that was never released, and that no implementor must write."""
+        return item.kind == "function" and item.is_hidden and item.inner["has_body"] and path not in self.released
 
     def path(self, node: Json) -> str:
         if item := self.libraries.find(self.crate, node["id"]):
             if item.kind == "type_alias" and not item.inner["generics"]["params"]:
-                return Renderer(self.libraries, self.names, item.crate, self.self_type).render(item.inner["type"])
+                return replace(self, crate=item.crate).render(item.inner["type"])
             name = self.names.get(item, item.key() if item.kind == "type_alias" else f"_::{item.key()}")
         else:
             summary = self.libraries.crates[self.crate]["paths"].get(str(node["id"]), {})
@@ -196,6 +205,8 @@ class Renderer:
 
     def describe(self, path: Key, item: Item) -> Items:
         """An item with its fields, variants or trait items."""
+        if self.is_internal(path, item):
+            return {}
         kind, inner, ids = item.kind, item.inner, []
         match kind:
             case "function":
@@ -233,13 +244,15 @@ class Renderer:
         """The methods of an inherent `impl`, or one entry for that of a trait."""
         inner, members = block.inner, self.libraries.members(block, block.inner["items"])
         type_ = self.render(inner["for"])
-        inside = Renderer(self.libraries, self.names, self.crate, type_)
+        inside = replace(self, self_type=type_)
         # The bounds of automatic implementations depend on the compiler.
         generics = "" if inner["is_synthetic"] else self.generics(inner["generics"])
         context = ("" if is_for_owner and "<" not in type_ else f" for {type_}") + (generics and f" where {generics}")
         if inner["trait"] is None:
-            methods = [inside.describe((*path, member.key()), member).popitem() for member in members]
-            return {(*key[:-1], key[-1] + context): signature for key, signature in methods}
+            methods: Items = {}
+            for member in members:
+                methods |= inside.describe((*path, member.key() + context), member)
+            return methods
         trait = inside.render(inner["trait"])
         if inner["is_negative"] or trait in UNSTABLE_TRAITS:
             return {}
@@ -247,10 +260,13 @@ class Renderer:
         return {(*path, IMPL + trait + "".join(sorted(types)) + ("" if inner["is_synthetic"] else context)): ""}
 
 
-def public_items(files: list[Path], released: Items) -> Items:
-    """Every item outside the `internal` modules. A type is described at one path, to which its others refer."""
+def public_items(files: list[Path], released: Items, is_release: bool = False) -> Items:
+    """Every item that is not internal. A type is described at one path, to which its others refer.
+
+    With `is_release`, that path is chosen afresh, instead of being the one in `released`.
+    """
     libraries = Libraries(files)
-    listed = {path for path, signature in released.items() if signature.startswith(TYPES)}
+    listed = {path for path, signature in released.items() if signature.startswith(TYPES) and not is_release}
     paths = sorted(libraries.paths(), key=lambda entry: (entry[0] not in listed, len(entry[0]), entry[0]))
     homes = {item: path for path, item in reversed(paths) if item and item.kind in TYPES}
     listed = listed or set(homes.values())
@@ -266,11 +282,12 @@ def public_items(files: list[Path], released: Items) -> Items:
         elif homes.get(item, path) != path:
             items[path] = f"= {names[item]}"
         else:
-            items |= Renderer(libraries, names, item.crate).describe(path, item)
+            items |= Renderer(libraries, names, released, item.crate).describe(path, item)
     for block in libraries.implementations():
         mentioned = libraries.mentioned(block.crate, [block.inner["for"], block.inner["trait"]])
         types = [item for item in mentioned if item.kind in TYPES]
         if types and all(item in homes for item in types):
             target = libraries.find(block.crate, block.inner["for"].get("resolved_path", {}).get("id"))
-            items |= Renderer(libraries, names, block.crate).implementation(homes[types[0]], block, target == types[0])
+            renderer = Renderer(libraries, names, released, block.crate)
+            items |= renderer.implementation(homes[types[0]], block, target == types[0])
     return items

@@ -12,6 +12,7 @@ STATE = "#[derive(Clone)] pub struct State { pub epoch: u64 } impl State { pub f
 SOURCE = f"""{STATE}
 pub mod log {{ pub use crate::State; pub fn read<T: Clone>(_: T) -> crate::State {{ loop {{}} }} }}
 pub struct Handle(u8);
+impl Handle {{ #[doc(hidden)] pub fn close(self) {{}} }}
 pub enum Command {{ Join(u32), Leave }}
 #[non_exhaustive] pub enum Update {{ Pin }}
 pub trait Service {{ fn submit(&self); }}
@@ -22,6 +23,8 @@ pub trait Service {{ fn submit(&self); }}
 # The old text, the new text, and how the first report starts.
 BREAKS = [
     ("pub fn old", "fn old", "removed demo::old()"),
+    ("pub fn close", "fn close", "removed demo::Handle::close()"),
+    ("close(self)", "close(&self)", "changed demo::Handle::close()"),
     ("pub use crate::State;", "", "removed demo::log::State"),
     ("#[derive(Clone)]", "", "removed demo::State::impl Clone"),
     ("Handle(u8)", "Handle(*const u8)", "removed demo::Handle::impl Send"),
@@ -33,10 +36,13 @@ BREAKS = [
     ("epoch: u64", "epoch: u64, pub term: u64", "added demo::State::term"),
     ("Leave", "Leave, Stay", "added demo::Command::Stay"),
     ("fn submit", "fn load(&self); fn submit", "added demo::Service::load()"),
+    ("fn submit", "#[doc(hidden)] fn load(&self); fn submit", "added demo::Service::load()"),
+    ("Leave", "Leave, #[doc(hidden)] Stay", "added demo::Command::Stay"),
 ]
 ADDITIONS = [
     ("Pin", "Pin, Wish", "unlisted demo::Update::Wish"),
     ("fn submit", "fn load(&self) {} fn submit", "unlisted demo::Service::load()"),
+    ("impl Handle {", "impl Handle { pub fn poll(&self) {}", "unlisted demo::Handle::poll()"),
     ("#[doc(hidden)] pub mod", "pub mod", "unlisted demo::internal"),
 ]
 COMPATIBLE = [
@@ -46,13 +52,21 @@ COMPATIBLE = [
     ("fn new() -> Self", "const fn new() -> State"),
     ("pub fn step()", "pub fn other(_: u8)"),
 ]
+# New functions that are marked as internal.
+INTERNAL = [
+    ("impl Handle {", "impl Handle { #[doc(hidden)] pub fn poll(&self) {}"),
+    ("fn submit", "#[doc(hidden)] fn load(&self) {} fn submit"),
+    ("pub struct Handle", "#[doc(hidden)] pub fn poll() {} pub struct Handle"),
+]
 
 
 class PlantedChanges(unittest.TestCase):
     def setUp(self) -> None:
         self.folder = Path(self.enterContext(tempfile.TemporaryDirectory()))
         (self.folder / "src").mkdir()
-        write_release(self.document("", ""), self.folder, "1")
+        # The hidden functions were visible when they were first released.
+        write_release(self.document("#[doc(hidden)] pub fn", "pub fn"), self.folder, "1")
+        write_release(self.document("", ""), self.folder, "2")
 
     def document(self, old: str, new: str) -> list[Path]:
         self.assertIn(old, SOURCE)
@@ -77,6 +91,22 @@ class PlantedChanges(unittest.TestCase):
     def test_moves_and_internal_changes_pass(self) -> None:
         for old, new in COMPATIBLE:
             self.assertEqual(compare(self.document(old, new), self.folder), [], new)
+
+    def test_a_new_hidden_function_is_neither_listed_nor_released(self) -> None:
+        for old, new in INTERNAL:
+            files = self.document(old, new)
+            self.assertEqual(compare(files, self.folder), [], new)
+            write_release(files, self.folder, "3")
+            self.assertEqual(compare(self.document("", ""), self.folder), [], new)
+
+    def test_an_old_test_may_import_a_removed_internal_item(self) -> None:
+        package = Package("demo", "1.0.0", "2024", self.folder, [], [], [])
+        package.library.write_text(SOURCE)
+        compiler = Compiler({}, self.folder)
+        compiler.check(package)
+        test = self.folder / "old.rs"
+        test.write_text("use demo::internal::gone;\nuse demo::log::gone as lost;\nfn run() -> u8 { gone(); true }\n")
+        self.assertEqual(list(compiler.test_errors(package, test, self.folder)), ["old.rs:2", "old.rs:3"])
 
     def test_the_released_list_cannot_be_edited(self) -> None:
         file = self.folder / "released.txt"

@@ -191,6 +191,12 @@ def remove_blanket_impls(file: Path) -> None:
     file.write_text(json.dumps(crate | {"index": index}))
 
 
+def is_internal_import(diagnostic: dict[str, Any], span: dict[str, Any]) -> bool:
+    """Whether an error's `span` imports an item that an `internal` module has dropped. rustc checks the rest anyway."""
+    is_unresolved = (diagnostic["code"] or {}).get("code") == "E0432"
+    return is_unresolved and (span["label"] or "").endswith("in `internal`")
+
+
 @dataclass(frozen=True)
 class Compiler:
     """Runs rustc and rustdoc with a set of dependencies, writing to `out`."""
@@ -258,10 +264,10 @@ class Compiler:
             if diagnostic.get("level") != "error":
                 continue
             for span in diagnostic["spans"]:
-                if span["is_primary"]:
+                if span["is_primary"] and not is_internal_import(diagnostic, span):
                     while span["expansion"]:
                         span = span["expansion"]["span"]
                     errors.setdefault(f"{span['file_name']}:{span['line_start']}", diagnostic["message"])
-        if result.returncode != 0 and not errors:
+        if result.returncode != 0 and not errors and "E0432" not in result.stderr:
             sys.exit(f"{result.stderr}error: rustc failed on {test}")
         return errors
