@@ -140,7 +140,9 @@ impl Handle {
         self.desired.borrow().status
     }
 
-    pub(crate) fn update_counts(&self) -> UpdateCounts {
+    /// The status updates that this process has sent and suppressed.
+    #[doc(hidden)]
+    pub fn update_counts(&self) -> UpdateCounts {
         *lock(&self.endpoint.update_counts)
     }
 

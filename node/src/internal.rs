@@ -28,11 +28,6 @@ pub async fn add_model(
     crate::control::ask_to_add(data, request, &[], until.into(), progress).await
 }
 
-/// Whether `bytes` decode as a message between the nodes of a pull, for the fuzzer.
-pub fn is_job_message(bytes: &[u8]) -> bool {
-    crate::import::pull::wire::is_job_message(bytes)
-}
-
 /// The logic that decides which weights stay on disk, for the simulator.
 pub mod inventory {
     pub use crate::catalog::inventory::checks::Checks;

@@ -26,7 +26,7 @@ use coel_model::weights::input::fault;
 use coel_os::access::create_private_folder;
 use coel_os::channel::{PATH_BYTES_MAX, short_temp_dir};
 use coel_os::process::limit_free_heap;
-use coel_store::internal::{hand_over_vote, make_logs_private};
+use coel_store::internal::make_logs_private;
 use coel_store::{Blobs, Log, LogError, drop_ballast, take_ballast};
 use futures::future::join_all;
 use tokio::net::TcpListener;
@@ -554,7 +554,7 @@ async fn hand_over_needed_vote(node: &Node, view: &MeshView) {
     tokio::select! {
         biased;
         () = node.gossip.stopped() => {}
-        () = hand_over_vote(&node.log) => {}
+        () = node.log.hand_over() => {}
     }
 }
 

@@ -23,39 +23,13 @@ pub use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSett
 pub use crate::state::mirrors::Mirror;
 pub use crate::state::tombstones::Tombstone;
 
-use crate::ids::NodeId;
-use crate::log::{Log, ProposeError, Shown};
-use crate::state::command::Refusal;
-use crate::state::labels::NodeLabels;
-use futures::future::BoxFuture;
-use std::collections::BTreeSet;
+use crate::log::{Log, Shown};
 use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The replicated state, or one model's part of it if `log` is scoped to a model. Parts are published before the whole.
 pub fn mesh_state(log: &Log) -> watch::Receiver<Arc<MeshState>> {
     log.published().part(log.model())
-}
-
-/// Prepares a clean shutdown: if the quorum depends on this node, moves the votes to the remaining members. The log
-/// must still be served meanwhile. Takes at most 10 s, and this process is given no vote afterwards.
-pub fn hand_over_vote(log: &Log) -> BoxFuture<'_, ()> {
-    log.hand_over()
-}
-
-/// The message of `refusal`, with the label of a member that cannot be removed in place of its id.
-pub fn describe_refusal(refusal: &Refusal, labels: &NodeLabels) -> String {
-    refusal.labelled(labels)
-}
-
-/// The message of `error`, with the leader's label in place of its id.
-pub fn describe_propose_error(error: &ProposeError, labels: &NodeLabels) -> String {
-    error.labelled(labels)
-}
-
-/// Tells the log which members are down now, so that it can track their availability.
-pub fn set_down(log: &Log, down: &BTreeSet<NodeId>) {
-    log.set_down(down);
 }
 
 /// Like [`mesh_state`], but yields the local fork instead while one is set with [`show_fork`].

@@ -8,12 +8,6 @@ use crate::cluster::stages;
 use crate::main_job::job::Job;
 use crate::main_job::proof::LocalEngine;
 use crate::progress::Progress;
-use crate::system::process::Launcher;
-
-/// Makes nodes use their own defaults for `--split` and `--shed`, instead of the testnet's.
-pub fn with_node_defaults(launcher: Launcher) -> Launcher {
-    launcher.with_node_defaults()
-}
 
 /// Waits until the nodes of `job` serve with the best precision and replica count that their budgets allow, in
 /// whichever split the planner chooses.

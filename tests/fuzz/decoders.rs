@@ -118,7 +118,7 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "prefix-message", accepts: coel_node::internal::is_prefix_message, samples: prefix_messages },
     Decoder {
         name: "pull-request",
-        accepts: |bytes| coel_node::internal::is_job_message(bytes) | is_cbor::<pull::Ask>(bytes),
+        accepts: |bytes| coel_node::import::pull::wire::is_job_message(bytes) | is_cbor::<pull::Ask>(bytes),
         samples: pull_requests,
     },
     Decoder { name: "staging-reply", accepts: is_cbor::<Stager>, samples: || vec![cbor_of(&Stager::default())] },

@@ -18,7 +18,7 @@ use coel_model::nn::rounding::WireMode;
 use coel_node::status::Status;
 use coel_store::{Bounds, Precision, Split};
 use coel_testnet::budget::Budget;
-use coel_testnet::internal::{wait_for_any_split, with_node_defaults};
+use coel_testnet::internal::wait_for_any_split;
 use coel_testnet::job::{Job, import};
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
@@ -53,7 +53,7 @@ pub fn program() -> &'static Path {
 
 /// Starts nodes on their default settings.
 pub fn launcher() -> Launcher {
-    with_node_defaults(Launcher::of(program()))
+    Launcher::of(program()).with_node_defaults()
 }
 
 pub fn fixture() -> PathBuf {

@@ -16,7 +16,6 @@ use coel_node::hosting::steps;
 use coel_node::ids::{peer_id, peer_key};
 use coel_node::mesh::admission::handshake::{self, Greeted, Handshake, Newcomer, check_hello};
 use coel_node::placement::{Allowance, Effect, HomeReport, Leader, MemberFacts, MeshContext, MeshFacts};
-use coel_store::internal::set_down;
 use coel_store::simulation::{self, Process, SimulatedDisk, Simulation};
 use coel_store::{
     Command, Log, MemberInfo, MeshId, NodeId, Outcome, Peer, Presence, Refusal, Standing, State, Timing, TokenHash,
@@ -606,7 +605,7 @@ async fn suspect(node: Node, log: Log) {
         let seen = |member: &coel_store::Member| node.liveness.lock().unwrap().get(&peer_id(&member.peer)?).copied();
         let down = state.members.iter().filter(|(_, member)| matches!(seen(member), None | Some(Liveness::Down)));
         let down = BTreeSet::from_iter(down.map(|(id, _)| *id).filter(|id| *id != log.node_id()));
-        set_down(&log, &down);
+        log.set_down(&down);
         if let Some(gone) = known.filter(|leader| down.contains(leader)) {
             log.suspect(gone);
         }

@@ -204,11 +204,15 @@ impl Engine {
         self.queue.state.has_unreadable_trunk.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn unreadable_experts(&self) -> super::unreadable::UnreadableExperts {
+    /// The paged experts that must be loaded again, because reads from their files have failed.
+    #[doc(hidden)]
+    pub fn unreadable_experts(&self) -> super::unreadable::UnreadableExperts {
         self.queue.state.accounts(|accounts| accounts.unreadable.clone())
     }
 
-    pub(crate) fn failed_reads(&self) -> u64 {
+    /// A counter that increases whenever there are further [unreadable experts](Self::unreadable_experts).
+    #[doc(hidden)]
+    pub fn failed_reads(&self) -> u64 {
         self.queue.state.accounts(|accounts| accounts.failed_reads)
     }
 
@@ -222,7 +226,9 @@ impl Engine {
         &self.queue.state.health
     }
 
-    pub(crate) fn simpler_kernels(&self) -> Option<String> {
+    /// The instructions that the GPU goes without, and why: "without tensor cores, because ...".
+    #[doc(hidden)]
+    pub fn simpler_kernels(&self) -> Option<String> {
         coel_os::sync::lock(&self.queue.state.simpler_kernels).clone()
     }
 
@@ -267,6 +273,12 @@ impl Engine {
             let bytes: u64 = accounts.on_disk.values().map(|(_, bytes)| *bytes).sum();
             (bytes > 0).then(|| bytes.saturating_sub(accounts.disk_cache_bytes))
         })
+    }
+
+    /// The bytes of experts that are read for each prompt chunk, or `None` if longer chunks save no reads.
+    #[doc(hidden)]
+    pub fn streamed_bytes(&self) -> Option<u64> {
+        self.uncached_bytes().filter(|_| self.class().starts_with("cpu"))
     }
 
     /// The handle for selecting the expert predictor, and for loading and saving the trained one.
@@ -370,12 +382,22 @@ impl Engine {
         self.queue.state.take_times()
     }
 
-    pub(crate) fn set_foreground(&self, foreground: crate::system::guest::Foreground) {
+    /// Exempts a low-priority engine from yielding while `foreground` is active.
+    #[doc(hidden)]
+    pub fn set_foreground(&self, foreground: crate::system::guest::Foreground) {
         self.queue.state.set_foreground(foreground);
     }
 
-    pub(crate) fn pace(&self) -> super::pace::Pace {
-        self.queue.state.pace(|pace| *pace)
+    /// The fraction of time that the latest benchmark spent waiting for a CPU.
+    #[doc(hidden)]
+    pub fn benchmark_wait_share(&self) -> f64 {
+        self.queue.state.pace(|pace| pace.wait_share)
+    }
+
+    /// Both parts of the latest benchmark. `None` without CPU offload.
+    #[doc(hidden)]
+    pub fn offload_benchmark(&self) -> Option<super::pace::OffloadBenchmark> {
+        self.queue.state.pace(|pace| pace.offload)
     }
 
     /// Sets the source of remote experts. Without one, a missing expert is an [`EngineError::NotHeld`].

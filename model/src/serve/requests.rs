@@ -1,10 +1,19 @@
 //! The requests that sessions and peers send to an engine.
 
-use std::{ops::Range, sync::Arc};
+use std::{ops::Range, panic::AssertUnwindSafe, sync::Arc};
 
-use coel_kernels::{internal::ImageLayout, low_rank::GatedPairs};
+use coel_kernels::{
+    internal::{ImageLayout, ImageSpan, ImageStyle},
+    low_rank::GatedPairs,
+};
 
-use super::{ids::SessionId, images::SharedSource, lineage::Input, prompt_watch::PromptWatch, verify::Verify};
+use super::{
+    ids::SessionId,
+    images::{ImageSource, SharedSource},
+    lineage::Input,
+    prompt_watch::PromptWatch,
+    verify::Verify,
+};
 use crate::{
     lossy::ReducedPrompt,
     nn::{adapter::RowAdapter, batch::Want, codec::RowFormat, cost_gate::CostGate},
@@ -87,10 +96,50 @@ impl SessionOptions {
         self.uncached()
     }
 
-    /// Makes the prefix cache keep resume points after the system prompt and around the last `user` message.
+    /// Makes the prefix cache keep resume points after the system prompt and around the last user message.
     #[must_use]
-    pub(crate) fn with_turns(mut self, system_end: usize, user: Range<usize>) -> Self {
+    #[doc(hidden)]
+    pub fn with_turns(mut self, (system_end, user): (usize, Range<usize>)) -> Self {
         self.turns = Turns { system_end, user_start: user.start, user_end: user.end };
+        self
+    }
+
+    /// Gives the session the images of its prompt. The error says what is wrong with `spans`.
+    #[doc(hidden)]
+    pub fn with_images(
+        mut self,
+        style: ImageStyle,
+        spans: Vec<ImageSpan>,
+        source: Arc<dyn ImageSource>,
+    ) -> Result<Self, String> {
+        if !spans.is_empty() {
+            self.images = ImageLayout::new(style, spans)?;
+            self.image_source = Some(Arc::new(SharedSource(AssertUnwindSafe(source))));
+        }
+        Ok(self)
+    }
+
+    /// Keeps the pages that the session computes off the disk.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn memory_only(mut self) -> Self {
+        self.is_memory_only = true;
+        self
+    }
+
+    /// Lets the session's capacity exceed the KV pool. A step that ends beyond the pool still fails.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn outgrowing_pool(mut self) -> Self {
+        self.may_outgrow_pool = true;
+        self
+    }
+
+    /// Makes the session report its cache lookup and its progress to `watch`.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn with_watch(mut self, watch: PromptWatch) -> Self {
+        self.watch = Some(watch);
         self
     }
 

@@ -249,7 +249,8 @@ impl AnswerParser {
     }
 
     /// For a reply that is either structured output or calls.
-    pub(crate) fn with_form(self) -> Self {
+    #[doc(hidden)]
+    pub fn with_form(self) -> Self {
         Self { has_form: true, ..self }
     }
 
@@ -284,6 +285,12 @@ impl AnswerParser {
     /// Returns the remaining parts at the end of a reply that may have been cut off.
     pub fn finish(&mut self) -> Vec<Part> {
         self.finish_as(Ending::Cut)
+    }
+
+    /// Like [`finish`](Self::finish), for a reply that was not cut off. A call that is still open is repaired or voided.
+    #[doc(hidden)]
+    pub fn finish_uncut(&mut self) -> Vec<Part> {
+        self.finish_as(Ending::Natural)
     }
 
     /// Returns the remaining parts at the end of the reply.

@@ -135,7 +135,8 @@ impl Form {
     }
 
     /// A form that requires calls to `tools`, which are in OpenAI's format. `None` if there are no tools.
-    pub(crate) fn calls<'a>(tools: impl IntoIterator<Item = &'a Value>, several: bool) -> Option<Self> {
+    #[doc(hidden)]
+    pub fn calls<'a>(tools: impl IntoIterator<Item = &'a Value>, several: bool) -> Option<Self> {
         let call = |tool: &Value| {
             let function = &tool["function"];
             let schema = function.get("parameters").filter(|schema| !schema.is_null());
@@ -171,7 +172,8 @@ impl Form {
     }
 
     /// Like [`unenforced`](Self::unenforced), with an error for a form that is too large or has an invalid schema.
-    pub(crate) fn try_unenforced(&self) -> Result<Vec<String>, GrammarError> {
+    #[doc(hidden)]
+    pub fn try_unenforced(&self) -> Result<Vec<String>, GrammarError> {
         self.check_size()?;
         let schemas: Vec<_> = match self {
             Self::Regex(_) | Self::Lark(_) => return Ok(Vec::new()),

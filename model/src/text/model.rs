@@ -20,7 +20,7 @@ use chrono::Local;
 use serde_json::Value;
 
 use crate::text::{
-    chat::{ChatError, ChatTemplate, Conversation},
+    chat::{ChatError, ChatTemplate, Conversation, replacement::ChatFormatError},
     grammar::{ChatPrompt, Constraint, Form, GrammarError, Grammars},
     sampling::{SamplingParams, SamplingPreferences},
     tokenizer::{
@@ -29,6 +29,7 @@ use crate::text::{
         tiktoken,
     },
 };
+use coel_adapters::ChatFormat;
 use coel_weights::input;
 use coel_weights::internal::read_model_file;
 use coel_weights::{checkpoint::Checkpoint, config::ModelConfig, model_files::TIKTOKEN};
@@ -93,7 +94,8 @@ impl TextModel {
     }
 
     /// Like [`from_files`](Self::from_files), but a default template that does not compile fails only when it is used.
-    pub(crate) fn load(config: &ModelConfig, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
+    #[doc(hidden)]
+    pub fn load(config: &ModelConfig, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
         let files: Files = files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).collect();
         let tokenizer_config = TokenizerConfig::read(&files).map_err(ChatError::from)?;
         let tokenizer_json = match (files.get("tokenizer.json"), files.get(TIKTOKEN)) {
@@ -138,6 +140,16 @@ impl TextModel {
         Self { chat: Arc::new(chat), ..self.clone() }
     }
 
+    /// A copy that uses the chat templates and EOS token of `format`.
+    #[doc(hidden)]
+    pub fn with_chat_format(&self, format: &ChatFormat) -> Result<Self, ChatFormatError> {
+        let mut replaced = self.with_chat(self.chat.replaced(format, &self.tokenizer)?);
+        if let Some(name) = format.special_tokens.get("eos_token") {
+            replaced.end_with(name);
+        }
+        Ok(replaced)
+    }
+
     /// Compiles `form` into the constraint for a new completion. It may take seconds, so call it on a blocking thread.
     pub fn constrain(&self, form: &Form) -> Result<Constraint, GrammarError> {
         self.grammars()?.constrain_with(form, self.chat.call_format(), None)
@@ -151,7 +163,8 @@ impl TextModel {
     }
 
     /// Like [`constrain_reply`](Self::constrain_reply), for a reply that may consist of `calls` instead.
-    pub(crate) fn constrain_reply_or_calls(
+    #[doc(hidden)]
+    pub fn constrain_reply_or_calls(
         &self,
         form: &Form,
         calls: &Form,
@@ -162,7 +175,8 @@ impl TextModel {
     }
 
     /// The constraint for a reply to the chat `prompt` that may call only the tools with these `names`.
-    pub(crate) fn restrict_calls(&self, names: &[String], prompt: &[u32]) -> Result<Constraint, GrammarError> {
+    #[doc(hidden)]
+    pub fn restrict_calls(&self, names: &[String], prompt: &[u32]) -> Result<Constraint, GrammarError> {
         Ok(self.grammars()?.restrict_calls(names, self.chat.call_format(), prompt))
     }
 
@@ -174,13 +188,15 @@ impl TextModel {
             .clone()
     }
 
-    /// Whether the delimiters of user messages have been searched for yet.
-    pub(crate) fn knows_turns(&self) -> bool {
+    /// Whether [`turns`](Self::turns) has run for this chat template. Its first call may have to build the tokenizer's tables.
+    #[doc(hidden)]
+    pub fn knows_turns(&self) -> bool {
         self.chat.delimiters.get().is_some()
     }
 
     /// Frees the tables for encoding and for structured output. Their next use builds them again.
-    pub(crate) fn free_tables(&self) {
+    #[doc(hidden)]
+    pub fn free_tables(&self) {
         // The first search for user messages encodes sample chats, which would bring the tables back, so do it now.
         self.user_messages(&[]);
         self.tokenizer.lazy_model().free_tables();

@@ -140,7 +140,8 @@ impl Sequence {
     }
 
     /// Like [`new`](Self::new), but accepts any temperature and penalties that the sampler supports.
-    pub(crate) fn lenient(
+    #[doc(hidden)]
+    pub fn lenient(
         prompt_tokens: Vec<u32>,
         params: GenerateParams,
         context_len: usize,
@@ -196,7 +197,8 @@ impl Sequence {
 
     /// Like [`chat_reply`](Self::chat_reply), for a caller that knows whether the prompt ends inside `<think>`. After
     /// `budget` tokens, the reasoning is closed.
-    pub(crate) fn chat_reply_within(mut self, is_reasoning: bool, budget: Option<usize>) -> Self {
+    #[doc(hidden)]
+    pub fn chat_reply_within(mut self, is_reasoning: bool, budget: Option<usize>) -> Self {
         self.reader = Reader::after(self.prompt(), &self.tokenizer);
         let (opening_tag, closing_tag) = THOUGHT;
         let may_reason = self.tokenizer.token_named(opening_tag).is_some() && !self.prompt_ends_with(closing_tag);
@@ -393,8 +395,10 @@ impl Sequence {
         text
     }
 
-    /// See [`cut_short`](crate::internal::cut_short).
-    pub(crate) fn cut_short(&mut self) -> Option<Emitted> {
+    /// Ends a generation as if its latest token had reached `max_tokens`. If text was held back, returns it as a further
+    /// output of that token.
+    #[doc(hidden)]
+    pub fn cut_short(&mut self) -> Option<Emitted> {
         self.check_open().ok()?;
         let token = *self.completion().last()?;
         self.finish = Some(FinishReason::Length);

@@ -72,7 +72,8 @@ impl Assembly {
 
     /// Like [`as_published`](Self::as_published). With `has_tower`, the last part is a vision tower, whose tensors keep
     /// their names.
-    pub(crate) fn with_tower(spec: &ModelSpec, parts: &[Part], has_tower: bool, shard_bytes: u64) -> Self {
+    #[doc(hidden)]
+    pub fn with_tower(spec: &ModelSpec, parts: &[Part], has_tower: bool, shard_bytes: u64) -> Self {
         let by_name = placed(parts).into_iter().map(|placed| (placed.tensor.name.clone(), placed));
         let mut tensors: BTreeMap<_, _> = by_name.collect();
         fuse_experts(spec, &mut tensors);

@@ -62,9 +62,20 @@ impl LocalModel {
 
     /// Runs a sequence that the caller has set up. `show` is called for every step.
     pub fn run(&self, sequence: Sequence, show: impl FnMut(&Emitted)) -> Result<Generation, LocalError> {
-        let mut session = self.engine.open_session(sequence.tokens_max())?;
-        let (generation, _) = self.complete(&mut session, sequence, None, Speculation::off(), show)?;
+        let (generation, _) = self.run_speculating(sequence, Speculation::off(), show)?;
         Ok(generation)
+    }
+
+    /// Like [`run`](Self::run), with speculative decoding.
+    #[doc(hidden)]
+    pub fn run_speculating(
+        &self,
+        sequence: Sequence,
+        speculation: Speculation,
+        show: impl FnMut(&Emitted),
+    ) -> Result<(Generation, DraftCounts), LocalError> {
+        let mut session = self.engine.open_session(sequence.tokens_max())?;
+        self.complete(&mut session, sequence, None, speculation, show)
     }
 
     /// Runs `sequence` to its end. If `prefilled` is set, it is the prompt's logits and `session` must already hold the

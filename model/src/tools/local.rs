@@ -263,7 +263,8 @@ impl LocalModel {
 
     /// If experts are divided between a GPU and host memory, replaces their mapped weights with copies, as a node holds
     /// them. A demotion then downloads its expert. `dir` and `precision` are those that the model was opened with.
-    pub(crate) fn unmap_offloaded_experts(&self, dir: &Path, precision: Precision) -> Result<(), LocalError> {
+    #[doc(hidden)]
+    pub fn unmap_offloaded_experts(&self, dir: &Path, precision: Precision) -> Result<(), LocalError> {
         let stats = self.engine.offload_stats();
         let swaps_with_memory = stats.device.budget_bytes > 0 && stats.on_disk == 0;
         if swaps_with_memory { unmap_experts(&self.engine, &ModelFolder::open(dir)?, precision) } else { Ok(()) }

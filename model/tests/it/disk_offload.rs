@@ -6,7 +6,6 @@ use std::{
 };
 
 use coel_model::{
-    internal::{failed_reads, unreadable_experts},
     nn::batch::Want,
     offload::{OffloadError, predict::Predictor},
     serve::{
@@ -296,16 +295,16 @@ fn a_failed_read_marks_every_expert_of_its_file_until_it_is_loaded_again() {
     let engine = on_disk(&copy, 10);
     fs::rename(dir.path().join("model.safetensors"), dir.path().join("moved")).unwrap();
     block_on(engine.open_session(1).unwrap().advance(&[7], Want::Last)).unwrap_err();
-    let unreadable = unreadable_experts(&engine);
+    let unreadable = engine.unreadable_experts();
     assert!(unreadable.affected.iter().copied().eq(layout::experts(copy.config())));
-    assert!(!unreadable.failed.is_empty() && failed_reads(&engine) == 1, "{unreadable:?}");
+    assert!(!unreadable.failed.is_empty() && engine.failed_reads() == 1, "{unreadable:?}");
 
     let original = checkpoint();
     for id in unreadable.affected {
         block_on(engine.load_expert_tensors_on_disk(id, original.expert(id))).unwrap();
     }
     assert!(follow(&engine, 8, 2, 1) == follow(&whole(&original), 8, 2, 1));
-    assert_eq!(unreadable_experts(&engine), Default::default());
+    assert_eq!(engine.unreadable_experts(), Default::default());
 }
 
 #[test]

@@ -16,7 +16,6 @@ use coel_model::{
             vision::{Tower, TowerConfig},
         },
         image::Image,
-        with_images,
     },
     nn::batch::Want,
     serve::{
@@ -170,7 +169,7 @@ impl Case {
     }
 
     fn options(&self, source: Arc<dyn ImageSource>) -> SessionOptions {
-        with_images(SessionOptions::default(), self.style, self.spans.clone(), source).unwrap()
+        SessionOptions::default().with_images(self.style, self.spans.clone(), source).unwrap()
     }
 
     fn session(&self, engine: &Engine) -> Session {
@@ -434,7 +433,7 @@ fn impossible_spans_and_styles_are_refused() {
         ("qwen3.5-moe", bidirectional, vec![span(0, [2, 2])], "both directions"),
     ] {
         let case = Case::named(name);
-        let result = with_images(SessionOptions::default(), style, spans, case.source.clone()).and_then(|options| {
+        let result = SessionOptions::default().with_images(style, spans, case.source.clone()).and_then(|options| {
             let mut session = case.engine().open_session_with(CONTEXT, options).unwrap();
             block_on(session.advance(&[5; 300], Want::Nothing)).map_err(|error| error.to_string())
         });

@@ -12,7 +12,7 @@ use std::{
 
 use coel_gpu::internal::{TEST_SPEEDUP, plant};
 use coel_model::{
-    internal::{DraftModel, DraftRequest, DraftSetup, Drafter, recorded_verdicts, simpler_kernels},
+    internal::{DraftModel, DraftRequest, DraftSetup, Drafter, recorded_verdicts},
     kernels::kv::KvPrecision,
     nn::batch::Want,
     serve::{
@@ -86,7 +86,7 @@ fn load_expert(fault: Option<&str>) -> Result<Option<String>, String> {
     plant(fault);
     let loaded = block_on(engine.load_expert_tensors(id, model.expert(id)));
     assert_eq!(engine.held().len(), usize::from(loaded.is_ok()));
-    loaded.map(|()| simpler_kernels(&engine)).map_err(|error| error.to_string())
+    loaded.map(|()| engine.simpler_kernels()).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn every_family_passes_in_each_format() {
     let files = ["gguf", "quantized"].into_iter().flat_map(|folder| fs::read_dir(path(folder)).unwrap());
     let models = BTreeSet::from_iter(files.map(|file| file.unwrap().path()).filter(|it| !it.ends_with("README.md")));
     for (model, kv) in models.iter().zip(KvPrecision::ALL.into_iter().cycle()) {
-        let note = open(model, &LocalOptions { kv, ..options() }).map(|engine| simpler_kernels(&engine));
+        let note = open(model, &LocalOptions { kv, ..options() }).map(|engine| engine.simpler_kernels());
         assert_eq!(note, Ok(None), "{}, {kv}", model.display());
     }
 }

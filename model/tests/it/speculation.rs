@@ -15,7 +15,7 @@ use coel_model::{
     generation::{Driver, Guide, generate},
     internal::{
         DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window, generate_speculating,
-        open_with_mtp, run_speculating,
+        open_with_mtp,
     },
     nn::{
         adapter::{LoadedAdapter, RowAdapter},
@@ -276,7 +276,7 @@ fn check_families(requests: usize) {
             if kind == 0 {
                 let model = LocalModel { engine: whole.0[0].with_sessions(options.clone()), text: text.clone() };
                 counts +=
-                    run_speculating(&model, sequence(&params), speculation, |it| emitted.push(it.clone())).unwrap().1;
+                    model.run_speculating(sequence(&params), speculation, |it| emitted.push(it.clone())).unwrap().1;
             } else {
                 let mut entry = Entry::new(&staged, options.clone(), (kind == 2).then(|| random.random_range(2..20)));
                 block_on(generate_speculating(&mut entry, sequence(&params), grammar, None, speculation)).unwrap();
@@ -315,7 +315,7 @@ fn check_local(dir: &Path, executor: ExecutorKind, bias: f32) -> DraftCounts {
     let sampling = SamplingParams { logit_bias: [(70, bias)].into(), ..SamplingParams::greedy() };
     let params = GenerateParams { max_tokens: Some(30), sampling, ignore_eos: true, ..GenerateParams::default() };
     let sequence = || Sequence::new(vec![5, 6, 7], params.clone(), CONTEXT, model.text.tokenizer.clone()).unwrap();
-    let (generation, counts) = run_speculating(&model, sequence(), speculation(), |_| {}).unwrap();
+    let (generation, counts) = model.run_speculating(sequence(), speculation(), |_| {}).unwrap();
     assert_eq!(generation, model.run(sequence(), |_| {}).unwrap(), "{dir:?}");
     counts
 }

@@ -6,7 +6,7 @@ use std::{
 };
 
 use coel_autodiff::{Device, Memory, Part, internal::lent_bytes};
-use coel_model::{internal::lenient_text_model, system, text::model::TextModel};
+use coel_model::{system, text::model::TextModel};
 use coel_weights::{config::ModelSpec, folder::ModelFolder, layout, slices::Precision, tensors::Tensors};
 
 use crate::{Base, Error, Pipeline, Run, Worker, error::mebibytes, pipeline::ROWS_PREFERRED};
@@ -58,7 +58,7 @@ impl LocalModel {
         }
         let tensors = Tensors::merge(parts)?;
         tensors.release();
-        let text = lenient_text_model(spec.config(), &files.into_iter().collect())?;
+        let text = TextModel::load(spec.config(), &files.into_iter().collect())?;
         Ok(Self { spec, text, id: id.finalize().to_string(), tensors })
     }
 

@@ -177,7 +177,8 @@ pub struct MissingExperts {
 
 impl MissingExperts {
     /// The error message, with node names in place of ids.
-    pub(crate) fn describe(&self, labels: &NodeLabels) -> String {
+    #[doc(hidden)]
+    pub fn describe(&self, labels: &NodeLabels) -> String {
         let experts = &self.experts;
         let each = experts.iter().map(|(expert, nodes)| {
             let nodes: Vec<_> = nodes.iter().map(|node| labels.of(*node)).collect();

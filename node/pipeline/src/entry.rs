@@ -206,51 +206,71 @@ impl Entry {
         })
     }
 
-    pub(crate) fn note_held(&mut self, request: RequestId, held: BTreeMap<Slot, usize>) {
+    /// Records how many tokens of a new request these stages have cached, before it is [placed](Self::place).
+    #[doc(hidden)]
+    pub fn note_held(&mut self, request: RequestId, held: BTreeMap<Slot, usize>) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.held = held;
         }
     }
 
-    pub(crate) fn prefer(&mut self, request: RequestId, slots: Vec<Slot>) {
+    /// Makes a new request take these stages if they are idle, whatever their predicted speed.
+    #[doc(hidden)]
+    pub fn prefer(&mut self, request: RequestId, slots: Vec<Slot>) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.preferred = slots;
         }
     }
 
-    pub(crate) fn keep_off_disk(&mut self, request: RequestId) {
+    /// Forbids the stages and standbys of a new request to cache it on disk.
+    #[doc(hidden)]
+    pub fn keep_off_disk(&mut self, request: RequestId) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.keep_off_disk();
         }
     }
 
-    pub(crate) fn set_open_ended(&mut self, request: RequestId) {
+    /// Lets the stages of a request shrink their KV pools below its capacity. Call it before the first advance.
+    #[doc(hidden)]
+    pub fn set_open_ended(&mut self, request: RequestId) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.set_open_ended();
         }
     }
 
-    pub(crate) fn set_images(&mut self, request: RequestId, images: Arc<Images>) {
+    /// Gives a new request its images, before it is [placed](Self::place).
+    #[doc(hidden)]
+    pub fn set_images(&mut self, request: RequestId, images: Arc<Images>) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.set_images(images);
         }
     }
 
-    pub(crate) fn position(&self, request: RequestId) -> Option<usize> {
+    /// The positions of a request that every stage has computed or found in its cache. `None` until that is known.
+    #[doc(hidden)]
+    pub fn position(&self, request: RequestId) -> Option<usize> {
         self.clients.get(&request)?.position()
     }
 
-    pub(crate) fn place(&mut self, request: RequestId, tokens: &[u32], moves: u32, now: Instant) -> Option<Route> {
+    /// Chooses the route of a new request before its first advance, and counts the request as load there. From then on it
+    /// may be [outdone](crate::EntryEffect::Outdone). Nothing is sent, so if the route is on this node, the caller may run
+    /// it directly. `moves` is the number of times that the caller has already reopened it for being outdone.
+    #[doc(hidden)]
+    pub fn place(&mut self, request: RequestId, tokens: &[u32], moves: u32, now: Instant) -> Option<Route> {
         self.clients.get_mut(&request)?.place(tokens, moves, &mut self.router, now)
     }
 
-    pub(crate) fn note_position(&mut self, request: RequestId, position: usize) {
+    /// Records how far the caller has got with a prefill of a [placed](Self::place) request that it runs itself.
+    #[doc(hidden)]
+    pub fn note_position(&mut self, request: RequestId, position: usize) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.local_position = position;
         }
     }
 
-    pub(crate) fn note_computed(&mut self, request: RequestId, position: usize, tokens: &[u32]) {
+    /// Records that the caller has itself computed `tokens` of a [placed](Self::place) request, from `position` on.
+    #[doc(hidden)]
+    pub fn note_computed(&mut self, request: RequestId, position: usize, tokens: &[u32]) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.note_computed(position, tokens);
         }

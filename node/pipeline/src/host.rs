@@ -219,7 +219,9 @@ impl Host {
         effects
     }
 
-    pub(crate) fn note_progress(&mut self, session: SessionKey, position: usize) {
+    /// Records how many positions a session's engine has computed. The entry learns it with the next heartbeat.
+    #[doc(hidden)]
+    pub fn note_progress(&mut self, session: SessionKey, position: usize) {
         if let Some(session) = self.requests.get(&session).and_then(|request| self.sessions.get_mut(request)) {
             session.position = position;
         }

@@ -225,7 +225,8 @@ impl Topology {
     }
 
     /// The largest context, in tokens, that any chain supports.
-    pub(crate) fn context(&self) -> Option<usize> {
+    #[doc(hidden)]
+    pub fn context(&self) -> Option<usize> {
         let pools: BTreeSet<_> = self.stages.iter().map(|stage| stage.kv_tokens).collect();
         pools.into_iter().rfind(|&tokens| {
             self.cheapest(NodeId(0), |stage| (stage.kv_tokens >= tokens).then_some(0.0), |_, _| 0.0).is_some()

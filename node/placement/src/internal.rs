@@ -36,49 +36,13 @@ pub mod encoders {
     pub use crate::encoders::schedule::{Attempt, EncoderNode, Schedule, chunks};
 }
 
-use std::time::Instant;
-
 use coel_common::trace::RouteTrace;
 use coel_store::internal::MeshState;
-use coel_store::{ExpertId, Split, Update};
 
+use crate::RoutingBase;
 use crate::budget::{Limits, ModelSizes};
 use crate::models::paging::missing_memory;
-use crate::models::{ModelPlanner, Step};
 use crate::proposal::machines::{Machine, Planned, plan_with_paging};
-use crate::{Decisions, Effect, Leader, PipelinePlan, Proposal, RoutingBase, RoutingTracker, RoutingWindow};
-
-// These are free functions, because methods on the released types would become part of the released API.
-
-pub fn plan_model(leader: &mut Leader, facts: &PlanFacts, now: Instant) -> Decisions {
-    leader.decide(facts, now)
-}
-
-/// Describes the stage planner's latest decision and its inputs, once.
-pub fn take_explanation(leader: &mut Leader) -> Option<String> {
-    leader.take_explanation()
-}
-
-pub fn stays_idle(leader: &mut Leader, facts: &PlanFacts, now: Instant) -> bool {
-    leader.stays_idle(facts, now)
-}
-
-pub fn plan_members(leader: &mut Leader, facts: &PlanFacts, now: Instant) -> Vec<Effect> {
-    leader.decide_membership(facts, now)
-}
-
-pub fn plan_residency(planner: &mut ModelPlanner, facts: &ResidencyFacts, now: Instant) -> Step {
-    planner.decide(facts, now)
-}
-
-pub fn proposal(
-    facts: &PlanFacts,
-    trace: Option<&RouteTrace>,
-    answers: Option<f64>,
-    split: Option<Split>,
-) -> Result<(Proposal, PipelinePlan), ProposalError> {
-    Proposal::plan(facts, trace, answers, split)
-}
 
 /// Plans for hypothetical machines, as if they joined in list order.
 ///
@@ -104,28 +68,4 @@ pub fn context_target(sizes: &ModelSizes, limits: &Limits, floor: usize) -> usiz
 
 pub fn routing_base(state: &MeshState) -> Option<RoutingBase> {
     Some(RoutingBase::of(state.default?, state.default_record()))
-}
-
-pub fn routing_update(
-    tracker: &mut RoutingTracker,
-    facts: &PlanFacts,
-    windows: &[&RoutingWindow],
-    now: Instant,
-) -> Option<Update> {
-    tracker.propose(facts, windows, now)
-}
-
-/// Whether the tracker's next decision may change with the passage of time alone.
-pub fn is_routing_timed(tracker: &mut RoutingTracker, now: Instant) -> bool {
-    tracker.is_timed(now)
-}
-
-/// The expert's position in the manifest.
-pub fn expert_position(sizes: &ModelSizes, expert: ExpertId) -> Option<usize> {
-    sizes.expert_position(expert)
-}
-
-/// Whether this node could serve a model from a file on its disk, while its peers download their parts.
-pub fn can_serve_alone_in_place(facts: &ResidencyFacts, sizes: &ModelSizes) -> bool {
-    facts.can_serve_alone_in_place(sizes)
 }

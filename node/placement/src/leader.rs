@@ -165,7 +165,8 @@ impl PartialEq for Idle {
 
 impl Leader {
     /// Returns the actions to take now. Call it whenever the facts change, and periodically on the leader.
-    pub(crate) fn decide(&mut self, facts: &PlanFacts, now: Instant) -> Decisions {
+    #[doc(hidden)]
+    pub fn decide(&mut self, facts: &PlanFacts, now: Instant) -> Decisions {
         let steady = self.disks.apply(facts, now);
         let facts: &PlanFacts = &steady;
         let membership = self.decide_membership(facts, now);
@@ -242,12 +243,15 @@ impl Leader {
         decisions
     }
 
-    pub(crate) fn take_explanation(&mut self) -> Option<String> {
+    /// Describes the stage planner's latest decision and its inputs, once.
+    #[doc(hidden)]
+    pub fn take_explanation(&mut self) -> Option<String> {
         self.staging.explanation.take()
     }
 
     /// Updates the timers without planning, and returns whether [`Self::decide`] would return only membership effects.
-    pub(crate) fn stays_idle(&mut self, facts: &PlanFacts, now: Instant) -> bool {
+    #[doc(hidden)]
+    pub fn stays_idle(&mut self, facts: &PlanFacts, now: Instant) -> bool {
         let steady = self.disks.apply(facts, now);
         let facts: &PlanFacts = &steady;
         if !self.idle.as_ref().is_some_and(|idle| idle.is_for(facts)) {
@@ -291,7 +295,8 @@ impl Leader {
 
     /// Returns only the model-independent effects: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With several
     /// models, one `Leader` handles these, and each loaded model has another for its placement.
-    pub(crate) fn decide_membership(&mut self, facts: &PlanFacts, now: Instant) -> Vec<Effect> {
+    #[doc(hidden)]
+    pub fn decide_membership(&mut self, facts: &PlanFacts, now: Instant) -> Vec<Effect> {
         let incompatible = &facts.incompatible;
         self.up_since.update(&facts.up(), now);
         self.down_since.update(&(&facts.down() - incompatible), now);

@@ -10,8 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock, PoisonError};
 
 use coel_base::internal::{MemoryLedger, MemoryUse};
-use coel_model::internal::{USER_TEMPLATE, knows_turns, lenient_text_model, tokenizer_memory, with_turns};
-use coel_model::serve::session::SessionOptions;
+use coel_model::internal::USER_TEMPLATE;
 use coel_model::text::model::{TextError, TextModel};
 use coel_model::weights::config::{ConfigError, ModelConfig, ModelSpec};
 use coel_model::weights::model_files::is_extra;
@@ -124,7 +123,7 @@ impl ModelMeta {
     ) -> Result<Self, MetadataError> {
         let config = files.get("config.json").ok_or(MetadataError::NoConfig)?;
         let spec = ModelSpec::from_bytes(config)?;
-        let text = text.map_or_else(|| lenient_text_model(spec.config(), files), Ok)?;
+        let text = text.map_or_else(|| TextModel::load(spec.config(), files), Ok)?;
         let tokens = 0..text.tokenizer.vocab_size() as u32;
         let token_bytes_max = tokens.map(|token| text.tokenizer.token_bytes(token).len()).max().unwrap_or(1);
         let sizes = Arc::new(ModelSizes::of_spec(&manifest, manifest_bytes, &spec));
@@ -167,11 +166,11 @@ impl ModelMeta {
         Self { manifest, sizes, ..self.with_text(self.text.clone()) }
     }
 
-    /// Makes the first call of [`with_turns`], which may take long, on a blocking thread.
+    /// Makes the first call of [`TextModel::turns`], which may take long, on a blocking thread.
     pub(crate) async fn detect_turns(&self) {
-        if !knows_turns(&self.text) {
+        if !self.text.knows_turns() {
             let text = self.text.clone();
-            run_blocking(move || drop(with_turns(SessionOptions::default(), &text, &[]))).await;
+            run_blocking(move || text.turns(&[])).await;
         }
     }
 
@@ -273,11 +272,11 @@ impl ModelRegistry {
         let mut charge = self.ledger.charge(MemoryUse::Tokenizers, 0);
         let bookkeeping_bytes = meta.manifest.experts.len() as u64 * BOOKKEEPING_BYTES_PER_EXPERT;
         let manifest = self.ledger.charge(MemoryUse::Manifests, meta.manifest_bytes + bookkeeping_bytes);
-        tokenizer_memory::observe(&meta.text, move |bytes| {
+        meta.text.tokenizer.observe_size(Box::new(move |bytes| {
             // Moves the manifest's charge into the closure, so that both charges end together.
             let _kept = &manifest;
             charge.resize(bytes);
-        });
+        }));
     }
 
     pub(crate) fn data_dir(&self) -> Option<&Path> {

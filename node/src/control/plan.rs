@@ -36,8 +36,7 @@ pub(super) async fn plan(
         }
         let facts = PlanFacts { reports, ..view.plan_facts() };
         let (proposal, mut pipeline) =
-            coel_placement::internal::proposal(&view.for_planning(facts), trace.as_ref(), answers, split)
-                .map_err(anyhow::Error::msg)?;
+            Proposal::plan(&view.for_planning(facts), trace.as_ref(), answers, split).map_err(anyhow::Error::msg)?;
         let forecast = view.model().and_then(|model| view.model_inputs().paging_forecast_of(model));
         pipeline.missing_bytes = forecast.filter(|_| proposal.problem.is_none()).map(|it| it.missing_bytes);
         Ok((proposal, pipeline))

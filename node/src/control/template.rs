@@ -2,7 +2,7 @@
 
 use anyhow::{Context, anyhow};
 use coel_adapters::ChatFormat;
-use coel_model::internal::{USER_TEMPLATE, template_source, with_chat_format};
+use coel_model::internal::{USER_TEMPLATE, template_source};
 use coel_store::{ModelDetails, ModelId, Update};
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +39,7 @@ pub(super) async fn handle(
         if !source.is_empty() {
             let text = meta.text.clone();
             let format = ChatFormat::new(source.clone());
-            let checked = run_blocking(move || with_chat_format(&text, &format)).await;
+            let checked = run_blocking(move || text.with_chat_format(&format)).await;
             checked.map_err(|why| anyhow!("the chat template cannot be used: {why}"))?;
         }
         let mut details = ModelDetails::default();

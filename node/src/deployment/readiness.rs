@@ -8,7 +8,6 @@ pub(crate) mod conditions;
 use std::sync::Arc;
 
 use coel_api::service::Readiness;
-use coel_calls::internal::describe_missing;
 use coel_store::ModelId;
 use coel_store::internal::MeshState;
 use tokio::sync::watch;
@@ -210,9 +209,7 @@ impl ReadinessView {
                 let ready = experts - covered.absent;
                 format!("loading: {ready} of {experts} experts are ready on some node{here}")
             }
-            Unready::MissingExperts => {
-                describe_missing(&MissingExperts { experts: covered.lost.clone() }, &state.labels())
-            }
+            Unready::MissingExperts => MissingExperts { experts: covered.lost.clone() }.describe(&state.labels()),
         })
     }
 

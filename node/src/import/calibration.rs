@@ -221,8 +221,6 @@ mod tests {
     use std::path::Path;
     use std::time::Instant;
 
-    use coel_model::internal::tokenizer_memory;
-
     use super::*;
 
     /// Whether preparing the calibration of the checkpoint in `folder` builds its tokenizer's tables.
@@ -239,7 +237,7 @@ mod tests {
         };
         let meta = ModelMeta::new(ModelId([1; 32]), manifest, 0, &files).unwrap();
         Input::of(&meta).unwrap();
-        tokenizer_memory::idle_since(&meta.text, Instant::now()).is_some()
+        meta.text.tokenizer.idle_since(Instant::now()).is_some()
     }
 
     #[test]

@@ -32,7 +32,6 @@ pub(crate) mod weights;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use coel_store::internal::{describe_propose_error, describe_refusal};
 use coel_store::{NodeLabels, ProposeError, Refusal};
 
 pub use crate::compat::in_mesh::*;
@@ -75,14 +74,14 @@ impl ProposalError {
 
     fn with_names(&self, quorum: &Quorum, labels: &NodeLabels) -> String {
         match self {
-            Self::Refused { refusal } => format!("{}; {}", describe_refusal(refusal, labels), refusal.remedy()),
+            Self::Refused { refusal } => format!("{}; {}", refusal.labelled(labels), refusal.remedy()),
             Self::Failed(ProposeError::NoLeader | ProposeError::TimedOut { .. }) if !quorum.voters.is_empty() => {
                 let why = quorum.why_missing(labels).unwrap_or_else(|| {
                     format!("{} did not agree on the change in time", labels.list(quorum.voters.iter().copied()))
                 });
                 Self::QuorumLost { why }.to_string()
             }
-            Self::Failed(error) => describe_propose_error(error, labels),
+            Self::Failed(error) => error.labelled(labels),
             Self::NoQuorum { .. } | Self::QuorumLost { .. } => self.to_string(),
         }
     }

@@ -84,7 +84,8 @@ pub fn verify_if_changed(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobErr
 
 /// Like [`verify_if_changed`], but reads nothing of an unmodified blob. The first chunks of a model's experts would be
 /// most of the model.
-pub(crate) fn verify_if_modified(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobError> {
+#[doc(hidden)]
+pub fn verify_if_modified(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobError> {
     if is_unmodified(blobs, entry)? { Ok(()) } else { verify_and_note(blobs, entry) }
 }
 

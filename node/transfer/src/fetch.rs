@@ -350,6 +350,18 @@ impl Fetcher {
         self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The blobs that were found damaged and are not repaired yet.
+    #[doc(hidden)]
+    pub fn damaged_ids(&self) -> Vec<BlobId> {
+        self.damaged().keys().copied().collect()
+    }
+
+    /// Suspends the pacing of low-priority downloads until the result is dropped, for a command that waits for them.
+    #[doc(hidden)]
+    pub fn unpaced(&self) -> impl Send + Sync + use<> {
+        self.pacer.commands.clone()
+    }
+
     /// Fetches, stores and returns a manifest, given only its hash and length.
     ///
     /// # Errors
@@ -382,7 +394,8 @@ impl Fetcher {
     }
 
     /// Like [`Self::verified_by`], but the peer promises to keep the blobs only if `is_promised` is set.
-    pub(crate) async fn checked_by(&self, peer: PeerId, blobs: &[BlobId], is_promised: bool) -> BTreeSet<BlobId> {
+    #[doc(hidden)]
+    pub async fn checked_by(&self, peer: PeerId, blobs: &[BlobId], is_promised: bool) -> BTreeSet<BlobId> {
         let mut verified = BTreeSet::new();
         let Ok(mut stream) = self.gossip.open(peer, PROTOCOL).await else { return verified };
         for &blob in blobs {

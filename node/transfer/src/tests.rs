@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::derive::{Derived, Deriver, tests as derive_tests};
 use super::fetch::{FetchError, Fetcher};
-use super::internal::{paced, unpaced};
+use super::internal::paced;
 use super::link::NoCloud;
 use super::pacing::PIECE_BYTES;
 use super::serve::{FindSlice, STREAM_TIMEOUT, STREAMS_MAX, ServeHandles, serve_with_timeout};
@@ -463,7 +463,7 @@ async fn only_background_downloads_ask_for_pieces_and_they_accept_a_whole_chunk(
             stream.send(&encode(&ChunkReply::Chunk(0), chunk.into())).await.unwrap();
             stream
         };
-        let _command = has_command.then(|| unpaced(&fetcher));
+        let _command = has_command.then(|| fetcher.unpaced());
         let both = futures::future::join(fetcher.replace("a blob", &entry, &sources, priority), serve);
         timeout(LIMIT, both).await.unwrap().0.unwrap();
     }

@@ -507,11 +507,16 @@ impl Log {
         changes::reconcile(&self.0, presence).boxed()
     }
 
-    pub(crate) fn hand_over(&self) -> BoxFuture<'_, ()> {
+    /// Prepares a clean shutdown: if the quorum depends on this node, moves the votes to the remaining members. The log
+    /// must still be served meanwhile. Takes at most 10 s, and this process is given no vote afterwards.
+    #[doc(hidden)]
+    pub fn hand_over(&self) -> BoxFuture<'_, ()> {
         futures::future::join(recall::save_acknowledged(&self.0), handover::hand_over(&self.0)).map(drop).boxed()
     }
 
-    pub(crate) fn set_down(&self, down: &BTreeSet<NodeId>) {
+    /// Tells the log which members are down now, so that it can track their availability.
+    #[doc(hidden)]
+    pub fn set_down(&self, down: &BTreeSet<NodeId>) {
         self.0.attendance.down.send_if_modified(|known| {
             let is_changed = *known != *down;
             known.clone_from(down);

@@ -325,7 +325,8 @@ fn still_up(node: NodeId, labels: &NodeLabels) -> String {
 
 impl Refusal {
     /// The message, with the label of a member that cannot be removed in place of its id.
-    pub(crate) fn labelled(&self, labels: &NodeLabels) -> String {
+    #[doc(hidden)]
+    pub fn labelled(&self, labels: &NodeLabels) -> String {
         match self {
             Self::LastMember(node) => last_member(*node, labels),
             Self::Needed(node) => needed(*node, labels),

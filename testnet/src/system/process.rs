@@ -81,7 +81,9 @@ impl Launcher {
         Self { speculates, ..self }
     }
 
-    pub(crate) fn with_node_defaults(self) -> Self {
+    /// Makes nodes use their own defaults for `--split` and `--shed`, instead of the testnet's.
+    #[doc(hidden)]
+    pub fn with_node_defaults(self) -> Self {
         Self { split: Split::Auto, has_node_defaults: true, ..self }
     }
 

@@ -9,7 +9,6 @@ use coel_node::budget::Holdings;
 use coel_node::ids::peer_id;
 use coel_node::internal::hosting::{Broker, EngineState, Holding, LastTrunk, Offering, Role};
 use coel_node::placement::internal::{PlanFacts, SpaceOffer};
-use coel_node::placement::internal::{plan_members, plan_model, plan_residency};
 use coel_node::placement::models::ModelPlanner;
 use coel_node::placement::{Admission, Duty, Effect, HomeReport, Leader, Liveness, MemberFacts, Residence, Ticket};
 use coel_store::internal::{MeshState, mesh_state};
@@ -338,7 +337,7 @@ impl Driver {
         let mut planner = ModelPlanner::default();
         loop {
             let facts = self.facts();
-            let step = plan_residency(&mut planner, &facts, self.setup.simulation.now());
+            let step = planner.decide(&facts, self.setup.simulation.now());
             if let Some(update) = step.update {
                 let outcome = self.log.update(update.clone(), PROPOSE_DEADLINE).await;
                 trace(&format!("{:?} {}: {outcome:?}", self.setup.simulation.elapsed(), step.reason));
@@ -360,7 +359,7 @@ impl Driver {
         let (mut membership, mut leaders) = (Leader::default(), BTreeMap::<(ModelId, u64), Leader>::new());
         let reports = Arc::new(BTreeMap::from([(self.log.node_id(), HomeReport::default())]));
         loop {
-            for effect in plan_members(&mut membership, &self.members(), self.now()) {
+            for effect in membership.decide_membership(&self.members(), self.now()) {
                 if let Effect::ReconcileVoters(presence) = effect {
                     let _ = self.log.reconcile(presence).await;
                 }
@@ -371,7 +370,7 @@ impl Driver {
             for (id, resident) in residency {
                 let facts = self.inputs(id, true);
                 let facts = PlanFacts { reports: reports.clone(), ..facts };
-                let decisions = plan_model(leaders.entry((id, resident.load)).or_default(), &facts, self.now());
+                let decisions = leaders.entry((id, resident.load)).or_default().decide(&facts, self.now());
                 let note = |what: String| {
                     trace(&format!("{:?} leader, {}: {what}", self.setup.simulation.elapsed(), name(id)))
                 };

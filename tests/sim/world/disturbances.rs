@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use coel_gossip::membership::liveness::Liveness;
 use coel_node::ids::peer_key;
-use coel_store::internal::hand_over_vote;
 use coel_store::{Command, NodeId, Outcome, Precision, Standing, majority, simulation};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -76,7 +75,7 @@ impl World {
         let (network, ended) = (self.network.clone(), self.ended.clone());
         self.simulation.spawn_in(process, async move {
             if let Some(log) = log {
-                hand_over_vote(&log).await;
+                log.hand_over().await;
             }
             ended.lock().unwrap().push((Machine(machine), process, Ended::Stopped));
             network.detach(process);

@@ -238,12 +238,11 @@ fn a_sentencepiece_reply_has_no_leading_space() {
 fn a_replacement_template_is_checked_and_brings_its_special_tokens() {
     let model = text_model(fixture(), "old", &json!({"bos_token": "<|im_start|>", "eos_token": "<|im_end|>"}));
     let render = |source: &str| {
-        let mut format = coel_adapters::ChatFormat::new(source.into());
+        let mut format = ChatFormat::new(source.into());
         format
             .special_tokens
             .extend([("bos_token".into(), "<unknown>".into()), ("eos_token".into(), "<|endoftext|>".into())]);
-        crate::internal::with_chat_format(&model, &format)
-            .map(|text| text.render(&vec![Message::user("Hi")].into()).unwrap())
+        model.with_chat_format(&format).map(|text| text.render(&vec![Message::user("Hi")].into()).unwrap())
     };
     assert_eq!(render("{{ bos_token + messages[0].content + eos_token }}").unwrap(), "<|im_start|>Hi<|endoftext|>");
     for (source, cause) in [("{% if", "not valid Jinja"), ("chatml", "does not print"), ("{{ 1 | nope }}", "nope")] {
@@ -288,9 +287,9 @@ fn a_non_special_end_token_never_matches_as_text() {
 #[test]
 fn an_adapters_eos_token_does_not_end_replies_of_the_base_model() {
     let (base, end) = (with_special_tokens(&["<done>"]), fixture().vocab_size() as u32);
-    let mut format = coel_adapters::ChatFormat::new("{{ messages[0].content }}".into());
+    let mut format = ChatFormat::new("{{ messages[0].content }}".into());
     format.special_tokens.insert("eos_token".into(), "<done>".into());
-    let adapted = crate::internal::with_chat_format(&base, &format).unwrap();
+    let adapted = base.with_chat_format(&format).unwrap();
     assert_eq!(adapted.tokenizer.eos_tokens().next(), Some(end));
     for (model, ends) in [(adapted, true), (base, false)] {
         assert_eq!((model.tokenizer.is_eos(end), may_follow(&model, "a+", "a", end)), (ends, ends));

@@ -12,6 +12,12 @@ use super::TextModel;
 use crate::text::chat::{Delimiters, Message, ToolCall};
 
 impl TextModel {
+    /// The position of the first user message's text, and the range of the last one's, or zeros if they are unknown.
+    #[doc(hidden)]
+    pub fn turns(&self, prompt: &[u32]) -> (usize, Range<usize>) {
+        self.user_messages(prompt).unwrap_or_default()
+    }
+
     /// The position of the first user message's text, and the range of the last one's. `None` if `tokens` has no such
     /// message in this model's chat format.
     pub(crate) fn user_messages(&self, tokens: &[u32]) -> Option<(usize, Range<usize>)> {

@@ -20,10 +20,7 @@ use std::{
 
 use coel_adapters::{Adapter, ChatFormat};
 use coel_autodiff::Routing;
-use coel_model::{
-    internal::{template_source, with_chat_format},
-    text::model::TextModel,
-};
+use coel_model::{internal::template_source, text::model::TextModel};
 use coel_weights::{
     config::ModelSpec,
     input::{fault, target},
@@ -152,7 +149,7 @@ impl Run {
         let reformatted_text = job
             .chat_format
             .as_ref()
-            .map(|format| with_chat_format(text, format))
+            .map(|format| text.with_chat_format(format))
             .transpose()
             .map_err(|why| Error::Invalid(format!("the chat template cannot be used: {why}")))?;
         let text = reformatted_text.as_ref().unwrap_or(text);

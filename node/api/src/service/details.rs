@@ -1,6 +1,5 @@
 //! A model's load state, shape and capabilities, as clients see them.
 
-use coel_model::internal::token_named;
 use coel_model::text::chat::{Conversation, Message};
 use coel_model::text::model::TextModel;
 use coel_model::text::sampling::SamplingPreferences;
@@ -76,7 +75,7 @@ impl ModelDetails {
         let name = spec.family().name();
         // The lookup comes first, so that describing a model does not build its tables for encoding.
         let is_token = |marker: &&str| {
-            token_named(text, marker).is_some()
+            text.tokenizer.token_named(marker).is_some()
                 && text.tokenizer.encode(marker, false).is_ok_and(|tokens| tokens.len() == 1)
         };
         let reasons = supports_reasoning(text);

@@ -55,6 +55,14 @@ pub struct Resume {
     pub entry: NodeId,
 }
 
+impl Resume {
+    /// Whether the stage's KV pool may shrink below the job's capacity.
+    #[doc(hidden)]
+    pub fn is_open_ended(&self) -> bool {
+        self.is_open_ended
+    }
+}
+
 /// One chunk. Its outcome has the output rows of `saved`, followed by those of `compute`.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]

@@ -6,7 +6,6 @@ use coel_store::{NodeId, Precision, Slot};
 
 use super::SECOND;
 use super::world::{ENTRY, World, expected, nodes, prompt};
-use crate::internal::{context, note_computed, note_held, place, prefer};
 use crate::{Candidate, Failure, RequestId};
 
 type Change = fn(&mut Candidate);
@@ -29,7 +28,7 @@ pub fn pair(own_ms: u64, peer_ms: u64) -> World {
 
 fn ask(world: &mut World, tokens: &[u32]) -> (RequestId, u64) {
     let id = world.open();
-    (id, nodes(&place(&mut world.entry, id, tokens, 0, world.now).unwrap())[0])
+    (id, nodes(&world.entry.place(id, tokens, 0, world.now).unwrap())[0])
 }
 
 /// The node that a request would run on.
@@ -73,7 +72,7 @@ fn a_slow_peer_with_more_memory_takes_only_what_does_not_fit() {
     let mut world = pair(20, 80);
     world.change(|topology| (topology.stages[0].kv_tokens, topology.stages[0].trunk) = (1024, Precision::Q4));
     assert_eq!([50, 1000, 2000].map(|tokens| node_for(&mut world, &prompt(tokens))), [OWN, PEER, PEER]);
-    assert_eq!(context(&world.topology), Some(4096));
+    assert_eq!(world.topology.context(), Some(4096));
 
     let (id, tokens) = (world.open(), prompt(1100));
     assert_eq!(nodes(&world.advance(id, 0, &tokens[..500]).unwrap().route), [OWN]);
@@ -103,7 +102,7 @@ fn a_conversation_stays_with_its_cache_if_that_saves_time() {
         let mut world = pair(40, 20);
         world.change(|topology| topology.stages[1].is_ready = false);
         let (id, _) = ask(&mut world, &prompt(tokens));
-        note_computed(&mut world.entry, id, 0, &prompt(tokens));
+        world.entry.note_computed(id, 0, &prompt(tokens));
         world.close(id);
         world.change(|topology| topology.stages[1].is_ready = true);
         assert_eq!(node_for(&mut world, &prompt(tokens + 20)), node);
@@ -114,13 +113,13 @@ fn a_conversation_stays_with_its_cache_if_that_saves_time() {
 fn reported_prefixes_replace_the_entrys_own_record() {
     let (mut world, tokens) = (pair(20, 30), prompt(3000));
     let (id, _) = ask(&mut world, &tokens);
-    note_computed(&mut world.entry, id, 0, &tokens);
+    world.entry.note_computed(id, 0, &tokens);
     world.close(id);
     for (held, node) in [(&[(PEER, 2976)][..], OWN), (&[(OWN, 64), (PEER, 2976)], PEER), (&[(OWN, 0), (PEER, 64)], OWN)]
     {
         let id = world.open();
-        note_held(&mut world.entry, id, held.iter().map(|it| (Slot::new(NodeId(it.0), 0), it.1)).collect());
-        assert_eq!(nodes(&place(&mut world.entry, id, &tokens, 0, world.now).unwrap()), [node], "{held:?}");
+        world.entry.note_held(id, held.iter().map(|it| (Slot::new(NodeId(it.0), 0), it.1)).collect());
+        assert_eq!(nodes(&world.entry.place(id, &tokens, 0, world.now).unwrap()), [node], "{held:?}");
         world.close(id);
     }
 }
@@ -132,8 +131,8 @@ fn a_preferred_stage_wins_unless_it_is_busy_or_less_precise() {
         let mut world = pair(20, 80);
         world.change(|topology| change(&mut topology.stages[1]));
         let id = world.open();
-        prefer(&mut world.entry, id, vec![Slot::new(NodeId(PEER), 0)]);
-        assert_eq!(nodes(&place(&mut world.entry, id, &prompt(300), 0, world.now).unwrap()), [node]);
+        world.entry.prefer(id, vec![Slot::new(NodeId(PEER), 0)]);
+        assert_eq!(nodes(&world.entry.place(id, &prompt(300), 0, world.now).unwrap()), [node]);
     }
 }
 
@@ -160,7 +159,7 @@ fn a_running_request_moves_only_for_a_large_gain() {
         world.change(|topology| topology.stages[1].is_ready = false);
         let (id, _) = ask(&mut world, &prompt(3000));
         if computed > 0 {
-            note_computed(&mut world.entry, id, 0, &prompt(computed));
+            world.entry.note_computed(id, 0, &prompt(computed));
         }
         world.change(|topology| topology.stages[1].is_ready = true);
         assert_eq!(world.outdone.contains(&id), moves, "{own_ms} ms, {computed} computed");
@@ -187,7 +186,7 @@ fn a_reply_moves_once_a_congested_link_has_drained() {
         set(&mut world, 200);
         let (id, node) = ask(&mut world, &prompt(20));
         if is_decoding {
-            note_computed(&mut world.entry, id, 0, &prompt(20));
+            world.entry.note_computed(id, 0, &prompt(20));
         }
         set(&mut world, round_trip_ms);
         world.pass(6 * SECOND);

@@ -2,7 +2,6 @@
 
 use super::SECOND;
 use super::world::{World, expected, prompt};
-use crate::internal::{note_progress, position};
 use crate::{Advance, Body, RequestId};
 
 /// Two stages with rows of 64 KiB, of which a message holds 64.
@@ -62,7 +61,7 @@ fn stalled_within(rows: u32, done: usize) -> (World, RequestId) {
     world.begin(id, Advance::new(100, &prompt(rows), Vec::new()));
     let session = *world.engine(2).sessions.keys().next().unwrap();
     world.host(2, |host, _| {
-        note_progress(host, session, 100 + done);
+        host.note_progress(session, 100 + done);
         Vec::new()
     });
     (world, id)
@@ -73,7 +72,7 @@ fn the_entry_learns_of_progress_within_a_chunk() {
     for (rows, done, mean) in [(1000, 600, 400), (100, 60, 130)] {
         let (mut world, id) = stalled_within(rows, done);
         world.pass(2 * SECOND);
-        assert_eq!(position(&world.entry, id), Some(mean));
+        assert_eq!(world.entry.position(id), Some(mean));
     }
 }
 

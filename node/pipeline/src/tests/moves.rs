@@ -6,7 +6,6 @@ use super::SECOND;
 use super::copies::{OWN, PEER, pair};
 use super::world::{World, expected, nodes, prompt};
 use crate::entry::MOVES_MAX;
-use crate::internal::{note_computed, note_position, note_progress, place};
 use crate::{Advance, RequestId};
 
 /// The tokens that stages compute before they [stall](stall_in_prefill).
@@ -32,7 +31,7 @@ fn set_stalled(world: &mut World, is_stalled: bool) {
 
 fn placed(world: &mut World, tokens: &[u32], moves: u32) -> RequestId {
     let id = world.open();
-    place(&mut world.entry, id, tokens, moves, world.now).unwrap();
+    world.entry.place(id, tokens, moves, world.now).unwrap();
     id
 }
 
@@ -51,7 +50,7 @@ fn a_route_that_slows_down_under_its_prompt_is_left_only_after_the_prefill() {
     set_step(&mut world, OWN, 320);
     set_step(&mut world, PEER, 24);
     assert_eq!(world.outdone, []);
-    note_computed(&mut world.entry, id, 0, &prompt(3000));
+    world.entry.note_computed(id, 0, &prompt(3000));
     world.pass(6 * SECOND);
     assert_eq!(world.outdone, [id]);
 }
@@ -67,7 +66,7 @@ fn time_and_progress_within_a_chunk_count_against_a_move() {
         stall_in_prefill(&mut world, id, &prompt(3000));
         let session = *world.engine(OWN).sessions.keys().next().unwrap();
         world.host(OWN, |host, _| {
-            note_progress(host, session, reported);
+            host.note_progress(session, reported);
             Vec::new()
         });
         world.pass(seconds * SECOND);
@@ -82,7 +81,7 @@ fn the_progress_of_a_local_session_counts_against_a_move() {
         let mut world = pair(80, 20);
         set_peer_ready(&mut world, false);
         let id = placed(&mut world, &prompt(3000), 0);
-        note_position(&mut world.entry, id, position);
+        world.entry.note_position(id, position);
         set_peer_ready(&mut world, true);
         assert_eq!(world.outdone.contains(&id), moves, "{position}");
     }
@@ -140,7 +139,7 @@ impl Fluctuating {
         }
         let is_prefilled = !self.outdoes(id);
         if is_prefilled && is_local {
-            note_computed(&mut self.world.entry, id, 0, &tokens);
+            self.world.entry.note_computed(id, 0, &tokens);
         } else if is_prefilled {
             set_stalled(&mut self.world, false);
             assert_eq!(self.world.wait(id).unwrap().answer, expected(&tokens));

@@ -406,7 +406,9 @@ impl ModelSizes {
         self.experts.find(expert).and_then(|(_, bytes)| bytes.bytes(precision)).unwrap_or(0)
     }
 
-    pub(crate) fn expert_position(&self, expert: ExpertId) -> Option<usize> {
+    /// The expert's position in the manifest.
+    #[doc(hidden)]
+    pub fn expert_position(&self, expert: ExpertId) -> Option<usize> {
         self.experts.find(expert).map(|(position, _)| position)
     }
 

@@ -84,7 +84,8 @@ impl ResidencyFacts {
     }
 
     /// Whether this node could serve a model from a file on its disk, while its peers download their parts.
-    pub(crate) fn can_serve_alone_in_place(&self, sizes: &ModelSizes) -> bool {
+    #[doc(hidden)]
+    pub fn can_serve_alone_in_place(&self, sizes: &ModelSizes) -> bool {
         let mut own = self.rooms();
         own.retain(|node, _| *node == self.node);
         let needs = self.needs_of_new(sizes, true).paged_by(self.willing_pagers());

@@ -82,7 +82,8 @@ pub(super) struct Missing {
 
 impl ModelPlanner {
     /// Returns the update to propose now, if any. Call it whenever the log or a member's advert changes.
-    pub(crate) fn decide(&mut self, facts: &ResidencyFacts, now: Instant) -> Step {
+    #[doc(hidden)]
+    pub fn decide(&mut self, facts: &ResidencyFacts, now: Instant) -> Step {
         let residency = facts.state.residency();
         let missing = self.note_missing(facts, &residency, now);
         self.note_models(facts, &residency, now);

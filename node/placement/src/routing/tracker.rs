@@ -53,7 +53,8 @@ pub(super) struct Inputs<'a> {
 impl RoutingTracker {
     /// The update to propose now, if any. `windows` has the latest window of each member. Outdated and malformed ones
     /// are ignored.
-    pub(crate) fn propose(&mut self, facts: &PlanFacts, windows: &[&RoutingWindow], now: Instant) -> Option<Update> {
+    #[doc(hidden)]
+    pub fn propose(&mut self, facts: &PlanFacts, windows: &[&RoutingWindow], now: Instant) -> Option<Update> {
         if !facts.leads() {
             return None;
         }
@@ -95,7 +96,8 @@ impl RoutingTracker {
     }
 
     /// Whether the passage of time alone may lead to a proposal.
-    pub(crate) fn is_timed(&mut self, now: Instant) -> bool {
+    #[doc(hidden)]
+    pub fn is_timed(&mut self, now: Instant) -> bool {
         self.unsaved_since.is_some() || !self.may_replan(now)
     }
 

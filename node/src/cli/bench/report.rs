@@ -3,7 +3,6 @@
 use std::io::Write;
 use std::path::Path;
 
-use coel_model::internal::unmap_offloaded_experts;
 use coel_model::tools::report::{DeviceReport, SYNTHETIC_BYTES, SYNTHETIC_NAME, start_synthetic};
 use coel_model::weights::folder::ModelFolder;
 
@@ -46,7 +45,7 @@ pub(super) fn run(mut local: LocalArgs, json: bool) -> Result<(), Failure> {
             // The report is about the GPU, even if the CPU is faster on this model.
             local.set_device(device);
             let opened = local.open_with(Some(kv_tokens), false).map_err(|failure| failure.message)?;
-            unmap_offloaded_experts(&opened, local.dir(), local.precision()).map_err(|error| error.to_string())?;
+            opened.unmap_offloaded_experts(local.dir(), local.precision()).map_err(|error| error.to_string())?;
             Ok(opened.engine)
         }
     };

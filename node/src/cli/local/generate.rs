@@ -4,11 +4,12 @@ use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use coel_model::internal::{Reply, Speculation, check_prompt_length, run_speculating, with_chat_format};
+use coel_model::internal::{Reply, Speculation};
 use coel_model::kernels::is_batch_invariant;
 use coel_model::text::chat::Message;
 use coel_model::text::sampling::SamplingParams;
 use coel_model::text::sequence::{GenerateParams, Sequence};
+use coel_model::tools::text_file::check_length;
 
 use super::LocalArgs;
 use crate::cli::console::ReplyText;
@@ -88,10 +89,11 @@ impl Generate {
         self.local.fetch()?;
         let (mut text, context) = Reply::load_text(self.local.dir())?;
         if let Some(format) = &format {
-            text = with_chat_format(&text, format)
+            text = text
+                .with_chat_format(format)
                 .map_err(|why| Failure::new(format!("the chat template cannot be used: {why}")))?;
         }
-        check_prompt_length(&text, context, &prompt).map_err(Failure::new)?;
+        check_length(&text.tokenizer, context, &prompt).map_err(Failure::new)?;
         let is_chat = self.chat || format.is_some();
         let prompt = if is_chat {
             text.chat_prompt(&vec![Message::user(&prompt)].into())?
@@ -119,7 +121,7 @@ impl Generate {
         if is_chat {
             sequence = sequence.starting_text().chat_reply();
         }
-        let (answer, drafts) = run_speculating(&model, sequence, speculation, show)?;
+        let (answer, drafts) = model.run_speculating(sequence, speculation, show)?;
         write_result?;
         if json {
             let mut fields = serde_json::json!({

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use coel_model::internal::lenient_text_model;
+use coel_model::text::model::TextModel;
 use coel_model::tools::eval::{Closeness, TextReport, eval_qa, eval_text, eval_text_against};
 use coel_model::tools::generate::LocalModel;
 use coel_model::tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT};
@@ -246,7 +246,7 @@ impl<'a> Bench<'a> {
 /// Calibrates popularity and sensitivity on the built-in text, as an import does.
 fn measure(folder: &ModelFolder, threads: usize, progress: &mut Progress) -> Result<Measured, Failure> {
     let config = folder.config();
-    let text = lenient_text_model(config, &folder.read_files()?.into_iter().collect())?;
+    let text = TextModel::load(config, &folder.read_files()?.into_iter().collect())?;
     let tokens = text.tokenizer.encode(CALIBRATION_TEXT, true)?;
     let trunk = folder.trunk(Precision::Exact)?;
     let mut experts = Folder { folder, progress };

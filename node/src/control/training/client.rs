@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use coel_base::text::single_line;
-use coel_model::internal::lenient_text_model;
 use coel_model::text::model::TextModel;
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::memory::{Buffer, WeightBytes};
@@ -78,7 +77,7 @@ impl Mesh {
         let ModelFiles { id, name, files } = connection.recv_value(&mut |_, _| ())?;
         let files: BTreeMap<_, _> = files.into_iter().map(|(name, bytes)| (name, bytes.into_vec())).collect();
         let spec = ModelSpec::from_bytes(files.get("config.json").context("the model has no config.json")?)?;
-        let text = lenient_text_model(spec.config(), &files)?;
+        let text = TextModel::load(spec.config(), &files)?;
         let data = data.to_owned();
         let run = rand::random();
         Ok(Self { name, id: id.to_string(), spec, text, model: id, data, run, _connection: connection })

@@ -20,7 +20,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow, bail};
 use coel_base::internal::shell_path;
 use coel_model::internal::encoder::vision::TowerConfig;
-use coel_model::internal::export_assembly;
 use coel_model::tools::assembly::{Assembly, INDEX, expected, expected_like, pieces};
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::input::{self, target};
@@ -129,7 +128,7 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         parts.extend(tower.as_ref().map(|tower| tower.header.clone()));
         let folder = dir.to_owned();
         let files = files.clone();
-        let mut assembly = export_assembly(&spec, &parts, tower.is_some(), shard_bytes);
+        let mut assembly = Assembly::with_tower(&spec, &parts, tower.is_some(), shard_bytes);
         let mut blob_headers: Vec<_> = parts.iter().map(Part::header).collect();
         if let Some(originals) = &originals {
             originals.extend(&mut assembly, &checkpoint_blobs);

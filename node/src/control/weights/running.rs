@@ -186,7 +186,7 @@ impl Running {
         only: Option<NodeId>,
         cloud: Option<&BlobSource>,
     ) -> Result<(), FetchError> {
-        let _unpaced = coel_transfer::internal::unpaced(&self.fetcher);
+        let _unpaced = self.fetcher.unpaced();
         let only_peer = only.and_then(|node| ids::peer_id(&stock.state.members.get(&node)?.peer));
         let state = self.view.mesh();
         let sources = |slice: Slice| {

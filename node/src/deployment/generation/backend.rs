@@ -8,7 +8,6 @@ use std::ops::Range;
 
 use coel_api::service::ServiceError;
 use coel_model::internal::Verifier;
-use coel_model::internal::{memory_only, outgrowing_pool, with_turns};
 use coel_model::lossy::Reduction;
 use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::serve::Advanced;
@@ -169,8 +168,8 @@ impl Completion {
             None => SessionOptions::default().with_gate(self.gate.clone()),
         };
         self.meta.detect_turns().await;
-        let options = with_turns(self.images.add_to(options)?, &self.meta.text, tokens).continuing(self.treatment);
-        Ok(self.prefill.watch_session(if self.may_store { options } else { memory_only(options) }))
+        let options = self.images.add_to(options)?.with_turns(self.meta.text.turns(tokens)).continuing(self.treatment);
+        Ok(self.prefill.watch_session(if self.may_store { options } else { options.memory_only() }))
     }
 
     /// Opens a session on this node's engine. `None` if hosting has retired that engine.
@@ -183,7 +182,7 @@ impl Completion {
         self.usage.gate_biased |= self.gate.is_some();
         // The pool may have shrunk while the request waited.
         let capacity = tokens_max.min(self.node.loaded.kv_growth().reachable(&model.engine));
-        let opened = model.engine.open_session_with(capacity, outgrowing_pool(options));
+        let opened = model.engine.open_session_with(capacity, options.outgrowing_pool());
         if self.is_retired(model) {
             return Ok(None);
         }

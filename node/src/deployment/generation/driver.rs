@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use coel_api::service::{Event, ServiceError};
 use coel_model::generation::Driver;
-use coel_model::internal::{DraftCounts, Verifier, Window, cut_short};
+use coel_model::internal::{DraftCounts, Verifier, Window};
 use coel_model::nn::batch::Want;
 use coel_model::serve::Advanced;
 use coel_model::text::query::{Answer, Query, Verdict};
@@ -127,7 +127,7 @@ impl Driver for NodeDriver<'_> {
 
     async fn between_tokens(&mut self, sequence: &mut Sequence) -> Result<(), End> {
         if self.is_full {
-            if let Some(rest) = cut_short(sequence) {
+            if let Some(rest) = sequence.cut_short() {
                 self.completion.events.send(Event::Token(rest)).await.map_err(|_| End::Cancelled)?;
             }
             self.completion.finish(sequence.finish().unwrap_or(FinishReason::Length), sequence.usage()).await?;

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use coel_api::internal::partition_tools;
 use coel_model::generation;
-use coel_model::internal::{calls_form, constrain_reply_or_calls, restrict_calls};
 use coel_model::text::grammar::{Allowed, Constraint, Form, GrammarError};
 use coel_model::text::sequence::Emitted;
 
@@ -48,7 +47,7 @@ fn fault(param: &'static str, error: &GrammarError) -> ServiceError {
 /// for a grammar, a regular expression or a choice, because those describe the whole reply, including any calls.
 pub(super) fn optional_calls(request: &GenerateRequest, options: SubmitOptions) -> Option<Form> {
     match (&request.prompt, request.form.as_ref()?) {
-        (Prompt::Chat(chat), Form::Json(_)) => calls_form(&partition_tools(chat).0, !options.one_call),
+        (Prompt::Chat(chat), Form::Json(_)) => Form::calls(partition_tools(chat).0.iter().copied(), !options.one_call),
         _ => None,
     }
 }
@@ -85,7 +84,7 @@ impl Guide {
         let constraint = run_blocking(move || {
             let _turn = turn;
             match (chat, calls) {
-                (Some(prompt), Some(calls)) => constrain_reply_or_calls(&meta.text, &form, &calls, &prompt),
+                (Some(prompt), Some(calls)) => meta.text.constrain_reply_or_calls(&form, &calls, &prompt),
                 (Some(prompt), None) => meta.text.constrain_reply(&form, &prompt),
                 (None, _) => meta.text.constrain(&form),
             }
@@ -106,7 +105,7 @@ impl Guide {
         let turn = turns.turn(true).await?;
         let constraint = run_blocking(move || {
             let _turn = turn;
-            restrict_calls(&meta.text, &names, &prompt)
+            meta.text.restrict_calls(&names, &prompt)
         });
         // A model without an end-of-text token has no masks. The API still drops its forbidden calls.
         Ok(Self { constraint: constraint.await.ok(), answer_only: None, param: "tool_choice" })

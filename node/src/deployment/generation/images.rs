@@ -6,7 +6,7 @@ use std::sync::Arc;
 use coel_api::service::ServiceError;
 use coel_model::internal::encoder::vision::TowerConfig;
 use coel_model::internal::image::Image;
-use coel_model::internal::{ChatImages, ImageLayout, ImagePrompt, Vision, with_images};
+use coel_model::internal::{ChatImages, ImageLayout, ImagePrompt, Vision};
 use coel_model::serve::session::SessionOptions;
 use coel_store::ModelId;
 use coel_store::internal::EncoderEntry;
@@ -95,7 +95,8 @@ impl RequestHandles {
 impl RequestImages {
     /// Gives the images to a local session.
     pub fn add_to(&self, options: SessionOptions) -> Result<SessionOptions, ServiceError> {
-        with_images(options, self.layout.style(), self.layout.spans().into(), Arc::new(self.store.clone()))
+        options
+            .with_images(self.layout.style(), self.layout.spans().into(), Arc::new(self.store.clone()))
             .map_err(ServiceError::Internal)
     }
 

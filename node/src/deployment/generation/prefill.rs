@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use coel_api::internal::PrefillProgress;
 use coel_api::service::PromptUsage;
-use coel_model::internal::{Lookup, PromptWatch, with_watch};
+use coel_model::internal::{Lookup, PromptWatch};
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_model::serve::session::SessionOptions;
 use coel_store::ModelId;
@@ -57,7 +57,7 @@ impl Prefill {
     pub fn watch_session(&self, options: SessionOptions) -> SessionOptions {
         let watch = PromptWatch::default();
         self.state().source = Some(Source::Session(watch.clone()));
-        with_watch(options, watch)
+        options.with_watch(watch)
     }
 
     pub fn watch_stages(&self, probe: Box<dyn Fn() -> Option<usize> + Send + Sync>) {

@@ -10,7 +10,7 @@ use coel_api::service::{
     GenerateRequest, Prompt, PromptUsage, ServiceError, SubmitOptions, TracedAnswer, Usage, take_prefill,
 };
 use coel_model::gate::CostGate;
-use coel_model::internal::{ChatImages, DraftCounts, ImagePrompt, Lookup, chat_reply_within, lenient_sequence};
+use coel_model::internal::{ChatImages, DraftCounts, ImagePrompt, Lookup};
 use coel_model::text::chat::Message;
 use coel_model::text::grammar::Form;
 use coel_model::text::sequence::{GenerateParams, Sequence, SequenceError};
@@ -327,7 +327,7 @@ impl Prepared {
         }
         let thinking = self.thinking;
         let budget = self.options.reasoning_budget;
-        let replies = move || sequences.into_iter().map(|one| chat_reply_within(one, thinking, budget)).collect();
+        let replies = move || sequences.into_iter().map(|one| one.chat_reply_within(thinking, budget)).collect();
         // A reasoning budget encodes its closing text, which rebuilds the tokenizer's tables if they have been freed.
         Ok(if budget.is_some() { run_blocking(replies).await } else { replies() })
     }
@@ -336,7 +336,7 @@ impl Prepared {
         let mut params = self.params.clone();
         params.sampling.seed = params.sampling.seed.wrapping_add(index as u64);
         let tokenizer = self.meta.text.tokenizer.clone();
-        let sequence = lenient_sequence(self.tokens.clone(), params, limit.tokens(), tokenizer)?;
+        let sequence = Sequence::lenient(self.tokens.clone(), params, limit.tokens(), tokenizer)?;
         let mut sequence = sequence.with_penalty_window(self.options.penalty_window);
         if self.starts_text {
             sequence = sequence.starting_text();

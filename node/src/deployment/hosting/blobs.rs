@@ -31,7 +31,6 @@ use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use coel_transfer::exact::{mapped_tensors, verify_if_changed};
 use coel_transfer::fetch::{FetchError, Fetcher};
-use coel_transfer::internal::damaged_ids;
 use coel_transfer::sources::{BlobSource, Priority, Source, SourceFault};
 
 /// A part of the model at a precision.
@@ -216,7 +215,7 @@ impl HostingHandles {
             _ => wanted.slices.exact.id,
         };
         // Background work may hold the part's lock throughout a paced download, so lift the pacing while waiting.
-        let unpaced = (priority != Priority::Finer).then(|| coel_transfer::internal::unpaced(&self.fetcher));
+        let unpaced = (priority != Priority::Finer).then(|| self.fetcher.unpaced());
         let _claim = self.parts.claim(&claimed_id).await;
         drop(unpaced);
         let mut missing = Vec::new();
@@ -293,7 +292,7 @@ impl PartStore {
 
     /// Adds a blob to the [corrupt](Self::corrupt) ones, if the fetcher has found wrong bytes in it.
     pub(super) async fn note_corruption(&self, entry: &BlobEntry) {
-        if damaged_ids(&self.fetcher).contains(&entry.id) {
+        if self.fetcher.damaged_ids().contains(&entry.id) {
             let blobs = self.blobs.clone();
             let owned = entry.clone();
             if run_blocking(move || is_corrupt(&blobs, &owned)).await {

@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use coel_store::internal::{blob_changes, standing};
 use coel_store::{BlobId, Blobs, Holdings, Manifest};
 use coel_transfer::fetch::Fetcher;
-use coel_transfer::internal::damaged_ids;
 use tokio::sync::watch;
 
 use crate::base::memo::Version;
@@ -37,7 +36,7 @@ pub(super) struct Found {
 impl Found {
     fn scan(meta: &ModelMeta, blobs: &Blobs, fetcher: &Fetcher) -> Self {
         let changes = blob_changes(blobs);
-        let damaged = damaged_ids(fetcher);
+        let damaged = fetcher.damaged_ids();
         let manifest = &meta.manifest;
         let (is_complete, holds) = fetcher.inventory(meta.id, manifest);
         let expected: Vec<_> =
@@ -81,7 +80,7 @@ impl Inventory {
         let current = latest.take().filter(|found| {
             found.manifest == Version::of(&meta.manifest)
                 && found.is_current()
-                && found.damaged == damaged_ids(fetcher)
+                && found.damaged == fetcher.damaged_ids()
                 && sample(&found.expected, *turn).all(|id| {
                     let now = standing(blobs, id);
                     let was_counted = !found.gone.contains(id);

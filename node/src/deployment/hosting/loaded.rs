@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-use coel_model::internal::failed_reads;
 use coel_model::nn::rounding::WireMode;
 use coel_model::serve::engine::Engine;
 use coel_placement::internal::PagingForecast;
@@ -367,7 +366,7 @@ impl Loaded {
 
     /// A number that changes when reads of further paged experts have failed.
     pub(super) fn failed_reads(&self) -> u64 {
-        self.0.engines.borrow().values().map(|model| failed_reads(&model.engine)).sum()
+        self.0.engines.borrow().values().map(|model| model.engine.failed_reads()).sum()
     }
 
     pub(super) fn hosted(&self) -> Vec<Hosted> {

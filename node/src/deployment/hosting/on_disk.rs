@@ -36,7 +36,7 @@ impl HostingHandles {
             }
         }
         let pinned = self.blobs.pin(ids);
-        let _unpaced = coel_transfer::internal::unpaced(&self.fetcher);
+        let _unpaced = self.fetcher.unpaced();
         // Verification is CPU-bound, so it runs one part at a time. Only downloads run concurrently.
         let checks = tokio::sync::Semaphore::new(1);
         let fetches: Vec<_> = parts.iter().map(|part| self.fetch_verified(meta, part, &checks, progress)).collect();

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use coel_placement::internal::Sources;
 use coel_store::{Layout, ModelId, Pending, Precision, Update};
-use coel_transfer::internal::unpaced;
 use coel_transfer::sources::Priority;
 use futures::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
@@ -55,7 +54,7 @@ impl HostingHandles {
             }
         };
         let _ = timeout(PACED_MAX, awaited).await;
-        let _unpaced = unpaced(&self.fetcher);
+        let _unpaced = self.fetcher.unpaced();
         std::future::pending().await
     }
 

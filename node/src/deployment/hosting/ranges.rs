@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use coel_cloud::{Location, LocationError};
 use coel_model::weights::parts::PartKind;
-use coel_placement::internal::expert_position;
 use coel_store::internal::{Ladder, Nesting, Rung};
 use coel_store::{BlobEntry, BlobId, ModelId, Precision};
 use coel_transfer::fetch::FetchError;
@@ -100,7 +99,7 @@ pub(super) fn pending<'a>(meta: &'a ModelMeta, kind: &PartKind, rung: Precision)
         PartKind::Trunk { name } => trunk.iter().position(|it| it.name == *name).map(|at| (at, &trunk[at].slices))?,
         PartKind::Expert(expert) => {
             let expert = ids::to_store(*expert);
-            (trunk.len() + expert_position(&meta.sizes, expert)?, experts.get(&expert)?)
+            (trunk.len() + meta.sizes.expert_position(expert)?, experts.get(&expert)?)
         }
     };
     let (rung, _) = Nesting::Separate.nearest(slices, rung);

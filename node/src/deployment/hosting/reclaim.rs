@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use coel_base::internal::{MemoryLedger, MemoryUse};
-use coel_model::internal::{Tallied, Tally, tokenizer_memory};
+use coel_model::internal::{Tallied, Tally};
 use coel_placement::internal::encoders::sufficient_budget;
 use tokio::sync::Notify;
 
@@ -152,7 +152,7 @@ async fn free_idle_tokenizers(view: &MeshView, loans: &Loans, is_short: bool) ->
     let mut built: Vec<_> = state
         .chat_models()
         .filter_map(|model| view.model_meta(model))
-        .filter_map(|meta| Some((tokenizer_memory::idle_since(&meta.text, now)?, meta)))
+        .filter_map(|meta| Some((meta.text.tokenizer.idle_since(now)?, meta)))
         .collect();
     built.sort_by_key(|(since, _)| *since);
     let last_used = built.last().map(|(_, meta)| meta.id);
@@ -161,7 +161,7 @@ async fn free_idle_tokenizers(view: &MeshView, loans: &Loans, is_short: bool) ->
         let is_loaded = state.resident(meta.id).is_some();
         let was_used_last = Some(meta.id) == last_used;
         if frees_tables(now - since, is_loaded, was_used_last, Shortage::of(loans, is_short)) {
-            run_blocking(move || tokenizer_memory::free_tables(&meta.text)).await;
+            run_blocking(move || meta.text.free_tables()).await;
         } else {
             has_tables = true;
         }

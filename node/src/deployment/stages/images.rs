@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coel_gossip::{Frame, FrameStream, Incoming, Protocol};
-use coel_model::internal::{ImageLayout, ImageReply, ImageRows, ImageSource, ImageSpan, ImageStyle, with_images};
+use coel_model::internal::{ImageLayout, ImageReply, ImageRows, ImageSource, ImageSpan, ImageStyle};
 use coel_model::serve::session::SessionOptions;
 use coel_os::sync::lock;
 use coel_pipeline::internal::{Images, Span};
@@ -85,7 +85,7 @@ impl Stages {
             runtime: Handle::current(),
             charge: Arc::default(),
         };
-        with_images(options, layout.style(), layout.spans().into(), Arc::new(source)).map_err(Fault::Internal)
+        options.with_images(layout.style(), layout.spans().into(), Arc::new(source)).map_err(Fault::Internal)
     }
 }
 

@@ -8,10 +8,7 @@ use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use coel_model::internal::PromptWatch;
-use coel_pipeline::internal::{
-    Images, keep_off_disk, note_computed, note_held, note_position, note_progress, occupancy, place, position, prefer,
-    set_images, set_open_ended,
-};
+use coel_pipeline::internal::{Images, occupancy};
 use coel_pipeline::{
     AdapterVersion, Advance, Body, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Message, Outcome, Reply,
     RequestId, Route, Serving, SessionKey, Settings, Topology,
@@ -105,29 +102,29 @@ impl Locked<'_> {
     }
 
     pub fn keep_off_disk(&mut self, id: RequestId) {
-        keep_off_disk(&mut self.board.entry, id);
+        self.board.entry.keep_off_disk(id);
     }
 
     pub fn set_open_ended(&mut self, id: RequestId) {
-        set_open_ended(&mut self.board.entry, id);
+        self.board.entry.set_open_ended(id);
     }
 
     pub fn set_images(&mut self, id: RequestId, images: Images) {
-        set_images(&mut self.board.entry, id, images.into());
+        self.board.entry.set_images(id, images.into());
     }
 
     pub fn note_held(&mut self, id: RequestId, held: BTreeMap<Slot, usize>, preferred: &[Slot]) {
-        note_held(&mut self.board.entry, id, held);
-        prefer(&mut self.board.entry, id, preferred.to_vec());
+        self.board.entry.note_held(id, held);
+        self.board.entry.prefer(id, preferred.to_vec());
     }
 
     pub fn position(&self, id: RequestId) -> Option<usize> {
-        position(&self.board.entry, id)
+        self.board.entry.position(id)
     }
 
     pub fn place(&mut self, id: RequestId, tokens: &[u32], moves: u32, outdone: CancellationToken) -> Option<Route> {
         self.board.outdone.insert(id, outdone);
-        place(&mut self.board.entry, id, tokens, moves, self.now)
+        self.board.entry.place(id, tokens, moves, self.now)
     }
 
     pub fn follow_session(&mut self, id: RequestId, watch: PromptWatch) {
@@ -135,7 +132,7 @@ impl Locked<'_> {
     }
 
     pub fn note_computed(&mut self, id: RequestId, position: usize, tokens: &[u32]) {
-        note_computed(&mut self.board.entry, id, position, tokens);
+        self.board.entry.note_computed(id, position, tokens);
     }
 
     /// Starts an advance. If it cancels earlier ones, the caller must drop their receivers first.
@@ -239,14 +236,14 @@ impl Locked<'_> {
     pub fn tick(&mut self) -> bool {
         let Switchboard { entry, watches, .. } = &mut *self.board;
         for (&id, watch) in watches.iter() {
-            note_position(entry, id, watch.position().unwrap_or(0));
+            entry.note_position(id, watch.position().unwrap_or(0));
         }
         self.step_entry(Entry::tick);
         self.step_hosts(Host::tick);
         for Hosted { host, workers, .. } in self.board.hosts.values_mut() {
             for (session, worker) in workers.iter() {
                 if let Some(position) = worker.position() {
-                    note_progress(host, *session, position);
+                    host.note_progress(*session, position);
                 }
             }
         }

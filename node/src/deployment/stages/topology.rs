@@ -54,7 +54,7 @@ pub(crate) fn route(view: &MeshView, loaded: &Loaded, model: ModelId) -> Result<
 
 /// The current KV capacity of the largest route, in tokens.
 pub(crate) fn kv_tokens_max(view: &MeshView, loaded: &Loaded, model: ModelId) -> Option<usize> {
-    coel_pipeline::internal::context(&of_model(view, loaded, model))
+    of_model(view, loaded, model).context()
 }
 
 pub(super) fn of_served_model(view: &MeshView, loaded: &Loaded) -> Topology {

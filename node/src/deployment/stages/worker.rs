@@ -11,9 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::{
-    ImageLayout, PromptWatch, Provenance, memory_only, outgrowing_pool, streamed_bytes, with_turns, with_watch,
-};
+use coel_model::internal::{ImageLayout, PromptWatch, Provenance};
 use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::serve::Advanced;
 use coel_model::serve::engine::EngineError;
@@ -230,7 +228,7 @@ impl Work {
 
     /// See [`Outcome::paged_rows`].
     fn paged_rows(&self, model: &LoadedModel) -> usize {
-        let Some(bytes) = streamed_bytes(&model.engine) else { return 0 };
+        let Some(bytes) = model.engine.streamed_bytes() else { return 0 };
         let node = &self.stages.0.node;
         let bytes_s = node.view.offer().disk_bytes_s().map_or(DISK_BYTES_S, |bytes_s| bytes_s.max(1) as f64);
         let row_us = profile::of(&node.view, &node.loaded, self.device, model).prefill_us.max(1);
@@ -255,7 +253,7 @@ impl Work {
         }
         let mut kv = self.stages.0.node.loaded.hold_kv();
         let capacity = job.capacity.min(growth.reachable(engine)).min(model.meta.config.max_position_embeddings);
-        if coel_pipeline::internal::is_open_ended(&job) {
+        if job.is_open_ended() {
             kv.set_open_ended(job.tokens.len(), capacity);
         } else {
             kv.set(capacity);
@@ -265,17 +263,17 @@ impl Work {
         let session = match self.session.take().filter(|session| session.capacity() >= capacity) {
             Some(session) => session,
             None => {
-                let options = with_turns(SessionOptions::default(), &model.meta.text, &job.tokens);
-                let options = with_watch(options, self.watch.clone());
+                let options = SessionOptions::default().with_turns(model.meta.text.turns(&job.tokens));
+                let options = options.with_watch(self.watch.clone());
                 let mut options = self.stages.with_images(options, &job)?;
                 if !job.may_store {
-                    options = memory_only(options);
+                    options = options.memory_only();
                 }
                 if let Some(version) = job.adapter {
                     let adapter = self.stages.0.node.loaded.adapters().load(BlobId(version), engine.layers()).await;
                     options.adapter = Some(adapter.map_err(|error| Fault::Internal(error.to_string()))?);
                 }
-                engine.open_stage_with(capacity, job.priority, outgrowing_pool(options)).map_err(engine_fault)?
+                engine.open_stage_with(capacity, job.priority, options.outgrowing_pool()).map_err(engine_fault)?
             }
         };
         let paged_rows = self.paged_rows(model);

@@ -25,7 +25,6 @@ use coel_model::weights::internal::table_layer;
 use coel_model::weights::parts::{Part, PartKind};
 use coel_model::weights::slicing::Digest;
 use coel_os::sync::lock;
-use coel_placement::internal::can_serve_alone_in_place;
 use coel_store::internal::{Preload, PreloadHasher};
 use coel_store::{BlobEntry, BlobId, cbor};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -119,7 +118,7 @@ impl Ahead {
             own,
             peers,
             preload: Preload::of(&importer.blobs).clone(),
-            pace: Mutex::new(Pace::new(can_serve_alone_in_place(&mesh, &sizes), Instant::now())),
+            pace: Mutex::new(Pace::new(mesh.can_serve_alone_in_place(&sizes), Instant::now())),
             stopping: importer.stopping.clone(),
             is_idle: gossip.status().is_none_or(|status| status.compute == u8::MAX),
             _session: Some(Session::begin(importer)),

@@ -3,8 +3,6 @@
 //! When Raft misses the leader's heartbeat, gossip probes the leader. Raft is told which members gossip has marked
 //! down, including the leader.
 
-use coel_store::internal::set_down;
-
 use crate::base::ids;
 use crate::mesh::MeshView;
 
@@ -17,7 +15,7 @@ pub async fn follow(view: MeshView) {
         peers.borrow_and_update();
         let known = *leader.borrow_and_update();
         let down = view.down();
-        set_down(view.log(), &down);
+        view.log().set_down(&down);
         if let Some(gone) = known.filter(|leader| down.contains(leader)) {
             view.log().suspect(gone);
         }

@@ -12,7 +12,7 @@ use std::ops::Range;
 use std::time::Instant;
 
 use coel_model::internal::at_compute_priority;
-use coel_placement::internal::{PlanFacts, plan_members, plan_model, stays_idle, take_explanation};
+use coel_placement::internal::PlanFacts;
 use coel_store::{Command, Epoch, Move, NodeId, Outcome, Stages, Update};
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -76,18 +76,18 @@ struct Planner {
 impl Planner {
     fn decide_members(&mut self, facts: &PlanFacts) -> Decisions {
         let mut decisions = Decisions::default();
-        decisions.effects = plan_members(&mut self.leader, facts, Instant::now());
+        decisions.effects = self.leader.decide_membership(facts, Instant::now());
         decisions
     }
 
     /// Plans the model if a step is due. Effects on the membership are left to that driver.
     async fn decide_placement(&mut self, view: &MeshView, facts: PlanFacts) -> Decisions {
-        if !self.backoff.is_due(&facts, Instant::now()) || stays_idle(&mut self.leader, &facts, Instant::now()) {
+        if !self.backoff.is_due(&facts, Instant::now()) || self.leader.stays_idle(&facts, Instant::now()) {
             return Decisions::default();
         }
         let shares_cpu = facts.leads() && competes_with_requests(view);
         let mut decisions = self.plan_on_blocking_thread(facts, shares_cpu).await;
-        if let Some(explanation) = take_explanation(&mut self.leader) {
+        if let Some(explanation) = self.leader.take_explanation() {
             tracing::debug!("planned {explanation}");
         }
         decisions.effects.retain(|effect| !matches!(effect, Effect::ReconcileVoters(_) | Effect::Forget(_)));
@@ -100,7 +100,7 @@ impl Planner {
     async fn plan_on_blocking_thread(&mut self, facts: PlanFacts, shares_cpu: bool) -> Decisions {
         let mut leader = std::mem::take(&mut self.leader);
         let (leader, decisions) = run_blocking(move || {
-            let mut plan = || plan_model(&mut leader, &facts, Instant::now());
+            let mut plan = || leader.decide(&facts, Instant::now());
             let decisions = if shares_cpu { at_compute_priority(plan) } else { plan() };
             (leader, decisions)
         })

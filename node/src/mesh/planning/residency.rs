@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_gossip::{Liveness, PeerId};
-use coel_placement::internal::plan_residency;
 use coel_store::internal::MeshState;
 use coel_store::{ModelId, NodeId};
 use tokio::sync::watch::Receiver;
@@ -49,7 +48,7 @@ async fn plan(view: &MeshView) {
         let revision = facts.state.revision;
         let step;
         (planner, step) = run_blocking(move || {
-            let step = plan_residency(&mut planner, &facts, Instant::now());
+            let step = planner.decide(&facts, Instant::now());
             (planner, step)
         })
         .await;

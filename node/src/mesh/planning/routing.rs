@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use coel_gossip::{Frame, Incoming, Protocol};
 use coel_model::serve::engine::Engine;
-use coel_placement::internal::{is_routing_timed, routing_base, routing_update};
+use coel_placement::internal::routing_base;
 use coel_store::{ModelId, NodeId, cbor};
 use tracing::{info, warn};
 
@@ -132,11 +132,11 @@ async fn commit(own: &OwnMeasurements) {
         let update;
         (tracker, update) = run_blocking(move || {
             let windows: Vec<_> = windows.iter().map(Arc::as_ref).collect();
-            let update = routing_update(&mut tracker, &facts, &windows, now);
+            let update = tracker.propose(&facts, &windows, now);
             (tracker, update)
         })
         .await;
-        recheck_at = is_routing_timed(&mut tracker, now).then_some(now + RECHECK);
+        recheck_at = tracker.is_timed(now).then_some(now + RECHECK);
         let Some(update) = update else { continue };
         // Decide again in the next period, even if the update fails and the inputs stay the same.
         last_inputs = None;

@@ -134,7 +134,7 @@ impl EncoderStore {
     }
 
     async fn download(&self, model: ModelId, entry: &EncoderEntry) -> Result<(), FetchError> {
-        let _unpaced = coel_transfer::internal::unpaced(&self.fetcher);
+        let _unpaced = self.fetcher.unpaced();
         let sources = self.sources(model, entry);
         Disk::of(&self.view, self.blobs.clone(), self.fetcher.clone()).make_room(None, entry.weights.bytes).await;
         let fetched = self.fetcher.replace(self.describe(model), &entry.weights, &sources, Priority::Unserved).await;

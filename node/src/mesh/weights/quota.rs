@@ -11,7 +11,6 @@ use coel_gossip::PeerId;
 use coel_store::internal::MeshState;
 use coel_store::{BlobId, Blobs, Manifest, ModelId, NodeId, Precision, Update};
 use coel_transfer::fetch::Fetcher;
-use coel_transfer::internal::checked_by;
 use futures::future::join_all;
 use tracing::info;
 
@@ -301,7 +300,7 @@ impl Disk {
         let peer = ids::peer_id(&self.log().members.get(&node)?.peer)?;
         let mut changes = self.view.changes();
         let batches = ids.chunks(ids.len().div_ceil(CHECKS_AT_ONCE));
-        let asked = Vec::from_iter(batches.map(|batch| checked_by(&self.fetcher, peer, batch, promises)));
+        let asked = Vec::from_iter(batches.map(|batch| self.fetcher.checked_by(peer, batch, promises)));
         let gone = async {
             while self.view.is_staying(node) && !self.view.down().contains(&node) && changes.changed().await {}
         };

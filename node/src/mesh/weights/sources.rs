@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use coel_model::budget::inventory::range_needs;
 use coel_model::weights::parts::PartKind;
-use coel_placement::internal::expert_position;
 use coel_store::internal::{MeshState, Nesting};
 use coel_store::{Deployment, ExpertId, ModelId, NodeId, Slice, Slot, Stage};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Source, reads_cloud};
@@ -104,7 +103,7 @@ impl MeshView {
         expert: Option<(ExpertId, Slice)>,
     ) -> Vec<BlobSource> {
         let members = self.members(state, model);
-        let index = expert.and_then(|(expert, _)| expert_position(&self.registry().get(model)?.sizes, expert));
+        let index = expert.and_then(|(expert, _)| self.registry().get(model)?.sizes.expert_position(expert));
         let ranking = Ranking::new(state, model, expert, index);
         let labels = state.labels();
         let there = members.iter().filter(|(node, facts)| **node != self.node() && facts.liveness != Liveness::Down);

@@ -1,6 +1,5 @@
 //! How many changes of its load this node has gossiped since it started.
 
-use coel_gossip::internal::update_counts;
 use serde::{Deserialize, Serialize};
 
 use crate::mesh::MeshView;
@@ -14,7 +13,7 @@ pub(crate) struct GossipStatus {
 
 impl GossipStatus {
     pub fn of(view: &MeshView) -> Self {
-        let counts = update_counts(view.gossip());
+        let counts = view.gossip().update_counts();
         Self { updates_sent: counts.sent, updates_suppressed: counts.suppressed }
     }
 }

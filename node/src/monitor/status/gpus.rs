@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use coel_model::internal::{DraftModel, simpler_kernels};
+use coel_model::internal::DraftModel;
 use serde::{Deserialize, Serialize};
 
 use crate::deployment::Deployments;
@@ -38,7 +38,7 @@ impl GpuFallback {
         });
 
         let simpler = models.iter().flat_map(|deployment| deployment.loaded.engines()).filter_map(|model| {
-            let reason = simpler_kernels(&model.engine)?;
+            let reason = model.engine.simpler_kernels()?;
             let device = model.engine.device().to_string();
             Some(Self { uses: Some(device.clone()), device, model: name(model.meta.id), reason })
         });

@@ -64,7 +64,8 @@ pub enum ProposeError {
 
 impl ProposeError {
     /// The message, with the leader's label in place of its id.
-    pub(crate) fn labelled(&self, labels: &NodeLabels) -> String {
+    #[doc(hidden)]
+    pub fn labelled(&self, labels: &NodeLabels) -> String {
         match self {
             Self::Unreachable { leader, why } => leader_unavailable(*leader, why, labels),
             _ => self.to_string(),

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow};
-use coel_model::internal::lenient_text_model;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::serve::device::Device;
 use coel_model::serve::engine::{Engine, EngineOptions, block_on};
+use coel_model::text::model::TextModel;
 use coel_model::tools::local::LocalModel;
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::memory::WeightBytes;
@@ -29,7 +29,7 @@ pub(super) fn load(nodes: &[StoredModel], precisions: &Precisions, kv_tokens: us
         files.insert(name.clone(), pieces.iter().map(WeightBytes::as_slice).collect::<Vec<_>>().concat());
     }
     let spec = ModelSpec::from_bytes(files.get("config.json").context("the first node has no config.json")?)?;
-    let text = lenient_text_model(spec.config(), &files)?;
+    let text = TextModel::load(spec.config(), &files)?;
     let options = EngineOptions { kv_tokens, kv: KvPrecision::default(), ..EngineOptions::default() };
     let engine = Engine::start_with_spec(Device::Cpu, spec, options)?;
 

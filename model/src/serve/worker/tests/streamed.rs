@@ -6,7 +6,7 @@ use super::{
     families::{bench_of, prompt},
     *,
 };
-use crate::{internal::with_watch, nn::adapter::LoadedAdapter, serve::prompt_watch::PromptWatch};
+use crate::{nn::adapter::LoadedAdapter, serve::prompt_watch::PromptWatch};
 
 /// Moves the bench's experts to disk, behind a cache of `cache_bytes`.
 fn page(bench: &mut Bench, cache_bytes: u64) {
@@ -109,7 +109,7 @@ fn decode_overtakes_a_chunk_without_shortening_it() {
 /// The different positions that a prompt of `rows` reports, in order.
 fn reported_positions(bench: &mut Bench, rows: usize) -> Vec<usize> {
     let watch = PromptWatch::default();
-    let options = with_watch(bench.engine.session_options().clone(), watch.clone());
+    let options = bench.engine.session_options().clone().with_watch(watch.clone());
     let mut request = bench.ask(bench.engine.open_session_with(rows, options).unwrap(), &tokens(rows, 1));
     let mut positions = Vec::new();
     while poll(&mut request).is_none() {

@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 
-use coel_model::internal::{calls_form, try_unenforced};
 use coel_model::text::chat::{Conversation, Message};
 use coel_model::text::grammar::Form;
 use serde_json::{Map, Value, json};
@@ -159,7 +158,7 @@ impl Tools {
         };
         let wanted: Vec<_> = self.callable().filter(is_wanted).collect();
         let allows_several = self.several && self.choice == Choice::Required;
-        let Some(form) = calls_form(&wanted, allows_several) else {
+        let Some(form) = Form::calls(wanted.iter().copied(), allows_several) else {
             let message = match &self.choice {
                 Choice::Named(name) => {
                     format!("`tool_choice` names `{name}`, which is not among `tools`: add it there")
@@ -208,7 +207,7 @@ pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[&Valu
     if !has_strict_calls {
         return;
     }
-    let calls = calls_form(tools, true);
+    let calls = Form::calls(tools.iter().copied(), true);
     if let Some(calls) = calls
         && let Some(keywords) = unenforced(calls).await
     {
@@ -220,7 +219,7 @@ pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[&Valu
 /// The `coel.ignored` entries for a constraint's unenforced keywords; `None` if it cannot be compiled.
 async fn unenforced(form: Form) -> Option<Vec<Entry>> {
     let permits = if form.length() <= SHORT_SCHEMA_BYTES { &SHORT_SCHEMAS } else { &LONG_SCHEMAS };
-    let paths = run_with_permit(permits, move || try_unenforced(&form)).await?.ok()?;
+    let paths = run_with_permit(permits, move || form.try_unenforced()).await?.ok()?;
     Some(paths.iter().map(|path| Entry::not_enforced(path)).collect())
 }
 

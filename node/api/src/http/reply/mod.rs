@@ -19,7 +19,6 @@ mod responses;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
-use coel_model::internal::{finish_uncut, parsing_form};
 use coel_model::text::answer::{AnswerParser, Part};
 use coel_model::text::sequence::{Emitted, FinishReason};
 use coel_store::Precision;
@@ -194,7 +193,7 @@ impl Answer {
         let parser = callable.map(|mut callable| {
             callable.tools.append(&mut callable.withheld);
             let parser = AnswerParser::new(callable.tools).with_exact_arguments();
-            if callable.has_form { parsing_form(parser) } else { parser }
+            if callable.has_form { parser.with_form() } else { parser }
         });
         let reasoning = ReasoningCount::default();
         Self {
@@ -231,7 +230,7 @@ impl Answer {
     }
 
     fn finish(&mut self, reason: FinishReason) {
-        let finish = if reason == FinishReason::Stop { finish_uncut } else { AnswerParser::finish };
+        let finish = if reason == FinishReason::Stop { AnswerParser::finish_uncut } else { AnswerParser::finish };
         let rest = self.parser.as_mut().map(finish).unwrap_or_default();
         self.add(rest);
         self.finish = Some(reason);

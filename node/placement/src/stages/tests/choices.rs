@@ -333,7 +333,7 @@ fn lack_of_disk_space_is_reported_only_if_more_would_help() {
         let mut mesh = with_table(vec![with_space(2.0, 60); nodes]);
         let why = mesh.report.problem.clone().unwrap();
         assert!(why.contains("too little free disk space") && mesh.facts.state.placement.is_none(), "{why}");
-        let planned = crate::internal::proposal(&mesh.facts.with(&mesh.context), None, None, None);
+        let planned = Proposal::plan(&mesh.facts.with(&mesh.context), None, None, None);
         assert_eq!(planned.unwrap().0.problem, Some(why));
         mesh.start(2, with_space(2.0, 110));
         mesh.settle();

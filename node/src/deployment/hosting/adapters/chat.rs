@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use coel_adapters::stored::Manifest;
-use coel_model::internal::{token_named, with_chat_format};
 use coel_store::BlobId;
 
 use super::{AdapterError, Adapters};
@@ -23,13 +22,13 @@ impl Adapted {
         let Some(format) = &manifest.metadata.chat_format else {
             return Ok(Self { meta, warnings: Vec::new() });
         };
-        let text = with_chat_format(&meta.text, format).map_err(|why| {
+        let text = meta.text.with_chat_format(format).map_err(|why| {
             AdapterError::Unusable(format!(
                 "the adapter's chat template cannot be used: {why}. Import it with --chat-template FILE or --no-chat-template"
             ))
         })?;
         let warning = |name: &str| {
-            let token = format.special_tokens.get(name).filter(|token| token_named(&text, token).is_none())?;
+            let token = format.special_tokens.get(name).filter(|token| text.tokenizer.token_named(token).is_none())?;
             Some(format!("the model does not have the adapter's {name} {token:?}, and uses its own"))
         };
         let warnings = ["bos_token", "eos_token"].into_iter().filter_map(warning).collect();

@@ -223,7 +223,7 @@ impl Registry {
         let manifest = self.adapters.manifests().get(&version).cloned();
         let blobs = Vec::from_iter(manifest.iter().flat_map(|manifest| blobs_of(version, manifest)));
         for (peer, _) in self.node.view.members_there() {
-            let intact = coel_transfer::internal::checked_by(&self.node.fetcher, peer, &blobs, false).await;
+            let intact = self.node.fetcher.checked_by(peer, &blobs, false).await;
             if blobs.iter().all(|blob| intact.contains(blob)) {
                 return true;
             }

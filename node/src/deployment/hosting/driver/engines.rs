@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coel_base::internal::{Charge, MemoryUse};
-use coel_model::internal::{benchmark_bytes, compute_threads, select_except, set_foreground, with_slot_cut};
+use coel_model::internal::{benchmark_bytes, compute_threads, select_except, with_slot_cut};
 use coel_model::serve::device::{Device, DeviceError};
 use coel_model::serve::engine::{Engine, EngineError, EngineOptions};
 use coel_model::serve::scratch::gpu_memory;
@@ -153,7 +153,7 @@ impl Driver {
         let launch = move || Engine::start_with(device, spec, options, setup).inspect(|it| started.push(it.clone()));
         let engine = run_blocking(launch).await.map_err(failed)?;
         self.supervise(&engine, meta.id);
-        set_foreground(&engine, node.view.waiters().foreground(Need::Model(meta.id)));
+        engine.set_foreground(node.view.waiters().foreground(Need::Model(meta.id)));
         node.offer.set_kernels(index, coel_model::internal::kernels_name(engine.class()));
         engine.set_source((self.settings.source_for)(role.layers(sizes.spec())));
         engine.set_prompt_cache(node.view.prompt_cache().model(meta.id.0)).await.map_err(failed)?;

@@ -5,13 +5,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coel_model::internal::unreadable_experts;
 use coel_model::serve::engine::EngineError;
 use coel_model::weights::tensors::Tensors;
 use coel_store::internal::{MeshState, Nesting};
 use coel_store::{Blobs, ExpertId, Precision};
 use coel_transfer::exact::mapped_tensors;
-use coel_transfer::internal::verify_if_modified;
+use coel_transfer::exact::verify_if_modified;
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, stream};
 use tokio::time::timeout;
@@ -192,7 +191,7 @@ impl Driver {
     /// Drops the paged experts whose files have disappeared from the disk, or have failed a read.
     pub(super) async fn drop_missing(&self, model: &Hosted) -> Result<(), HostingError> {
         let (held, paged) = self.node.loaded.held_on(model.device);
-        let unreadable = unreadable_experts(&model.engine);
+        let unreadable = model.engine.unreadable_experts();
         for (&expert, &precision) in held.iter().filter(|(id, _)| unreadable.failed.contains(&ids::to_model(**id))) {
             self.verify_unreadable(&WantedPart::expert(&model.meta, expert, precision)?).await?;
         }

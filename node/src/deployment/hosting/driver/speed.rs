@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_model::internal::{benchmark_bytes, benchmark_wait_share, offload_benchmark};
+use coel_model::internal::benchmark_bytes;
 use coel_model::serve::engine::EngineError;
 use tokio::sync::Mutex;
 
@@ -35,8 +35,8 @@ impl Driver {
         let mut offer = DeviceOffer::default();
         offer.speed = Some(engine.measure_speed().await?.into());
         offer.set_prefill_speedup(engine.prefill_speedup());
-        offer.offload = offload_benchmark(engine).map(benchmark::offload_speeds);
-        offer.is_disturbed = self.has_outside_load() || benchmark_wait_share(engine) > WAIT_SHARE_MAX;
+        offer.offload = engine.offload_benchmark().map(benchmark::offload_speeds);
+        offer.is_disturbed = self.has_outside_load() || engine.benchmark_wait_share() > WAIT_SHARE_MAX;
         tracing::debug!(device, speed = ?offer.speed, is_disturbed = offer.is_disturbed, "benchmark");
         let mut run = Benchmark::new(engine.device(), offer.clone());
         if let Some(earlier) = earlier {

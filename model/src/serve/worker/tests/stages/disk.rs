@@ -8,7 +8,6 @@ use rand::seq::IndexedRandom;
 
 use super::*;
 use crate::{
-    internal::memory_only,
     nn::adapter::LoadedAdapter,
     serve::{disk::PromptCache, seeds, session::SessionOptions, verify::Verify},
 };
@@ -169,7 +168,7 @@ fn a_new_chat_restores_a_shared_system_prompt() {
             host.restart(splits);
             for engine in &mut host.engines {
                 block_on(engine.resize_kv(8 * CONTEXT)).unwrap();
-                *engine = engine.with_sessions(SessionOptions::default().with_turns(73, 73..120));
+                *engine = engine.with_sessions(SessionOptions::default().with_turns((73, 73..120)));
             }
             host.ask(&[text(73, 1), text(50, salt)].concat())
         });
@@ -254,7 +253,7 @@ fn drafts_of_the_mtp_layer_are_the_same_after_a_restart() {
 #[test]
 fn an_opted_out_request_writes_nothing() {
     let host = Host::of("qwen3_5-moe", &[]);
-    let mut private = host.engines[0].open_session_with(CONTEXT, memory_only(SessionOptions::default())).unwrap();
+    let mut private = host.engines[0].open_session_with(CONTEXT, SessionOptions::default().memory_only()).unwrap();
     block_on(private.advance(&text(88, 2), Want::Last)).unwrap();
     drop(private);
     host.flush();
