@@ -119,14 +119,6 @@ MOCK_INLINE int __clz(int x) { return x ? __builtin_clz(x) : 32; }
 MOCK_INLINE int __ffs(int x) { return __builtin_ffs(x); }
 MOCK_INLINE int __popc(unsigned x) { return __builtin_popcount(x); }
 
-// `sum` plus the dot product of four bytes of type A and four signed bytes.
-template <class A = signed char>
-MOCK_INLINE int __dp4a(int a, int b, int sum) {
-#pragma GCC unroll 4
-    for (int shift = 0; shift < 32; shift += 8) sum += A(a >> shift) * static_cast<signed char>(b >> shift);
-    return sum;
-}
-
 // 16-bit floats, for storage. Arithmetic converts them to float.
 
 struct __half {
@@ -203,6 +195,13 @@ MOCK_INLINE void convert_half(unsigned& word) {
     word = bits<unsigned>(float(bits<_Float16>(static_cast<unsigned short>(word))));
 }
 
+// Adds the dot product of four bytes of type A and four signed bytes to `sum`.
+template <class A, class Sum>
+MOCK_INLINE void dp4a(Sum& sum, unsigned a, unsigned b) {
+    sum += A(a) * static_cast<signed char>(b) + A(a >> 8) * static_cast<signed char>(b >> 8) +
+           A(a >> 16) * static_cast<signed char>(b >> 16) + A(a >> 24) * static_cast<signed char>(b >> 24);
+}
+
 // `mma.sync.aligned.m16n8k32.row.col.s32.u8.s8.s32`, or `.s8.s8` for a signed Byte.
 //
 // Lane 4g + t holds columns 4t to 4t + 3 of A in registers 0 (row g) and 1 (row g + 8), and the columns 16 further in
@@ -218,7 +217,7 @@ void mma(const unsigned (&a_and_b)[6], const unsigned (&c)[4], unsigned* const (
         for (unsigned word = 0; word < 8; word++) {
             unsigned a = all->words[4 * g + word % 4][word / 4 * 2 + index / 2];
             unsigned b = all->words[4 * column + word % 4][4 + word / 4];
-            sum = __dp4a<Byte>(a, b, sum);
+            dp4a<Byte>(sum, a, b);
         }
         *d[index] = sum;
     }

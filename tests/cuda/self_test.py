@@ -92,7 +92,8 @@ class Mock(unittest.TestCase):
 
     def test_a_dot_product_of_signed_bytes(self) -> None:
         expected = [t + -128 * 127 + -1 * -2 + 2 * -3 + 3 * 4 for t in range(THREADS)]
-        self.assert_computes("out[t] = __dp4a(0x80FF0203, 0x7FFEFD04, t);", expected)
+        dot = 'asm("dp4a.s32.s32 %0, %1, %2, %0;" : "+r"(t) : "r"(0x80FF0203), "r"(0x7FFEFD04));'
+        self.assert_computes(f"{dot}\nout[threadIdx.x] = t;", expected)
 
     def test_the_conversion_of_a_half(self) -> None:
         convert = 'asm("{.reg .b16 low, high; mov.b32 {low, high}, %0; cvt.f32.f16 %0, low;}" : "+r"(word));'

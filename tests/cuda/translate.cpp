@@ -19,6 +19,19 @@ void replace(std::string& text, const std::string& first, const std::string& las
     }
 }
 
+// Turns each `asm("INSTRUCTION ..." : "+r"(a) : "r"(b), ...);` into `function(a, b, ...);`.
+void replace_instruction(std::string& text, const std::string& instruction, const std::string& function) {
+    for (size_t at = 0; (at = text.find("asm(\"" + instruction, at)) != std::string::npos;) {
+        size_t end = text.find("));", at);
+        std::string operands;
+        for (size_t open = at; (open = text.find("\"(", open)) < end;) {
+            open += strlen("\"(");
+            operands += (operands.empty() ? "" : ", ") + text.substr(open, text.find(')', open) - open);
+        }
+        text.replace(at, end + 1 - at, function + "(" + operands);
+    }
+}
+
 Lines code_lines(const std::string& text) {
     Lines lines;
     for (size_t begin = 0, end; (end = text.find('\n', begin)) != std::string::npos; begin = end + 1) {
@@ -81,7 +94,8 @@ Translation translate(std::string source, const std::string& kernel, int capabil
     replace(source, "extern __shared__", "[];", "");
     // burn generates each kernel for several block sizes, which differ in nothing else.
     replace(source, "__launch_bounds__(", ")", "");
-    replace(source, "asm(\"{.reg .b16 low, high;", "cvt.f32.f16 %0, low;}\" : \"+r\"", "mock::convert_half(");
+    replace_instruction(source, "{.reg .b16 low, high; mov.b32 {low, high}, %0; cvt.f32.f16 ", "mock::convert_half");
+    replace_instruction(source, "dp4a.s32.s32 %0, %1, %2, %0;", "mock::dp4a<signed char>");
     if (capability >= 80) {
         std::string instruction = "asm volatile(\"mma.sync.aligned.m16n8k32.row.col.s32.";
         std::string operands = "({reg_a_0, reg_a_1, reg_a_2, reg_a_3, reg_b_0, reg_b_1}, "

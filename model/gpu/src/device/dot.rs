@@ -39,11 +39,12 @@ pub fn cuda_half_to_f32(bits: u32) -> u32 {
 fn emit(scope: &mut Scope, variables: [cubecl::ir::Variable; 3], language: Language) {
     let [a, b, sum] = variables.map(name);
     let statement = match language {
+        // NVRTC 12.0 to 12.2 declare the intrinsic `__dp4a`, but do not define it.
         Language::Cuda => format!(
             "#if defined(__CUDA_ARCH__) && __CUDA_ARCH__ < 610\n\
              for (int bit = 0; bit < 32; bit += 8) {sum} += int8({a} >> bit) * int8({b} >> bit);\n\
              #else\n\
-             {sum} = __dp4a(int({a}), int({b}), {sum});\n\
+             asm(\"dp4a.s32.s32 %0, %1, %2, %0;\" : \"+r\"({sum}) : \"r\"({a}), \"r\"({b}));\n\
              #endif"
         ),
         Language::Wgsl => format!("{sum} += dot4I8Packed({a}, {b});"),
