@@ -248,7 +248,7 @@ pub fn delta_rule(
     let head = CUBE_POS_Y as usize;
     let thread = CUBE_POS_X as usize * THREADS + UNIT_POS as usize;
     let lane = thread % lanes;
-    // All threads must reach the sums, so those beyond the matrix repeat its last column and store nothing.
+    // All threads must reach the sums, so those beyond the matrix compute its last column without the state.
     let is_inside = thread / lanes < value_dim;
     let column = min(thread / lanes, value_dim - 1usize);
     let span = CUBE_POS_Z as usize * SPAN_WORDS;
@@ -266,7 +266,7 @@ pub fn delta_rule(
     for index in 0..comptime!(key_dim / lanes) {
         state[index] = 0.0f32;
     }
-    if read != NONE {
+    if read != NONE && is_inside {
         #[unroll]
         for index in 0..comptime!(key_dim / lanes) {
             state[index] = pool[read as usize + within + index * lanes * value_dim];
