@@ -1,0 +1,186 @@
+"""Counts the instructions in the loops of kernels, in the machine code that NVRTC makes for `sm_86`.
+
+Usage: instructions.py SOURCE... Run it with a Python that has NVIDIA's wheels of NVRTC 12, the runtime and nvdisasm.
+For a file that the mock recorded, it prints every loop. For a folder of them, it checks the specialized matmuls.
+
+The count of a loop is the longest path through one iteration, on which a nested loop runs once. Predicated
+instructions count too. It is therefore an upper bound for a loop without nested ones.
+"""
+
+import argparse
+import ctypes
+import re
+import subprocess
+import sys
+import sysconfig
+import tempfile
+from collections import Counter
+from pathlib import Path
+from typing import NamedTuple
+
+NVIDIA = Path(sysconfig.get_path("purelib")) / "nvidia"
+# The most instructions of a specialized kernel: for `packed` per 32 weights, and for `packed_mma` per `mma`.
+LIMITS = {("packed", "Q4_K"): 100, ("packed_mma", "Q4_K"): 35}
+# A round of `packed` loads this many groups for each thread, and a group of one row takes this many `dp4a`.
+ROUND_GROUPS = 4
+GROUP_DOTS = 8
+
+
+class Instruction(NamedTuple):
+    opcode: str
+    # The indices of the instructions that may run next.
+    successors: list[int]
+
+
+class Loop(NamedTuple):
+    first: int
+    last: int
+    opcodes: Counter[str]
+
+    def contains(self, other: "Loop") -> bool:
+        return self != other and self.first <= other.first and other.last <= self.last
+
+
+def machine_code(source: Path) -> bytes:
+    """Compiles with CubeCL's options."""
+    libraries = NVIDIA / "cuda_nvrtc/lib"
+    ctypes.CDLL(str(next(libraries.glob("libnvrtc-builtins.so.*"))))
+    nvrtc = ctypes.CDLL(str(libraries / "libnvrtc.so.12"))
+    includes = [f"--include-path={NVIDIA}/{wheel}/include" for wheel in ("cuda_runtime", "cuda_nvcc")]
+    flags = ["--gpu-architecture=sm_86", *includes, "-lineinfo"]
+    options = (ctypes.c_char_p * len(flags))(*(flag.encode() for flag in flags))
+    program = ctypes.c_void_p()
+    nvrtc.nvrtcCreateProgram(ctypes.byref(program), source.read_bytes(), None, 0, None, None)
+    has_failed = nvrtc.nvrtcCompileProgram(program, len(options), options)
+    kind = "ProgramLog" if has_failed else "CUBIN"
+    size = ctypes.c_size_t()
+    nvrtc[f"nvrtcGet{kind}Size"](program, ctypes.byref(size))
+    output = ctypes.create_string_buffer(size.value)
+    nvrtc[f"nvrtcGet{kind}"](program, output)
+    nvrtc.nvrtcDestroyProgram(ctypes.byref(program))
+    if has_failed:
+        sys.exit(f"{source} does not compile:\n{output.value.decode()}")
+    return output.raw
+
+
+def disassemble(source: Path) -> str:
+    with tempfile.NamedTemporaryFile(suffix=".cubin") as file:
+        file.write(machine_code(source))
+        file.flush()
+        command = [str(NVIDIA / "cu13/bin/nvdisasm"), "--print-code", file.name]
+        return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+
+def parse(listing: str) -> list[Instruction]:
+    labels: dict[str, int] = {}
+    lines: list[re.Match[str]] = []
+    for line in listing.splitlines():
+        if label := re.match(r"(\.L\w+):", line):
+            labels[label[1]] = len(lines)
+        elif found := re.match(r"\s+/\*\w+\*/\s+(?P<predicate>@\S+ )?\s*(?P<opcode>[A-Z]\w+)(?P<rest>.*)", line):
+            lines.append(found)
+    code = []
+    for index, found in enumerate(lines):
+        # A call of a local label is a far jump. Other calls are of rare paths, such as those of a division.
+        is_jump = found["opcode"] in ("BRA", "BRX") or (found["opcode"] == "CALL" and "(.L" in found["rest"])
+        successors = [labels[label] for label in re.findall(r"\.L\w+", found["rest"])] if is_jump else []
+        is_conditional = found["predicate"] or (found["opcode"] == "BRA" and "," in found["rest"])
+        if is_conditional or not (is_jump or found["opcode"] in ("EXIT", "RET")):
+            successors.append(index + 1)
+        code.append(Instruction(found["opcode"], [successor for successor in successors if successor < len(lines)]))
+    return code
+
+
+def topological_order(code: list[Instruction]) -> list[int]:
+    """The reachable instructions, ordered so that only the jumps that close a loop go backwards."""
+    finished = []
+    seen = {0}
+    stack = [(0, iter(code[0].successors))]
+    while stack:
+        index, successors = stack[-1]
+        successor = next((each for each in successors if each not in seen), None)
+        if successor is None:
+            finished.append(index)
+            stack.pop()
+        else:
+            seen.add(successor)
+            stack.append((successor, iter(code[successor].successors)))
+    return finished[::-1]
+
+
+def loops(code: list[Instruction]) -> list[Loop]:
+    order = topological_order(code)
+    rank = {index: place for place, index in enumerate(order)}
+    closing = [(first, last) for last in order for first in code[last].successors if rank[first] <= rank[last]]
+    found = []
+    for first, last in sorted(closing):
+        longest = {first: Counter([code[first].opcode])}
+        for index in order[rank[first] : rank[last]]:
+            for successor in code[index].successors:
+                if index not in longest or rank[successor] <= rank[index]:
+                    continue
+                path = longest[index] + Counter([code[successor].opcode])
+                longest[successor] = max(longest.get(successor, path), path, key=Counter.total)
+        found.append(Loop(first, last, longest[last]))
+    return found
+
+
+def print_loops(source: Path) -> None:
+    code = parse(disassemble(source))
+    print(f"{source.name}: {len(code)} instructions")
+    found = loops(code)
+    for loop in found:
+        indent = "  " * (1 + sum(other.contains(loop) for other in found))
+        opcodes = ", ".join(f"{count} {opcode}" for opcode, count in loop.opcodes.most_common())
+        print(f"{indent}loop {loop.first} to {loop.last}: {loop.opcodes.total()} instructions ({opcodes})")
+
+
+def per_group(found: list[Loop]) -> float:
+    """The instructions of `packed` for 32 weights and one row, with their share of a round's loads."""
+    [outer, inner] = [loop for loop in found if loop.opcodes["IDP"]]
+    assert outer.contains(inner) and inner.opcodes["IDP"] == GROUP_DOTS
+    return inner.opcodes.total() + (outer.opcodes.total() - inner.opcodes.total()) / ROUND_GROUPS
+
+
+def per_mma(found: list[Loop]) -> float:
+    """The instructions of `packed_mma` for each `mma` of a full tile, with its loads and decoding."""
+    [loop] = [loop for loop in found if loop.opcodes["IMMA"]]
+    assert not any(loop.contains(other) for other in found)
+    return loop.opcodes.total() / loop.opcodes["IMMA"]
+
+
+def check_matmuls(folder: Path) -> bool:
+    """Prints the count of each specialized kernel, the highest among its variants. Returns whether all limits hold."""
+    counts: dict[tuple[str, str], float] = {}
+    # A file is NAME.FINGERPRINT.ARCHITECTURE.cu.
+    sources = {file.name.rsplit(".", 2)[0]: file for file in sorted(folder.glob("packed*.cu"))}
+    for source in sources.values():
+        text = source.read_text()
+        kernel = source.name.split(".")[0]
+        encoding = re.search(r"specialized for (\w+)", text)
+        is_for_several_rows = text.count('"dp4a.') > GROUP_DOTS
+        if not encoding or is_for_several_rows:
+            continue
+        found = loops(parse(disassemble(source)))
+        count = per_group(found) if kernel == "packed" else per_mma(found)
+        counts[kernel, encoding[1]] = max(count, counts.get((kernel, encoding[1]), 0))
+    for (kernel, name), count in sorted(counts.items()):
+        print(f"{kernel:11} {name:7} {count:5.1f} instructions per {'32 weights' if kernel == 'packed' else 'mma'}")
+    missed = [key for key, limit in LIMITS.items() if key not in counts or counts[key] > limit]
+    for kernel, name in missed:
+        print(f"{kernel} for {name} is missing, or exceeds its limit of {LIMITS[kernel, name]}")
+    return not missed
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("sources", type=Path, nargs="+")
+    for source in parser.parse_args().sources:
+        if not source.is_dir():
+            print_loops(source)
+        elif not check_matmuls(source):
+            sys.exit(1)
+
+
+if __name__ == "__main__":
+    main()
