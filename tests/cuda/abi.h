@@ -25,13 +25,16 @@ struct Thread {
     const unsigned* shared_offsets;
     // Waits for all running threads of the block. They must pass the same line.
     void (*sync_block)(int line);
-    // Waits for all running lanes of the warp, and returns what each of them passed.
+    // Waits for all running lanes of the warp, and returns what each of them passed. Only a call without registers,
+    // which is `__syncwarp`, orders their accesses to memory.
     const Exchange* (*exchange)(const void* registers, unsigned bytes);
 };
 
 struct Parameter {
     unsigned bytes;
     bool is_pointer, is_output;
+    // The size of what a pointer points to.
+    unsigned element_bytes;
 };
 
 struct Signature {

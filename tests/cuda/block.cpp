@@ -8,6 +8,8 @@
 #include <cstdlib>
 #include <cstring>
 
+#include "checker.h"
+
 #ifndef __x86_64__
 #error "the CUDA mock switches fibers on x86-64 only"
 #endif
@@ -89,7 +91,11 @@ void sync_block(int line) {
 const Exchange* exchange(const void* registers, unsigned bytes) {
     Exchange* all = filling;
     unsigned lane = current - warp_begin;
-    if (bytes > 0) memcpy(all->words[lane], registers, bytes);
+    if (bytes > 0) {
+        memcpy(all->words[lane], registers, bytes);
+    } else {
+        checker::pass_warp_barrier();
+    }
     all->lanes |= 1u << lane;
     suspend(State::AtWarpInstruction);
     return all;
@@ -143,6 +149,7 @@ const char* run_block(unsigned threads, bool backwards) {
             fiber->state = State::Ready;
         }
         if (line == 0) return nullptr;
+        checker::pass_barrier();
     }
 }
 
@@ -168,6 +175,7 @@ const char* run(const Launch& next) {
     uint64_t blocks = uint64_t(next.grid.x) * next.grid.y * next.grid.z;
     for (uint64_t block = 0; block < blocks; block++) {
         thread.block_idx = position(backwards ? blocks - 1 - block : block, next.grid);
+        checker::begin_block();
         // Shared memory starts as NaNs.
         memset(shared, 0xFF, next.shared_bytes);
         if (next.cooperative) {

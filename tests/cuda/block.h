@@ -16,6 +16,8 @@ struct Launch {
     unsigned shared_bytes;
     const unsigned* shared_offsets;
     void** arguments;
+    // Whether the last buffer holds the shapes and strides of tensors.
+    bool has_shapes;
 };
 
 // Returns null, or why the threads of a block cannot go on. Not reentrant.

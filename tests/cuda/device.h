@@ -11,6 +11,8 @@
 #define __grid_constant__
 #define __align__(bytes) __attribute__((aligned(bytes)))
 #define MOCK_INLINE inline __attribute__((always_inline))
+// For the emulation of a warp instruction, which touches only registers and would be slow under the checker.
+#define MOCK_UNCHECKED __attribute__((no_sanitize("thread", "undefined")))
 
 namespace mock {
 
@@ -44,11 +46,11 @@ MOCK_INLINE void call(void (*kernel)(Parameters...), void** arguments) {
 }
 
 template <class T>
-constexpr Parameter parameter = {sizeof(T), false, false};
+constexpr Parameter parameter = {sizeof(T), false, false, 0};
 template <class T>
-constexpr Parameter parameter<T*> = {sizeof(T*), true, true};
+constexpr Parameter parameter<T*> = {sizeof(T*), true, true, sizeof(T)};
 template <class T>
-constexpr Parameter parameter<const T*> = {sizeof(T*), true, false};
+constexpr Parameter parameter<const T*> = {sizeof(T*), true, false, sizeof(T)};
 
 // CubeCL's metadata starts with the length of each buffer.
 template <class T, class = void>
@@ -208,7 +210,7 @@ MOCK_INLINE void dp4a(Sum& sum, unsigned a, unsigned b) {
 // registers 2 and 3. It holds the same two ranges of column g of B. Its sums are columns 2t and 2t + 1 of rows g and
 // g + 8.
 template <class Byte>
-void mma(const unsigned (&a_and_b)[6], const unsigned (&c)[4], unsigned* const (&d)[4]) {
+MOCK_UNCHECKED void mma(const unsigned (&a_and_b)[6], const unsigned (&c)[4], unsigned* const (&d)[4]) {
     const Exchange* all = thread.exchange(a_and_b, sizeof a_and_b);
     if (all->lanes != ~0u) __builtin_trap();
     unsigned g = thread.lane / 4, t = thread.lane % 4;

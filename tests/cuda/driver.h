@@ -2,6 +2,7 @@
 #pragma once
 
 #include <atomic>
+#include <map>
 
 #include "common.h"
 
@@ -61,6 +62,9 @@ Result check_stream(void* stream);
 
 // The same for the allocation that `pointer` points into, if there is one.
 Result check_pointer(const char* pointer, const std::string& what);
+
+// The end of each allocation by its start, both with their guard pages.
+std::map<const char*, const char*> device_mappings();
 
 inline std::string field(const char* name, size_t value) {
     return std::string(" ") + name + "=" + std::to_string(value);

@@ -118,6 +118,15 @@ Result check_pointer(const char* pointer, const std::string& what) {
     return check_device(found->second.device, what);
 }
 
+std::map<const char*, const char*> device_mappings() {
+    std::lock_guard lock(mutex);
+    std::map<const char*, const char*> ends;
+    for (const auto& [begin, allocation] : allocations) {
+        ends[allocation.mapping] = allocation.mapping + allocation.mapped_bytes;
+    }
+    return ends;
+}
+
 EXPORT Result cuMemGetInfo_v2(size_t* free, size_t* total) {
     if (!has_context()) return INVALID_CONTEXT;
     std::lock_guard lock(mutex);

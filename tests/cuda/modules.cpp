@@ -6,6 +6,7 @@
 #include <mutex>
 
 #include "block.h"
+#include "checker.h"
 #include "replay.h"
 #include "streams.h"
 #include "translate.h"
@@ -15,9 +16,16 @@ namespace {
 
 // NVRTC also fuses multiply-adds. CubeCL reinterprets values through references, and narrows in braces.
 constexpr const char* COMPILE =
-    "gcc -x c++ -std=c++17 -O1 -fexpensive-optimizations -ffp-contract=fast -mfma -mf16c -fno-math-errno -fwrapv "
+    "gcc -x c++ -std=c++17 -c -ffp-contract=fast -mfma -mf16c -fno-math-errno -fwrapv "
     "-fno-strict-aliasing -fno-exceptions -fno-asynchronous-unwind-tables -w -Wno-narrowing -fmax-errors=5 -pipe "
-    "-fPIC -fvisibility=hidden -shared -nostartfiles -include \"$MOCK_CUDA_HOME/device.h\"";
+    "-fPIC -fvisibility=hidden -include \"$MOCK_CUDA_HOME/device.h\"";
+constexpr const char* PLAIN = " -O1 -fexpensive-optimizations";
+// More optimization would move or drop accesses before they are instrumented.
+constexpr const char* CHECKED =
+    " -Og -fsanitize=thread,alignment,bounds,shift-exponent --param tsan-instrument-func-entry-exit=0";
+// A step of its own, so that the sanitizers' hooks are the driver's and not gcc's.
+constexpr const char* LINK = "gcc -shared -nostartfiles";
+constexpr const char* LIBRARIES = " \"$MOCK_CUDA_HOME/driver/libcuda.so.1\" -lm";
 
 struct Module {
     int device;
@@ -31,6 +39,7 @@ struct Function {
     bool cooperative;
     // Kernels without floats move data or sort it, so a replay runs them.
     bool has_floats;
+    bool has_shapes;
     std::vector<unsigned> shared_offsets;
     // A launch that needs more shared memory than this has to ask first.
     unsigned shared_bytes = 48 << 10;
@@ -46,12 +55,16 @@ bool is_corrupt(const std::string& name) { return is_named("MOCK_CUDA_CORRUPT", 
 // The compiled kernel, or null.
 const Kernel* compile(const Translation& translation, const std::string& name) {
     std::string id = translation.fingerprint + (is_corrupt(name) ? "-corrupt" : "");
+    if (checker::is_on()) id += "-checked";
     std::string stem = setting("MOCK_CUDA_HOME") + "/kernels/" + id, library = stem + ".so";
     if (!exists(library)) {
         publish(stem + ".cpp", translation.text);
         std::string file = "\"$MOCK_CUDA_HOME\"/kernels/" + id, draft = file + ".$$.so";
-        std::string command = COMPILE + std::string(is_corrupt(name) ? " -DMOCK_CORRUPT " : " ") + file + ".cpp";
-        command += " -lm -o " + draft + " && mv " + draft + " " + file + ".so";
+        std::string object = file + ".$$.o";
+        std::string command = std::string(COMPILE) + (checker::is_on() ? CHECKED : PLAIN);
+        command += (is_corrupt(name) ? " -DMOCK_CORRUPT " : " ") + file + ".cpp -o " + object;
+        command += std::string(" && ") + LINK + " " + object + LIBRARIES + " -o " + draft;
+        command += " && rm " + object + " && mv " + draft + " " + file + ".so";
         if (system(command.c_str()) != 0) return nullptr;
     }
     void* handle = dlopen(library.c_str(), RTLD_NOW);
@@ -92,12 +105,16 @@ Result execute(const Function& function, Dim3 grid, Dim3 block, unsigned shared_
     std::vector<void*> pointers;
     for (auto& argument : arguments) pointers.push_back(argument.data());
     Launch launch = {function.kernel, function.cooperative, grid, block, shared_bytes,
-                     function.shared_offsets.data(), pointers.data()};
+                     function.shared_offsets.data(), pointers.data(), function.has_shapes};
     if (function.has_floats && is_replaying()) return replay(function.name, launch);
     running = &function;
+    checker::begin_launch(launch);
     const char* stuck = run(launch);
+    std::set<std::string> findings = checker::end_launch();
     running = nullptr;
-    return stuck ? fault(LAUNCH_FAILED, function.name + ": " + stuck) : SUCCESS;
+    if (stuck) findings.insert(stuck);
+    for (const std::string& finding : findings) fault(LAUNCH_FAILED, function.name + ": " + finding);
+    return findings.empty() ? SUCCESS : LAUNCH_FAILED;
 }
 
 }  // namespace
@@ -130,8 +147,9 @@ EXPORT Result cuModuleGetFunction(Function** function, Module* module, const cha
     const Kernel* kernel = compile(translation, name);
     if (!kernel) return fault(INVALID_PTX, std::string(name) + " does not compile with the mock's device.h");
     bool has_floats = translation.text.find("float", translation.text.find("__global__")) != std::string::npos;
-    *function =
-        new Function{module->device, name, *kernel, translation.cooperative, has_floats, translation.shared_offsets};
+    bool has_shapes = source.find("dynamic_meta") != std::string::npos;
+    *function = new Function{module->device, name, *kernel, translation.cooperative, has_floats, has_shapes,
+                             translation.shared_offsets};
     return SUCCESS;
 }
 

@@ -46,9 +46,11 @@ def load(name: str, parameters: str, body: str) -> c_void_p:
     return create("cuModuleGetFunction", create("cuModuleLoadData", ptx), name.encode())
 
 
-def start(function: c_void_p, *arguments: "c_void_p | ctypes.Array[ctypes.c_int]", blocks: int = 1) -> None:
+def start(
+    function: c_void_p, *arguments: "c_void_p | ctypes.Array[ctypes.c_int]", blocks: int = 1, shared_bytes: int = 0
+) -> None:
     pointers = (c_void_p * len(arguments))(*map(ctypes.addressof, arguments))
-    call("cuLaunchKernel", function, blocks, 1, 1, THREADS, 1, 1, 0, None, pointers, None)
+    call("cuLaunchKernel", function, blocks, 1, 1, THREADS, 1, 1, shared_bytes, None, pointers, None)
 
 
 def read(buffer: c_void_p) -> list[int]:
@@ -67,6 +69,65 @@ def launch(body: str) -> None:
     start(function, out)
     begin("copy")
     print(*read(out))
+
+
+def launch_checked(body: str) -> None:
+    """Runs two blocks with 100 words of `shared` memory. `in` and `out` have 40 words, in one allocation."""
+    begin("all")
+    prologue = "int* shared = reinterpret_cast<int*>(\n&dynamic_shared_mem[0]);\nint b = blockIdx.x;\n"
+    function = load("kernel", "const int* in, int* out, const info_st info", prologue + body)
+    memory = create("cuMemAlloc_v2", SIZE)
+    out = c_void_p((memory.value or 0) + 4 * int(os.environ.get("OUT_AT", "64")))
+    start(function, memory, out, Words(0, 0, 40, 40), blocks=2, shared_bytes=400)
+    read(memory)
+
+
+class Checker(unittest.TestCase):
+    def assert_finds(self, body: str, finding: str | None, **settings: str) -> None:
+        environment = os.environ | settings | {"MOCK_CUDA_CHECK": "1"}
+        command = [sys.executable, __file__, "--launch-checked", body]
+        done = subprocess.run(command, check=False, env=environment, capture_output=True, text=True, timeout=120)
+        self.assertEqual(done.returncode != 0, finding is not None, f"{body}\n{done.stderr}")
+        self.assertIn(finding or "", done.stderr)
+
+    def test_a_missing_barrier(self) -> None:
+        race = "a write races with a read in shared memory"
+        write = "if (t < 64) shared[t] = t;\n"
+        for other, barrier, finding in (
+            ("t ^ 32", "__syncthreads();", None),
+            ("t ^ 32", "", race),
+            ("t ^ 32", "__syncwarp();", race),
+            ("t ^ 1", "__syncwarp();", None),
+            ("t ^ 1", "__shfl_xor_sync(-1, t, 1);", race),
+        ):
+            self.assert_finds(f"{write}{barrier}\nif (t < 20) out[20 * b + t] = shared[{other}];", finding)
+
+    def test_a_write_after_the_reads_of_several_threads(self) -> None:
+        body = "if (t < 20) out[20 * b + t] = shared[0];\nif (t == 19) shared[0] = 1;"
+        self.assert_finds(body, "a write races with a read in shared memory")
+
+    def test_blocks_are_never_ordered(self) -> None:
+        body = "if (t == 0) out[b] = 1;\n__syncthreads();\nif (t == 0) out[2 + b] = out[1 - b];"
+        self.assert_finds(body, "a write races with a read in argument 1")
+
+    def test_racing_writes_must_have_one_value(self) -> None:
+        self.assert_finds("out[0] = 5;\nshared[0] = b;", None)
+        self.assert_finds("out[0] = b;", "a write races with a write in argument 1")
+        self.assert_finds("shared[0] = t == 127;", "a write races with a write in shared memory")
+
+    def test_bounds(self) -> None:
+        self.assert_finds("out[39] = in[39];\nshared[99] = 0;", None)
+        self.assert_finds("out[39] = in[40];", "a read outside every argument")
+        self.assert_finds("out[40] = 0;", "a write outside every output")
+        self.assert_finds("shared[100] = 0;", "an access outside shared memory")
+        self.assert_finds("int few[2] = {};\nout[0] = few[t % 3];", "an index outside a local array")
+        self.assert_finds("if (t == 32) out[b] = 1 << t;", "a shift out of range")
+        self.assert_finds("", "the output in argument 1 overlaps argument 0", OUT_AT="39")
+
+    def test_alignment(self) -> None:
+        body = "struct __align__(16) Quad { int a, b, c, d; };\nout[0] = reinterpret_cast<const Quad*>(in + AT)->b;"
+        self.assert_finds(body.replace("AT", "4"), None)
+        self.assert_finds(body.replace("AT", "2"), "a misaligned access")
 
 
 class Mock(unittest.TestCase):
@@ -191,6 +252,8 @@ class Streams(unittest.TestCase):
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--launch"]:
         launch(sys.argv[2])
+    elif sys.argv[1:2] == ["--launch-checked"]:
+        launch_checked(sys.argv[2])
     else:
         with tempfile.TemporaryDirectory() as folder:
             os.environ |= {f"MOCK_CUDA_{name}": f"{folder}/{name}" for name in ("REPLAY", "MARKS", "TRACE", "HOLD")}
