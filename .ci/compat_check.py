@@ -16,7 +16,10 @@ PRIVATE_ITEMS = "--document-private-items"
 
 # Replacements in private code that let a release compile with the current dependencies, and its tests with the current
 # `internal` modules: file, old text, new text.
+DRAFT_SETUP = ("model/tests/it/self_check.rs", "low_priority: false, budget", "yields: Default::default(), budget")
 PATCHES = {
+    "73a731f": [DRAFT_SETUP],
+    "ad11968": [DRAFT_SETUP],
     "2090dfa": [
         ("tests/sim/models/hosting.rs", "  Surroundings {", "  Surroundings { encoders: Default::default(),"),
         ("tests/sim/models/hosting.rs", "| Surroundings {", "| Surroundings { encoders: Default::default(),"),

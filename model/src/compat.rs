@@ -2,6 +2,9 @@
 
 #![allow(deprecated)]
 
+pub(crate) mod flat_config;
+pub(crate) mod options;
+
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Deserializer};

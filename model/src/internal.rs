@@ -13,32 +13,28 @@ pub use crate::serve::device::{
 };
 pub use crate::serve::images::{BIDIRECTIONAL_TOKENS_MAX, ImageReply, ImageSource, cache_tokens};
 pub use crate::serve::lineage::{Provenance, RemoteExpert, RemoteExperts, Tolerance, kernels_name};
+pub use crate::serve::options::EngineSettings;
 pub use crate::serve::pace::{OffloadBenchmark, benchmark_bytes};
 pub use crate::serve::prompt_watch::{LONG_MISS_TOKENS, Lookup, Obstacle, PromptWatch};
 pub use crate::serve::retention::PROMPT_MARGIN;
 pub use crate::serve::self_check::verdicts::{Verdict, recorded_verdicts};
-use crate::serve::setup::{EngineSetup, ExecutorKind};
+use crate::serve::setup::ExecutorKind;
 pub use crate::serve::state_pool::SNAPSHOT_GAIN_MIN;
 pub use crate::serve::unreadable::UnreadableExperts;
 pub use crate::speculation::draft_model::{DraftModel, DraftSetup, VocabularyMismatch};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};
 pub use crate::system::guest::{
-    Foreground, NICE_FAIR, NICE_LOW, Yields, at_compute_priority, compute_threads, favors_foreground, give_way,
-    set_cpu_use, threads_or_default,
+    Foreground, NICE_FAIR, NICE_LOW, Yields, at_compute_priority, favors_foreground, give_way, set_background_yields,
+    threads_or_default,
 };
 pub use crate::text::chat::replacement::{ChatFormatError, TemplateFileError, read_template, template_source};
 pub use crate::text::chat::sources::USER_TEMPLATE;
 pub use crate::text::embedding::{EmbeddingTokenizer, EmbeddingTokenizerError};
 pub use crate::text::images::{ChatImages, ImagePrompt, MissingPlaceholder, Vision};
 use crate::text::tokenizer::BREAK;
-use crate::tools::generate::{LocalError, LocalModel};
 pub use crate::tools::local::reply::Reply;
+pub use crate::tools::local::settings::{LocalSettings, Purpose};
 pub use crate::tools::survey::noise::REFERENCE_ERROR;
-
-/// `setup` with the smaller pool of recurrent state that `cut` describes.
-pub fn with_slot_cut(setup: EngineSetup, cut: Option<SlotCut>) -> EngineSetup {
-    EngineSetup { state_sessions_max: cut.map(|cut| cut.sessions), ..setup }
-}
 
 /// The [overhead](crate::budget::gpu::GpuMemory::overhead) of a model on a CUDA card of `card_bytes`.
 pub fn cuda_overhead_bytes(spec: &coel_weights::config::ModelSpec, card_bytes: u64) -> u64 {
@@ -65,25 +61,3 @@ pub fn without_breaks(prompt: &str) -> String {
 
 /// The error in each argument of a call that the parser has voided.
 pub const MALFORMED_CALL: &str = crate::text::answer::MALFORMED_CALL;
-
-/// Opens a local model, and also loads its MTP layer if it has one and there is enough memory.
-pub fn open_with_mtp(
-    dir: &std::path::Path,
-    options: &crate::tools::local::LocalOptions,
-    executor: ExecutorKind,
-    adapter: crate::nn::adapter::RowAdapter,
-) -> Result<LocalModel, LocalError> {
-    LocalModel::load(dir, options, executor, None, adapter, None, true)
-}
-
-/// Opens a local model for one reply. With `loads_mtp`, like [`open_with_mtp`].
-pub fn open_for_reply(
-    dir: &std::path::Path,
-    options: &crate::tools::local::LocalOptions,
-    executor: ExecutorKind,
-    adapter: crate::nn::adapter::RowAdapter,
-    reply: Reply,
-    loads_mtp: bool,
-) -> Result<LocalModel, LocalError> {
-    LocalModel::load(dir, options, executor, None, adapter, Some(reply), loads_mtp)
-}

@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 use coel_base::internal::shell_path;
 use coel_gossip::{Handle, Identity, Multiaddr, PeerId, StartError};
 use coel_model::internal::disk::PromptCache;
-use coel_model::internal::set_cpu_use;
+use coel_model::internal::set_background_yields;
 use coel_model::serve::device::{self, Device};
 use coel_model::serve::scratch::gpu_memory;
 use coel_model::weights::input::fault;
@@ -198,7 +198,7 @@ pub(crate) async fn run_until(
     NodeFile::remove(&data);
     raise_open_files();
     limit_free_heap(config.limits.memory_bytes);
-    set_cpu_use(config.threads, config.yields);
+    set_background_yields(config.engine.yields);
     // Open the prompt cache before anything else is written, so that it can free space on a full disk.
     let folder = data.clone();
     let cache_bytes = config.cache_disk_bytes;

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use coel_cloud::testing::Hub;
 use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::internal::mtp_part;
 use coel_store::{Precision, Split};
 use coel_testnet::client::Client;
 use coel_testnet::mesh::Mesh;
@@ -84,7 +83,7 @@ async fn a_pulled_layer_reaches_a_peer_and_stays_until_its_model_is_removed() {
     mesh.join(vec![on_hub("b")], &invite).await.unwrap();
     until(|| mesh.nodes().iter().all(has_loaded)).await;
 
-    let header = mtp_part(&Checkpoint::open(&model()).unwrap()).unwrap().header();
+    let header = Checkpoint::open(&model()).unwrap().mtp_part().unwrap().header();
     let entries = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     let has_blob = |node: &Node| {
         let mut files = entries(node.data().join("blobs")).flat_map(entries);

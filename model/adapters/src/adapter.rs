@@ -42,8 +42,8 @@ impl BaseModel {
         Self {
             architecture: spec.family().name().into(),
             layers: spec.layers().len(),
-            hidden_size: spec.config().hidden_size,
-            experts: spec.config().num_experts,
+            hidden_size: spec.hidden_size(),
+            experts: spec.num_experts(),
             shapes: hasher.finalize().to_hex()[..16].into(),
         }
     }

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, env, error::Error, path::Path, time::Instant};
 
 use coel_adapters::{LayerAdapter, Target as Matrix, internal::trunk_targets};
 use coel_autodiff::{Device, Keep, Label, Memory, Model, Target, look_up, pack, source};
-use coel_weights::{folder::ModelFolder, layout, slices::Precision, tensors::Tensors};
+use coel_weights::{folder::ModelFolder, slices::Precision, tensors::Tensors};
 
 const RANK: usize = 8;
 const SEQUENCE: usize = 128;
@@ -22,7 +22,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let steps: usize = argument(5, "2").parse()?;
     let spec = folder.spec();
     let device = Device::Cpu { threads: 0 };
-    let experts = layout::experts(spec.config()).map(|id| folder.expert(id, precision));
+    let experts = spec.experts().map(|id| folder.expert(id, precision));
     let tensors = Tensors::merge(experts.chain([folder.trunk(precision)]).collect::<Result<Vec<_>, _>>()?)?;
     let mut model = Model::open(spec, device, source(spec, tensors.clone()))?;
 
@@ -35,7 +35,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         adapter.entry(layer).or_default().initialize(spec, layer, matrices, RANK, 16.0, 0)?;
     }
     let pairs = TEXT.chunks_exact(2).map(|pair| u32::from(pair[0]) * 128 + u32::from(pair[1]));
-    let tokens: Vec<_> = pairs.map(|token| token % spec.config().vocab_size as u32).cycle().take(rows).collect();
+    let tokens: Vec<_> = pairs.map(|token| token % spec.vocab_size() as u32).cycle().take(rows).collect();
     let packed = pack(&tokens.chunks(SEQUENCE).collect::<Vec<_>>());
     let target = |(row, token): (usize, &u32)| Target { row, weight: 1.0, label: Label::Token(*token) };
     let targets: Vec<_> = packed.tokens.iter().rev().enumerate().map(target).collect();

@@ -37,7 +37,7 @@ pub fn input_width(spec: &ModelSpec, layers: Range<usize>) -> usize {
 }
 
 pub(crate) fn check_token(spec: &ModelSpec, token: u32) -> Result<(), Error> {
-    let vocab = spec.config().vocab_size;
+    let vocab = spec.vocab_size();
     require((token as usize) < vocab, || format!("token {token} is outside the model's vocabulary of {vocab}"))
 }
 

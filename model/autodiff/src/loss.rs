@@ -52,7 +52,7 @@ pub struct Loss {
 
 /// Targets in a chunk, for a batch of `rows` rows.
 pub(crate) fn chunk_rows(spec: &ModelSpec, rows: usize) -> usize {
-    (CHUNK_LOGITS / spec.config().vocab_size).min(rows).max(1)
+    (CHUNK_LOGITS / spec.vocab_size()).min(rows).max(1)
 }
 
 /// The final norm and the output head.
@@ -90,7 +90,7 @@ impl<'a, B: Backend, K: Primitives<B>> Head<'a, B, K> {
     }
 
     pub(crate) fn loss(&self, threads: &Threads, hidden: &[f32], targets: &[Target<'_>], gradient: bool) -> Loss {
-        let vocab = self.spec.config().vocab_size;
+        let vocab = self.spec.vocab_size();
         let width = self.spec.residual_width();
         let mut result =
             Loss { losses: vec![0.0; targets.len()], gradient: vec![0.0; if gradient { hidden.len() } else { 0 }] };
@@ -117,7 +117,7 @@ impl<'a, B: Backend, K: Primitives<B>> Head<'a, B, K> {
 
     /// Writes each target's loss, and replaces its logits with their gradient.
     fn score(&self, threads: &Threads, targets: &[Target<'_>], logits: &mut [f32], losses: &mut [f32]) {
-        let vocab = self.spec.config().vocab_size;
+        let vocab = self.spec.vocab_size();
         let rows =
             targets.iter().filter_map(|target| if let Label::Hidden(row) = target.label { Some(row) } else { None });
         let rows: Vec<_> = rows.collect();

@@ -75,8 +75,8 @@ impl Memory {
             peak_bytes = peak_bytes.max(VALUE_BYTES * (activations + passing) + 2.0 * overhead);
         }
 
-        let hidden = spec.config().hidden_size as f64;
-        let vocab = spec.config().vocab_size as f64;
+        let hidden = spec.hidden_size() as f64;
+        let vocab = spec.vocab_size() as f64;
         // Widening slices on a device holds both nibbles, their sum and a reordered copy.
         let scratch =
             if is_fused { work.threads * SCRATCH_BYTES as f64 } else { VALUE_BYTES * 5.0 * DEVICE_TILE as f64 };

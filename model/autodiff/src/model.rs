@@ -96,8 +96,8 @@ impl Model {
     /// The first layer's input for `tokens`.
     pub fn embed(&mut self, tokens: &[u32]) -> Result<Vec<f32>, Error> {
         tokens.iter().try_for_each(|token| check_token(&self.spec, *token))?;
-        let vocab = self.spec.config().vocab_size;
-        let width = self.spec.config().hidden_size;
+        let vocab = self.spec.vocab_size();
+        let width = self.spec.hidden_size();
         borrow(&mut self.source, Part::Embedding, |tensors| {
             let table = tensors.weight(layout::EMBED, [vocab, width])?;
             let mut rows = vec![0.0; tokens.len() * width];

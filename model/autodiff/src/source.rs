@@ -26,7 +26,7 @@ impl Part {
         match self {
             Self::Embedding => vec![layout::EMBED.into()],
             Self::Head => {
-                let tied = spec.config().tie_word_embeddings.then(|| layout::EMBED.into());
+                let tied = spec.tie_word_embeddings().then(|| layout::EMBED.into());
                 head_tensors(spec).into_iter().map(|tensor| tensor.name).chain(tied).collect()
             }
             Self::Layer(layer) => {

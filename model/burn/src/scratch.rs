@@ -45,8 +45,8 @@ fn bytes(buffers: &Buffers) -> u64 {
 
 /// The residual stream plus the buffers of the largest step, since steps run one at a time.
 fn activations(spec: &ModelSpec, rows: usize, context: usize, threads: usize) -> Buffers {
-    let hidden = spec.config().hidden_size;
-    let vocab = spec.config().vocab_size;
+    let hidden = spec.hidden_size();
+    let vocab = spec.vocab_size();
     let steps = spec.layers().iter().flat_map(|layer| {
         [
             ngrams(layer, rows),
@@ -144,8 +144,8 @@ fn feed_forward(layer: &LayerSpec, rows: usize, hidden: usize) -> Buffers {
 
 /// Values in the largest tile of any matrix, for a target tile size of `weights` values.
 fn largest_tile(spec: &ModelSpec, weights: usize) -> usize {
-    let hidden = spec.config().hidden_size;
-    let vocab = spec.config().vocab_size;
+    let hidden = spec.hidden_size();
+    let vocab = spec.vocab_size();
     let widths = spec.layers().iter().flat_map(|layer| {
         let dense = if let FeedForward::Dense { width } = layer.feed_forward { Some(width) } else { None };
         let experts = layer.experts().map(|experts| experts.width.max(experts.shared_width.unwrap_or(0)));

@@ -3,7 +3,7 @@
 //! The estimate comes from the layer specs alone and is never below what the engine allocates. It excludes the rest of
 //! the process.
 
-use std::{collections::BTreeMap, ops::Range, sync::Arc};
+use std::{collections::BTreeMap, ops::Range};
 
 use coel_kernels::{
     internal::{Side, SideShape},
@@ -11,7 +11,7 @@ use coel_kernels::{
     speed::TokenExperts,
 };
 use coel_weights::{
-    config::{FeedForward, LayerSpec, Mixer, ModelConfig, ModelSpec, Recurrence},
+    config::{FeedForward, LayerSpec, Mixer, ModelSpec, Recurrence},
     layout,
     matrix::DType,
 };
@@ -97,10 +97,6 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    pub fn of(config: &ModelConfig, dtype: DType) -> Self {
-        Self::of_spec(&Arc::new(ModelConfig { dtype, ..config.clone() }).into())
-    }
-
     /// The whole model, at the element type of its checkpoint.
     pub fn of_spec(spec: &ModelSpec) -> Self {
         Self::of_range(spec, 0..spec.layers().len())
@@ -112,7 +108,6 @@ impl Footprint {
     /// # Panics
     /// If the range reaches beyond the model's layers.
     pub fn of_range(spec: &ModelSpec, range: Range<usize>) -> Self {
-        let config = spec.config();
         let layers = &spec.layers()[range.clone()];
         let elements = |shape: &[usize]| shape.iter().map(|side| *side as u64).product::<u64>();
         let saves_rows = !range.is_empty() && range.end < spec.layers().len();
@@ -125,7 +120,7 @@ impl Footprint {
         // All layers use the same buffers, so each is sized for the layer that needs the most.
         let max_over_layers =
             |of: &dyn Fn(&LayerSpec) -> Option<usize>| layers.iter().filter_map(of).max().unwrap_or(0) as u64;
-        let d = config.hidden_size as u64;
+        let d = spec.hidden_size() as u64;
         let residual = spec.residual_width() as u64;
         let streams = max_over_layers(&|layer| Some(stream_buffers(layer))) * residual;
         let ngrams: usize = layers.iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.width())).sum();
@@ -153,7 +148,7 @@ impl Footprint {
             recurrent.map(|net| net.conv_width() + net.value_width() + net.value_heads + net.decay_width()).sum();
         let mut own_experts = layers.iter().filter_map(LayerSpec::experts);
         let is_sparse = own_experts.any(|experts| CHUNK_ROWS * experts.router.top_k <= EXPERT_ROWS_FEW * experts.count);
-        let element_bytes = config.dtype.size() as u64;
+        let element_bytes = spec.dtype().size() as u64;
         Self {
             trunk_bytes: trunk_elements * element_bytes,
             expert_bytes: spec.expert_weights() * element_bytes,
@@ -166,8 +161,8 @@ impl Footprint {
             is_sparse,
             fixed_values: 8 * residual.max(hidden_width_max).max(mixer_input_width)
                 + (JOURNAL_ROWS * journal_row) as u64
-                + 2 * config.vocab_size as u64
-                + config.max_position_embeddings as u64,
+                + 2 * spec.vocab_size() as u64
+                + spec.max_position_embeddings() as u64,
         }
     }
 
@@ -242,6 +237,12 @@ impl Footprint {
         4 * (self.row_values * rows_max as u64 + self.fixed_values)
     }
 
+    /// The memory of one row of a long chunk while other rows are computed.
+    #[doc(hidden)]
+    pub fn waiting_row_bytes(&self) -> u64 {
+        4 * self.waiting_values
+    }
+
     /// The longest chunk that can be computed in tiles within the [buffers](Self::buffer_bytes) of a full batch, in
     /// whole pages. 0 if the model does not gain from long chunks.
     #[doc(hidden)]
@@ -256,7 +257,6 @@ impl Footprint {
 /// The feed-forward blocks on which a device's speed is measured: a token's routed experts or, in a dense model, the
 /// one block of each layer.
 pub fn measured_blocks(spec: &ModelSpec) -> TokenExperts {
-    let config = spec.config();
     let layers = spec.layers();
     let experts = || layers.iter().filter_map(LayerSpec::experts);
     let (layers, per_layer, intermediate_size) = match experts().max_by_key(|experts| experts.width) {
@@ -270,7 +270,7 @@ pub fn measured_blocks(spec: &ModelSpec) -> TokenExperts {
     let intermediate_size =
         if spec.has_gates() { intermediate_size } else { (2 * intermediate_size / 3).next_multiple_of(32) };
     // A GGUF file's config says F32, but F32 weights would take eight times the memory of the quantized ones.
-    let dtype = if spec.quantization().is_some() { DType::BF16 } else { config.dtype };
+    let dtype = if spec.quantization().is_some() { DType::BF16 } else { spec.dtype() };
     TokenExperts { layers, per_layer, hidden_size: spec.expert_row_width(), intermediate_size, dtype }
 }
 

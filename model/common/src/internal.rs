@@ -2,14 +2,9 @@
 
 use std::ops::Range;
 
-use coel_kernels::internal::RowPool;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    CHUNK_ROWS,
-    footprint::Footprint,
-    sums::{ExpertSums, SumStep},
-};
+use crate::CHUNK_ROWS;
 
 /// Maximum rows of a chunk that cannot be split: a Gemma 4 image. It runs alone, in the buffers of a full batch.
 pub const WHOLE_ROWS_MAX: usize = 280;
@@ -18,37 +13,12 @@ pub const TILE_ROWS: usize = CHUNK_ROWS / 2;
 /// Maximum rows of a long chunk on an engine that pages experts. Each absent expert is read once for them.
 pub const PAGED_CHUNK_ROWS_MAX: usize = 4096;
 
-/// The memory of one row of a long chunk while other rows are computed.
-pub fn waiting_row_bytes(footprint: &Footprint) -> u64 {
-    4 * footprint.waiting_values
-}
-
-/// A copy of one row of `sums`.
-pub fn sums_of_row(sums: &ExpertSums, row: usize) -> ExpertSums {
-    sums.row(row)
-}
-
 /// An expert's output for one row.
 pub struct SumTerm<'a> {
     /// The row's tile, and its index there.
     pub place: (usize, usize),
     pub weight: f32,
     pub output: &'a [f32],
-}
-
-/// [`ExpertSums::new`] on several threads.
-pub fn zeroed_sums(pool: RowPool<'_>, steps: Vec<SumStep>, width: usize) -> ExpertSums {
-    ExpertSums::new_on(pool, steps, width)
-}
-
-/// [`ExpertSums::add`] for each of `terms`, on several threads.
-pub fn add_terms(pool: RowPool<'_>, tiles: Vec<&mut ExpertSums>, terms: Vec<SumTerm<'_>>) {
-    ExpertSums::add_on(pool, tiles, terms);
-}
-
-/// [`ExpertSums::total`] on several threads.
-pub fn total_of_sums(pool: RowPool<'_>, sums: &ExpertSums) -> Vec<f32> {
-    sums.total_on(pool)
 }
 
 /// Totals over some batches of one session each.

@@ -166,7 +166,7 @@ pub fn range_needs(spec: &ModelSpec, layers: &Range<usize>, part: &PartKind) -> 
             let named_layer = name.strip_prefix("layer.").and_then(|layer| layer.parse().ok());
             match named_layer.or_else(|| table_layer(name)) {
                 Some(layer) => layers.contains(&layer),
-                None if name == "embeddings" => layers.start == 0 || (is_last && spec.config().tie_word_embeddings),
+                None if name == "embeddings" => layers.start == 0 || (is_last && spec.tie_word_embeddings()),
                 None => is_last,
             }
         }
@@ -193,8 +193,7 @@ fn of_parts(spec: &ModelSpec, parts: &[Part]) -> Vec<(PartKind, FormBytes)> {
 
 /// Each part's exact size, at the config's dtype.
 fn exact_bytes(spec: &ModelSpec) -> BTreeMap<PartKind, u64> {
-    let config = spec.config();
-    let bytes = |shape: &[usize]| shape.iter().map(|side| *side as u64).product::<u64>() * config.dtype.size() as u64;
+    let bytes = |shape: &[usize]| shape.iter().map(|side| *side as u64).product::<u64>() * spec.dtype().size() as u64;
     let part = |(kind, specs): (PartKind, Vec<TensorSpec>)| (kind, specs.iter().map(|spec| bytes(&spec.shape)).sum());
     part_kinds(spec).into_iter().map(part).collect()
 }

@@ -9,6 +9,7 @@
 //! Nothing here depends on a GPU or an engine, so the planner does not either. `coel-model` re-exports these modules.
 
 pub mod codec;
+mod compat;
 pub mod footprint;
 #[doc(hidden)]
 pub mod internal;

@@ -1,6 +1,6 @@
 //! Per-expert routing statistics of an engine's sessions.
 
-use coel_weights::config::ModelConfig;
+use coel_weights::config::ModelSpec;
 
 use crate::router::Route;
 
@@ -16,9 +16,10 @@ pub struct RoutedRows {
 
 impl RoutedRows {
     /// All counts zero.
-    pub fn new(config: &ModelConfig) -> Self {
-        let width = |layer| if config.is_sparse(layer) { config.num_experts } else { 0 };
-        let widths = (0..config.num_hidden_layers).map(width);
+    #[doc(hidden)]
+    pub fn zeroed(spec: &ModelSpec) -> Self {
+        let width = |layer| if spec.is_sparse(layer) { spec.num_experts() } else { 0 };
+        let widths = (0..spec.num_hidden_layers()).map(width);
         Self {
             rows: widths.clone().map(|width| vec![0; width]).collect(),
             gate_energy: widths.map(|width| vec![0.0; width]).collect(),

@@ -21,12 +21,3 @@ pub use crate::{
     tally::{Tallied, Tally},
     variant::Variant,
 };
-
-/// Like [`ExpertSpeed::measure`](crate::speed::ExpertSpeed::measure), for a model whose exact weights have `encoding`.
-pub fn measure_encoded(
-    kernels: &mut dyn crate::DynKernels,
-    token: crate::speed::TokenExperts,
-    encoding: Option<coel_weights::packed::Encoding>,
-) -> crate::speed::ExpertSpeed {
-    crate::speed::ExpertSpeed::measure_encoded(kernels, token, encoding)
-}

@@ -21,7 +21,7 @@ fn row_bytes(spec: &ModelSpec) -> usize {
 
 /// The longest chunk on a GPU.
 pub(crate) fn rows_max(spec: &ModelSpec) -> usize {
-    PAGED_CHUNK_ROWS_MAX.min(ROWS_BYTES_MAX / row_bytes(spec)).min(spec.config().max_position_embeddings)
+    PAGED_CHUNK_ROWS_MAX.min(ROWS_BYTES_MAX / row_bytes(spec)).min(spec.max_position_embeddings())
 }
 
 /// The memory to leave free beside the experts on a GPU that lacks some. Staged experts count as 8-bit.

@@ -188,7 +188,7 @@ async fn run(
     mut each: impl FnMut(&[f32]),
 ) -> Result<Vec<Routes>, EngineError> {
     let mut session = engine.open_session_with(tokens.len(), SessionOptions::default().with_gate(gate).uncached())?;
-    let vocab = engine.config().vocab_size;
+    let vocab = engine.spec().vocab_size();
     let mut routes = Vec::new();
     for chunk in tokens.chunks(score_rows_max(vocab).min(CHUNK_ROWS)) {
         pause.wait().await;

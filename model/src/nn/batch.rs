@@ -9,6 +9,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+pub use crate::compat::flat_config::check_tokens;
 use coel_kernels::{
     DeviceRows, DynKernels,
     angles::Angles,
@@ -16,7 +17,7 @@ use coel_kernels::{
     kv::Span,
     routing::Routes,
 };
-use coel_weights::{config::ModelConfig, memory::ReadError};
+use coel_weights::{config::ModelSpec, memory::ReadError};
 
 use super::{
     adapter::BatchAdapters, blocks::Stream, cost_gate::CostGate, images::BatchImages, journal::Journaled,
@@ -117,9 +118,9 @@ pub enum DecodeError {
 }
 
 /// Checks that a session with `used` of `capacity` tokens can be advanced by `tokens`.
-pub fn check_tokens(config: &ModelConfig, used: usize, capacity: usize, tokens: &[u32]) -> Result<(), DecodeError> {
+pub(crate) fn check_advance(spec: &ModelSpec, used: usize, capacity: usize, tokens: &[u32]) -> Result<(), DecodeError> {
     let wanted = tokens.len();
-    let vocab = config.vocab_size;
+    let vocab = spec.vocab_size();
     if tokens.is_empty() {
         return Err(DecodeError::Empty);
     }

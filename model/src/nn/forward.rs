@@ -12,7 +12,7 @@
 
 use std::{iter::repeat_n, ops::Range, sync::OnceLock};
 
-use coel_common::internal::{WHOLE_ROWS_MAX, total_of_sums, zeroed_sums};
+use coel_common::internal::WHOLE_ROWS_MAX;
 use coel_kernels::{
     DeviceExpert, DeviceWork, DynKernels,
     internal::{Paged, RowPool, map_device_rows},
@@ -26,14 +26,14 @@ use coel_weights::{
 pub use super::kv_cache::KvCache;
 use super::{
     adapter::{BatchAdapters, block_rows},
-    batch::{Batch, BatchInput, CHUNK_ROWS, DecodeError, SequenceChunk, Step, check_tokens, row_coordinates},
+    batch::{Batch, BatchInput, CHUNK_ROWS, DecodeError, SequenceChunk, Step, check_advance, row_coordinates},
     blocks::{ExpertResults, Sequences, Stream, gated},
     expert_call::{ExpertCall, Pair},
     images::BatchImages,
     journal::{Journal, state_span},
     outputs::{LayerOutputs, PendingOutputs, PendingShared, Weighted},
     router::{GateBias, Route},
-    sums::SumStep,
+    sums::{ExpertSums, SumStep},
     trunk::Trunk,
 };
 
@@ -104,7 +104,7 @@ impl ForwardContext<'_> {
     }
 
     fn embedding_rows(&mut self, chunks: &[SequenceChunk]) -> Result<Vec<f32>, DecodeError> {
-        let d = self.trunk.config.hidden_size;
+        let d = self.trunk.spec.hidden_size();
         let tokens = Vec::from_iter(chunks.iter().flat_map(|chunk| &chunk.tokens));
         let table = self.trunk.embed.as_ref();
         let failure = OnceLock::new();
@@ -171,7 +171,8 @@ impl ForwardContext<'_> {
         let weigh = |pair: &Pair| Weighted { row: pair.row, weight: pair.weight };
         let pairs = held_groups.iter().flat_map(|(_, group)| &group.pairs).map(weigh).collect();
         let values = (!work.is_empty()).then(|| gated(self.kernels, &batch.stream.input, &work, &terms));
-        let sums = zeroed_sums(RowPool::of(self.kernels), batch.steps.clone(), self.trunk.spec.expert_row_width());
+        let sums =
+            ExpertSums::new_on(RowPool::of(self.kernels), batch.steps.clone(), self.trunk.spec.expert_row_width());
         PendingOutputs { values, pairs, shared, sums }
     }
 
@@ -235,7 +236,7 @@ impl ForwardContext<'_> {
 
     /// The input of the batch's layer, if a vision tower adds rows to the previous layer's output.
     fn add_deepstack(&mut self, batch: &Batch) -> Option<Stream> {
-        let rows = batch.images.before(batch.layer, &batch.chunks, self.trunk.config.hidden_size);
+        let rows = batch.images.before(batch.layer, &batch.chunks, self.trunk.spec.hidden_size());
         if batch.layer == 0 || rows.is_empty() {
             return None;
         }
@@ -325,7 +326,7 @@ impl ForwardContext<'_> {
 
     /// Chooses the fixed-point unit in which each row's expert outputs are summed.
     fn choose_sum_steps(&mut self, batch: &mut Batch, experts: &Experts) {
-        let d = self.trunk.config.hidden_size;
+        let d = self.trunk.spec.hidden_size();
         let eps = self.trunk.spec.layers()[batch.layer].norm.eps;
         batch.steps = if experts.shared == Shared::Normed {
             let rows = self.rows(batch);
@@ -343,7 +344,7 @@ impl ForwardContext<'_> {
     /// experts and the shared expert's output. A missing routed output counts as zero.
     pub(super) fn finish_layer(&mut self, batch: &Batch, outputs: &LayerOutputs) -> Stream {
         self.finish_on_device(batch, outputs).unwrap_or_else(|| {
-            let routed = total_of_sums(RowPool::of(self.kernels), &outputs.sums);
+            let routed = outputs.sums.total_on(RowPool::of(self.kernels));
             let experts = ExpertResults { routed, shared: outputs.shared.as_deref() };
             self.feed_forward(batch, Some(experts))
         })
@@ -352,7 +353,7 @@ impl ForwardContext<'_> {
     /// The requested rows of each chunk after the last layer: logits if the trunk ends the model, otherwise hidden
     /// rows.
     fn outputs(&mut self, batch: &mut Batch) -> Vec<Vec<f32>> {
-        let Trunk { config, spec, blocks, .. } = self.trunk;
+        let Trunk { spec, blocks, .. } = self.trunk;
         // For each chunk, its first wanted row in the batch and the number of wanted rows.
         let mut wanted: Vec<(usize, usize)> = Vec::with_capacity(batch.chunks.len());
         let mut end = 0;
@@ -363,7 +364,7 @@ impl ForwardContext<'_> {
         let ranges: Vec<_> = wanted.iter().copied().filter(|(_, count)| *count > 0).collect();
         let has_head = self.trunk.has_head();
         let (source, width) = if has_head {
-            (&batch.stream.input, config.vocab_size)
+            (&batch.stream.input, spec.vocab_size())
         } else {
             (&batch.stream.residual, spec.residual_width())
         };
@@ -400,7 +401,7 @@ impl ForwardContext<'_> {
             return Err(DecodeError::Rows { rows });
         }
         for (chunk, windows) in chunks.iter().zip(windows) {
-            check_tokens(&self.trunk.config, chunk.past, self.cache.capacity(chunk, windows), &chunk.tokens)?;
+            check_advance(&self.trunk.spec, chunk.past, self.cache.capacity(chunk, windows), &chunk.tokens)?;
             self.cache.check_pages(chunk, windows)?;
         }
         Ok(())

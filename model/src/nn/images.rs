@@ -47,7 +47,7 @@ impl BatchImages {
     pub(super) fn replace(&self, embeddings: &mut [f32], chunks: &[SequenceChunk], spec: &ModelSpec) {
         // The executors scale every embedding, but a tower's rows must enter unscaled.
         let scale = spec.multipliers().map_or(1.0, |multipliers| multipliers.embedding_multiplier);
-        for (index, row) in self.before(0, chunks, spec.config().hidden_size) {
+        for (index, row) in self.before(0, chunks, spec.hidden_size()) {
             embeddings[index * row.len()..].iter_mut().zip(row).for_each(|(to, value)| *to = value / scale);
         }
     }

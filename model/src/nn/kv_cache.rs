@@ -13,7 +13,7 @@ use coel_kernels::{
     kv::{CacheShape, KvPrecision, Span},
     recurrent::{DeltaShape, StateShape},
 };
-use coel_weights::config::{LayerSpec, Mixer, ModelConfig, ModelSpec};
+use coel_weights::config::{LayerSpec, Mixer, ModelSpec};
 
 pub(crate) use self::export::{CachePool, Carried, ExportError};
 use super::{
@@ -247,30 +247,11 @@ pub struct KvCache {
 }
 
 impl KvCache {
-    /// An empty cache of `pages` pages, all reserved now. Every layer uses [`SequenceChunk::pages`], with or without a
-    /// window.
-    ///
-    /// It serves only models whose layers all have the attention that `config` describes. Others need an
-    /// [`Engine`](crate::serve::engine::Engine).
-    pub fn new(
-        kernels: &dyn DynKernels,
-        config: &ModelConfig,
-        pages: usize,
-        page_tokens: usize,
-        precision: KvPrecision,
-    ) -> Self {
-        let shape = CacheShape {
-            layers: config.num_hidden_layers,
-            pages,
-            page_tokens,
-            heads: config.num_attention_heads,
-            kv_heads: config.num_key_value_heads,
-            head_dim: config.head_dim,
-            precision,
-        };
+    /// An empty cache whose layers all have keys and values of one `shape`.
+    pub(crate) fn uniform(kernels: &dyn DynKernels, shape: CacheShape) -> Self {
         let groups = vec![Group::KeysAndValues(None, shape)];
         let slots = (0..shape.layers).map(|slot| vec![(0, slot)]).collect();
-        Self::with_plan(kernels, CachePlan { groups, slots, ..CachePlan::empty(pages, page_tokens, 0) })
+        Self::with_plan(kernels, CachePlan { groups, slots, ..CachePlan::empty(shape.pages, shape.page_tokens, 0) })
     }
 
     /// An f32 cache with a single page of `tokens` positions, for a model of any family. The whole sequence must be run

@@ -59,7 +59,7 @@ impl Pool {
 
     /// The layer's memory, excluding its weights.
     pub(crate) fn mtp_bytes(self, spec: &MtpSpec) -> u64 {
-        self.plan(spec).bytes() + FinalRows::bytes(self.pages, spec.extended.config().hidden_size)
+        self.plan(spec).bytes() + FinalRows::bytes(self.pages, spec.extended.hidden_size())
     }
 }
 
@@ -94,8 +94,7 @@ impl Mtp {
     ) -> Result<Self, LoadError> {
         let extended = &spec.extended;
         let layer = spec.layer;
-        let config = &trunk.config;
-        let table = || tensors.weight(layout::EMBED, [config.vocab_size, config.hidden_size]);
+        let table = || tensors.weight(layout::EMBED, [trunk.spec.vocab_size(), trunk.spec.hidden_size()]);
         let expert = |id| {
             let [gate, up, down] = layer_weights::expert(extended, id, tensors)?;
             Ok(kernels.expert(Gated { gate, up, down }))
@@ -111,7 +110,7 @@ impl Mtp {
             experts: spec.experts().map(expert).collect::<Result<_, LoadError>>()?,
             pool,
             cache: KvCache::with_plan(kernels, pool.plan(spec)),
-            rows: FinalRows::new(pool.pages, pool.page_tokens, config.hidden_size),
+            rows: FinalRows::new(pool.pages, pool.page_tokens, trunk.spec.hidden_size()),
             is_written: vec![false; pool.pages],
         })
     }
@@ -126,7 +125,7 @@ impl Mtp {
         images: &[ImageLayout],
         rows: Vec<f32>,
     ) {
-        let d = trunk.config.hidden_size;
+        let d = trunk.spec.hidden_size();
         // Each position reads the previous position's hidden state, so shift each chunk's rows by one.
         let mut shifted = Vec::with_capacity(rows.len());
         for chunk in chunks {
@@ -163,7 +162,7 @@ impl Mtp {
         let extra_page = self.pool.pages as u32;
         let pages = [held_pages, &[extra_page]].concat();
         let mut chunk = SequenceChunk { tokens: vec![token], past: held, pages, wanted: 1 };
-        let context_left = trunk.config.max_position_embeddings.saturating_sub(held);
+        let context_left = trunk.spec.max_position_embeddings().saturating_sub(held);
         // There is only one extra page, so the drafts must fit into it.
         let count = count.min(DRAFTS_MAX).min(self.pool.page_tokens).min(context_left);
         let images = std::slice::from_ref(images);
@@ -243,7 +242,7 @@ impl Mtp {
         chunks: &[SequenceChunk],
         before: Vec<f32>,
     ) -> Option<Stream> {
-        let d = trunk.config.hidden_size;
+        let d = trunk.spec.hidden_size();
         let table = trunk.embed.as_ref().or(self.embed.as_ref())?;
         let tokens = chunks.iter().flat_map(|chunk| &chunk.tokens);
         let mut joined = vec![0.0; 2 * before.len()];

@@ -42,7 +42,7 @@ impl ForwardContext<'_> {
     pub(crate) fn launch(&mut self, batch: &Batch, held: &[Option<&DeviceExpert>]) -> Option<Launched> {
         let routes = batch.on_device.as_ref()?;
         let mut experts = held.to_vec();
-        experts.resize(self.trunk.config.num_experts, None);
+        experts.resize(self.trunk.spec.num_experts(), None);
         let block = self.trunk.blocks.fused()?.block(batch.layer);
         let adapted = batch.adapters.of_layer(batch.layer);
         let outputs = block.launch(self.kernels, batch.layer, &batch.stream, routes, &experts, &adapted);

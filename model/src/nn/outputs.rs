@@ -3,7 +3,7 @@
 //! [`LayerOutputs`] holds the sums so far, and [`PendingOutputs`] the work still queued on a device. Invariant: the
 //! order in which outputs arrive does not change the result.
 
-use coel_common::internal::{SumTerm, add_terms};
+use coel_common::internal::SumTerm;
 use coel_kernels::{DeviceRows, DynKernels, internal::RowPool};
 
 use super::{
@@ -96,7 +96,7 @@ impl PendingOutputs {
 pub(crate) fn add(pool: RowPool<'_>, sums: &mut ExpertSums, pairs: &[Weighted], values: &[f32]) {
     let outputs = pairs.iter().zip(values.chunks_exact(sums.width()));
     let terms = outputs.map(|(pair, output)| SumTerm { place: (0, pair.row as usize), weight: pair.weight, output });
-    add_terms(pool, vec![sums], terms.collect());
+    ExpertSums::add_on(pool, vec![sums], terms.collect());
 }
 
 /// Downloads several tensors, in one round trip on a GPU.

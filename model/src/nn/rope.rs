@@ -8,7 +8,7 @@ use coel_kernels::{
     angles::Angles,
     internal::{Coordinates, RowPool},
 };
-use coel_weights::config::{ModelConfig, ModelSpec, Rotary};
+use coel_weights::config::Rotary;
 
 /// A model's inverse frequencies, and the factor that scales rotated vectors.
 #[derive(Clone, Debug, PartialEq)]
@@ -18,14 +18,8 @@ pub struct Rope {
 }
 
 impl Rope {
-    pub fn new(config: &ModelConfig) -> Self {
-        let spec = ModelSpec::from(std::sync::Arc::new(config.clone()));
-        let (rotary, dims) = spec.layers().iter().find_map(|layer| layer.rotary()).expect("a layer with attention");
-        Self::of(rotary, dims)
-    }
-
     /// A rotary embedding that rotates `dims` values of each head.
-    pub(super) fn of(rotary: &Rotary, dims: usize) -> Self {
+    pub(crate) fn of(rotary: &Rotary, dims: usize) -> Self {
         Self { inverse_frequencies: rotary.frequencies(dims), attention_factor: rotary.magnitude() }
     }
 
@@ -79,6 +73,8 @@ impl Ropes {
 #[cfg(test)]
 mod tests {
     use coel_kernels::cpu::{CpuKernels, isa::Isa};
+
+    use coel_weights::config::ModelConfig;
 
     use super::*;
 

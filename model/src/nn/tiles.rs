@@ -10,7 +10,7 @@ use std::{
     ops::Range,
 };
 
-use coel_common::internal::{SumTerm, TILE_ROWS, add_terms, sums_of_row, zeroed_sums};
+use coel_common::internal::{SumTerm, TILE_ROWS};
 use coel_kernels::{DeviceExpert, DeviceWork, internal::RowPool};
 
 use super::{
@@ -150,7 +150,7 @@ impl Tiles {
         let one_output = ExpertSums::from_multiples(Vec::new(), sums.width(), Vec::new(), 1).expect("it has no rows");
         for (index, &(tile, row)) in self.places[rows].iter().enumerate() {
             let own = &mut self.current[tile - departed].sums;
-            own.join([row], &sums_of_row(sums, index));
+            own.join([row], &sums.row(index));
             own.join([row], &one_output);
         }
     }
@@ -291,7 +291,7 @@ impl ForwardContext<'_> {
         }
         let input = mem::replace(&mut batch.stream.input, self.kernels.upload(vec![0.0; d], d));
         let input = batch.normed_values.take().unwrap_or_else(|| self.kernels.download(input));
-        let sums = zeroed_sums(RowPool::of(self.kernels), batch.steps.clone(), d);
+        let sums = ExpertSums::new_on(RowPool::of(self.kernels), batch.steps.clone(), d);
         tiles.next.push_back(Routed { input, sums, batch });
         None
     }
@@ -322,7 +322,7 @@ impl ForwardContext<'_> {
         let d = self.trunk.spec.expert_row_width();
         // Each pair has its own input row here, so half of a tile's pairs fill the buffers.
         let groups =
-            tiles.take_groups(TILE_ROWS * self.trunk.config.num_experts_per_tok / 2, |index| held(index).is_some());
+            tiles.take_groups(TILE_ROWS * self.trunk.spec.num_experts_per_tok() / 2, |index| held(index).is_some());
         if groups.is_empty() {
             return false;
         }
@@ -345,7 +345,11 @@ impl ForwardContext<'_> {
         let outputs = self.kernels.download(outputs);
         let pair_outputs = pairs.into_iter().zip(outputs.chunks_exact(d));
         let sum_terms = pair_outputs.map(|((place, weight), output)| SumTerm { place, weight, output }).collect();
-        add_terms(RowPool::of(self.kernels), tiles.current.iter_mut().map(|tile| &mut tile.sums).collect(), sum_terms);
+        ExpertSums::add_on(
+            RowPool::of(self.kernels),
+            tiles.current.iter_mut().map(|tile| &mut tile.sums).collect(),
+            sum_terms,
+        );
         true
     }
 }

@@ -3,15 +3,16 @@
 //! A [`Trunk`] has every tensor that its layers' specs imply, in the right shape, and no others. The embedding table
 //! stays on the host and is read row by row, and n-gram tables stay on disk.
 
-use std::{collections::BTreeSet, io, ops::Range, sync::Arc};
+use std::{collections::BTreeSet, io, ops::Range};
 
+pub use crate::compat::flat_config::expert_weights;
 use coel_kernels::{DynKernels, Gated};
 use coel_weights::{
-    config::{ModelConfig, ModelSpec},
+    config::ModelSpec,
     error::LoadError,
     internal::table_shards,
     layer_weights,
-    layout::{self, ExpertId, LayerNames, TensorSpec},
+    layout::{self, ExpertId, TensorSpec},
     memory::ReadError,
     slices::{Precision, Weight},
     tensors::Tensors,
@@ -26,7 +27,6 @@ use super::{
 
 /// The weights of a range of layers, excluding routed experts.
 pub struct Trunk {
-    pub(crate) config: Arc<ModelConfig>,
     pub(crate) spec: ModelSpec,
     range: Range<usize>,
     /// Set if the range starts the model.
@@ -41,11 +41,6 @@ pub struct Trunk {
 
 impl Trunk {
     /// Takes the trunk from `tensors`, which must hold it and nothing else.
-    pub fn load(kernels: &dyn DynKernels, config: Arc<ModelConfig>, tensors: &Tensors) -> Result<Self, LoadError> {
-        Self::load_with_spec(kernels, &config.into(), tensors)
-    }
-
-    /// Like [`load`](Self::load), for a model of any family.
     pub fn load_with_spec(kernels: &dyn DynKernels, spec: &ModelSpec, tensors: &Tensors) -> Result<Self, LoadError> {
         Self::load_range(kernels, spec, 0..spec.layers().len(), tensors)
     }
@@ -76,9 +71,8 @@ impl Trunk {
             let why = format!("a stage cannot start at layer {}, which reuses an earlier layer's indexer", range.start);
             return refuse(io::ErrorKind::InvalidInput, why);
         }
-        let config = spec.config().clone();
         refuse_unused(tensors, &needed_tensors(spec, range.clone()))?;
-        let embed = (range.start == 0).then(|| tensors.weight(layout::EMBED, [config.vocab_size, config.hidden_size]));
+        let embed = (range.start == 0).then(|| tensors.weight(layout::EMBED, [spec.vocab_size(), spec.hidden_size()]));
         let embed = embed.transpose()?.map(Embedding::InMemory);
         let blocks: Box<dyn Blocks> = match kernels.interpreter() {
             Some(interpreter) => Box::new(Interpreted::new(interpreter.load(spec, range.clone(), tensors)?, spec)),
@@ -88,7 +82,7 @@ impl Trunk {
         let tables = NgramTables::open(spec, range.clone(), tensors)?;
         let precision = tensors.precision();
         let bytes = tensors.data_bytes();
-        Ok(Self { config, spec: spec.clone(), range, embed, tables, blocks, selectors, precision, bytes })
+        Ok(Self { spec: spec.clone(), range, embed, tables, blocks, selectors, precision, bytes })
     }
 
     /// The layers that are loaded.
@@ -104,7 +98,7 @@ impl Trunk {
     /// Switches to reading embeddings from disk, unless the table is also this trunk's output head. Returns whether
     /// they are on disk.
     pub fn embed_from_disk(&mut self) -> Result<bool, ReadError> {
-        let is_head = self.config.tie_word_embeddings && self.has_head();
+        let is_head = self.spec.tie_word_embeddings() && self.has_head();
         if !is_head && let Some(Embedding::InMemory(weight)) = &self.embed {
             let bytes = weight.bytes() as u64;
             self.embed = Some(Embedding::on_disk(weight)?);
@@ -132,10 +126,6 @@ impl Trunk {
     pub(super) fn selector(&self, layer: usize) -> &Selector {
         self.selectors[layer - self.range.start].as_ref().expect("a layer with experts")
     }
-
-    pub fn config(&self) -> &Arc<ModelConfig> {
-        &self.config
-    }
 }
 
 /// The tensors from which a trunk of `layers` is loaded.
@@ -144,15 +134,8 @@ pub(crate) fn needed_tensors(spec: &ModelSpec, layers: Range<usize>) -> Vec<Tens
     layout::range_tensors(spec, layers).into_iter().chain(tables).collect()
 }
 
-/// Takes the weights of expert `id` from `tensors` without copying them. `tensors` must hold that expert and nothing
-/// else.
-pub fn expert_weights(config: &ModelConfig, id: ExpertId, tensors: &Tensors) -> Result<Gated<Weight>, LoadError> {
-    refuse_unused(tensors, &layout::expert(config, id))?;
-    gated(tensors, LayerNames::new(config, usize::from(id.layer)).expert(config, id.index))
-}
-
-/// Like [`expert_weights`], for a model of any family. Weights are copied if their stored layout differs from the
-/// kernels'.
+/// Takes the weights of expert `id` from `tensors`, which must hold that expert and nothing else. Weights are copied
+/// only if their stored layout differs from the kernels'.
 pub fn expert_weights_with_spec(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<Gated<Weight>, LoadError> {
     refuse_unused(tensors, &layout::expert_tensors(spec, id))?;
     let [gate, up, down] = layer_weights::expert(spec, id, tensors)?;
@@ -163,12 +146,7 @@ pub fn expert_weights_with_spec(spec: &ModelSpec, id: ExpertId, tensors: &Tensor
     Ok(Gated { gate, up, down })
 }
 
-fn gated(tensors: &Tensors, [gate, up, down]: [TensorSpec; 3]) -> Result<Gated<Weight>, LoadError> {
-    let load = |spec: TensorSpec| tensors.weight(&spec.name, [spec.shape[0], spec.shape[1]]);
-    Ok(Gated { gate: load(gate)?, up: load(up)?, down: load(down)? })
-}
-
-fn refuse_unused(tensors: &Tensors, specs: &[TensorSpec]) -> Result<(), LoadError> {
+pub(crate) fn refuse_unused(tensors: &Tensors, specs: &[TensorSpec]) -> Result<(), LoadError> {
     let names: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
     match tensors.iter().find(|(name, _)| !names.contains(name)) {
         None => Ok(()),

@@ -128,11 +128,11 @@ impl Batches {
             0 => Role::First,
             _ => Role::Later,
         };
-        let options = &state.options;
+        let settings = &state.settings;
         let plan = state.cache_plan();
-        let admission = Admission::with_windows(options.kv_tokens, options.page_tokens, plan.windows())
-            .with_state_limit(state.setup.state_sessions_max);
-        let rows = options.rows_max.clamp(1, CHUNK_ROWS);
+        let admission = Admission::with_windows(settings.kv_tokens, settings.page_tokens, plan.windows())
+            .with_state_limit(settings.state_sessions_max);
+        let rows = settings.rows_max.clamp(1, CHUNK_ROWS);
         let limits = Limits { rows, prompt_rows_beside: PROMPT_ROWS_BESIDE.min(rows), decode_rows_kept: 0 };
         Self {
             admission: admission.with_state(plan.has_state()).with_role(role).with_keys(state.keys.clone()),
@@ -144,7 +144,7 @@ impl Batches {
             resumes: Vec::new(),
             tier: None,
             store: None,
-            saved_rows: (!state.has_head()).then(|| SavedRows::new(state.spec.residual_width(), options.page_tokens)),
+            saved_rows: (!state.has_head()).then(|| SavedRows::new(state.spec.residual_width(), settings.page_tokens)),
             blocked_since: None,
             journals: BTreeMap::new(),
             fetches: BTreeMap::new(),
@@ -643,7 +643,7 @@ impl Batches {
                 ran.advanced.add(&entry.advanced);
                 ran.reduced += entry.reduced;
                 add_routes(&mut ran.routes, &entry.routes, unwatched);
-                request.add_logits(logits, shortlists, self.state.config.vocab_size);
+                request.add_logits(logits, shortlists, self.state.spec.vocab_size());
                 for (row, pairs) in request.result.sampled.iter_mut().rev().zip(entry.drafts_elsewhere) {
                     row.pairs_elsewhere = pairs;
                 }

@@ -19,27 +19,28 @@ use coel_adapters::BaseModel;
 use coel_kernels::{internal::Profile, speed::ExpertSpeed};
 use coel_weights::{
     checkpoint::Checkpoint,
-    config::{ModelConfig, ModelSpec},
-    layout::{self, ExpertId},
+    config::ModelSpec,
+    layout::ExpertId,
     slices::{PartBlobs, Precision},
     tensors::Tensors,
 };
 
-pub use super::{block_on::block_on, error::EngineError, ledger::Ledger, options::EngineOptions, state::Activity};
+pub use super::{block_on::block_on, error::EngineError, ledger::Ledger, state::Activity};
 use super::{
     device::{self, Device},
     disk::ModelCache,
     expert_source::ExpertSource,
     ids::SessionId,
     jobs::{Job, JobQueue, Reconfiguration},
+    options::EngineSettings,
     requests::{RemoteCall, Terms},
     results::Computed,
     session::{Session, SessionOptions},
-    setup::EngineSetup,
     stage::StageSession,
     state::{EngineState, health::Health},
     worker,
 };
+pub use crate::compat::options::EngineOptions;
 use crate::{
     budget::footprint::Footprint,
     nn::{
@@ -66,7 +67,7 @@ pub struct Summed {
 /// [shut down](Self::shut_down).
 #[derive(Clone, Debug)]
 pub struct Engine {
-    pub(super) queue: JobQueue,
+    pub(crate) queue: JobQueue,
     device: Device,
     class: Arc<str>,
     footprint: Arc<Footprint>,
@@ -79,27 +80,13 @@ pub struct Engine {
 impl Engine {
     /// Starts the compute thread of `device` and waits for its first computation (on a GPU this may take seconds).
     /// [`Device::Auto`] falls back to the CPU.
-    pub fn start(device: Device, config: Arc<ModelConfig>, options: EngineOptions) -> Result<Self, EngineError> {
-        Self::start_with_spec(device, config.into(), options)
-    }
-
-    /// Like [`start`](Self::start), for a model of any family.
-    pub fn start_with_spec(device: Device, spec: ModelSpec, options: EngineOptions) -> Result<Self, EngineError> {
-        Self::start_with(device, spec, options, EngineSetup::default())
-    }
-
-    /// Like [`start_with_spec`](Self::start_with_spec), with a choice of executor and of the layers to run.
-    pub fn start_with(
-        device: Device,
-        spec: ModelSpec,
-        options: EngineOptions,
-        setup: EngineSetup,
-    ) -> Result<Self, EngineError> {
-        let layer_count = spec.config().num_hidden_layers;
+    #[doc(hidden)]
+    pub fn launch(device: Device, spec: ModelSpec, settings: EngineSettings) -> Result<Self, EngineError> {
+        let layer_count = spec.num_hidden_layers();
         // An engine with the range `0..0` serves only expert calls. Any other empty range is an error.
-        let has_layers = setup.layers != Some(0..0);
+        let has_layers = settings.layers != Some(0..0);
         if has_layers
-            && let Some(layers) = &setup.layers
+            && let Some(layers) = &settings.layers
             && (layers.is_empty() || layers.end > layer_count)
         {
             return Err(EngineError::Start(format!(
@@ -110,20 +97,20 @@ impl Engine {
         let start = |device: Device| {
             if is_auto && device != Device::Cpu {
                 // The caller cannot change the device once weights load.
-                device::probe::examine_fully(device, setup.executor).collect::<Result<(), EngineError>>()?;
+                device::probe::examine_fully(device, settings.executor).collect::<Result<(), EngineError>>()?;
             }
-            let device_expert_bytes = if device == Device::Cpu { None } else { options.device_expert_bytes };
-            let kv_tokens = if has_layers { options.kv_tokens } else { 0 };
-            let options = EngineOptions { device_expert_bytes, kv_tokens, ..options.clone() };
-            let state = EngineState::new(spec.clone(), options, setup.clone()).on(device);
+            let device_expert_bytes = if device == Device::Cpu { None } else { settings.device_expert_bytes };
+            let kv_tokens = if has_layers { settings.kv_tokens } else { 0 };
+            let settings = EngineSettings { device_expert_bytes, kv_tokens, ..settings.clone() };
+            let state = EngineState::new(spec.clone(), settings).on(device);
             let (queue, jobs) = JobQueue::new(Arc::new(state));
             let class = worker::start(device, queue.state.clone(), jobs)?;
             tracing::debug!(%device, class, "started the compute thread");
             Ok(Self::new(queue, device, &class))
         };
         let workload = (is_auto && spec.is_complete())
-            .then(|| device::Workload::inferred(&spec, [("exact", None); 2], options.threads));
-        let resolved = device::select_for(device, setup.executor, workload.as_ref())?.device;
+            .then(|| device::Workload::inferred(&spec, [("exact", None); 2], settings.threads));
+        let resolved = device::select_for(device, settings.executor, workload.as_ref())?.device;
         match start(resolved) {
             Err(error) if is_auto && resolved != Device::Cpu => {
                 tracing::warn!(%error, "cannot start {resolved}; computing on the CPU");
@@ -162,16 +149,13 @@ impl Engine {
         &self.class
     }
 
-    pub fn config(&self) -> &Arc<ModelConfig> {
-        &self.queue.state.config
-    }
-
     pub fn spec(&self) -> &ModelSpec {
         &self.queue.state.spec
     }
 
-    pub fn setup(&self) -> &EngineSetup {
-        &self.queue.state.setup
+    #[doc(hidden)]
+    pub fn settings(&self) -> &EngineSettings {
+        &self.queue.state.settings
     }
 
     /// The layers that this engine runs.
@@ -263,7 +247,7 @@ impl Engine {
         let state = &self.queue.state;
         let (on_disk, budget_bytes) = state.accounts(|accounts| (accounts.on_disk.len(), accounts.disk_cache_bytes));
         let mut stats = OffloadStats { on_disk, budget_bytes, ..state.meter.read() };
-        stats.device.budget_bytes = state.options.device_expert_bytes.unwrap_or(0);
+        stats.device.budget_bytes = state.settings.device_expert_bytes.unwrap_or(0);
         stats
     }
 
@@ -293,7 +277,7 @@ impl Engine {
             return Ledger::default();
         }
         let stats = state.meter.read();
-        let options = &state.options;
+        let settings = &state.settings;
         let kv_bytes_reserved = state.kv_bytes();
         state.accounts(|accounts| {
             let disk_cache_bytes = if accounts.on_disk.is_empty() { 0 } else { accounts.disk_cache_bytes };
@@ -307,9 +291,9 @@ impl Engine {
                 expert_bytes,
                 disk_cache_bytes_reserved,
                 disk_cache_bytes_promoted: stats.device.on_disk_bytes,
-                cpu_offload_bytes: if options.device_expert_bytes.is_some() { cpu_offload_bytes } else { 0 },
+                cpu_offload_bytes: if settings.device_expert_bytes.is_some() { cpu_offload_bytes } else { 0 },
                 kv_bytes_reserved,
-                buffer_bytes: self.footprint.buffer_bytes(options.rows_max.max(CHUNK_ROWS)),
+                buffer_bytes: self.footprint.buffer_bytes(settings.rows_max.max(CHUNK_ROWS)),
             }
         })
     }
@@ -340,7 +324,7 @@ impl Engine {
     /// Returns and resets the routing counts of this engine's sessions. Prefill and decode both count, with or without
     /// an adapter. Prefix-cache hits, unaccepted drafts and peers' expert calls are not counted.
     pub fn take_routed_rows(&self) -> super::routed::RoutedRows {
-        let empty = super::routed::RoutedRows::new(self.config());
+        let empty = super::routed::RoutedRows::zeroed(self.spec());
         self.queue.state.routed(|routed| std::mem::replace(routed, empty))
     }
 
@@ -421,7 +405,7 @@ impl Engine {
     }
 
     /// Loads the trunk from parsed tensors, such as a mapped checkpoint. An engine for a range of layers takes their
-    /// [`range_tensors`](layout::range_tensors), their n-gram tables and nothing else.
+    /// [`range_tensors`](coel_weights::layout::range_tensors), their n-gram tables and nothing else.
     pub async fn load_trunk_tensors(&self, tensors: Tensors) -> Result<(), EngineError> {
         self.queue.ask(|reply| Job::LoadTrunk { tensors, embedding_on_disk: false, reply }).await
     }
@@ -473,7 +457,7 @@ impl Engine {
 
     /// KV pool capacity in tokens.
     pub fn kv_tokens(&self) -> usize {
-        self.activity().pages * self.queue.state.options.page_tokens
+        self.activity().pages * self.queue.state.settings.page_tokens
     }
 
     /// Replaces the KV pool with an empty one of `tokens`, rounded up to whole pages. Open sessions are recomputed; a
@@ -529,7 +513,7 @@ impl Engine {
     /// Loads the trunk and the experts of the engine's layers directly from a checkpoint.
     pub async fn load_checkpoint(&self, checkpoint: &Checkpoint) -> Result<(), EngineError> {
         let layers = self.layers();
-        let trunk = match self.setup().layers {
+        let trunk = match self.settings().layers {
             None => checkpoint.trunk(),
             Some(_) if layers.is_empty() => return Ok(()),
             Some(_) => {
@@ -538,7 +522,7 @@ impl Engine {
             }
         };
         self.load_trunk_tensors(trunk).await?;
-        for id in layout::experts(checkpoint.config()).filter(|id| layers.contains(&usize::from(id.layer))) {
+        for id in checkpoint.spec().experts().filter(|id| layers.contains(&usize::from(id.layer))) {
             self.load_expert_tensors(id, checkpoint.expert(id)).await?;
         }
         Ok(())
@@ -597,7 +581,7 @@ impl Engine {
         if let Some(adapter) = &options.adapter {
             self.check_adapter(adapter, self.layers())?;
         }
-        let may_grow = options.may_outgrow_pool && capacity_tokens <= self.config().max_position_embeddings;
+        let may_grow = options.may_outgrow_pool && capacity_tokens <= self.spec().max_position_embeddings();
         let needed_tokens = if may_grow { capacity_tokens.min(self.kv_tokens()) } else { capacity_tokens };
         self.queue.state.check_capacity(needed_tokens)?;
         Ok(SessionId(self.next_session.fetch_add(1, Ordering::Relaxed)))
@@ -689,11 +673,11 @@ impl Engine {
     }
 
     fn check_expert(&self, id: ExpertId) -> Result<(), EngineError> {
-        layout::has_expert(self.config(), id).then_some(()).ok_or(EngineError::NoSuchExpert(id))
+        self.spec().has_expert(id).then_some(()).ok_or(EngineError::NoSuchExpert(id))
     }
 
     fn check_call(&self, layer: u16, rows: &[f32], calls: &[(u16, Vec<u32>)]) -> Result<(), EngineError> {
-        let config = self.config();
+        let spec = self.spec();
         let hidden = self.queue.state.spec.expert_row_width();
         let rows_max = self.queue.state.whole_rows_max();
         let malformed = |why: String| Err(EngineError::Call(why));
@@ -713,7 +697,7 @@ impl Engine {
             pairs += indices.len();
         }
         // A row has at most top-k experts, which bounds the size of the reply.
-        let pairs_max = n * config.num_experts_per_tok;
+        let pairs_max = n * spec.num_experts_per_tok();
         if pairs > pairs_max {
             return malformed(format!(
                 "the call asks for {pairs} outputs for {n} rows, but top-k routing allows at most {pairs_max}"

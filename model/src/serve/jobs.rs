@@ -148,7 +148,7 @@ impl JobQueue {
 
     /// Requests drafts from the MTP layer. Returns an empty list on any failure.
     pub(crate) async fn propose(&self, session: SessionId, held: usize, token: u32, count: usize) -> Vec<(u32, f32)> {
-        if !self.state.has_mtp() || token as usize >= self.state.config.vocab_size {
+        if !self.state.has_mtp() || token as usize >= self.state.spec.vocab_size() {
             return Vec::new();
         }
         self.ask(|reply| Job::Propose { session, held, token, count, reply }).await.unwrap_or_default()

@@ -32,7 +32,7 @@ pub(crate) mod images;
 mod jobs;
 pub(crate) mod lineage;
 mod load;
-mod options;
+pub(crate) mod options;
 pub(crate) mod pace;
 pub mod pages;
 mod pools;

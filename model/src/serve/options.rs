@@ -1,16 +1,25 @@
 //! Engine configuration.
 
+use std::ops::Range;
+
 use coel_common::PAGE_TOKENS;
 use coel_kernels::kv::KvPrecision;
 
+use super::setup::ExecutorKind;
 use crate::{
     nn::batch::CHUNK_ROWS,
-    offload::{disk::READERS, predict::Predictor},
+    offload::{disk::READERS, predict::Predictor, trained::PredictorMode},
+    system::guest::Yields,
 };
 
-/// The sizes, budgets and threading of an engine.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct EngineOptions {
+/// Everything that an engine is started with, besides its device and its model.
+#[derive(Clone, Debug)]
+pub struct EngineSettings {
+    pub executor: ExecutorKind,
+    /// The layers to load and run; `None` means all. With `0..0`, the engine only holds experts and serves calls.
+    pub layers: Option<Range<usize>>,
+    /// A limit on the sessions that have slots of recurrent state.
+    pub state_sessions_max: Option<usize>,
     /// The KV cache's capacity in tokens, shared by all sessions and rounded up to whole pages. Sliding-window layers
     /// store fewer. It also determines the number of [slots](coel_common::slots::StateSlots) of recurrent layers.
     pub kv_tokens: usize,
@@ -23,8 +32,8 @@ pub struct EngineOptions {
     pub rows_max: usize,
     /// Threads for CPU compute and CPU offload; 0 means one per available core.
     pub threads: usize,
-    /// Runs the compute thread at a lower priority than latency-sensitive work.
-    pub low_priority: bool,
+    /// Which of the engine's work yields the CPU to other programs.
+    pub yields: Yields,
     /// GPU memory for experts, in bytes. Experts that do not fit stay in host memory and run on the CPU, unless
     /// promoting them pays off. `None` puts all on the GPU. Ignored on the CPU.
     pub device_expert_bytes: Option<u64>,
@@ -33,25 +42,31 @@ pub struct EngineOptions {
     pub disk_cache_bytes: u64,
     /// Threads that read experts from disk.
     pub readers: usize,
-    /// The method for predicting the next layer's experts.
-    pub predictor: Predictor,
+    /// Which predictor of experts the engine starts with.
+    pub predictor: PredictorMode,
+    /// How the next layer's experts are predicted without training.
+    pub lookahead: Predictor,
     /// Predicts for all rows and measures recall, even without disk offload.
     pub measure_recall: bool,
 }
 
-impl Default for EngineOptions {
+impl Default for EngineSettings {
     fn default() -> Self {
         Self {
+            executor: ExecutorKind::default(),
+            layers: None,
+            state_sessions_max: None,
             kv_tokens: 4096,
             kv: KvPrecision::F32,
             page_tokens: PAGE_TOKENS,
             rows_max: CHUNK_ROWS,
             threads: 0,
-            low_priority: false,
+            yields: Yields::Never,
             device_expert_bytes: None,
             disk_cache_bytes: 0,
             readers: READERS,
-            predictor: Predictor::default(),
+            predictor: PredictorMode::Lookahead,
+            lookahead: Predictor::default(),
             measure_recall: false,
         }
     }

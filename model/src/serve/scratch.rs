@@ -5,10 +5,7 @@ use coel_gpu::{
     internal::{pooled_bytes, reservation_slack_bytes, scratch_bytes},
     pools::Pools,
 };
-use coel_weights::{
-    config::{FeedForward, Mixer, ModelSpec, Recurrence},
-    layout,
-};
+use coel_weights::config::{FeedForward, Mixer, ModelSpec, Recurrence};
 
 use super::{
     device::{self, Device},
@@ -39,9 +36,7 @@ const LOGIT_ROWS: usize = 64;
 pub fn executor_bytes(executor: ExecutorKind, spec: &ModelSpec, kv_tokens: usize) -> u64 {
     match executor {
         ExecutorKind::Tuned => 0,
-        ExecutorKind::Burn => {
-            coel_burn::scratch_bytes(spec, CHUNK_ROWS, kv_tokens.min(spec.config().max_position_embeddings))
-        }
+        ExecutorKind::Burn => coel_burn::scratch_bytes(spec, CHUNK_ROWS, kv_tokens.min(spec.max_position_embeddings())),
     }
 }
 
@@ -63,15 +58,14 @@ pub(super) fn scratch_buffer_bytes(spec: &ModelSpec) -> u64 {
 
 /// GPU memory needed beyond the ledger and [`executor_bytes`].
 pub(crate) fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &ModelSpec) -> u64 {
-    let config = spec.config();
     let footprint = Footprint::of_spec(spec);
     match executor {
         ExecutorKind::Tuned => {
-            let upload = (config.vocab_size * config.hidden_size * config.dtype.size()) as u64;
+            let upload = (spec.vocab_size() * spec.hidden_size() * spec.dtype().size()) as u64;
             // Pool pages are reused, so one layer's pages serve the next.
             let pooled = (0..spec.layers().len()).map(|layer| pooled_bytes(pools, &tuned_buffers(spec, layer), upload));
             let temporary = scratch_buffer_bytes(spec) + pooled.max().unwrap_or(0);
-            let experts = layout::experts(config).count() as u64 * footprint.expert_bytes;
+            let experts = spec.experts().count() as u64 * footprint.expert_bytes;
             let weights = footprint.trunk_bytes + experts;
             // Allow for the weight arena's last slab, which may be nearly empty. The arena grows by 50% at a time, so
             // that slab is at most a third of the total.
@@ -82,7 +76,7 @@ pub(crate) fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &Model
             temporary.saturating_sub(footprint.buffer_bytes(CHUNK_ROWS)) + slab.max(offload)
         }
         ExecutorKind::Burn => {
-            let context = KV_TOKENS_USUAL.min(config.max_position_embeddings);
+            let context = KV_TOKENS_USUAL.min(spec.max_position_embeddings());
             let pooled = pools.bytes_for(&coel_burn::scratch_buffers(spec, CHUNK_ROWS, context));
             pooled.saturating_sub(executor_bytes(executor, spec, context))
         }
@@ -91,7 +85,6 @@ pub(crate) fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &Model
 
 /// The temporary buffers of the tuned kernels for the largest batch in `layer`, in bytes.
 fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
-    let config = spec.config();
     let layer = &spec.layers()[layer];
     let floats = |values: usize| 4 * values as u64;
     let per_row = |values: usize| floats(CHUNK_ROWS * values);
@@ -105,12 +98,12 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
         FeedForward::Dense { width } => (*width, 1),
         _ => (0, 0),
     };
-    let mut buffers = vec![input(config.hidden_size); ROW_BUFFERS];
-    buffers.extend([per_row(2 * ffn_width), input(ffn_width), per_row(ffn_outputs * config.hidden_size)]);
+    let mut buffers = vec![input(spec.hidden_size()); ROW_BUFFERS];
+    buffers.extend([per_row(2 * ffn_width), input(ffn_width), per_row(ffn_outputs * spec.hidden_size())]);
     let recurrent = spec.layers().iter().filter_map(|layer| layer.delta_net());
     let journal_widths = recurrent.map(|net| net.conv_width() + net.value_width() + net.decay_width());
     buffers.extend(journal_widths.map(|width| floats(JOURNAL_ROWS * width)));
-    let runs = config.max_position_embeddings.div_ceil(ATTENTION_RUN) as u64;
+    let runs = spec.max_position_embeddings().div_ceil(ATTENTION_RUN) as u64;
     let partial_results = |heads: usize, kv_heads: usize, values: usize| {
         // The kernel always takes enough rows to fill groups of eight queries, even if that exceeds `ATTENTION_MAX`.
         let row = floats(heads * (values + 2)).saturating_mul(runs);
@@ -124,7 +117,7 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
         buffers.push(per_row(pooling_values(layer)));
     }
     if let Some(indexer) = layer.indexer() {
-        let index_scores = per_row(config.max_position_embeddings.div_ceil(indexer.keys.block));
+        let index_scores = per_row(spec.max_position_embeddings().div_ceil(indexer.keys.block));
         buffers.push(index_scores.min(ATTENTION_MAX));
     }
     match &layer.mixer {
@@ -141,7 +134,7 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
             buffers.extend([input(latent.heads * latent.row_width()); 3]);
         }
         Mixer::Compressed(attention) => {
-            let seen = attention.window + attention.pool.map_or(0, |pool| config.max_position_embeddings / pool.block);
+            let seen = attention.window + attention.pool.map_or(0, |pool| spec.max_position_embeddings() / pool.block);
             // The windows of a batch cover its own rows too, and can start in the middle of a run.
             let runs = (seen + CHUNK_ROWS).div_ceil(ATTENTION_RUN) + 1;
             let partial = per_row(attention.heads * (attention.head_dim + 2)).saturating_mul(runs as u64);
@@ -159,7 +152,7 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
     }
     // Logits follow the last layer, so they take the place of its largest buffer.
     if let Some(largest) = buffers.iter_mut().max() {
-        *largest = floats(LOGIT_ROWS * config.vocab_size).max(*largest);
+        *largest = floats(LOGIT_ROWS * spec.vocab_size()).max(*largest);
     }
     buffers
 }

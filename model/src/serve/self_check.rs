@@ -119,7 +119,7 @@ impl SelfCheck {
             }
             // Two more trials follow those of the layers.
             match index - layers.len() {
-                0 => Some(trial::adapter(both, trunk.config.hidden_size)),
+                0 => Some(trial::adapter(both, trunk.spec.hidden_size())),
                 1 => Some(trial::sums(both)),
                 _ => None,
             }

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     lossy::{ReducedPrompt, ReducedRows},
-    nn::batch::{DecodeError, Want, check_tokens},
+    nn::batch::{DecodeError, Want, check_advance},
 };
 
 /// One sequence. Dropping it frees its pages, after its current batch if it is in one.
@@ -76,8 +76,8 @@ impl Session {
     /// After an error or cancellation, the session holds `position` tokens, unless the arguments were refused.
     pub async fn verify(&mut self, position: usize, tokens: &[u32], verify: Verify) -> Result<Verified, EngineError> {
         let state = &self.queue.state;
-        check_tokens(&state.config, position, self.capacity, tokens)?;
-        verify.check(position, tokens.len(), &state.spec, state.setup.executor)?;
+        check_advance(&state.spec, position, self.capacity, tokens)?;
+        verify.check(position, tokens.len(), &state.spec, state.settings.executor)?;
         self.truncate(position)?;
         let mut step = self.request(tokens, StepKind::Verify(verify)).await?;
         self.routes.record(std::mem::take(&mut step.ran.routes), self.used, verify.verified, &self.queue.state);
@@ -112,7 +112,7 @@ impl Session {
     }
 
     async fn request(&mut self, tokens: &[u32], kind: StepKind) -> Result<Verified, EngineError> {
-        check_tokens(&self.queue.state.config, self.used, self.capacity, tokens)?;
+        check_advance(&self.queue.state.spec, self.used, self.capacity, tokens)?;
         let end = self.used + tokens.len();
         self.confirm(kind.verified(end));
         let drafts = end - kind.verified(end);

@@ -1,8 +1,10 @@
-//! Selects an engine's executor and layer range.
+//! The executors that an engine can run on.
 
-use std::{fmt, ops::Range, str::FromStr};
+use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
+
+pub use crate::compat::options::EngineSetup;
 
 /// The implementation that computes a model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -43,32 +45,6 @@ impl FromStr for ExecutorKind {
     fn from_str(text: &str) -> Result<Self, UnknownExecutor> {
         let found = [Self::Tuned, Self::Burn].into_iter().find(|kind| kind.name() == text);
         found.ok_or_else(|| UnknownExecutor(text.to_owned()))
-    }
-}
-
-/// Settings of an engine beyond its [`EngineOptions`](super::engine::EngineOptions).
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct EngineSetup {
-    pub executor: ExecutorKind,
-    /// The layers to load and run; `None` means all, and `0..0` none.
-    pub layers: Option<Range<usize>>,
-    /// A limit on the sessions that have slots of recurrent state.
-    pub(crate) state_sessions_max: Option<usize>,
-}
-
-impl EngineSetup {
-    pub fn with_executor(self, executor: ExecutorKind) -> Self {
-        Self { executor, ..self }
-    }
-
-    pub fn with_layers(self, layers: Range<usize>) -> Self {
-        Self { layers: Some(layers), ..self }
-    }
-
-    /// Configures an engine that only holds experts and serves calls to them. It has no trunk and no KV pool.
-    pub fn without_layers(self) -> Self {
-        self.with_layers(0..0)
     }
 }
 

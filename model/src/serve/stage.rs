@@ -21,7 +21,7 @@ pub use super::{
     lineage::Lineage,
     results::{Ran, Resumed},
 };
-use crate::nn::batch::{DecodeError, Want, check_tokens};
+use crate::nn::batch::{DecodeError, Want, check_advance};
 
 /// Why a stage did not compute or return rows.
 #[derive(Debug, thiserror::Error)]
@@ -110,7 +110,7 @@ impl StageSession {
     /// `upstream`.
     pub async fn resume(&mut self, tokens: &[u32], upstream: Lineage) -> Result<Resumed, StageError> {
         if !tokens.is_empty() {
-            check_tokens(&self.queue.state.config, 0, self.capacity, tokens).map_err(EngineError::from)?;
+            check_advance(&self.queue.state.spec, 0, self.capacity, tokens).map_err(EngineError::from)?;
         }
         let common = self.tokens.iter().zip(tokens).take_while(|(old, new)| old == new).count();
         self.confirm(common);
@@ -170,7 +170,7 @@ impl StageSession {
         let state = &self.queue.state;
         // Only the last stage has logits to sample from.
         let verify = if state.has_head() { verify } else { Verify::new(verify.verified, 0, None) };
-        verify.check(position, tokens.len(), &state.spec, state.setup.executor)?;
+        verify.check(position, tokens.len(), &state.spec, state.settings.executor)?;
         let mut step = self.step(position, tokens, rows, upstream, StepKind::Verify(verify)).await?;
         self.routes.record(std::mem::take(&mut step.ran.routes), self.tokens.len(), verify.verified, &self.queue.state);
         Ok(step)
@@ -258,12 +258,12 @@ impl StageSession {
     }
 
     fn check(&self, position: usize, tokens: &[u32], rows: Option<&[f32]>) -> Result<(), EngineError> {
-        let config = &self.queue.state.config;
+        let spec = &self.queue.state.spec;
         let layers = self.layers();
         if position > self.held() {
             return Err(DecodeError::Truncate { wanted: position, used: self.held() }.into());
         }
-        check_tokens(config, position, self.capacity, tokens)?;
+        check_advance(spec, position, self.capacity, tokens)?;
         let count = tokens.len();
         let width = self.queue.state.spec.residual_width();
         let why = match rows {

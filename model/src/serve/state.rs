@@ -8,7 +8,7 @@ use std::{
     fmt,
     ops::Range,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
@@ -19,13 +19,7 @@ use coel_common::{
 };
 use coel_kernels::routing::QueueCounts;
 use coel_os::sync::lock;
-use coel_weights::{
-    config::{ModelConfig, ModelSpec},
-    internal::MtpSpec,
-    layout::ExpertId,
-    slices::Precision,
-    tensors::Tensors,
-};
+use coel_weights::{config::ModelSpec, internal::MtpSpec, layout::ExpertId, slices::Precision, tensors::Tensors};
 use tokio::sync::watch;
 
 use self::health::Health;
@@ -36,7 +30,7 @@ use super::{
     expert_source::{Arrangement, ExpertSource},
     ids::SessionId,
     lineage::{Keys, Lineage, Plan, Sources, TrunkIdentity},
-    options::EngineOptions,
+    options::EngineSettings,
     pace::Pace,
     pages::pages_for,
     routed::RoutedRows,
@@ -192,9 +186,9 @@ impl Locked {
 
 pub(crate) struct EngineState {
     pub(crate) spec: ModelSpec,
-    pub(crate) config: Arc<ModelConfig>,
-    pub(crate) options: EngineOptions,
-    pub(crate) setup: EngineSetup,
+    pub(crate) settings: EngineSettings,
+    /// What the released `Engine::setup` lends to its caller.
+    pub(crate) released_setup: OnceLock<EngineSetup>,
     pub(crate) device: Device,
     pub(crate) health: Health,
     /// The simpler kernels that the device uses, and why.
@@ -218,13 +212,13 @@ pub(crate) struct EngineState {
 }
 
 impl EngineState {
-    pub(crate) fn new(spec: impl Into<ModelSpec>, options: EngineOptions, setup: EngineSetup) -> Self {
+    pub(crate) fn new(spec: impl Into<ModelSpec>, settings: EngineSettings) -> Self {
         let spec = spec.into();
-        let count = spec.config().num_hidden_layers;
-        let layers = setup.layers.clone().unwrap_or(0..count);
+        let count = spec.num_hidden_layers();
+        let layers = settings.layers.clone().unwrap_or(0..count);
         let pipeline_depth = AtomicUsize::new(if layers.len() < count { 2 } else { 1 });
-        let accounts = Accounts::new(layers.clone(), options.disk_cache_bytes);
-        let activity = Activity { pages: pages_for(options.kv_tokens, options.page_tokens), ..Activity::default() };
+        let accounts = Accounts::new(layers.clone(), settings.disk_cache_bytes);
+        let activity = Activity { pages: pages_for(settings.kv_tokens, settings.page_tokens), ..Activity::default() };
         let locked = Locked {
             accounts,
             activity,
@@ -238,17 +232,16 @@ impl EngineState {
             fault: None,
         };
         Self {
-            routed: Mutex::new(RoutedRows::new(spec.config())),
-            config: spec.config().clone(),
+            routed: Mutex::new(RoutedRows::zeroed(&spec)),
             spec,
-            options,
-            setup,
+            predictor: PredictorHandle::new(settings.predictor),
+            settings,
+            released_setup: OnceLock::new(),
             device: Device::Cpu,
             health: Health::default(),
             simpler_kernels: Mutex::default(),
             keys: Keys::new(layers),
             meter: Meter::default(),
-            predictor: PredictorHandle::default(),
             watchdog: Watchdog::default(),
             busy: Busy::default(),
             active_sessions: AtomicUsize::new(0),
@@ -278,16 +271,16 @@ impl EngineState {
 
     /// The layers that the engine runs.
     pub(crate) fn layers(&self) -> Range<usize> {
-        self.setup.layers.clone().unwrap_or(0..self.config.num_hidden_layers)
+        self.settings.layers.clone().unwrap_or(0..self.spec.num_hidden_layers())
     }
 
     /// Whether the engine runs the model's last layer, and so computes logits.
     pub(crate) fn has_head(&self) -> bool {
-        self.layers().end == self.config.num_hidden_layers
+        self.layers().end == self.spec.num_hidden_layers()
     }
 
     pub(crate) fn runs_all_layers(&self) -> bool {
-        self.layers().len() == self.config.num_hidden_layers
+        self.layers().len() == self.spec.num_hidden_layers()
     }
 
     pub(crate) fn pipeline_depth(&self) -> usize {
@@ -300,20 +293,20 @@ impl EngineState {
 
     /// The number of experts in the engine's layers.
     pub(crate) fn routed_experts(&self) -> usize {
-        self.layers().filter(|layer| self.config.is_sparse(*layer)).count() * self.config.num_experts
+        self.layers().filter(|layer| self.spec.is_sparse(*layer)).count() * self.spec.num_experts()
     }
 
     /// The caches of the engine's layers, at the current size of the pool.
     pub(crate) fn cache_plan(&self) -> CachePlan {
         let pages = self.activity().pages;
-        let slots = state_slots(pages * self.options.page_tokens, self.setup.state_sessions_max);
-        CachePlan::new(&self.spec, self.layers(), pages, self.options.page_tokens, self.options.kv)
+        let slots = state_slots(pages * self.settings.page_tokens, self.settings.state_sessions_max);
+        CachePlan::new(&self.spec, self.layers(), pages, self.settings.page_tokens, self.settings.kv)
             .with_state_slots(slots)
     }
 
     /// The memory of the caches. An engine without the last layer also stores an output row for each token of the pool.
     pub(crate) fn kv_bytes(&self) -> u64 {
-        let rows = if self.has_head() { 0 } else { self.activity().pages * self.options.page_tokens };
+        let rows = if self.has_head() { 0 } else { self.activity().pages * self.settings.page_tokens };
         self.cache_plan().bytes() + (rows * self.spec.residual_width() * size_of::<f32>()) as u64
     }
 
@@ -355,8 +348,8 @@ impl EngineState {
         let is_stale = !locked.accounts.changed.is_empty() || locked.sources.as_ref() != Some(&sources);
         if is_stale && let Some(trunk) = &locked.trunk {
             let id = self.keys.adopt(&Plan {
-                config: &self.config,
-                options: &self.options,
+                spec: &self.spec,
+                settings: &self.settings,
                 trunk,
                 held: &|id| locked.accounts.held(id),
                 bias: locked.gate_bias.as_deref(),
@@ -388,7 +381,7 @@ impl EngineState {
     /// The token fusion and pruning settings for a new prompt. They apply only to remote expert calls, so they are off
     /// if all experts are local.
     pub(crate) fn reduction(&self) -> Reduction {
-        let EngineOptions { page_tokens, rows_max, .. } = self.options;
+        let EngineSettings { page_tokens, rows_max, .. } = self.settings;
         let fits_whole_windows = page_tokens.is_multiple_of(WINDOW_TOKENS) && rows_max >= WINDOW_TOKENS;
         match self.needed_source() {
             Some(source) if fits_whole_windows => source.reduction(),
@@ -397,7 +390,7 @@ impl EngineState {
     }
 
     pub(crate) fn is_batch_invariant(&self) -> bool {
-        self.setup.executor == ExecutorKind::Tuned
+        self.settings.executor == ExecutorKind::Tuned
             && self.needed_source().is_none_or(|source| source.is_batch_invariant())
     }
 
@@ -417,7 +410,7 @@ impl EngineState {
     /// form such a chunk, and only window layers attend that way.
     pub(crate) fn whole_rows_max(&self) -> usize {
         let has_windows = || self.spec.layers().iter().any(|layer| layer.cache.window().is_some());
-        let rows = self.options.rows_max;
+        let rows = self.settings.rows_max;
         if rows >= CHUNK_ROWS && has_windows() { rows.max(WHOLE_ROWS_MAX) } else { rows }
     }
 
@@ -477,9 +470,9 @@ impl EngineState {
 
     /// The MTP layer that the engine could load, and the KV pool whose pages it would share.
     pub(crate) fn mtp_plan(&self) -> Option<(MtpSpec, Pool)> {
-        let can_draft = self.has_head() && !self.layers().is_empty() && self.setup.executor == ExecutorKind::Tuned;
+        let can_draft = self.has_head() && !self.layers().is_empty() && self.settings.executor == ExecutorKind::Tuned;
         let pool =
-            Pool { pages: self.activity().pages, page_tokens: self.options.page_tokens, precision: self.options.kv };
+            Pool { pages: self.activity().pages, page_tokens: self.settings.page_tokens, precision: self.settings.kv };
         if !can_draft {
             return None;
         }
@@ -516,7 +509,7 @@ impl EngineState {
         if locked.accounts.trunk_bytes.is_none() {
             return Err(EngineError::NoTrunk);
         }
-        let limit = (locked.activity.pages * self.options.page_tokens).min(self.config.max_position_embeddings);
+        let limit = (locked.activity.pages * self.settings.page_tokens).min(self.spec.max_position_embeddings());
         if wanted > limit { Err(EngineError::TooLong { wanted, limit }) } else { Ok(()) }
     }
 
@@ -604,6 +597,6 @@ impl EngineState {
 
 impl fmt::Debug for EngineState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("EngineState").field("options", &self.options).finish_non_exhaustive()
+        f.debug_struct("EngineState").field("settings", &self.settings).finish_non_exhaustive()
     }
 }

@@ -81,7 +81,7 @@ impl Tier {
             io: Io::start(cache.clone(), state.keys.clone())?,
             generation: cache.generation(),
             catalog: Catalog::new(state, cache),
-            backlog: Backlog::new(state.options.page_tokens),
+            backlog: Backlog::new(state.settings.page_tokens),
             writer: None,
             restores: Vec::new(),
             restores_begun: 0,

@@ -42,7 +42,7 @@ use super::{
     watchdog::{CallError, give_up, in_ticks, panic_message},
     yielding::Yielding,
 };
-use crate::system::guest::lower_priority;
+use crate::system::guest::Yields;
 
 /// Extra timeout per loaded byte, on top of a step's limit, since the weights may come from a slow disk.
 const LOAD_SECONDS_PER_BYTE: f64 = 1e-7;
@@ -55,8 +55,8 @@ pub(super) fn start(
     state: Arc<EngineState>,
     queue: mpsc::Receiver<Job>,
 ) -> Result<String, EngineError> {
-    let executor = state.setup.executor;
-    let threads = state.options.threads;
+    let executor = state.settings.executor;
+    let threads = state.settings.threads;
     let limit = work_limit(device).map_err(|error| EngineError::Start(error.to_string()))?;
     start_with(device, move || open_kernels(device, executor, threads), limit, state, queue).map(|(class, _)| class)
 }
@@ -76,9 +76,9 @@ pub(super) fn start_with(
     let (ready, started) = sync_mpsc::channel();
     let compute = move || {
         // An emulated device simulates compute by sleeping and must wake on time, so it keeps its priority.
-        let yields = state.options.low_priority && !matches!(device, Device::Emulated { .. });
+        let yields = state.settings.yields != Yields::Never && !matches!(device, Device::Emulated { .. });
         let yielding = if yields {
-            lower_priority();
+            state.settings.yields.lower_priority();
             Some(Yielding::new(device, &state))
         } else {
             None
@@ -86,7 +86,7 @@ pub(super) fn start_with(
         let _ended = EndedOnDrop(state.clone());
         // Polling keeps the core warm, since a core is slower for a while after it sleeps. Low-priority nodes never
         // poll.
-        let may_poll = device == Device::Cpu && !state.options.low_priority;
+        let may_poll = device == Device::Cpu && state.settings.yields == Yields::Never;
         let device_works = run(open, state.clone(), queue, ready, may_poll, yielding);
         if device_works {
             retire_this_thread(device);
@@ -344,14 +344,14 @@ impl Worker {
         let state = self.executor.state().clone();
         match change {
             Reconfiguration::CarryKv { tokens } if self.executor.can_export_pages() => {
-                return self.batches.resize_pool(&mut self.executor, pages_for(tokens, state.options.page_tokens));
+                return self.batches.resize_pool(&mut self.executor, pages_for(tokens, state.settings.page_tokens));
             }
             Reconfiguration::ResizeKv { tokens } | Reconfiguration::CarryKv { tokens } => {
-                self.executor.resize_kv(pages_for(tokens, state.options.page_tokens))
+                self.executor.resize_kv(pages_for(tokens, state.settings.page_tokens))
             }
             Reconfiguration::UnloadTrunk => self.executor.unload_trunk(),
         }
-        self.batches.replace_pool(state.activity().pages * state.options.page_tokens);
+        self.batches.replace_pool(state.activity().pages * state.settings.page_tokens);
     }
 
     fn work(&mut self, job: Job) {

@@ -25,9 +25,9 @@ pub(super) struct Yielding {
 impl Yielding {
     pub(super) fn new(device: Device, state: &EngineState) -> Self {
         let on_cpu = device == Device::Cpu;
-        let is_tuned = state.setup.executor == ExecutorKind::Tuned;
-        let threads = match state.options.threads {
-            _ if !on_cpu && state.options.device_expert_bytes.is_none() => 1,
+        let is_tuned = state.settings.executor == ExecutorKind::Tuned;
+        let threads = match state.settings.threads {
+            _ if !on_cpu && state.settings.device_expert_bytes.is_none() => 1,
             0 => std::thread::available_parallelism().map_or(1, usize::from),
             threads => threads,
         };

@@ -20,7 +20,7 @@ use std::{
 
 use coel_kernels::kv::KvPrecision;
 use coel_os::sync::lock;
-use coel_weights::{folder::ModelFolder, layout, slices::Precision};
+use coel_weights::{folder::ModelFolder, slices::Precision};
 
 use super::{DraftRequest, Drafter, Drafting};
 use crate::{
@@ -31,13 +31,14 @@ use crate::{
     },
     serve::{
         device::{self, Device},
-        engine::{Engine, EngineError, EngineOptions, block_on},
+        engine::{Engine, EngineError, block_on},
+        options::EngineSettings,
         scratch::gpu_memory,
         session::Session,
         setup::ExecutorKind,
         verify::{Verify, unverified_rows_max},
     },
-    system::guest::{Foreground, favors_foreground, threads_or_default},
+    system::guest::{Foreground, Yields, threads_or_default},
     text::{model::TextModel, tokenizer::Tokenizer},
 };
 
@@ -60,7 +61,7 @@ pub struct DraftSetup {
     pub device: Device,
     /// 0 means one per physical core.
     pub threads: usize,
-    pub low_priority: bool,
+    pub yields: Yields,
     /// The name of the command-line flag that limits the device's memory, and the limit in bytes.
     pub budget: Option<(&'static str, u64)>,
 }
@@ -114,7 +115,7 @@ impl Loader {
     }
 
     fn kv_tokens(&self) -> usize {
-        CONTEXT_TOKENS.min(self.folder.config().max_position_embeddings)
+        CONTEXT_TOKENS.min(self.folder.spec().max_position_embeddings())
     }
 
     fn bytes_on(&self, device: Device) -> u64 {
@@ -132,12 +133,12 @@ impl Loader {
         let kv_tokens = self.kv_tokens();
         folder.verify(Precision::Exact, Precision::Exact)?;
         let threads = threads_or_default(self.setup.threads);
-        let low_priority = self.setup.low_priority;
-        let options = EngineOptions { kv_tokens, kv: KV, threads, low_priority, ..EngineOptions::default() };
-        let engine = Engine::start_with_spec(device, folder.spec().clone(), options)?;
+        let yields = self.setup.yields;
+        let settings = EngineSettings { kv_tokens, kv: KV, threads, yields, ..EngineSettings::default() };
+        let engine = Engine::launch(device, folder.spec().clone(), settings)?;
         engine.set_foreground(self.foreground.clone());
         block_on(engine.load_trunk_tensors(folder.trunk(Precision::Exact)?))?;
-        for id in layout::experts(folder.config()) {
+        for id in folder.spec().experts() {
             block_on(engine.load_expert_tensors(id, folder.expert(id, Precision::Exact)?))?;
         }
         Ok(engine)
@@ -201,12 +202,12 @@ impl DraftModel {
     pub fn open(dir: &Path, setup: DraftSetup) -> Result<Self, Box<dyn Error + Send + Sync>> {
         let folder = Arc::new(ModelFolder::open(dir)?);
         // Treat the load as foreground work, because the command that starts the node is waiting for it.
-        let foreground = Foreground::new(favors_foreground);
+        let foreground = Foreground::new(move || setup.yields == Yields::ExceptForeground);
         let mut loader = Loader { folder: folder.clone(), setup, foreground, failed: Vec::new() };
         let (engine, bytes) = loader.load(u64::MAX)?;
         let hosted = Arc::new(Mutex::new(Hosted { engine: Some(engine), retry_at: None, loader, on_leave: None }));
 
-        let tokenizer = TextModel::load(folder.config(), &folder.read_files()?.into_iter().collect())?.tokenizer;
+        let tokenizer = TextModel::load(folder.spec(), &folder.read_files()?.into_iter().collect())?.tokenizer;
         let vocab_size = tokenizer.vocab_size();
         let sampled = (0..vocab_size as u32).step_by(vocab_size.div_ceil(SAMPLED_TOKENS));
         let samples = sampled.map(|token| (token, tokenizer.token_bytes(token).to_vec())).collect();
@@ -336,7 +337,7 @@ impl ModelDrafter {
     async fn try_draft(&mut self, request: DraftRequest<'_>) -> Result<Vec<(u32, f32)>, EngineError> {
         let engine = self.model.engine().ok_or(EngineError::Stopped)?;
         let DraftModel { vocab_size, is_taken, .. } = &self.model;
-        let capacity = CONTEXT_TOKENS.min(engine.config().max_position_embeddings);
+        let capacity = CONTEXT_TOKENS.min(engine.spec().max_position_embeddings());
         let unverified_max = unverified_rows_max(engine.spec()).min(capacity / 2);
         let unverified = request.tokens.len() - request.verified;
         let count = request.count.min(unverified_max.saturating_sub(unverified));
@@ -413,7 +414,7 @@ mod tests {
 
     fn open(budget: u64) -> Result<DraftModel, String> {
         let setup =
-            DraftSetup { device: Device::Cpu, threads: 1, low_priority: false, budget: Some(("--memory", budget)) };
+            DraftSetup { device: Device::Cpu, threads: 1, yields: Yields::Never, budget: Some(("--memory", budget)) };
         DraftModel::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fixture"), setup)
             .map_err(|error| error.to_string())
     }

@@ -35,7 +35,7 @@ pub struct Verifier {
 impl Verifier {
     /// A backend that verifies one window at a time.
     pub fn new(spec: &ModelSpec, capacity: usize, load: usize, has_mtp: bool) -> Self {
-        let vocab = spec.config().vocab_size;
+        let vocab = spec.vocab_size();
         let unverified_max = unverified_rows_max(spec);
         Self { vocab, unverified_max, capacity, load, has_mtp, stages: None }
     }

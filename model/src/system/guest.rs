@@ -7,7 +7,7 @@
 use std::{
     cell::RefCell,
     panic::{AssertUnwindSafe, RefUnwindSafe},
-    sync::{Arc, LazyLock, Mutex, PoisonError},
+    sync::{Arc, LazyLock, Mutex},
     thread,
     time::Duration,
 };
@@ -16,6 +16,7 @@ use coel_os::{
     clock::{monotonic, process_cpu_time, thread_cpu_time},
     cores::{Ticks, physical_cores},
     priority,
+    sync::lock,
 };
 
 use super::throttle::{Reading, Throttle};
@@ -45,6 +46,13 @@ pub enum Yields {
     Always,
 }
 
+impl Yields {
+    /// Lowers the calling thread to the priority of compute threads that yield.
+    pub(crate) fn lower_priority(self) {
+        priority::lower_to(if self == Self::ExceptForeground { NICE_FAIR } else { NICE_LOW });
+    }
+}
+
 /// Reports whether a local request or command is waiting for some work. The default is never active.
 #[derive(Clone, Default)]
 pub struct Foreground(Option<Arc<Probe>>);
@@ -64,37 +72,21 @@ impl Foreground {
     }
 }
 
-#[derive(Clone, Copy)]
-struct Settings {
-    threads: usize,
-    yields: Yields,
+/// The policy for this process's background work. An engine has its own, in its settings.
+static BACKGROUND: Mutex<Yields> = Mutex::new(Yields::Never);
+
+/// Sets whether background work yields in [`give_way`] and [`at_compute_priority`].
+pub fn set_background_yields(yields: Yields) {
+    *lock(&BACKGROUND) = yields;
 }
 
-static SETTINGS: Mutex<Settings> = Mutex::new(Settings { threads: 0, yields: Yields::Never });
-
-/// Sets this process's [`compute_threads`] (0 for the default) and which work yields in [`give_way`].
-pub fn set_cpu_use(threads: usize, yields: Yields) {
-    *SETTINGS.lock().unwrap_or_else(PoisonError::into_inner) =
-        Settings { threads: threads_or_default(threads), yields };
+pub(crate) fn background_yields() -> Yields {
+    *lock(&BACKGROUND)
 }
 
-fn settings() -> Settings {
-    *SETTINGS.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Whether this process exempts foreground work from yielding.
+/// Whether background work is exempt from yielding while a local command waits for it.
 pub fn favors_foreground() -> bool {
-    settings().yields == Yields::ExceptForeground
-}
-
-/// Lowers the calling thread to the priority of compute threads that yield.
-pub(crate) fn lower_priority() {
-    priority::lower_to(if favors_foreground() { NICE_FAIR } else { NICE_LOW });
-}
-
-/// How many threads this process computes on.
-pub fn compute_threads() -> usize {
-    threads_or_default(settings().threads)
+    background_yields() == Yields::ExceptForeground
 }
 
 /// `threads`, or one per physical core if that is 0.
@@ -108,7 +100,7 @@ pub fn give_way(threads: usize, is_wanted: impl Fn() -> bool) {
     thread_local! {
         static GUEST: RefCell<Option<Guest>> = const { RefCell::new(None) };
     }
-    if settings().yields != Yields::Never {
+    if background_yields() != Yields::Never {
         GUEST.with_borrow_mut(|guest| {
             let takes_part = threads == 1;
             let guest = guest.get_or_insert_with(|| Guest::new(takes_part));
@@ -119,12 +111,12 @@ pub fn give_way(threads: usize, is_wanted: impl Fn() -> bool) {
 
 /// Runs `work` at the priority of the compute threads, so that it shares a CPU with them instead of preempting them.
 pub fn at_compute_priority<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    if settings().yields == Yields::Never {
+    if background_yields() == Yields::Never {
         return work();
     }
     // Use a temporary thread, since a thread cannot raise its priority again.
     let lowered = || {
-        lower_priority();
+        background_yields().lower_priority();
         work()
     };
     thread::scope(|scope| scope.spawn(lowered).join()).unwrap_or_else(|panic| std::panic::resume_unwind(panic))

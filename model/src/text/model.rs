@@ -32,7 +32,7 @@ use crate::text::{
 use coel_adapters::ChatFormat;
 use coel_weights::input;
 use coel_weights::internal::read_model_file;
-use coel_weights::{checkpoint::Checkpoint, config::ModelConfig, model_files::TIKTOKEN};
+use coel_weights::{checkpoint::Checkpoint, config::ModelSpec, model_files::TIKTOKEN};
 
 /// Why a model's text files cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -70,38 +70,38 @@ impl TextModel {
     /// Reads the files of an open checkpoint.
     pub fn open(checkpoint: &Checkpoint) -> Result<Self, TextError> {
         if checkpoint.is_gguf() {
-            return Self::from_files(checkpoint.config(), &checkpoint.generated_files().iter().cloned().collect());
+            return Self::checked(checkpoint.spec(), &checkpoint.generated_files().iter().cloned().collect());
         }
-        Self::from_paths(checkpoint.config(), checkpoint.files())
+        Self::read_paths(checkpoint.spec(), checkpoint.files())
     }
 
     /// Reads the files that [`Checkpoint::files`] lists, given as `(name, path)` pairs.
-    pub fn from_paths(config: &ModelConfig, paths: Vec<(String, PathBuf)>) -> Result<Self, TextError> {
+    pub(crate) fn read_paths(spec: &ModelSpec, paths: Vec<(String, PathBuf)>) -> Result<Self, TextError> {
         let mut files = BTreeMap::new();
         for (name, path) in paths {
             let bytes = read_model_file(&name, &path)
                 .map_err(|source| TextError::Io { file: path.display().to_string(), source })?;
             files.insert(name, bytes);
         }
-        Self::from_files(config, &files)
+        Self::checked(spec, &files)
     }
 
     /// Loads from the contents of the files that [`Checkpoint::files`] lists, keyed by name.
-    pub fn from_files(config: &ModelConfig, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
-        let text = Self::load(config, files)?;
+    pub(crate) fn checked(spec: &ModelSpec, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
+        let text = Self::load(spec, files)?;
         text.chat.check_default()?;
         Ok(text)
     }
 
-    /// Like [`from_files`](Self::from_files), but a default template that does not compile fails only when it is used.
+    /// Like `checked`, but a default template that does not compile fails only when it is used.
     #[doc(hidden)]
-    pub fn load(config: &ModelConfig, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
+    pub fn load(spec: &ModelSpec, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
         let files: Files = files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).collect();
         let tokenizer_config = TokenizerConfig::read(&files).map_err(ChatError::from)?;
         let tokenizer_json = match (files.get("tokenizer.json"), files.get(TIKTOKEN)) {
             (Some(json), _) => Cow::Borrowed(*json),
             (None, Some(ranks)) if tokenizer_config.class == tiktoken::CLASS => {
-                let json = tiktoken::tokenizer_json(ranks, &tokenizer_config, config.vocab_size);
+                let json = tiktoken::tokenizer_json(ranks, &tokenizer_config, spec.vocab_size());
                 Cow::Owned(json.map_err(|error| ChatError::Malformed { file: TIKTOKEN, reason: error.to_string() })?)
             }
             (None, Some(_)) if !files.contains_key(CONFIG) => return Err(TextError::Missing { file: CONFIG }),
@@ -110,7 +110,7 @@ impl TextModel {
             }
             _ => return Err(TextError::Missing { file: "tokenizer.json" }),
         };
-        let mut eos_ids = config.eos_token_id.clone();
+        let mut eos_ids = spec.eos_token_id().to_vec();
         let mut sampling = SamplingPreferences::default();
         // Older checkpoints keep these settings in config.json.
         if let Some(json) = files.get("generation_config.json").or(files.get("config.json")) {
@@ -124,8 +124,8 @@ impl TextModel {
             warn_of_ignored(&json, sampling);
         }
         let tokenizer =
-            Tokenizer::load(&tokenizer_json, &tokenizer_config, config.vocab_size)?.with_eos_tokens(eos_ids);
-        let tokenizer = tokenizer.within(config.vocab_size)?.with_conventional_ends();
+            Tokenizer::load(&tokenizer_json, &tokenizer_config, spec.vocab_size())?.with_eos_tokens(eos_ids);
+        let tokenizer = tokenizer.within(spec.vocab_size())?.with_conventional_ends();
         let chat = ChatTemplate::load(&files, &tokenizer_config)?;
         Ok(Self::new(tokenizer, chat, sampling))
     }

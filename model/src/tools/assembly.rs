@@ -312,7 +312,7 @@ mod tests {
     use safetensors::SafeTensors;
 
     use super::*;
-    use crate::weights::internal::{safetensors_where, whole_part};
+    use crate::weights::internal::safetensors_where;
     use crate::weights::{checkpoint::Checkpoint, layout::canonical, parts::kinds, parts::parts};
 
     /// Checkpoints that also store an image encoder, an MTP layer or constants. Only their text model is reassembled.
@@ -417,7 +417,7 @@ mod tests {
             let is_tower = |tensor: &str| canonical(checkpoint.spec(), tensor).is_none();
             let tower = safetensors_where(files[0].clone().into(), name, &is_tower).unwrap();
             let mut all = parts(&checkpoint);
-            all.push(whole_part("encoder", &tower));
+            all.push(Part::of_all("encoder", &tower));
             let blobs: Vec<_> = all.iter().map(|part| blob(part, &files)).collect();
             let written = written(&Assembly::with_tower(checkpoint.spec(), &all, true, SHARD_BYTES), &blobs);
             let [original, exported] = [&files[0], &written[0]].map(|file| SafeTensors::deserialize(file).unwrap());

@@ -24,8 +24,8 @@ use crate::{
     tools::generate::LocalModel,
 };
 use coel_weights::{
-    config::{ModelConfig, ModelSpec},
-    layout::{self, ExpertId},
+    config::ModelSpec,
+    layout::{self},
 };
 
 /// Tokens that each of two compared sessions decodes per turn.
@@ -51,7 +51,7 @@ impl<'a> Bench<'a> {
     }
 
     pub(super) fn tokens(&mut self, n: usize) -> Vec<u32> {
-        let vocab = self.engine().config().vocab_size as u32;
+        let vocab = self.engine().spec().vocab_size() as u32;
         (0..n).map(|_| self.rng.random_range(0..vocab)).collect()
     }
 
@@ -186,19 +186,15 @@ impl<'a> Bench<'a> {
     /// counts only if it is also the output head.
     pub fn bytes_per_token(&self) -> u64 {
         let trunk_bytes = self.engine().memory().trunk_bytes;
-        let config = self.engine().config();
-        let holds_unread_table = !config.tie_word_embeddings && !self.engine().offload_stats().embedding_on_disk;
+        let spec = self.engine().spec();
+        let holds_unread_table = !spec.tie_word_embeddings() && !self.engine().offload_stats().embedding_on_disk;
         let embeddings = if holds_unread_table { embedding_bytes(self.engine().spec(), trunk_bytes) } else { 0 };
-        let per_layer = config.num_experts_per_tok as u64;
-        let layers: u64 = sparse_layers(config);
-        let experts = layout::experts(config).count() as u64;
+        let per_layer = spec.num_experts_per_tok() as u64;
+        let layers = spec.sparse_layers().count() as u64;
+        let experts = spec.experts().count() as u64;
         let routed_bytes = self.engine().held_bytes() * layers * per_layer / experts.max(1);
         trunk_bytes - embeddings + routed_bytes
     }
-}
-
-fn sparse_layers(config: &ModelConfig) -> u64 {
-    layout::experts(config).filter(|ExpertId { index, .. }| *index == 0).count() as u64
 }
 
 /// The bytes of the embedding table within a trunk of `trunk_bytes`. This assumes one element type for all matrices, so
@@ -206,7 +202,7 @@ fn sparse_layers(config: &ModelConfig) -> u64 {
 fn embedding_bytes(model: &ModelSpec, trunk_bytes: u64) -> u64 {
     let elements = |shape: &[usize]| shape.iter().map(|side| *side as u64).product::<u64>();
     let all: u64 = layout::trunk_tensors(model).iter().map(|spec| elements(&spec.shape)).sum();
-    let table: u64 = layout::embeddings(model.config()).iter().map(|spec| elements(&spec.shape)).sum();
+    let table = elements(&[model.vocab_size(), model.hidden_size()]);
     (trunk_bytes as f64 * table as f64 / all as f64) as u64
 }
 

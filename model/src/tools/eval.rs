@@ -23,7 +23,7 @@ use coel_weights::error::LoadError;
 
 /// Rows whose logits are computed at once.
 const ROWS_AT_ONCE: usize = 64;
-/// The most logit rows in memory during an evaluation, counting the engine's copy. See [`LocalModel::open_for_texts`].
+/// The most logit rows in memory during an evaluation, counting the engine's copy. See `Purpose::Texts`.
 pub const LOGIT_ROWS: usize = 2 * ROWS_AT_ONCE;
 
 /// A failure to run an evaluation.

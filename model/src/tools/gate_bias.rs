@@ -25,7 +25,7 @@ use crate::{
 const STRENGTHS: [f32; 5] = [0.1, 0.2, 0.4, 0.8, 1.6];
 /// Tokens per forward pass. All their logits are in memory at once.
 const WINDOW_TOKENS: usize = 128;
-/// Peak logit rows, for [`LocalModel::open_for_texts`]: an unbiased window, a biased one and the engine's buffer.
+/// Peak logit rows, for `Purpose::Texts`: an unbiased window, a biased one and the engine's buffer.
 pub const LOGIT_ROWS: usize = 3 * WINDOW_TOKENS;
 /// The limit on rounds of refitting, which correct for divergences not being additive.
 const CORRECTIONS: usize = 4;
@@ -73,9 +73,9 @@ pub fn fit(engine: &Engine, tokens: &[u32], near: &[Vec<bool>], kl_max: f64) -> 
 /// # Errors
 /// [`EvalError`], including for a text of fewer than two tokens.
 pub fn fit_text(model: &LocalModel, file: &Path, held_percent: usize, kl_max: f64) -> Result<Fitted, EvalError> {
-    let config = model.engine.config();
+    let spec = model.engine.spec();
     let mut tokens = StoredTokens::new()?;
-    let mut counts = vec![Vec::new(); config.num_hidden_layers];
+    let mut counts = vec![Vec::new(); spec.num_hidden_layers()];
     record_windows(model, [file], |window, trace| {
         for (&layer, more) in trace.layers.iter().zip(trace.counts()) {
             let counts = &mut counts[usize::from(layer)];

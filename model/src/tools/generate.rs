@@ -56,7 +56,7 @@ impl LocalModel {
     }
 
     fn sequence(&self, prompt: Vec<u32>, params: GenerateParams) -> Result<Sequence, LocalError> {
-        let context = self.engine.config().max_position_embeddings.min(self.engine.kv_tokens());
+        let context = self.engine.spec().max_position_embeddings().min(self.engine.kv_tokens());
         Ok(Sequence::new(prompt, params, context, self.text.tokenizer.clone())?)
     }
 

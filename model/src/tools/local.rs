@@ -10,13 +10,15 @@
 mod plan;
 mod precision;
 pub(crate) mod reply;
+pub(crate) mod settings;
 
 use std::{io, path::Path};
 
 use self::plan::{Contexts, Host, Memories, MemoryPlan};
 pub use self::precision::Resolved;
-use self::reply::Reply;
+use self::settings::{LocalSettings, Purpose};
 use super::text_file::READING_BYTES;
+pub use crate::compat::options::LocalOptions;
 use crate::{
     budget::{
         fit::{DeviceTooSmall, Fit, HostFit, Needs, TooSmall},
@@ -25,13 +27,12 @@ use crate::{
         inventory::Inventory,
         size::{rounded_down, rounded_up},
     },
-    nn::adapter::RowAdapter,
     serve::{
         device::{self, Device, DeviceError},
-        engine::{Engine, EngineError, EngineOptions, block_on},
+        engine::{Engine, EngineError, block_on},
+        options::EngineSettings,
         scratch,
         session::SessionOptions,
-        setup::{EngineSetup, ExecutorKind},
     },
     system::{memory_bytes, resident_bytes},
     text::{
@@ -41,10 +42,10 @@ use crate::{
 };
 use coel_kernels::kv::KvPrecision;
 use coel_weights::{
-    config::{ModelConfig, ModelSpec},
+    config::ModelSpec,
     error::LoadError,
     folder::ModelFolder,
-    internal::{is_on_disk, mtp_tensors},
+    internal::is_on_disk,
     layout::{self, ExpertId},
     memory::PAGE,
     slices::Precision,
@@ -112,148 +113,52 @@ pub struct LocalModel {
 }
 
 fn load_text(folder: &ModelFolder) -> Result<TextModel, LocalError> {
-    Ok(TextModel::load(folder.config(), &folder.read_files()?.into_iter().collect())?)
-}
-
-/// Options for opening a local model.
-#[derive(Clone, Debug)]
-pub struct LocalOptions {
-    pub device: Device,
-    pub trunk: Precision,
-    pub experts: Precision,
-    /// Compute threads; 0 uses all cores.
-    pub threads: usize,
-    /// Tokens of KV cache. The default is one full context, or less if the memory has no space for it.
-    pub kv_tokens: Option<usize>,
-    /// The precision of the KV cache.
-    pub kv: KvPrecision,
-    /// The process's memory budget in bytes. Experts that do not fit stay on disk.
-    pub memory: Option<u64>,
-    /// The GPU memory budget in bytes; by default, its free memory. Experts that do not fit go to host memory. If this
-    /// is set, `memory` bounds only host memory.
-    pub vram: Option<u64>,
-    /// Threads that read experts from disk; 0 takes the engine's default.
-    pub readers: usize,
-    /// Measures the recall of next-layer expert prediction for all rows, even if no expert is on disk.
-    pub measure_recall: bool,
-}
-
-impl Default for LocalOptions {
-    fn default() -> Self {
-        let exact = Precision::Exact;
-        Self {
-            device: Device::Auto,
-            trunk: exact,
-            experts: exact,
-            threads: 0,
-            kv_tokens: None,
-            kv: KvPrecision::F32,
-            memory: None,
-            vram: None,
-            readers: 0,
-            measure_recall: false,
-        }
-    }
+    Ok(TextModel::load(folder.spec(), &folder.read_files()?.into_iter().collect())?)
 }
 
 impl LocalModel {
-    /// Loads a checkpoint at exact precision, using all cores. See [`open_with`](Self::open_with).
-    pub fn open(dir: &Path, device: Device) -> Result<Self, LocalError> {
-        Self::open_with(dir, &LocalOptions { device, ..LocalOptions::default() })
-    }
-
     /// Loads a model folder. Weights are used in place if the device computes in host memory and the folder has the
     /// requested precision. Otherwise a checkpoint is sliced while loading.
-    pub fn open_with(dir: &Path, options: &LocalOptions) -> Result<Self, LocalError> {
-        Self::open_with_executor(dir, options, ExecutorKind::Tuned)
-    }
-
-    /// Like [`open_with`](Self::open_with), computing with `executor`.
-    pub fn open_with_executor(dir: &Path, options: &LocalOptions, executor: ExecutorKind) -> Result<Self, LocalError> {
-        Self::open_adapted(dir, options, executor, None, None)
-    }
-
-    /// Like [`open_with_executor`](Self::open_with_executor), for a tool that reads text files and holds `logit_rows`
-    /// rows of logits. The memory for reading and for the logits is subtracted from the budget. The KV cache is at most
-    /// one context long.
-    pub fn open_for_texts(
-        dir: &Path,
-        options: &LocalOptions,
-        executor: ExecutorKind,
-        logit_rows: usize,
-    ) -> Result<Self, LocalError> {
-        Self::open_adapted(dir, options, executor, Some(logit_rows), None)
-    }
-
-    /// Like [`open_with_executor`](Self::open_with_executor) or, given `logit_rows`, like
-    /// [`open_for_texts`](Self::open_for_texts). All sessions of the model use `adapter`, whose memory counts against
-    /// the budgets.
-    pub fn open_adapted(
-        dir: &Path,
-        options: &LocalOptions,
-        executor: ExecutorKind,
-        logit_rows: Option<usize>,
-        adapter: RowAdapter,
-    ) -> Result<Self, LocalError> {
-        Self::load(dir, options, executor, logit_rows, adapter, None, false)
-    }
-
-    /// Like [`open_adapted`](Self::open_adapted).
-    ///
-    /// With `loads_mtp`, also loads the MTP layer if it fits the remaining memory.
-    pub(crate) fn load(
-        dir: &Path,
-        options: &LocalOptions,
-        executor: ExecutorKind,
-        logit_rows: Option<usize>,
-        adapter: RowAdapter,
-        reply: Option<Reply>,
-        loads_mtp: bool,
-    ) -> Result<Self, LocalError> {
+    #[doc(hidden)]
+    pub fn load(dir: &Path, settings: &LocalSettings, purpose: Purpose) -> Result<Self, LocalError> {
         let folder = ModelFolder::open(dir)?;
-        let config = folder.config();
-        let is_for_texts = logit_rows.is_some();
-        let kv_tokens_max = if is_for_texts { config.max_position_embeddings } else { usize::MAX };
-        let resolved = Resolved::new(&folder, options.trunk, options.experts).map_err(|error| LoadError::Io {
+        let spec = folder.spec();
+        let is_for_texts = matches!(purpose, Purpose::Texts { .. });
+        let kv_tokens_max = if is_for_texts { spec.max_position_embeddings() } else { usize::MAX };
+        let resolved = Resolved::new(&folder, settings.trunk, settings.experts).map_err(|error| LoadError::Io {
             file: dir.display().to_string(),
             source: io::Error::new(io::ErrorKind::Unsupported, error),
         })?;
         // Logged only at info level, since the CLI has already printed it.
         resolved.notice.iter().for_each(|notice| tracing::info!("{notice}"));
-        let kv_tokens = options.kv_tokens.map(|tokens| tokens.min(kv_tokens_max));
-        let options = &LocalOptions { kv_tokens, trunk: resolved.trunk, experts: resolved.experts, ..options.clone() };
-        folder.verify(options.trunk, options.experts)?;
-        let context = config.max_position_embeddings;
-        let (text, contexts) = match reply {
-            Some(reply) => (reply.text, Contexts::of_reply(context, reply.prompt_tokens, reply.max_tokens)),
-            None => (load_text(&folder)?, Contexts::any(context)),
+        let kv_tokens = settings.kv_tokens.map(|tokens| tokens.min(kv_tokens_max));
+        let settings =
+            &LocalSettings { kv_tokens, trunk: resolved.trunk, experts: resolved.experts, ..settings.clone() };
+        folder.verify(settings.trunk, settings.experts)?;
+        let context = spec.max_position_embeddings();
+        let text_bytes = match purpose {
+            Purpose::Texts { logit_rows } => READING_BYTES + (logit_rows * spec.vocab_size() * size_of::<f32>()) as u64,
+            Purpose::Any | Purpose::Reply(_) => 0,
         };
-        let logit_bytes = |rows: usize| (rows * config.vocab_size) as u64 * size_of::<f32>() as u64;
-        let text_bytes = logit_rows.map_or(0, |rows| READING_BYTES + logit_bytes(rows));
+        let (text, contexts) = match purpose {
+            Purpose::Reply(reply) => (reply.text, Contexts::of_reply(context, reply.prompt_tokens, reply.max_tokens)),
+            Purpose::Any | Purpose::Texts { .. } => (load_text(&folder)?, Contexts::any(context)),
+        };
+        let adapter = &settings.adapter;
         // An adapter's weights are already resident. Reserve memory for their BF16 copy, which is made on first use and
         // takes a third of `adapter.bytes()`.
         let adapter_bytes = adapter.as_ref().map_or(0, |adapter| adapter.bytes() / 3);
         let reserved = text_bytes + adapter_bytes;
         let process = resident_bytes() + reserved;
-        if let Some(budget) = options.memory {
-            let shortest = LocalOptions { kv_tokens: kv_tokens.or(Some(contexts.least)), ..options.clone() };
-            check_slicing(&folder, process, &shortest, executor, budget).map_err(LocalError::with_margin)?;
+        if let Some(budget) = settings.memory {
+            let shortest = LocalSettings { kv_tokens: kv_tokens.or(Some(contexts.least)), ..settings.clone() };
+            check_slicing(&folder, process, &shortest, budget).map_err(LocalError::with_margin)?;
         }
-        let trunk = folder.trunk(options.trunk)?;
+        let trunk = folder.trunk(settings.trunk)?;
         let device_reserved = adapter.as_ref().map_or(0, |adapter| adapter.device_bytes());
-        let loader = Loader {
-            folder: &folder,
-            trunk,
-            process,
-            reserved,
-            device_reserved,
-            options,
-            contexts,
-            executor,
-            loads_mtp,
-        };
+        let loader = Loader { folder: &folder, trunk, process, reserved, device_reserved, settings, contexts };
         let engine = loader.select_device_and_load().map_err(LocalError::with_margin)?;
-        Ok(Self { engine: engine.with_sessions(SessionOptions::default().with_adapter(adapter)), text })
+        Ok(Self { engine: engine.with_sessions(SessionOptions::default().with_adapter(adapter.clone())), text })
     }
 
     /// Reloads one expert from `folder` at another precision.
@@ -277,7 +182,7 @@ fn unmap_experts(engine: &Engine, folder: &ModelFolder, precision: Precision) ->
     if is_sliced_on_load(folder, precision) {
         return Ok(());
     }
-    for id in layout::experts(folder.config()) {
+    for id in folder.spec().experts() {
         let copy = copy_to_memory(&folder.expert(id, precision)?, false)?;
         block_on(engine.load_expert_tensors(id, copy))?;
     }
@@ -294,42 +199,42 @@ struct Loader<'a> {
     reserved: u64,
     /// Bytes that an adapter will take on a GPU.
     device_reserved: u64,
-    options: &'a LocalOptions,
+    settings: &'a LocalSettings,
     contexts: Contexts,
-    executor: ExecutorKind,
-    loads_mtp: bool,
 }
 
 impl Loader<'_> {
     fn host(&self) -> Host {
-        Host { memory_bytes: memory_bytes(), can_page: !is_sliced_on_load(self.folder, self.options.experts) }
+        Host { memory_bytes: memory_bytes(), can_page: !is_sliced_on_load(self.folder, self.settings.experts) }
     }
 
     fn needs(&self, kv_tokens: usize) -> Needs {
-        let needs = needs(self.folder, &self.trunk, self.process, self.options, self.executor, kv_tokens);
+        let needs = needs(self.folder, &self.trunk, self.process, self.settings, kv_tokens);
         Needs { device_trunk: needs.device_trunk + self.device_reserved, ..needs }
     }
 
     /// Loads the model on the selected device. If an automatically selected GPU fails, selects again without it.
     fn select_device_and_load(&self) -> Result<Engine, LocalError> {
-        let options = self.options;
-        let has_vram = options.vram.is_some();
+        let settings = self.settings;
+        let has_vram = settings.vram.is_some();
         // With --vram, the user has asked for a GPU, so it is not benchmarked against the CPU.
-        let workload = (!has_vram)
-            .then(|| device::Workload::of_folder(self.folder, [options.trunk, options.experts], options.threads));
+        let workload = (!has_vram).then(|| {
+            device::Workload::of_folder(self.folder, [settings.trunk, settings.experts], settings.engine.threads)
+        });
         let mut failed = Vec::new();
         loop {
-            let selection = device::select_except(options.device, self.executor, workload.as_ref(), &failed);
+            let selection =
+                device::select_except(settings.device, settings.engine.executor, workload.as_ref(), &failed);
             let device = selection.map_err(EngineError::from)?.device;
-            let Some(gpu) = scratch::gpu_memory(device, self.executor, Some(self.folder.spec())) else {
+            let Some(gpu) = scratch::gpu_memory(device, settings.engine.executor, Some(self.folder.spec())) else {
                 if has_vram {
                     return Err(LocalError::NoDevice);
                 }
-                let plan = MemoryPlan::single(options, self.contexts, self.host(), |tokens| self.needs(tokens));
+                let plan = MemoryPlan::single(settings, self.contexts, self.host(), |tokens| self.needs(tokens));
                 return self.load(device, plan);
             };
             match self.load_on_gpu(device, gpu) {
-                Err(LocalError::Engine(error)) if options.device == Device::Auto && !has_vram => {
+                Err(LocalError::Engine(error)) if settings.device == Device::Auto && !has_vram => {
                     failed.push((device, device::blame(error)?));
                 }
                 loaded => return loaded,
@@ -338,16 +243,16 @@ impl Loader<'_> {
     }
 
     fn load_on_gpu(&self, device: Device, gpu: GpuMemory) -> Result<Engine, LocalError> {
-        let options = self.options;
+        let settings = self.settings;
         let mib = |bytes: u64| bytes.div_ceil(1 << 20);
-        if let Some(tokens) = options.kv_tokens {
-            check_pool(self.folder.spec(), tokens, options.kv)?;
+        if let Some(tokens) = settings.kv_tokens {
+            check_pool(self.folder.spec(), tokens, settings.engine.kv)?;
         }
-        let is_limited_by_free = options.vram.is_none_or(|vram| vram > gpu.free);
-        if is_limited_by_free && options.vram.is_some() {
-            tracing::warn!("--vram is more than the GPU has free; using {} MiB", mib(gpu.budget(options.vram)));
+        let is_limited_by_free = settings.vram.is_none_or(|vram| vram > gpu.free);
+        if is_limited_by_free && settings.vram.is_some() {
+            tracing::warn!("--vram is more than the GPU has free; using {} MiB", mib(gpu.budget(settings.vram)));
         }
-        let plan = match MemoryPlan::on_gpu(options, self.contexts, self.host(), gpu, |tokens| self.needs(tokens)) {
+        let plan = match MemoryPlan::on_gpu(settings, self.contexts, self.host(), gpu, |tokens| self.needs(tokens)) {
             Ok(plan) => plan,
             // The limit is the GPU's free memory, so replace the usual error, which suggests raising --vram.
             Err(DeviceTooSmall { budget, least, trunk, kv, buffers }) if is_limited_by_free => {
@@ -368,20 +273,16 @@ impl Loader<'_> {
         device: Device,
         MemoryPlan { kv_tokens, memories, shared_bytes }: MemoryPlan,
     ) -> Result<Engine, LocalError> {
-        let LocalOptions { kv, threads, readers, measure_recall, .. } = *self.options;
-        check_pool(self.folder.spec(), kv_tokens, kv)?;
-        let mut options = EngineOptions { kv_tokens, kv, threads, measure_recall, ..EngineOptions::default() };
-        if readers > 0 {
-            options.readers = readers;
-        }
+        let engine_settings = EngineSettings { kv_tokens, ..self.settings.engine.clone() };
+        check_pool(self.folder.spec(), kv_tokens, engine_settings.kv)?;
         let engine = match memories {
-            Memories::One(budget) => self.load_in_one_memory(device, options, budget)?,
+            Memories::One(budget) => self.load_in_one_memory(device, engine_settings, budget)?,
             Memories::Two { device_experts, host } => {
-                self.load_with_offload(device, options, device_experts, host, shared_bytes)?
+                self.load_with_offload(device, engine_settings, device_experts, host, shared_bytes)?
             }
         };
         let wanted = self.contexts.most;
-        if self.options.kv_tokens.is_none() && kv_tokens < wanted {
+        if self.settings.kv_tokens.is_none() && kv_tokens < wanted {
             tracing::warn!(
                 "the context is shortened from {wanted} to {kv_tokens} tokens to fit the memory of {device}"
             );
@@ -389,29 +290,24 @@ impl Loader<'_> {
         Ok(engine)
     }
 
-    fn start(&self, device: Device, options: EngineOptions) -> Result<Engine, EngineError> {
-        let setup = EngineSetup::default().with_executor(self.executor);
-        Engine::start_with(device, self.folder.spec().clone(), options, setup)
-    }
-
     fn load_in_one_memory(
         &self,
         device: Device,
-        mut options: EngineOptions,
+        mut engine_settings: EngineSettings,
         budget: Option<u64>,
     ) -> Result<Engine, LocalError> {
-        let needs = self.needs(options.kv_tokens);
+        let needs = self.needs(engine_settings.kv_tokens);
         let fit = budget.map_or(Ok(Fit::All), |budget| needs.fit(budget))?;
         if let Fit::DiskOffload { experts, .. } = fit {
-            options.disk_cache_bytes = experts;
+            engine_settings.disk_cache_bytes = experts;
         }
-        let engine = self.start(device, options)?;
+        let engine = Engine::launch(device, self.folder.spec().clone(), engine_settings)?;
         engine.predictor().set_spare_bytes(budget.map_or(u64::MAX, |budget| needs.spare(budget)));
         match fit {
             Fit::All => {
                 block_on(engine.load_trunk_tensors(self.trunk.clone()))?;
-                for id in layout::experts(self.folder.config()) {
-                    block_on(engine.load_expert_tensors(id, self.folder.expert(id, self.options.experts)?))?;
+                for id in self.folder.spec().experts() {
+                    block_on(engine.load_expert_tensors(id, self.folder.expert(id, self.settings.experts)?))?;
                 }
                 self.load_mtp(&engine, needs.spare(budget.unwrap_or(default_budget())));
             }
@@ -428,17 +324,17 @@ impl Loader<'_> {
     fn load_with_offload(
         &self,
         device: Device,
-        mut options: EngineOptions,
+        mut engine_settings: EngineSettings,
         device_experts: u64,
         host: Option<u64>,
         shared_bytes: u64,
     ) -> Result<Engine, LocalError> {
-        let needs = self.needs(options.kv_tokens);
+        let needs = self.needs(engine_settings.kv_tokens);
         let offloads_experts = device_experts < needs.experts;
-        options.device_expert_bytes = offloads_experts.then_some(device_experts);
-        let engine = self.start(device, options)?;
+        engine_settings.device_expert_bytes = offloads_experts.then_some(device_experts);
+        let engine = Engine::launch(device, self.folder.spec().clone(), engine_settings)?;
         // GPU drivers use host memory too, which counts against --memory when that bounds only the host.
-        let needs = if self.options.vram.is_some() {
+        let needs = if self.settings.vram.is_some() {
             Needs { process: resident_bytes() + self.reserved, ..needs }
         } else {
             needs
@@ -447,7 +343,7 @@ impl Loader<'_> {
         let HostFit { disk_cache, embedding_on_disk } = match host {
             Some(budget) => needs.fit_host(budget, device_experts)?,
             // Slices made while loading have no copy on disk, so they must all stay in memory.
-            None if is_sliced_on_load(self.folder, self.options.experts) => unbounded,
+            None if is_sliced_on_load(self.folder, self.settings.experts) => unbounded,
             // Without --memory, a default budget that is too small is raised to the minimum.
             None => needs
                 .fit_host(default_budget().saturating_sub(shared_bytes), device_experts)
@@ -464,8 +360,8 @@ impl Loader<'_> {
         }
         match disk_cache {
             None => {
-                for id in layout::experts(self.folder.config()) {
-                    let tensors = self.folder.expert(id, self.options.experts)?;
+                for id in self.folder.spec().experts() {
+                    let tensors = self.folder.expert(id, self.settings.experts)?;
                     block_on(engine.load_expert_tensors(id, tensors.clone()))?;
                     if !offloads_experts {
                         tensors.release();
@@ -485,11 +381,11 @@ impl Loader<'_> {
 
     /// Loads the checkpoint's MTP layer if it fits `spare_bytes`.
     fn load_mtp(&self, engine: &Engine, spare_bytes: u64) {
-        if !self.loads_mtp {
+        if !self.settings.loads_mtp {
             return;
         }
         let ModelFolder::Checkpoint(checkpoint) = self.folder else { return };
-        let Some(tensors) = mtp_tensors(checkpoint) else { return };
+        let Some(tensors) = checkpoint.mtp_tensors() else { return };
         let fits = engine.mtp_cache_bytes().is_some_and(|cache| tensors.data_bytes() + cache <= spare_bytes);
         if !fits {
             return;
@@ -500,9 +396,9 @@ impl Loader<'_> {
     }
 
     fn load_all_on_disk(&self, engine: &Engine) -> Result<(), LocalError> {
-        let budget = self.options.memory.unwrap_or_default();
-        for id in layout::experts(self.folder.config()) {
-            let tensors = self.folder.expert_on_disk(id, self.options.experts)?;
+        let budget = self.settings.memory.unwrap_or_default();
+        for id in self.folder.spec().experts() {
+            let tensors = self.folder.expert_on_disk(id, self.settings.experts)?;
             block_on(engine.load_expert_tensors_on_disk(id, tensors.ok_or(LocalError::NotSliced { budget })?))?;
         }
         Ok(())
@@ -536,21 +432,15 @@ fn check_pool(spec: &ModelSpec, tokens: usize, kv: KvPrecision) -> Result<(), Lo
 
 /// Checks, before reading any weights, that slicing on load fits the budget. Such slices have no copy on disk, so all
 /// of them must fit, along with the weights being sliced.
-fn check_slicing(
-    folder: &ModelFolder,
-    process: u64,
-    options: &LocalOptions,
-    executor: ExecutorKind,
-    budget: u64,
-) -> Result<(), LocalError> {
-    let config = folder.config();
+fn check_slicing(folder: &ModelFolder, process: u64, settings: &LocalSettings, budget: u64) -> Result<(), LocalError> {
+    let spec = folder.spec();
     let inventory = Inventory::of(folder);
-    let kv_tokens = options.kv_tokens.unwrap_or(config.max_position_embeddings);
-    check_pool(folder.spec(), kv_tokens, options.kv)?;
+    let kv_tokens = settings.kv_tokens.unwrap_or(spec.max_position_embeddings());
+    check_pool(folder.spec(), kv_tokens, settings.engine.kv)?;
     // If the trunk cannot be sliced, count it as 0 bytes here. Slicing will fail later and name the tensor.
-    let trunk = inventory.trunk.at(options.trunk).unwrap_or_default();
+    let trunk = inventory.trunk.at(settings.trunk).unwrap_or_default();
     let mut least = 0;
-    if is_sliced_on_load(folder, options.trunk) {
+    if is_sliced_on_load(folder, settings.trunk) {
         let largest = folder
             .trunk(Precision::Exact)?
             .iter()
@@ -560,9 +450,9 @@ fn check_slicing(
             .unwrap_or(0);
         least = process + trunk + largest;
     }
-    let whole = Needs { trunk, ..needs(folder, &Tensors::default(), process, options, executor, kv_tokens) };
+    let whole = Needs { trunk, ..needs(folder, &Tensors::default(), process, settings, kv_tokens) };
     // Skip this check with --vram, since only the experts that do not fit on the GPU need host memory.
-    if is_sliced_on_load(folder, options.experts) && options.vram.is_none() {
+    if is_sliced_on_load(folder, settings.experts) && settings.vram.is_none() {
         let loaded = whole.process + whole.trunk + whole.kv + whole.buffers + whole.experts;
         least = least.max(loaded + inventory.expert.exact);
     }
@@ -577,21 +467,14 @@ fn check_slicing(
 }
 
 /// The model's memory requirements with `trunk` loaded.
-fn needs(
-    folder: &ModelFolder,
-    trunk: &Tensors,
-    process: u64,
-    options: &LocalOptions,
-    executor: ExecutorKind,
-    kv_tokens: usize,
-) -> Needs {
-    let experts = options.experts;
-    let kv = options.kv;
-    let config: &ModelConfig = folder.config();
+fn needs(folder: &ModelFolder, trunk: &Tensors, process: u64, settings: &LocalSettings, kv_tokens: usize) -> Needs {
+    let experts = settings.experts;
+    let kv = settings.engine.kv;
+    let spec = folder.spec();
     let inventory = Inventory::of(folder);
     let table = trunk.get(layout::EMBED);
     // A tied table is also the output head, so it can neither stay on disk nor be left off the GPU.
-    let tied = config.tie_word_embeddings;
+    let tied = spec.tie_word_embeddings();
     let offloadable_bytes =
         table.filter(|table| table.bytes.is_mapped() && !tied).map_or(0, |table| table.data_bytes());
     let table_bytes = table.map_or(0, |table| table.data_bytes());
@@ -604,12 +487,12 @@ fn needs(
         table: table_bytes,
         device_trunk: trunk.data_bytes() - if tied { 0 } else { table_bytes },
         kv: Footprint::of_spec(folder.spec()).kv_bytes(kv, kv_tokens),
-        buffers: inventory.buffer_bytes + scratch::executor_bytes(executor, folder.spec(), kv_tokens),
+        buffers: inventory.buffer_bytes + scratch::executor_bytes(settings.engine.executor, folder.spec(), kv_tokens),
         // An unavailable precision counts as 0 bytes here, since loading rejects it later.
         experts: inventory.experts.at(experts).unwrap_or_default(),
         expert: inventory.expert.at(experts).filter(|bytes| *bytes > 0).map_or(0, whole_pages),
         // Two rows' experts must fit, so that one batch's experts can be read while another's are computed.
-        experts_least: 2 * config.num_experts_per_tok,
+        experts_least: 2 * spec.num_experts_per_tok(),
     }
 }
 
@@ -639,10 +522,10 @@ mod tests {
             fs::write(dir.path().join(name), fs::read(source.join(name)).unwrap()).unwrap();
         }
         let folder = ModelFolder::open(dir.path()).unwrap();
-        let options = EngineOptions { kv_tokens: 64, threads: 1, ..EngineOptions::default() };
-        let engine = Engine::start_with_spec(Device::Cpu, folder.spec().clone(), options).unwrap();
+        let settings = EngineSettings { kv_tokens: 64, threads: 1, ..EngineSettings::default() };
+        let engine = Engine::launch(Device::Cpu, folder.spec().clone(), settings).unwrap();
         load_trunk(&engine, copy_to_memory(&folder.trunk(Precision::Exact).unwrap(), false).unwrap(), false).unwrap();
-        for id in layout::experts(folder.config()) {
+        for id in folder.spec().experts() {
             block_on(engine.load_expert_tensors(id, folder.expert(id, Precision::Exact).unwrap())).unwrap();
         }
         let logits = || block_on(engine.open_session(3).unwrap().advance(&[1, 2, 3], Want::Last)).unwrap().logits;
@@ -658,11 +541,12 @@ mod tests {
     #[test]
     fn slicing_on_load_checks_the_budget_before_reading() {
         let folder = ModelFolder::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fixture")).unwrap();
-        let options = |trunk, experts| LocalOptions { trunk, experts, kv_tokens: Some(512), ..LocalOptions::default() };
-        let check = |options: &LocalOptions, budget| check_slicing(&folder, 1000, options, ExecutorKind::Tuned, budget);
-        let q4 = options(Precision::Q4, Precision::Q4);
-        for asked in [&q4, &options(Precision::Q4, Precision::Exact), &options(Precision::Exact, Precision::Q8)] {
-            let running = needs(&folder, &folder.trunk(asked.trunk).unwrap(), 1000, asked, ExecutorKind::Tuned, 512);
+        let settings =
+            |trunk, experts| LocalSettings { trunk, experts, kv_tokens: Some(512), ..LocalSettings::default() };
+        let check = |settings: &LocalSettings, budget| check_slicing(&folder, 1000, settings, budget);
+        let q4 = settings(Precision::Q4, Precision::Q4);
+        for asked in [&q4, &settings(Precision::Q4, Precision::Exact), &settings(Precision::Exact, Precision::Q8)] {
+            let running = needs(&folder, &folder.trunk(asked.trunk).unwrap(), 1000, asked, 512);
             for refused in (0..32).filter_map(|power| check(asked, 1u64 << power).err()) {
                 let LocalError::Slicing { least, .. } = refused else { panic!("{refused}") };
                 assert!(check(asked, least).is_ok() && running.fit(least).is_ok(), "{refused}");
@@ -679,9 +563,9 @@ mod tests {
         let held = [inventory.trunk, inventory.experts].map(|bytes| bytes.at(Precision::Q4).unwrap());
         assert!(whole > held.iter().sum::<u64>() + inventory.expert.exact);
         // Exact experts may stay on disk; then the trunk and its largest matrix have to fit.
-        let mixed = options(Precision::Q4, Precision::Exact);
+        let mixed = settings(Precision::Q4, Precision::Exact);
         let table = folder.trunk(Precision::Exact).unwrap().get(layout::EMBED).unwrap().data_bytes();
         assert!(check(&mixed, 1000 + held[0] + table).is_ok() && check(&mixed, 999 + held[0] + table).is_err());
-        assert!(check(&options(Precision::Exact, Precision::Exact), 1).is_ok(), "exact precision needs no slicing");
+        assert!(check(&settings(Precision::Exact, Precision::Exact), 1).is_ok(), "exact precision needs no slicing");
     }
 }

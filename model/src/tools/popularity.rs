@@ -32,10 +32,10 @@ pub struct Popularity {
 ///
 /// Needs KV cache for one session of at most [`WINDOW_TOKENS`].
 pub async fn route_popularity(engine: &Engine, text: &str, tokens: &[u32]) -> Result<Popularity, EngineError> {
-    let config = engine.config();
-    let experts = |layer| if config.is_sparse(layer) { config.num_experts } else { 0 };
-    let mut counts: Vec<Vec<u64>> = (0..config.num_hidden_layers).map(|layer| vec![0; experts(layer)]).collect();
-    let window = WINDOW_TOKENS.min(config.max_position_embeddings);
+    let spec = engine.spec();
+    let experts = |layer| if spec.is_sparse(layer) { spec.num_experts() } else { 0 };
+    let mut counts: Vec<Vec<u64>> = (0..spec.num_hidden_layers()).map(|layer| vec![0; experts(layer)]).collect();
+    let window = WINDOW_TOKENS.min(spec.max_position_embeddings());
     let mut session = engine.open_session(window.min(tokens.len()))?;
     for tokens in tokens.chunks(window) {
         session.truncate(0)?;

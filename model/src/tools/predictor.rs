@@ -161,11 +161,11 @@ fn run_windows(
 ) -> Result<RecallReport, EvalError> {
     let engine = &model.engine;
     let tokenizer = &model.text.tokenizer;
-    let config = engine.config();
+    let spec = engine.spec();
     let mut text = TextTokens::new(tokenizer, files.iter().map(PathBuf::as_path));
     let mut tokens = 0;
     loop {
-        let count = WINDOW_TOKENS.min(config.max_position_embeddings).min(tokens_max - tokens);
+        let count = WINDOW_TOKENS.min(spec.max_position_embeddings()).min(tokens_max - tokens);
         let window = text.take(count)?;
         if window.is_empty() {
             break;
@@ -190,8 +190,8 @@ fn run_windows(
         let with_attention = horizon == Horizon::OneWithAttention;
         HorizonRecall { layers_ahead: horizon.layers(), with_attention, prior, recall, recall_wide }
     });
-    let top_k = config.num_experts_per_tok;
-    let experts = config.num_experts;
+    let top_k = spec.num_experts_per_tok();
+    let experts = spec.num_experts();
     Ok(RecallReport {
         tokens,
         top_k,

@@ -13,14 +13,15 @@
 pub(crate) mod noise;
 mod wire;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
+pub use crate::compat::flat_config::survey;
 use coel_kernels::{
     DeviceWork, DynKernels, Gated,
     cpu::{CpuKernels, isa::Isa},
 };
 use coel_weights::{
-    config::{ModelConfig, ModelSpec},
+    config::ModelSpec,
     error::LoadError,
     layout::ExpertId,
     memory::ReadError,
@@ -41,7 +42,7 @@ use crate::{
         sums::ExpertSums,
         trunk::{Trunk, expert_weights_with_spec},
     },
-    system::guest::{compute_threads, favors_foreground, give_way, lower_priority},
+    system::guest::{background_yields, favors_foreground, give_way, threads_or_default},
 };
 
 /// The factor by which the four extra bits of Q8 reduce the squared error of Q4.
@@ -112,22 +113,11 @@ pub trait SurveySource {
     }
 }
 
-/// Runs `tokens` through the model with its exact trunk, on `threads` low-priority CPU threads (0 for this process's
-/// number of compute threads).
+/// Runs `tokens` through the model with its exact trunk, on `threads` low-priority CPU threads (0 for one per
+/// physical core).
 ///
 /// # Errors
 /// [`SurveyError`], including for out-of-vocabulary tokens and tensors of another model.
-pub fn survey(
-    config: &Arc<ModelConfig>,
-    trunk: &Tensors,
-    tokens: &[u32],
-    threads: usize,
-    source: &mut (impl SurveySource + Send),
-) -> Result<Survey, SurveyError> {
-    survey_with_spec(&config.into(), trunk, tokens, threads, source)
-}
-
-/// A [`survey`] of a model of any family.
 ///
 /// # Errors
 /// As [`survey`].
@@ -138,7 +128,7 @@ pub fn survey_with_spec(
     threads: usize,
     source: &mut (impl SurveySource + Send),
 ) -> Result<Survey, SurveyError> {
-    Ok(in_background(threads, |kernels| run(kernels, spec, trunk, tokens, &mut [], source))?.survey)
+    Ok(in_background(threads, |kernels, threads| run(kernels, threads, spec, trunk, tokens, &mut [], source))?.survey)
 }
 
 /// A [`survey`] that also measures the divergence of each wire precision on the first window of `tokens`.
@@ -168,17 +158,20 @@ impl Calibration {
         source: &mut (impl SurveySource + Send),
     ) -> Result<Self, SurveyError> {
         let spec = spec.into();
-        in_background(threads, |kernels| run(kernels, &spec, trunk, tokens, &mut Trial::all(), source))
+        in_background(threads, |kernels, threads| {
+            run(kernels, threads, &spec, trunk, tokens, &mut Trial::all(), source)
+        })
     }
 }
 
 /// Runs `work` on a temporary low-priority thread with its own thread pool, so the caller's priority is unchanged.
-fn in_background<T: Send>(threads: usize, work: impl FnOnce(&mut dyn DynKernels) -> T + Send) -> T {
+/// `work` also gets the size of that pool.
+fn in_background<T: Send>(threads: usize, work: impl FnOnce(&mut dyn DynKernels, usize) -> T + Send) -> T {
     std::thread::scope(|scope| {
         let run = || {
-            lower_priority();
-            let threads = if threads == 0 { compute_threads() } else { threads };
-            work(&mut CpuKernels::new(Isa::best(), threads))
+            background_yields().lower_priority();
+            let threads = threads_or_default(threads);
+            work(&mut CpuKernels::new(Isa::best(), threads), threads)
         };
         scope.spawn(coel_os::priority::inherited(run)).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
@@ -190,15 +183,15 @@ fn in_background<T: Send>(threads: usize, work: impl FnOnce(&mut dyn DynKernels)
 /// empty. The wire costs keep their defaults if there are no trials, experts or tokens.
 fn run(
     kernels: &mut dyn DynKernels,
+    threads: usize,
     spec: &ModelSpec,
     tensors: &Tensors,
     tokens: &[u32],
     trials: &mut [Trial],
     source: &mut dyn SurveySource,
 ) -> Result<Calibration, SurveyError> {
-    let config = spec.config();
-    let experts_in = |layer| if config.is_sparse(layer) { config.num_experts } else { 0 };
-    let layers = config.num_hidden_layers;
+    let experts_in = |layer| if spec.is_sparse(layer) { spec.num_experts() } else { 0 };
+    let layers = spec.num_hidden_layers();
     let survey = Survey {
         tokens: tokens.len() as u64,
         counts: (0..layers).map(|layer| vec![0; experts_in(layer)]).collect(),
@@ -206,11 +199,11 @@ fn run(
     };
     let gate_energy = (0..layers).map(|layer| vec![0.0; experts_in(layer)]).collect();
     let mut found = Calibration { survey, wire: WireCosts::assumed(), lossy: LossyCosts::default(), gate_energy };
-    if config.sparse_layers().next().is_none() {
+    if spec.sparse_layers().next().is_none() {
         return Ok(found);
     }
     let trunk = Trunk::load_with_spec(kernels, spec, tensors)?;
-    let window = WINDOW_TOKENS.min(CHUNK_ROWS).min(config.max_position_embeddings);
+    let window = WINDOW_TOKENS.min(CHUNK_ROWS).min(spec.max_position_embeddings());
     let mut batches = Vec::new();
     // The first window is repeated once for each trial.
     let repeated = tokens.chunks(window).take(1).cycle().take(trials.len());
@@ -228,10 +221,10 @@ fn run(
     if text_batches == 0 {
         return Ok(found);
     }
-    for layer in config.sparse_layers().map(|layer| layer as u16) {
+    for layer in spec.sparse_layers().map(|layer| layer as u16) {
         let cache = &mut KvCache::for_one_chunk(kernels, spec, window);
         let context = &mut ForwardContext { kernels, trunk: &trunk, cache, gate_bias: None };
-        let outputs = measure(context, spec, layer, &batches, trials, source, &mut found)?;
+        let outputs = measure(context, threads, layer, &batches, trials, source, &mut found)?;
         tensors.release();
         tensors.intact()?;
         if !source.go_on(usize::from(layer) + 1, layers) {
@@ -258,13 +251,14 @@ fn run(
 /// outputs. `batches` ends with one batch for each of `trials`, and those batches are left out of the statistics.
 fn measure(
     context: &mut ForwardContext<'_>,
-    spec: &ModelSpec,
+    threads: usize,
     layer: u16,
     batches: &[Batch],
     trials: &mut [Trial],
     source: &mut dyn SurveySource,
     Calibration { survey, gate_energy, .. }: &mut Calibration,
 ) -> Result<Vec<LayerOutputs>, SurveyError> {
+    let spec = &context.trunk.spec;
     let d = spec.expert_row_width();
     let text_batches = batches.len() - trials.len();
     let mut calls: Vec<ExpertCall> = batches.iter().map(|batch| context.call(batch)).collect();
@@ -285,7 +279,6 @@ fn measure(
             routed_by_expert.entry(expert).or_default().extend(pairs.into_iter().map(|pair| (batch, pair)));
         }
     }
-    let threads = compute_threads();
     let yields = !(source.is_foreground() && favors_foreground());
     for (index, routed) in routed_by_expert {
         source.pause();

@@ -15,7 +15,7 @@ use serde_json::{Map, Value, json};
 use coel_weights::{
     atomic_file::write_file,
     checkpoint::{files_beside, folder_of},
-    config::{ConfigError, ModelConfig, ModelSpec},
+    config::{ConfigError, ModelSpec},
     hub_cache,
     input::{self, fault, target},
     internal::{head_tensors, read_model_file},
@@ -65,7 +65,7 @@ pub struct SynthSpec {
     like: String,
     seed: u64,
     json: Value,
-    model: ModelSpec,
+    pub(crate) model: ModelSpec,
     /// Files other than weights and `config.json`.
     files: Files,
 }
@@ -88,10 +88,6 @@ impl SynthSpec {
         let parsed = ModelSpec::parse(&json.to_string());
         let model = parsed.map_err(|source| SynthError::Config { file: format!("{like}/config.json"), source })?;
         Ok(Self { like: like.to_owned(), seed, json, model, files })
-    }
-
-    pub fn config(&self) -> &ModelConfig {
-        self.model.config()
     }
 
     /// Bytes of all weights.
@@ -173,7 +169,7 @@ impl SynthSpec {
 
     /// The parts, with each tensor in its own virtual file, and the generator that serves those files.
     fn plan(&self) -> (Vec<Part>, Weights) {
-        let dtype = self.config().dtype;
+        let dtype = self.model.dtype();
         let deviation = self.json.get("initializer_range").and_then(Value::as_f64).unwrap_or(DEVIATION);
         let mut special = special_fills(&self.model, self.seed);
         let mut fills = Vec::new();
@@ -208,8 +204,8 @@ impl SynthSpec {
 
 /// The tensors that are not Gaussian, by name: norms, scales and routing tables.
 fn special_fills(model: &ModelSpec, seed: u64) -> BTreeMap<String, Fill> {
-    let count = model.config().num_experts as u64;
-    let top_k = model.config().num_experts_per_tok as u64;
+    let count = model.num_experts() as u64;
+    let top_k = model.num_experts_per_tok() as u64;
     let fill = |(role, TensorSpec { name, .. })| {
         let fill = match role {
             Role::TokenExperts => Fill::Experts { key: gauss::key(seed, &name), count, top_k },

@@ -97,7 +97,7 @@ impl Rereadable {
 /// Fails if `prompt` is far too long for the model's context. It is tokenized piece by piece, to bound memory use.
 /// Generation checks the exact length.
 pub fn check_prompt(model: &LocalModel, prompt: &str) -> Result<(), String> {
-    let context = model.engine.config().max_position_embeddings.min(model.engine.kv_tokens());
+    let context = model.engine.spec().max_position_embeddings().min(model.engine.kv_tokens());
     check_length(&model.text.tokenizer, context, prompt)
 }
 

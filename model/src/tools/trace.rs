@@ -27,12 +27,12 @@ impl RouteRecorder for Engine {
 
     /// Runs `tokens` in windows of [`WINDOW_TOKENS`].
     async fn record_routes(&self, tokens: &[u32]) -> Result<RouteTrace, EngineError> {
-        let config = self.config();
-        let layers: Vec<u16> = config.sparse_layers().map(|layer| layer as u16).collect();
+        let spec = self.spec();
+        let layers: Vec<u16> = spec.sparse_layers().map(|layer| layer as u16).collect();
         let mut trace = RouteTrace {
             layers,
-            num_experts: config.num_experts,
-            num_experts_per_tok: config.num_experts_per_tok,
+            num_experts: spec.num_experts(),
+            num_experts_per_tok: spec.num_experts_per_tok(),
             experts: Vec::new(),
             weights: Vec::new(),
         };
@@ -53,7 +53,7 @@ impl RouteRecorder for Engine {
 }
 
 fn window_tokens(engine: &Engine) -> usize {
-    WINDOW_TOKENS.min(engine.config().max_position_embeddings)
+    WINDOW_TOKENS.min(engine.spec().max_position_embeddings())
 }
 
 /// Calls `visit` with the tokens and the trace of each window of `files`, which are read as one text.
@@ -102,12 +102,12 @@ pub fn write_trace(model: &LocalModel, files: &[PathBuf], out: &Path) -> Result<
         let names: Vec<_> = files.iter().map(|file| file.display().to_string()).collect();
         return Err(EvalError::Input { file: names.join(", "), why: "there is no text to trace".into() });
     }
-    let config = model.engine.config();
-    let layers: Vec<_> = config.sparse_layers().map(|layer| layer.to_string()).collect();
-    let shape = [tokens, layers.len(), config.num_experts_per_tok];
+    let spec = model.engine.spec();
+    let layers: Vec<_> = spec.sparse_layers().map(|layer| layer.to_string()).collect();
+    let shape = [tokens, layers.len(), spec.num_experts_per_tok()];
     let routes: usize = shape.iter().product();
     let header = json!({
-        "__metadata__": {"layers": layers.join(","), "num_experts": config.num_experts.to_string()},
+        "__metadata__": {"layers": layers.join(","), "num_experts": spec.num_experts().to_string()},
         "weights": {"dtype": "F32", "shape": shape, "data_offsets": [0, 4 * routes]},
         "experts": {"dtype": "U16", "shape": shape, "data_offsets": [4 * routes, 6 * routes]},
     });

@@ -8,7 +8,6 @@ use std::{
 };
 
 use coel_model::{
-    internal::open_with_mtp,
     kernels::routing::QueueCounts,
     nn::{batch::Want, codec::RowFormat, sums::SumStep},
     serve::{
@@ -288,7 +287,7 @@ fn a_draft_and_a_window_of_drafts_each_take_one_round_trip() {
             whole::fixture().join("../tests/mtp/qwen3_5-moe"),
             LocalOptions { device, kv_tokens: Some(128), ..LocalOptions::default() },
         );
-        let engine = open_with_mtp(&path, &options, ExecutorKind::Tuned, None).unwrap().engine;
+        let engine = crate::mtp::open_with_mtp(&path, &options, ExecutorKind::Tuned).engine;
         let mut session = engine.open_session(16).unwrap();
         block_on(session.advance(&[5, 17, 200], Want::Last)).unwrap();
         let before = engine.activity().device;

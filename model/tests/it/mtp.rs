@@ -7,7 +7,7 @@ use std::{
 };
 
 use coel_model::{
-    internal::open_with_mtp,
+    internal::{LocalSettings, Purpose},
     nn::batch::Want,
     serve::{
         device::Device,
@@ -16,14 +16,8 @@ use coel_model::{
         stage::Lineage,
         verify::Verify,
     },
-    tools::local::LocalOptions,
-    weights::{
-        checkpoint::Checkpoint,
-        internal::{mtp_part, mtp_tensors},
-        layout,
-        parts::parts,
-        tensors::Tensors,
-    },
+    tools::local::{LocalModel, LocalOptions},
+    weights::{checkpoint::Checkpoint, layout, parts::parts, tensors::Tensors},
 };
 use safetensors::{SafeTensors, tensor::TensorView};
 use tempfile::TempDir;
@@ -32,6 +26,12 @@ use crate::{families::family, part_blobs::blob, stages::Chain};
 
 const MODELS: [&str; 3] = ["qwen3_5-moe", "glm4-moe.gguf", "glm4-moe-lite"];
 const NEXT: u32 = 9;
+
+pub(crate) fn open_with_mtp(dir: &Path, options: &LocalOptions, executor: ExecutorKind) -> LocalModel {
+    let mut settings = LocalSettings { loads_mtp: true, ..options.into() };
+    settings.engine.executor = executor;
+    LocalModel::load(dir, &settings, Purpose::Any).unwrap()
+}
 
 fn path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/mtp").join(name)
@@ -73,7 +73,7 @@ fn engines(name: &str, splits: &[usize]) -> Vec<Engine> {
     let model = Checkpoint::open(&path(name)).unwrap();
     let options = EngineOptions { kv_tokens: 512, page_tokens: 4, threads: 1, ..EngineOptions::default() };
     let Chain(engines) = Chain::on(Device::Cpu, ExecutorKind::Tuned, &model, splits, &options);
-    let layer = Tensors::parse(blob(&mtp_part(&model).unwrap(), &model).into(), name).unwrap();
+    let layer = Tensors::parse(blob(&model.mtp_part().unwrap(), &model).into(), name).unwrap();
     let tensors = Tensors::merge([layer, model.tensors().select(splits.first().map(|_| layout::EMBED))]).unwrap();
     block_on(engines[splits.len()].set_mtp(Some(tensors))).unwrap();
     engines
@@ -127,7 +127,7 @@ fn drafts_are_the_same_from_the_prefix_cache_after_a_rejection_and_on_a_last_sta
 fn resizing_the_pool_frees_the_mtp_layers_memory_and_changes_no_logit() {
     for name in MODELS {
         let options = LocalOptions { device: Device::Cpu, threads: 1, ..LocalOptions::default() };
-        let engine = open_with_mtp(&path(name), &options, ExecutorKind::Tuned, None).unwrap().engine;
+        let engine = open_with_mtp(&path(name), &options, ExecutorKind::Tuned).engine;
         let logits = || {
             let mut session = engine.open_session(64).unwrap();
             block_on(session.advance(&prompt(40), Want::Last)).unwrap();
@@ -137,7 +137,7 @@ fn resizing_the_pool_frees_the_mtp_layers_memory_and_changes_no_logit() {
         let (with, bytes) = (logits(), engine.memory().total());
         block_on(engine.resize_kv(engine.kv_tokens())).unwrap();
         assert!(!engine.has_mtp() && logits() == with, "{name}");
-        let weights = mtp_tensors(&Checkpoint::open(&path(name)).unwrap()).unwrap().data_bytes();
+        let weights = Checkpoint::open(&path(name)).unwrap().mtp_tensors().unwrap().data_bytes();
         assert_eq!(bytes - engine.memory().total(), weights + engine.mtp_cache_bytes().unwrap());
     }
 }
@@ -151,6 +151,6 @@ fn a_checkpoint_with_an_incomplete_layer_has_the_same_parts() {
     fs::write(copy.path().join("model.safetensors"), bytes).unwrap();
     fs::copy(source.join("config.json"), copy.path().join("config.json")).unwrap();
     let [whole, incomplete] = [source.as_path(), copy.path()].map(|dir| Checkpoint::open(dir).unwrap());
-    assert!(mtp_part(&whole).is_some() && mtp_part(&incomplete).is_none());
+    assert!(whole.mtp_part().is_some() && incomplete.mtp_part().is_none());
     assert_eq!(parts(&whole), parts(&incomplete));
 }

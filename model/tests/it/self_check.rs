@@ -12,7 +12,7 @@ use std::{
 
 use coel_gpu::internal::{TEST_SPEEDUP, plant};
 use coel_model::{
-    internal::{DraftModel, DraftRequest, DraftSetup, Drafter, recorded_verdicts},
+    internal::{DraftModel, DraftRequest, DraftSetup, Drafter, Yields, recorded_verdicts},
     kernels::kv::KvPrecision,
     nn::batch::Want,
     serve::{
@@ -177,7 +177,7 @@ fn a_draft_model_moves_when_its_gpu_fails() {
     let Some(run) = child("a_draft_model_moves_when_its_gpu_fails", faults.len()) else { return };
     let text = TextModel::open(&Checkpoint::open(&whole::fixture()).unwrap()).unwrap();
     let [reference, model] = [Device::Cpu, Device::Auto].map(|device| {
-        let setup = DraftSetup { device, threads: 1, low_priority: false, budget: None };
+        let setup = DraftSetup { device, threads: 1, yields: Yields::Never, budget: None };
         DraftModel::open(&whole::fixture(), setup).unwrap()
     });
     let (notify, freed) = mpsc::channel();

@@ -13,10 +13,7 @@ use std::{
 use coel_adapters::{Adapter, Lora, Target};
 use coel_model::{
     generation::{Driver, Guide, generate},
-    internal::{
-        DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window, generate_speculating,
-        open_with_mtp,
-    },
+    internal::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window, generate_speculating},
     nn::{
         adapter::{LoadedAdapter, RowAdapter},
         batch::Want,
@@ -311,7 +308,7 @@ fn speculation_changes_no_token_in_1000_requests() {
 /// Compares a greedy reply with and without the default drafters, and returns their counts.
 fn check_local(dir: &Path, executor: ExecutorKind, bias: f32) -> DraftCounts {
     let options = LocalOptions { device: Device::Cpu, threads: 1, kv_tokens: Some(CONTEXT), ..LocalOptions::default() };
-    let model = open_with_mtp(dir, &options, executor, None).unwrap();
+    let model = crate::mtp::open_with_mtp(dir, &options, executor);
     let sampling = SamplingParams { logit_bias: [(70, bias)].into(), ..SamplingParams::greedy() };
     let params = GenerateParams { max_tokens: Some(30), sampling, ignore_eos: true, ..GenerateParams::default() };
     let sequence = || Sequence::new(vec![5, 6, 7], params.clone(), CONTEXT, model.text.tokenizer.clone()).unwrap();

@@ -7,7 +7,7 @@ use std::{
 
 use coel_autodiff::{Device, Memory, Part, internal::lent_bytes};
 use coel_model::{system, text::model::TextModel};
-use coel_weights::{config::ModelSpec, folder::ModelFolder, layout, slices::Precision, tensors::Tensors};
+use coel_weights::{config::ModelSpec, folder::ModelFolder, slices::Precision, tensors::Tensors};
 
 use crate::{Base, Error, Pipeline, Run, Worker, error::mebibytes, pipeline::ROWS_PREFERRED};
 
@@ -53,12 +53,12 @@ impl LocalModel {
             id.update(&view.bytes.as_slice()[..view.bytes.len().min(SAMPLE_BYTES)]);
         }
         let mut parts = vec![trunk];
-        for expert in layout::experts(spec.config()) {
+        for expert in spec.experts() {
             parts.push(folder.expert(expert, precision)?);
         }
         let tensors = Tensors::merge(parts)?;
         tensors.release();
-        let text = TextModel::load(spec.config(), &files.into_iter().collect())?;
+        let text = TextModel::load(&spec, &files.into_iter().collect())?;
         Ok(Self { spec, text, id: id.finalize().to_string(), tensors })
     }
 

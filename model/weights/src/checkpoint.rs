@@ -29,7 +29,7 @@ use serde_json::Value;
 use self::{beside::read_model_files, unused::UnusedTensor};
 pub use crate::model_files::{FILES, files_beside};
 use crate::{
-    config::{Family, ModelConfig, ModelSpec},
+    config::{Family, ModelSpec},
     error::LoadError,
     gguf, hub_cache,
     input::{bytes::check_regular, fault, json, target::is_clutter},
@@ -98,7 +98,6 @@ impl Checkpoint {
             return Self::open_gguf(&file);
         }
         let spec = read_spec(dir)?;
-        let config = spec.config();
         for (name, path) in files_beside(dir) {
             reject_placeholder(&name, &path)?;
         }
@@ -142,12 +141,12 @@ impl Checkpoint {
             });
         }
         let mut tensors = Tensors::merge(parts)?;
-        for (whole, pieces) in config.sparse_layers().flat_map(|layer| layout::fused(&spec, layer)) {
+        for (whole, pieces) in spec.sparse_layers().flat_map(|layer| layout::fused(&spec, layer)) {
             tensors.cut(&whole, pieces).map_err(|error| with_version_remedy(&spec, error))?;
         }
         let hash_constants = ngram_table::arrange(&spec, &mut tensors)?;
         let weight_files = names.iter().map(|name| dir.join(name)).collect();
-        let copied_head = if config.tie_word_embeddings { tensors.take(layout::HEAD) } else { None };
+        let copied_head = if spec.tie_word_embeddings() { tensors.take(layout::HEAD) } else { None };
         let mtp = mtp_spec.and_then(|mtp| mtp::usable(mtp.gather(mtp_parts)));
         let stray = mtp::stray_tensor(skipped.into_inner().iter(), spec.layers().len()).cloned();
         let checkpoint = Self {
@@ -203,11 +202,6 @@ impl Checkpoint {
     /// The full description of the model.
     pub fn spec(&self) -> &ModelSpec {
         &self.spec
-    }
-
-    /// See [`ModelSpec::config`].
-    pub fn config(&self) -> &Arc<ModelConfig> {
-        self.spec.config()
     }
 
     /// All tensors, memory-mapped.
@@ -289,10 +283,31 @@ impl Checkpoint {
         LoadError::Untied { file: file(self.copied_head.as_ref()), other: file(self.tensors.get(layout::EMBED)) }
     }
 
-    pub(crate) fn check_all_used(&self) -> Result<(), UnusedTensor> {
+    /// Fails if the checkpoint has a tensor that is neither used nor known to be optional. Such a checkpoint still opens,
+    /// because a registered model may read its weights from it.
+    #[doc(hidden)]
+    pub fn check_all_used(&self) -> Result<(), UnusedTensor> {
         let Some(tensor) = &self.stray else { return Ok(()) };
         let keys = if self.is_gguf() { "block_count and nextn_predict_layers" } else { "num_hidden_layers" };
         Err(UnusedTensor { tensor: tensor.clone(), layers: self.spec.layers().len(), keys })
+    }
+
+    /// The small tensors that [`check_hash_constants`](Self::check_hash_constants) reads. They belong to no part.
+    #[doc(hidden)]
+    pub fn hash_constants(&self) -> &Tensors {
+        &self.hash_constants
+    }
+
+    /// Checks stored n-gram hash constants against the configuration. [`open_headers`](Self::open_headers) skips this.
+    #[doc(hidden)]
+    pub fn check_hash_constants(&self, stored: &Tensors) -> Result<(), LoadError> {
+        ngram_table::check_constants(self.spec(), stored)
+    }
+
+    /// The tensors of the MTP layer, in place.
+    #[doc(hidden)]
+    pub fn mtp_tensors(&self) -> Option<&Tensors> {
+        self.mtp.as_ref()
     }
 
     /// Checks that the tensors are exactly those that the configuration implies, with the right shapes.
@@ -304,7 +319,7 @@ impl Checkpoint {
             }
         }
         let mut expected = BTreeSet::new();
-        let experts = layout::experts(self.config()).flat_map(|id| layout::expert_tensors(&self.spec, id));
+        let experts = self.spec().experts().flat_map(|id| layout::expert_tensors(&self.spec, id));
         for spec in self.trunk_and_tables().chain(experts) {
             let view = self.tensors.get(&spec.name).ok_or_else(|| self.tensors.missing(&spec.name))?;
             self.tensors.check(&spec.name, view, &spec.shape)?;
@@ -409,7 +424,8 @@ fn no_config(dir: &Path, source: io::Error) -> LoadError {
 }
 
 /// Reads and validates `config.json` of a folder.
-pub(crate) fn read_spec(dir: &Path) -> Result<ModelSpec, LoadError> {
+#[doc(hidden)]
+pub fn read_spec(dir: &Path) -> Result<ModelSpec, LoadError> {
     let path = dir.join("config.json");
     let file = path.display().to_string();
     reject_placeholder("config.json", &path)?;

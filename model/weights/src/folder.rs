@@ -4,14 +4,11 @@
 //! quantizes while loading for other precisions; a sliced folder returns its stored slices. Invariant: both give
 //! identical bits at Q4 and at Q8.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::path::{Path, PathBuf};
 
 use crate::{
     checkpoint::{Checkpoint, beside::read_model_files, folder_of},
-    config::{ModelConfig, ModelSpec},
+    config::ModelSpec,
     error::LoadError,
     layout::ExpertId,
     slices::Precision,
@@ -44,11 +41,6 @@ impl ModelFolder {
             Self::Checkpoint(checkpoint) => checkpoint.spec(),
             Self::Sliced(folder) => folder.spec(),
         }
-    }
-
-    /// See [`ModelSpec::config`].
-    pub fn config(&self) -> &Arc<ModelConfig> {
-        self.spec().config()
     }
 
     /// The files other than weights, as (name, path). A GGUF file has none: see [`read_files`](Self::read_files).

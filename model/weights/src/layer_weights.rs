@@ -179,7 +179,7 @@ pub fn final_norm(spec: &ModelSpec, tensors: &Tensors) -> Result<Vec<f32>, LoadE
 
 /// Like [`final_norm`], for any norm of the hidden size.
 pub(crate) fn norm(spec: &ModelSpec, name: &str, tensors: &Tensors) -> Result<Vec<f32>, LoadError> {
-    let tensor = TensorSpec { name: name.into(), shape: vec![spec.config().hidden_size] };
+    let tensor = TensorSpec { name: name.into(), shape: vec![spec.hidden_size()] };
     Ok(normalized(Role::InputNorm, values(tensors, &tensor)?, spec.storage()))
 }
 
@@ -212,7 +212,7 @@ pub fn expert(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<[Weig
         ExpertForm::Separate => [read(&matrices[0])?, read(&matrices[1])?, read(&matrices[2])?],
         ExpertForm::TransposedHalves => {
             let both = transposed(&matrices[0])?;
-            let width = spec.config().moe_intermediate_size;
+            let width = spec.moe_intermediate_size();
             let [gate, up] = [0..width, width..2 * width].map(|rows| both.row_range(rows).expect("a half").into());
             [gate, up, read(&matrices[1])?]
         }

@@ -2,11 +2,11 @@
 //!
 //! The `layer` module has the table of a layer's tensors, from which every list here derives. Each family supplies the
 //! name components that it spells differently. Invariant: every tensor of a model belongs to exactly one part, and
-//! [`experts`] lists exactly the experts that exist.
+//! [`ModelSpec::experts`] lists exactly the experts that exist.
 //!
-//! Tensors are listed as checkpoints store them. The functions that take a [`ModelConfig`] are correct only for the
-//! families that it fully describes. Those that take a [`ModelSpec`] work for any family.
+//! Tensors are listed as checkpoints store them.
 
+mod compat;
 pub(crate) mod head;
 mod layer;
 pub(crate) mod roles;
@@ -16,15 +16,14 @@ mod tests;
 
 use std::ops::Range;
 
+pub use compat::*;
 pub(crate) use head::{head_roles, head_tensors};
 pub use roles::Role;
 use roles::{PoolRoles, StreamRoles};
 use serde::{Deserialize, Serialize};
 pub(crate) use tables::{table_layer, table_name, table_parts, table_shards};
 
-use crate::config::{
-    ExpertForm, Family, FeedForward, FusedNames, LayerSpec, ModelConfig, ModelSpec, Spelling, Storage,
-};
+use crate::config::{ExpertForm, Family, FusedNames, LayerSpec, ModelSpec, Spelling, Storage};
 
 /// A routed expert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -63,10 +62,6 @@ pub struct LayerNames {
 }
 
 impl LayerNames {
-    pub fn new(config: &ModelConfig, layer: usize) -> Self {
-        Self::of_family(Family::of(config.architecture), layer)
-    }
-
     fn of_family(family: Family, layer: usize) -> Self {
         Self { prefix: format!("model.layers.{layer}"), spelling: family.spelling() }
     }
@@ -87,11 +82,6 @@ impl LayerNames {
 
     fn router_module(&self) -> String {
         self.spelling.router.map_or_else(|| format!("{}.gate", self.spelling.sparse_block), str::to_owned)
-    }
-
-    /// gate, up and down of one routed expert, in that order.
-    pub fn expert(&self, config: &ModelConfig, index: u16) -> [TensorSpec; 3] {
-        self.routed(index, config.hidden_size, config.moe_intermediate_size)
     }
 
     fn routed(&self, index: u16, row_width: usize, width: usize) -> [TensorSpec; 3] {
@@ -185,17 +175,24 @@ pub(crate) fn is_unused_indexer(spec: &ModelSpec, layer: usize, name: &str) -> b
 }
 
 /// The embedding table, `[vocab_size, hidden_size]`.
-pub fn embeddings(config: &ModelConfig) -> Vec<TensorSpec> {
-    vec![TensorSpec::new(EMBED, &[config.vocab_size, config.hidden_size])]
+pub(crate) fn embedding_table(spec: &ModelSpec) -> TensorSpec {
+    TensorSpec::new(EMBED, &[spec.vocab_size(), spec.hidden_size()])
 }
 
-/// The final norm and, unless tied to the embeddings, the output head.
-pub fn head(config: &ModelConfig) -> Vec<TensorSpec> {
-    let mut specs = vec![TensorSpec::new(NORM, &[config.hidden_size])];
-    if !config.tie_word_embeddings {
-        specs.push(TensorSpec::new(HEAD, &[config.vocab_size, config.hidden_size]));
+impl ModelSpec {
+    /// All routed experts in ascending order.
+    #[doc(hidden)]
+    pub fn experts(&self) -> impl Iterator<Item = ExpertId> + use<> {
+        let per_layer = self.num_experts() as u16;
+        let layers: Vec<u16> = self.sparse_layers().map(|layer| layer as u16).collect();
+        layers.into_iter().flat_map(move |layer| (0..per_layer).map(move |index| ExpertId { layer, index }))
     }
-    specs
+
+    /// Whether the model has this routed expert.
+    #[doc(hidden)]
+    pub fn has_expert(&self, id: ExpertId) -> bool {
+        self.is_sparse(usize::from(id.layer)) && usize::from(id.index) < self.num_experts()
+    }
 }
 
 /// The tensors that another tensor consists of, in order; generated lazily.
@@ -213,16 +210,15 @@ pub fn published_fused(spec: &ModelSpec) -> impl Iterator<Item = (TensorSpec, im
     let published = spec.family().spelling().published.filter(|_| !spec.is_gguf());
     published
         .into_iter()
-        .flat_map(move |names| spec.config().sparse_layers().flat_map(move |layer| fused_as(spec, layer, names)))
+        .flat_map(move |names| spec.sparse_layers().flat_map(move |layer| fused_as(spec, layer, names)))
 }
 
 /// The fused tensors of a layer's experts and router under the names `spelling`, each with its pieces.
 fn fused_as(spec: &ModelSpec, layer: usize, spelling: FusedNames) -> Vec<(TensorSpec, Pieces<'_>)> {
-    let config = spec.config();
     let names = LayerNames::of_family(spec.family(), layer);
-    let expert_count = config.num_experts;
-    let hidden = config.hidden_size;
-    let width = config.moe_intermediate_size;
+    let expert_count = spec.num_experts();
+    let hidden = spec.hidden_size();
+    let width = spec.moe_intermediate_size();
     let [gates_and_ups, downs, routers] = spelling.map(|name| names.of(name));
     let id = move |index: usize| ExpertId { layer: layer as u16, index: index as u16 };
     // A fused tensor that stacks the tensors `which` of every expert. `each` is their combined shape per expert.
@@ -252,14 +248,7 @@ fn fused_as(spec: &ModelSpec, layer: usize, spelling: FusedNames) -> Vec<(Tensor
     wholes
 }
 
-/// The tensors of layer `layer`, except those of its routed experts.
-pub fn layer(config: &ModelConfig, layer: usize) -> Vec<TensorSpec> {
-    let names = LayerNames::new(config, layer);
-    let table = layer::table(&names, &config.layer_spec(layer), config, Storage::default());
-    table.into_iter().map(|(_, tensor)| tensor).collect()
-}
-
-/// Like [`layer()`], for any family and with each tensor's role. The order is the same.
+/// The tensors of layer `layer` with their roles, except those of its routed experts.
 ///
 /// # Panics
 /// If the model has no such layer.
@@ -270,7 +259,7 @@ pub fn layer_tensors(spec: &ModelSpec, layer: usize) -> Vec<(Role, TensorSpec)> 
 /// Like [`layer_tensors`], for a checkpoint with the conventions `storage`.
 pub(crate) fn layer_tensors_as(spec: &ModelSpec, layer: usize, storage: Storage) -> Vec<(Role, TensorSpec)> {
     let names = LayerNames::of_family(spec.family(), layer);
-    layer::table(&names, &spec.layers()[layer], spec.config(), storage)
+    layer::table(&names, &spec.layers()[layer], spec.hidden_size(), spec.vocab_size(), storage)
 }
 
 /// Every tensor that does not belong to a routed expert: the embeddings, each layer's, then the head's.
@@ -282,11 +271,10 @@ pub fn trunk_tensors(spec: &ModelSpec) -> Vec<TensorSpec> {
 /// The tensors of one routed expert: its matrices, then their biases if it has any. The matrices are gate, up and down,
 /// except in the safetensors of gpt-oss and Qwen3-VL, where gate and up are fused, and in ungated experts.
 pub fn expert_tensors(spec: &ModelSpec, id: ExpertId) -> Vec<TensorSpec> {
-    let config = spec.config();
     let layer = usize::from(id.layer);
     let names = LayerNames::of_family(spec.family(), layer);
-    let hidden = config.hidden_size;
-    let width = config.moe_intermediate_size;
+    let hidden = spec.hidden_size();
+    let width = spec.moe_intermediate_size();
     let has_biases = spec.layers().get(layer).and_then(LayerSpec::experts).is_some_and(|experts| experts.biases);
     let [gate_up_shape, down_shape] = match spec.storage().experts {
         ExpertForm::Separate => {
@@ -315,51 +303,14 @@ pub fn expert_tensors(spec: &ModelSpec, id: ExpertId) -> Vec<TensorSpec> {
 /// # Panics
 /// If the range extends past the last layer.
 pub fn range_tensors(spec: &ModelSpec, layers: Range<usize>) -> Vec<TensorSpec> {
-    let config = spec.config();
     let is_last = layers.end == spec.layers().len();
     let mut tensors = Vec::new();
-    if layers.start == 0 || (is_last && config.tie_word_embeddings) {
-        tensors.extend(embeddings(config));
+    if layers.start == 0 || (is_last && spec.tie_word_embeddings()) {
+        tensors.push(embedding_table(spec));
     }
     tensors.extend(layers.flat_map(|layer| layer_tensors(spec, layer)).map(|(_, tensor)| tensor));
     if is_last {
         tensors.extend(head_tensors(spec));
     }
     tensors
-}
-
-/// The width of the QK norm for a projection of `projection` outputs.
-pub fn norm_width(config: &ModelConfig, projection: usize) -> Option<usize> {
-    config.qk_norm.map(|norm| layer::norm_width(norm, config.head_dim, projection))
-}
-
-/// The width of the feed-forward block of a layer without experts; `None` for a layer with experts.
-pub fn dense_width(config: &ModelConfig, layer: usize) -> Option<usize> {
-    match config.layer_spec(layer).feed_forward {
-        FeedForward::Dense { width } => Some(width),
-        FeedForward::Sparse(_) | FeedForward::None => None,
-    }
-}
-
-/// The three matrices of one routed expert: gate, up and down, in that order.
-pub fn expert(config: &ModelConfig, id: ExpertId) -> Vec<TensorSpec> {
-    LayerNames::new(config, usize::from(id.layer)).expert(config, id.index).into()
-}
-
-/// Every tensor that does not belong to a routed expert.
-pub fn trunk(config: &ModelConfig) -> Vec<TensorSpec> {
-    let layers = (0..config.num_hidden_layers).flat_map(|index| layer(config, index));
-    embeddings(config).into_iter().chain(layers).chain(head(config)).collect()
-}
-
-/// All routed experts in ascending order.
-pub fn experts(config: &ModelConfig) -> impl Iterator<Item = ExpertId> + use<> {
-    let per_layer = config.num_experts as u16;
-    let layers: Vec<u16> = config.sparse_layers().map(|layer| layer as u16).collect();
-    layers.into_iter().flat_map(move |layer| (0..per_layer).map(move |index| ExpertId { layer, index }))
-}
-
-/// Whether the model has this routed expert.
-pub fn has_expert(config: &ModelConfig, id: ExpertId) -> bool {
-    config.is_sparse(usize::from(id.layer)) && usize::from(id.index) < config.num_experts
 }

@@ -23,6 +23,7 @@
 
 pub mod atomic_file;
 pub mod checkpoint;
+mod compat;
 pub mod config;
 pub mod error;
 pub mod folder;

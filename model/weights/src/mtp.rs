@@ -31,7 +31,7 @@ const NAMES: [[&str; 4]; 4] = [
 /// The MTP layer that checkpoints of a model may have.
 #[derive(Clone, Debug)]
 pub struct MtpSpec {
-    /// The model with the layer appended. Its [`config`](ModelSpec::config) does not count the layer.
+    /// The model with the layer appended. Its [`num_hidden_layers`](ModelSpec::num_hidden_layers) does not count the layer.
     pub extended: ModelSpec,
     /// The layer's index in `extended`.
     pub layer: usize,
@@ -44,20 +44,20 @@ impl MtpSpec {
     }
 
     pub fn experts(&self) -> impl Iterator<Item = ExpertId> {
-        (0..self.extended.config().num_experts).map(|index| ExpertId { layer: self.layer as u16, index: index as u16 })
+        (0..self.extended.num_experts()).map(|index| ExpertId { layer: self.layer as u16, index: index as u16 })
     }
 
     /// The norms of the embedding and of the hidden row, and the matrix that projects both to the layer's input.
     pub fn input(&self, tensors: &Tensors) -> Result<([Vec<f32>; 2], Weight), LoadError> {
         let spec = &self.extended;
-        let d = self.extended.config().hidden_size;
+        let d = self.extended.hidden_size();
         let norms = [norm(spec, EMBEDDING_NORM, tensors)?, norm(spec, HIDDEN_NORM, tensors)?];
         Ok((norms, tensors.weight(PROJECTION, [d, 2 * d])?))
     }
 
     /// The tensors of [`NAMES`] with their GGUF names, the projection first.
     pub(crate) fn outer_tensors(&self) -> [(String, TensorSpec); 4] {
-        let d = self.extended.config().hidden_size;
+        let d = self.extended.hidden_size();
         NAMES.map(|[name, .., gguf]| {
             let shape = if name == PROJECTION { vec![d, 2 * d] } else { vec![d] };
             (format!("blk.{}.{gguf}", self.layer), TensorSpec { name: name.into(), shape })

@@ -12,9 +12,10 @@ use std::{io, iter};
 use safetensors::{Dtype, tensor::Metadata};
 use serde_json::Value;
 
+pub use crate::compat::kinds;
 use crate::{
     checkpoint::Checkpoint,
-    config::{ModelConfig, ModelSpec},
+    config::ModelSpec,
     error::LoadError,
     layout::{self, ExpertId, TensorSpec},
     matrix::DType,
@@ -106,7 +107,8 @@ pub struct Part {
 
 impl Part {
     /// All of `tensors` in the order of their files, so that they are read in few ranges.
-    pub(crate) fn of_all(name: &str, tensors: &Tensors) -> Self {
+    #[doc(hidden)]
+    pub fn of_all(name: &str, tensors: &Tensors) -> Self {
         let names = tensors.iter().flat_map(|(name, _)| iter::once(name.to_owned()).chain(tensors.scales_name(name)));
         let mut ranges: Vec<_> = names.map(|name| tensor_range(tensors, name)).collect();
         ranges.sort_by_key(|range| (range.file, range.offset));
@@ -237,34 +239,27 @@ pub fn frame(metadata: Option<&str>, entries: &[Entry<'_>]) -> Vec<u8> {
     header
 }
 
-/// Like [`part_kinds`], for a model that a [`ModelConfig`] fully describes.
-pub fn kinds(config: &ModelConfig) -> Vec<(PartKind, Vec<TensorSpec>)> {
-    let head = vec![("head".into(), layout::head(config))];
-    kinds_with(config, head, |layer| layout::layer(config, layer), |id| layout::expert(config, id))
-}
-
 /// The parts of a model and the tensors each has: embeddings, one per layer, the head, the shards of n-gram tables,
 /// then every expert in ascending order. In a quantized checkpoint, a part also has its tensors' separate scales.
 pub fn part_kinds(spec: &ModelSpec) -> Vec<(PartKind, Vec<TensorSpec>)> {
-    let layer = |layer| layout::layer_tensors(spec, layer).into_iter().map(|(_, tensor)| tensor).collect();
-    let mut after_layers = vec![("head".into(), layout::head_tensors(spec))];
-    after_layers.extend(layout::table_parts(spec).map(|(name, shard)| (name, vec![shard])));
-    kinds_with(spec.config(), after_layers, layer, |id| layout::expert_tensors(spec, id))
+    let trunk = |name: String, tensors: Vec<TensorSpec>| (PartKind::Trunk { name }, tensors);
+    let mut kinds = vec![trunk("embeddings".into(), vec![layout::embedding_table(spec)])];
+    for layer in 0..spec.num_hidden_layers() {
+        let tensors = layout::layer_tensors(spec, layer).into_iter().map(|(_, tensor)| tensor);
+        kinds.push(trunk(format!("layer.{layer}"), tensors.collect()));
+    }
+    kinds.push(trunk("head".into(), layout::head_tensors(spec)));
+    kinds.extend(layout::table_parts(spec).map(|(name, shard)| trunk(name, vec![shard])));
+    kinds.extend(spec.experts().map(|id| (PartKind::Expert(id), layout::expert_tensors(spec, id))));
+    kinds
 }
 
-/// Lists the parts in order. `after_layers` are the named trunk parts between the layers and the experts.
-fn kinds_with(
-    config: &ModelConfig,
-    after_layers: Vec<(String, Vec<TensorSpec>)>,
-    layer: impl Fn(usize) -> Vec<TensorSpec>,
-    expert: impl Fn(ExpertId) -> Vec<TensorSpec>,
-) -> Vec<(PartKind, Vec<TensorSpec>)> {
-    let trunk = |name: String, specs: Vec<TensorSpec>| (PartKind::Trunk { name }, specs);
-    let mut kinds = vec![trunk("embeddings".into(), layout::embeddings(config))];
-    kinds.extend((0..config.num_hidden_layers).map(|index| trunk(format!("layer.{index}"), layer(index))));
-    kinds.extend(after_layers.into_iter().map(|(name, specs)| trunk(name, specs)));
-    kinds.extend(layout::experts(config).map(|id| (PartKind::Expert(id), expert(id))));
-    kinds
+impl Checkpoint {
+    /// The MTP layer's tensors as a part.
+    #[doc(hidden)]
+    pub fn mtp_part(&self) -> Option<Part> {
+        self.mtp_tensors().map(|tensors| Part::of_all(crate::mtp::MTP_PART, tensors))
+    }
 }
 
 /// Cuts a checkpoint into the parts of [`part_kinds`].

@@ -10,15 +10,15 @@ use std::sync::{Arc, Mutex, PoisonError, mpsc};
 use std::time::Instant;
 
 use coel_gossip::Frame;
+use coel_model::internal::EngineSettings;
 use coel_model::lossy::Reduction;
 use coel_model::nn::adapter::RowAdapter;
 use coel_model::nn::rounding::{WireMode, WirePrecision};
-use coel_model::serve::engine::{Engine, EngineOptions, block_on};
+use coel_model::serve::engine::{Engine, block_on};
 use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource, SourceError};
 use coel_model::tools::eval::RemoteExperts;
 use coel_model::tools::local::{LocalError, LocalModel};
 use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::layout;
 use coel_model::weights::slices::Precision;
 use coel_placement::ids;
 use coel_store::{ModelId, NodeId};
@@ -72,15 +72,15 @@ impl Loopback {
     /// [`LocalError`] if the folder cannot be read or the engine fails.
     pub fn open(folder: &Path, host: &LocalModel, options: LoopbackOptions) -> Result<Self, LocalError> {
         let folder = ModelFolder::open(folder)?;
-        let config = folder.config().clone();
-        let engine_options = EngineOptions { kv_tokens: host.engine.kv_tokens(), ..EngineOptions::default() };
+        let spec = folder.spec();
+        let executor = host.engine.settings().executor;
+        let settings = EngineSettings { executor, kv_tokens: host.engine.kv_tokens(), ..EngineSettings::default() };
         let device = host.engine.device();
-        let setup = host.engine.setup().clone();
-        let engine = Engine::start_with(device, folder.spec().clone(), engine_options, setup)?;
+        let engine = Engine::launch(device, spec.clone(), settings)?;
         block_on(engine.load_trunk_tensors(folder.trunk(options.trunk)?))?;
         // Spread the held experts evenly: hold one wherever the running percentage reaches another whole expert.
         let held_before = |index: u16| usize::from(index) * usize::from(options.held) / 100;
-        for id in layout::experts(&config).filter(|id| held_before(id.index) < held_before(id.index + 1)) {
+        for id in spec.experts().filter(|id| held_before(id.index) < held_before(id.index + 1)) {
             block_on(engine.load_expert_tensors(id, folder.expert(id, options.experts)?))?;
         }
         let (requests, asked) = mpsc::channel();

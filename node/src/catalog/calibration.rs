@@ -34,7 +34,7 @@ pub(crate) fn is_needed_by_plan(record: &ModelRecord) -> bool {
 /// An estimate of the memory that a calibration on `tokens` allocates. The trunk is only mapped.
 pub(crate) fn memory_bytes(sizes: &ModelSizes, tokens: usize) -> u64 {
     let spec = sizes.spec();
-    let hidden = spec.config().hidden_size;
+    let hidden = spec.hidden_size();
     let residual = spec.residual_width();
     let ngrams: usize = spec.layers().iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.width())).sum();
     let row_bytes = hidden * VALUE_BYTES + (residual - hidden + ngrams) * size_of::<f32>();

@@ -16,8 +16,8 @@ use coel_model::weights::gguf::{Header, HeaderError, is_model_name};
 use coel_model::weights::hub_cache;
 use coel_model::weights::input::fault;
 use coel_model::weights::internal::{
-    GgufTokenizerError, embedder_tokenizer, gguf_paths, gguf_tensors, gguf_tensors_where, load_error_names, map_files,
-    read_model_file, safetensors_where, whole_part,
+    GgufTokenizerError, embedder_tokenizer, gguf_paths, gguf_tensors, gguf_tensors_where, map_files, read_model_file,
+    safetensors_where,
 };
 use coel_model::weights::parts::Part;
 use coel_model::weights::tensors::{ElementType, Tensors};
@@ -66,10 +66,10 @@ impl EncoderError {
         match self {
             // Metadata files are read only from that folder.
             Self::Read(_) => true,
-            Self::Load(error) => load_error_names(error, path),
+            Self::Load(error) => error.names(path),
             Self::Header { file, .. } => Path::new(file).starts_with(path),
             Self::Embedder(error) => {
-                matches!(&**error, EmbedderConfigError::Load(cause) if load_error_names(cause, path))
+                matches!(&**error, EmbedderConfigError::Load(cause) if cause.names(path))
             }
             Self::Tower(_)
             | Self::GgufTokenizer(_)
@@ -113,7 +113,7 @@ impl FoundEncoder {
         if tensors.data_bytes() > EncoderEntry::BYTES_MAX {
             return Err(EncoderError::TooLarge);
         }
-        Ok(Self { config, part: whole_part(EncoderEntry::PART, tensors), paths, files: Files::new(), is_gguf })
+        Ok(Self { config, part: Part::of_all(EncoderEntry::PART, tensors), paths, files: Files::new(), is_gguf })
     }
 
     /// The embedding model or reranker in a folder or GGUF file, with a length limit of at most `tokens_max`. `None` if

@@ -84,6 +84,8 @@ struct Inner {
     /// Held by the running import.
     turn: Arc<Mutex<()>>,
     work: Work,
+    /// The threads of a calibration; 0 is one per physical core.
+    threads: usize,
     /// The progress that all live [`HelpGuard`]s share.
     helped: std::sync::Mutex<Weak<Help>>,
     /// Sends to the receiver from [`Imports::drain_orders`].
@@ -134,8 +136,12 @@ impl ImportGuard {
 
 impl Imports {
     /// Reports the progress of imports through `work`.
-    pub(crate) fn within(work: Work) -> Self {
-        Self(Arc::new(Inner { work, ..Inner::default() }))
+    pub(crate) fn within(work: Work, threads: usize) -> Self {
+        Self(Arc::new(Inner { work, threads, ..Inner::default() }))
+    }
+
+    pub(crate) fn threads(&self) -> usize {
+        self.0.threads
     }
 
     /// Starts reporting work that the model's requests wait for.

@@ -123,13 +123,12 @@ impl ModelMeta {
     ) -> Result<Self, MetadataError> {
         let config = files.get("config.json").ok_or(MetadataError::NoConfig)?;
         let spec = ModelSpec::from_bytes(config)?;
-        let text = text.map_or_else(|| TextModel::load(spec.config(), files), Ok)?;
+        let text = text.map_or_else(|| TextModel::load(&spec, files), Ok)?;
         let tokens = 0..text.tokenizer.vocab_size() as u32;
         let token_bytes_max = tokens.map(|token| text.tokenizer.token_bytes(token).len()).max().unwrap_or(1);
         let sizes = Arc::new(ModelSizes::of_spec(&manifest, manifest_bytes, &spec));
         let manifest = Arc::new(manifest);
-        let config = spec.config().clone();
-        Ok(Self { id, manifest, manifest_bytes, sizes, config, text, token_bytes_max })
+        Ok(Self { id, manifest, manifest_bytes, sizes, config: Arc::clone(spec.config()), text, token_bytes_max })
     }
 
     /// Includes the source manifest, the attached manifest and the announced slices in the sizes, so that plans do not
@@ -164,6 +163,10 @@ impl ModelMeta {
             Arc::new(ModelSizes::of_spec(&manifest, self.manifest_bytes, self.sizes.spec()).with_rungs(ladder.rungs()))
         });
         Self { manifest, sizes, ..self.with_text(self.text.clone()) }
+    }
+
+    pub(crate) fn spec(&self) -> &ModelSpec {
+        self.sizes.spec()
     }
 
     /// Makes the first call of [`TextModel::turns`], which may take long, on a blocking thread.

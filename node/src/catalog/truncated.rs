@@ -21,7 +21,7 @@ pub(super) fn lacks_layers(spec: &ModelSpec, manifest: &Manifest, blobs: &Blobs)
     });
     match file {
         Some(file) => file.spec().layers().len() > spec.layers().len(),
-        None => PUBLISHED.contains(&(spec.config().hidden_size, spec.layers().len() + 1)),
+        None => PUBLISHED.contains(&(spec.hidden_size(), spec.layers().len() + 1)),
     }
 }
 

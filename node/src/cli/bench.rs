@@ -315,9 +315,9 @@ impl BenchArgs {
         let read_bytes = self.local.memory().map_or(READ_BYTES, |budget| READ_BYTES.min(budget as usize / 2));
         let plain_read_gb_s = read_gb_s(threads, read_bytes, READ_ROUNDS);
         let started = Instant::now();
-        let model = self.local.open_with(Some(self.kv_tokens()), false)?;
+        let model = self.local.open_with(Some(self.kv_tokens()))?;
         let prefill_context =
-            self.context.min(model.engine.config().max_position_embeddings.saturating_sub(self.prompt));
+            self.context.min(model.engine.spec().max_position_embeddings().saturating_sub(self.prompt));
         if prefill_context < self.context {
             super::console::note(format_args!(
                 "prefill starts at {prefill_context} tokens, to fit the model's context"
@@ -455,7 +455,7 @@ impl BenchArgs {
         let without =
             "not measured: give --llama-bench and --gguf (and --llama-batched-bench) to measure it beside coel";
         Report {
-            is_dense: model.engine.config().sparse_layers().next().is_none(),
+            is_dense: model.engine.spec().sparse_layers().next().is_none(),
             precision: self.local.precision().to_string(),
             trunk: self.local.trunk().to_string(),
             threads: self.local.threads(),

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use coel_api::service::ModelInfo;
-use coel_model::internal::{DraftModel, DraftSetup, VocabularyMismatch, Yields, set_cpu_use};
+use coel_model::internal::{DraftModel, DraftSetup, VocabularyMismatch};
 use coel_model::serve::device::Device;
 use coel_model::tools::local::LocalError;
 
@@ -75,12 +75,11 @@ fn charge(limits: Limits, bytes: u64, place: Place) -> Limits {
 /// Loads the draft model of `config`, and reduces the budgets by its size.
 pub(super) async fn load(config: NodeConfig) -> Result<NodeConfig, Failure> {
     let Some(source) = config.draft_source.clone() else { return Ok(config) };
-    set_cpu_use(config.threads, config.yields);
     let whole = config.limits;
     let setup = DraftSetup {
         device: config.device,
-        threads: config.threads,
-        low_priority: config.yields != Yields::Never,
+        threads: config.engine.threads,
+        yields: config.engine.yields,
         budget: Some(whole.fixed_budget()),
     };
     let opened = interruptible(run_blocking(move || read(&source, setup))).await;

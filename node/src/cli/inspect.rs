@@ -74,7 +74,7 @@ impl Inspect {
     }
 
     fn inspect(&self, folder: &ModelFolder) -> Result<(), Failure> {
-        let config = folder.config();
+        let spec = folder.spec();
         let inventory = Inventory::of(folder);
         let kv_tokens = self.kv_tokens;
         let budget = self.memory.map(|Size(memory_bytes)| {
@@ -83,15 +83,15 @@ impl Inspect {
         });
         let inspection = Inspection {
             architecture: folder.spec().family().name(),
-            vocab_size: config.vocab_size,
-            hidden_size: config.hidden_size,
-            num_hidden_layers: config.num_hidden_layers,
-            sparse_layers: config.sparse_layers().count(),
-            num_experts: config.num_experts,
-            num_experts_per_tok: config.num_experts_per_tok,
-            moe_intermediate_size: config.moe_intermediate_size,
-            max_position_embeddings: config.max_position_embeddings,
-            dtype: config.dtype.to_string(),
+            vocab_size: spec.vocab_size(),
+            hidden_size: spec.hidden_size(),
+            num_hidden_layers: spec.num_hidden_layers(),
+            sparse_layers: spec.sparse_layers().count(),
+            num_experts: spec.num_experts(),
+            num_experts_per_tok: spec.num_experts_per_tok(),
+            moe_intermediate_size: spec.moe_intermediate_size(),
+            max_position_embeddings: spec.max_position_embeddings(),
+            dtype: spec.dtype().to_string(),
             source_type: folder.spec().quantization().map(str::to_owned),
             state_bytes_per_sequence: Footprint::of_spec(folder.spec()).slot_bytes(),
             table_bytes: table_bytes(folder),

@@ -10,12 +10,14 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use clap::Args;
-use coel_model::internal::{DraftSetup, Reply, Speculation, open_for_reply, threads_or_default};
+use coel_model::internal::{
+    DraftSetup, EngineSettings, LocalSettings, Purpose, Reply, Speculation, threads_or_default,
+};
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::nn::adapter::{LoadedAdapter, RowAdapter};
 use coel_model::serve::device::Device;
 use coel_model::serve::setup::ExecutorKind;
-use coel_model::tools::generate::{LocalModel, LocalOptions};
+use coel_model::tools::generate::LocalModel;
 use coel_model::tools::local::{LocalError, Resolved};
 use coel_model::tools::predictor::PredictorChoice;
 use coel_model::weights::folder::ModelFolder;
@@ -190,62 +192,62 @@ impl LocalArgs {
         logit_rows: usize,
         measure_recall: bool,
     ) -> Result<LocalModel, Failure> {
-        let options = LocalOptions { kv_tokens: window, measure_recall, ..self.options()? };
-        let adapter = self.load_adapter()?;
-        self.with_predictor(LocalModel::open_adapted(&self.model, &options, self.executor, Some(logit_rows), adapter)?)
+        let mut settings = LocalSettings { kv_tokens: window, ..self.settings()? };
+        settings.engine.measure_recall = measure_recall;
+        self.open(&settings, Purpose::Texts { logit_rows })
     }
 
-    fn options(&self) -> Result<LocalOptions, Failure> {
-        Ok(LocalOptions {
+    /// The settings that the flags select. It reads the adapter.
+    fn settings(&self) -> Result<LocalSettings, Failure> {
+        let defaults = EngineSettings::default();
+        let engine = EngineSettings {
+            executor: self.executor,
+            kv: self.kv(),
+            threads: self.threads(),
+            readers: if self.readers > 0 { self.readers } else { defaults.readers },
+            predictor: self.predictor.mode,
+            ..defaults
+        };
+        Ok(LocalSettings {
             device: self.device()?,
             trunk: self.trunk(),
             experts: self.precision,
-            threads: self.threads(),
-            kv: self.kv(),
             memory: self.memory(),
             vram: self.vram(),
-            readers: self.readers,
-            ..LocalOptions::default()
+            adapter: self.load_adapter()?,
+            engine,
+            ..LocalSettings::default()
         })
     }
 
-    /// Opens the model with a KV cache of `kv_tokens`, or of one full context. `measure_recall` records the recall of
-    /// expert prediction.
-    pub fn open_with(&self, kv_tokens: Option<usize>, measure_recall: bool) -> Result<LocalModel, Failure> {
-        let options = LocalOptions { kv_tokens, measure_recall, ..self.options()? };
-        self.with_predictor(LocalModel::open_adapted(&self.model, &options, self.executor, None, self.load_adapter()?)?)
+    fn open(&self, settings: &LocalSettings, purpose: Purpose) -> Result<LocalModel, Failure> {
+        self.with_predictor(LocalModel::load(&self.model, settings, purpose)?)
+    }
+
+    /// Opens the model with a KV cache of `kv_tokens`, or of one full context.
+    pub fn open_with(&self, kv_tokens: Option<usize>) -> Result<LocalModel, Failure> {
+        self.open_as(self.trunk(), self.precision, kv_tokens)
     }
 
     /// Opens the model for one reply, without speculation.
     fn open_plain(&self, reply: Reply) -> Result<LocalModel, Failure> {
-        let options = self.options()?;
-        let loads_mtp = false;
-        self.with_predictor(open_for_reply(
-            &self.model,
-            &options,
-            self.executor,
-            self.load_adapter()?,
-            reply,
-            loads_mtp,
-        )?)
+        self.open(&self.settings()?, Purpose::Reply(reply))
     }
 
     /// Opens the model for one reply, and its drafters, within one budget.
     fn open_speculating(&self, reply: Reply, draft: Option<&Path>) -> Result<(LocalModel, Speculation), Failure> {
-        let mut options = self.options()?;
-        let adapter = self.load_adapter()?;
-        let loads_mtp = draft.is_none();
-        let open =
-            |options: &LocalOptions| open_for_reply(&self.model, options, self.executor, adapter, reply, loads_mtp);
-        let Some(source) = draft else { return Ok((self.with_predictor(open(&options)?)?, Speculation::on())) };
-        let LocalOptions { device, threads, vram, .. } = options;
+        let mut settings = LocalSettings { loads_mtp: draft.is_none(), ..self.settings()? };
+        let purpose = Purpose::Reply(reply);
+        let Some(source) = draft else { return Ok((self.open(&settings, purpose)?, Speculation::on())) };
+        let LocalSettings { device, vram, .. } = settings;
+        let EngineSettings { threads, yields, .. } = settings.engine;
         // The draft model is charged to the GPU's budget if there is one. The main model gets what is left.
         let (flag, limit) =
-            if vram.is_some() { ("--vram", &mut options.vram) } else { ("--memory", &mut options.memory) };
+            if vram.is_some() { ("--vram", &mut settings.vram) } else { ("--memory", &mut settings.memory) };
         let budget = limit.map(|bytes| (flag, bytes));
-        let draft = draft::open(source, DraftSetup { device, threads, low_priority: false, budget })?;
+        let draft = draft::open(source, DraftSetup { device, threads, yields, budget })?;
         *limit = limit.map(|bytes| bytes - draft.bytes());
-        let opened = open(&options);
+        let opened = LocalModel::load(&self.model, &settings, purpose);
         let model =
             self.with_predictor(opened.map_err(|error| draft::add_to_refusal(error, draft.bytes(), vram.is_some()))?)?;
         draft.check(&model.text.tokenizer).map_err(Failure::usage)?;
@@ -260,8 +262,7 @@ impl LocalArgs {
         experts: Precision,
         kv_tokens: Option<usize>,
     ) -> Result<LocalModel, Failure> {
-        let options = LocalOptions { trunk, experts, kv_tokens, ..self.options()? };
-        self.with_predictor(LocalModel::open_adapted(&self.model, &options, self.executor, None, self.load_adapter()?)?)
+        self.open(&LocalSettings { trunk, experts, kv_tokens, ..self.settings()? }, Purpose::Any)
     }
 
     /// The number of compute threads.

@@ -70,7 +70,7 @@ pub async fn open_headers(model: &Path) -> Result<ModelFolder, Failure> {
 
 /// Fails if the model in `dir` is dense. `what` names the command or flag that needs experts.
 pub fn require_experts(dir: &Path, what: &str) -> Result<(), Failure> {
-    match ModelFolder::open(dir)?.config().sparse_layers().next() {
+    match ModelFolder::open(dir)?.spec().sparse_layers().next() {
         Some(_) => Ok(()),
         None => Err(Failure::usage(format!("{what} needs a model with experts, and {} is dense", dir.display()))),
     }

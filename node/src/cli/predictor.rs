@@ -185,9 +185,9 @@ impl Bench {
         let tokens = prompt + usize::from(self.r#gen);
         let model = local.open_for_texts(Some(tokens), 1, false)?;
         let engine = &model.engine;
-        let config = model.engine.config();
+        let spec = model.engine.spec();
         let stats = engine.offload_stats();
-        let experts = config.sparse_layers().count() * config.num_experts;
+        let experts = spec.sparse_layers().count() * spec.num_experts();
         let is_offloading = stats.on_disk > 0 || stats.device.budget_bytes > 0;
         if !is_offloading {
             return Err(Failure::usage("all experts fit, so nothing is prefetched; set a lower --memory or --vram"));

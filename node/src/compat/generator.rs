@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coel_api::internal::SubmittedRequest;
 use coel_api::service::{
     AdapterInfo, Event, GenerateRequest, ModelInfo, NodeApi, Overview, Prompt, Readiness, Service, ServiceError,
     SubmitOptions, TracedAnswer,
@@ -131,7 +132,7 @@ impl Service for Generator {
         request: GenerateRequest,
         options: SubmitOptions,
     ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        async move { self.requests.submit(request, Default::default(), options, None).await }.boxed()
+        self.requests.submit(SubmittedRequest { request, options, images: Default::default() }, None).boxed()
     }
 
     fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {

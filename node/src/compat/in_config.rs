@@ -10,9 +10,7 @@ use coel_model::internal::Yields;
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::lossy::LossySettings;
 use coel_model::nn::rounding::WireMode;
-use coel_model::offload::trained::PredictorMode;
 use coel_model::serve::device::Device;
-use coel_model::serve::setup::ExecutorKind;
 use coel_store::Bounds;
 use serde::Deserialize;
 
@@ -163,7 +161,7 @@ impl NodeArgs {
             store_only: config.store_only,
             upload_limit: config.upload_limit,
             device: config.device,
-            priority: if config.yields == Yields::Never { Priority::Normal } else { Priority::Low },
+            priority: if config.engine.yields == Yields::Never { Priority::Normal } else { Priority::Low },
             gate_bias: config.gate_bias,
             quality: config.quality,
             name: config.name,
@@ -227,7 +225,7 @@ impl From<Config> for NodeConfig {
         // Read these from `coel.toml`: `Config` has no such fields, and a program that embeds a node must be able to
         // turn the disk cache off, and must not leave open an API that the file protects.
         let Flags { cache_disk, require_key, tls_cert, tls_key, .. } = Flags::in_file(&config.data).unwrap_or_default();
-        let executor = ExecutorKind::default();
+        let engine = Flags { priority: Some(config.priority), ..Flags::default() }.engine();
         Self {
             devices: vec![config.device],
             cache_disk_bytes: cache_disk.map_or(crate::config::CACHE_DISK_BYTES, |size| size.0),
@@ -247,7 +245,7 @@ impl From<Config> for NodeConfig {
             store_only: config.store_only,
             upload_limit: config.upload_limit,
             device: config.device,
-            yields: config.priority.yields(),
+            engine,
             gate_bias: config.gate_bias,
             quality: config.quality,
             name: config.name,
@@ -256,15 +254,12 @@ impl From<Config> for NodeConfig {
             load_threshold: config.load_threshold,
             kv_tokens_is_default: false,
             memory_is_default: false,
-            executor,
-            threads: 0,
             sheds: true,
             keeps_standby: true,
             train_memory_bytes: None,
             split: None,
             kl_budget: None,
             lossy: LossySettings::default(),
-            predictor: PredictorMode::Lookahead,
             gate_kl: None,
             speculates: true,
             draft_source: None,

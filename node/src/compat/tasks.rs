@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use crate::config::{Flags, Priority};
 use coel_gossip::Incoming;
 use coel_transfer::uploads::Uploads;
 use tokio::sync::watch;
@@ -61,13 +62,16 @@ pub async fn serve_experts(incoming: Incoming, handles: HostHandles) {
 pub async fn host_model(node: HostingHandles) {
     let limits = node.limits;
     let device = node.device;
-    let executor = Default::default();
+    let priority = if node.low_priority { Priority::Low } else { Priority::Normal };
+    let engine = Flags { priority: Some(priority), ..Flags::default() }.engine();
+    let executor = engine.executor;
     let request =
         Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: false, devices: 1 };
     let source = node.remote_experts.clone();
     let source_for = Box::new(move |_| source.clone());
     let settings = Settings {
         request,
+        engine,
         devices: vec![device],
         split: None,
         source_for,

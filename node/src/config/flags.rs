@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
 use coel_gossip::Multiaddr;
+use coel_model::internal::{EngineSettings, threads_or_default};
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::lossy::{Fuse, Prune};
 use coel_model::nn::rounding::WireMode;
@@ -282,6 +283,18 @@ pub(crate) struct Flags {
 }
 
 impl Flags {
+    /// The settings that all of the node's engines share. Hosting adds the layers and sizes of each.
+    pub fn engine(&self) -> EngineSettings {
+        let defaults = EngineSettings::default();
+        EngineSettings {
+            executor: self.executor.unwrap_or(defaults.executor),
+            threads: threads_or_default(self.threads.unwrap_or(0)),
+            yields: self.priority.map(Priority::yields).unwrap_or_default(),
+            predictor: self.predictor.unwrap_or(defaults.predictor),
+            ..defaults
+        }
+    }
+
     /// Merges two layers: values set in `self` override those of `below`.
     pub fn over(self, below: Self) -> Self {
         fn or<T>(above: Vec<T>, below: Vec<T>) -> Vec<T> {

@@ -24,11 +24,10 @@ use clap::Args;
 use clap::builder::{OsStr, Resettable};
 use coel_gossip::Multiaddr;
 use coel_gossip::status::Policy;
-use coel_model::internal::{DraftModel, Yields};
+use coel_model::internal::{DraftModel, EngineSettings, Yields};
 use coel_model::lossy::LossySettings;
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::KlBudget;
-use coel_model::offload::trained::PredictorMode;
 use coel_model::serve::device::Device;
 use coel_model::serve::setup::ExecutorKind;
 use coel_model::system::memory_bytes;
@@ -143,10 +142,8 @@ pub(crate) struct NodeConfig {
     pub upload_limit: Option<Rate>,
     /// The compute device, or the first of a list of GPUs.
     pub device: Device,
-    /// When the compute threads yield the CPU to other programs. Set by `--priority`.
-    pub yields: Yields,
-    /// Compute threads; 0 is one per physical core.
-    pub threads: usize,
+    /// The settings that all of the node's engines share. Its other CPU work uses the same threads and priority.
+    pub engine: EngineSettings,
     /// Routing bias towards local experts for each layer, in standard deviations of the router logits. The last value
     /// also applies to all later layers.
     pub gate_bias: Vec<f32>,
@@ -163,7 +160,6 @@ pub(crate) struct NodeConfig {
     pub kv_tokens_is_default: bool,
     pub memory_is_default: bool,
     pub devices: Vec<Device>,
-    pub executor: ExecutorKind,
     pub sheds: bool,
     pub keeps_standby: bool,
     pub train_memory_bytes: Option<u64>,
@@ -172,7 +168,6 @@ pub(crate) struct NodeConfig {
     pub kl_budget: Option<KlBudget>,
     /// `--fuse` and `--prune`.
     pub lossy: LossySettings,
-    pub predictor: PredictorMode,
     /// `--gate-kl`, if it is on.
     pub gate_kl: Option<f64>,
     pub speculates: bool,
@@ -232,6 +227,7 @@ impl Flags {
         }
         args.check_api(api)?;
         let requires_key = args.requires_key();
+        let engine = args.engine();
         let speculates = args.speculate.unwrap_or(true);
         let config = NodeConfig {
             listen: if args.listen.is_empty() { default_listen(PEER_PORT) } else { args.listen },
@@ -272,20 +268,17 @@ impl Flags {
             kv_tokens_is_default: args.kv_tokens.is_none(),
             memory_is_default: args.memory.is_none(),
             devices,
-            executor: args.executor.unwrap_or_default(),
             sheds: args.shed.unwrap_or(true),
             keeps_standby: args.standby.unwrap_or(true),
             train_memory_bytes: args.train_memory.map(|size| size.0),
             split: args.split,
-            predictor: args.predictor.unwrap_or(PredictorMode::Lookahead),
             kl_budget: None,
             lossy: LossySettings::new(args.fuse, args.prune),
             gate_kl: args.gate_kl.map(|budget| f64::from(budget.nats())).filter(|nats| *nats > 0.0),
             speculates,
             draft_source: args.draft.filter(|_| speculates && !args.store_only),
             draft: None,
-            yields: args.priority.map(Priority::yields).unwrap_or_default(),
-            threads: args.threads.unwrap_or(0),
+            engine,
             gate_bias: args.gate_bias,
             quality: args.quality.unwrap_or_default(),
             name: args.name.unwrap_or_else(system::host_name),
@@ -295,6 +288,9 @@ impl Flags {
             data,
         };
         config.validate()?;
+        if args.threads.is_some_and(|threads| threads > THREADS_MAX) {
+            return Err(InvalidSetting::Threads);
+        }
         Ok(config)
     }
 }
@@ -376,7 +372,7 @@ impl NodeConfig {
     }
 
     pub fn executor(&self) -> ExecutorKind {
-        self.executor
+        self.engine.executor
     }
 
     /// The KL budget of `--wire auto`. The wire mode that meets it depends on the model, and `quality` holds only the
@@ -403,9 +399,6 @@ impl NodeConfig {
     fn validate(&self) -> Result<(), InvalidSetting> {
         if self.name.is_empty() || self.name.len() > NAME_BYTES_MAX || self.name.chars().any(char::is_control) {
             return Err(InvalidSetting::Name(self.name.clone()));
-        }
-        if self.threads > THREADS_MAX {
-            return Err(InvalidSetting::Threads);
         }
         if self.load_threshold == 0 {
             return Err(InvalidSetting::LoadThreshold);

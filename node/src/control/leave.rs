@@ -67,7 +67,7 @@ fn check_nobody_stranded(view: &MeshView) -> anyhow::Result<()> {
 async fn handed_over(view: &MeshView, model: ModelId, mut takeover: Takeover) {
     let mut changes = view.changes();
     loop {
-        let layers = view.model_meta(model).map(|meta| meta.config.num_hidden_layers);
+        let layers = view.model_meta(model).map(|meta| meta.spec().num_hidden_layers());
         if takeover.is_done(&view.mesh(), layers, &view.down()) {
             return;
         }

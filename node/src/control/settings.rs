@@ -73,7 +73,7 @@ pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> anyhow:
             let model = view.mesh().default.context("no model is registered; import or pull one first")?;
             let meta =
                 view.model_meta(model).context("this node does not know the model yet; try again in a moment")?;
-            let limit = meta.config.max_position_embeddings;
+            let limit = meta.spec().max_position_embeddings();
             if tokens as usize > limit {
                 bail!("the model supports a context of at most {limit} tokens, not {tokens}");
             }

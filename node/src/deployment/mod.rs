@@ -123,7 +123,7 @@ impl Deployment {
         let hosting = HostingHandles {
             limits: *limits,
             device: config.device,
-            low_priority: config.yields != Yields::Never,
+            low_priority: config.engine.yields != Yields::Never,
             view: view.clone(),
             registry: node.registry.clone(),
             blobs: node.blobs.clone(),

@@ -35,7 +35,7 @@ impl Deployment {
                 Box::pin(gate.follow(loaded.clone(), caller.clone(), metrics, view.serving_signal().clone())),
             );
         }
-        let predictor = hosting::predictor::follow(loaded.clone(), config.predictor, config.data.clone(), view.clone());
+        let predictor = hosting::predictor::follow(loaded.clone(), config.data.clone(), view.clone());
         spawn("predictor", Box::pin(predictor));
         spawn("claims", Box::pin(hosting::claims::follow(view.clone(), loaded.clone())));
     }
@@ -61,6 +61,7 @@ impl Deployment {
         let caller = self.wiring.caller.clone();
         let settings = Settings {
             request: Request::of(config),
+            engine: config.engine.clone(),
             devices: config.devices().to_vec(),
             split: config.split,
             loads_mtp: config.speculates,

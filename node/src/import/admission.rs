@@ -7,7 +7,6 @@ use std::sync::Arc;
 use coel_cloud::Location;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::internal::check_all_used;
 use coel_placement::internal::PagingForecast;
 use coel_store::internal::{Ladder, Provenance, Rung};
 use coel_store::state::apply::MODELS_MAX;
@@ -236,7 +235,7 @@ impl ImportContext {
 
     /// The checks of [`Self::check_new`] other than [`check_fit`]. Returns the model's sizes.
     pub fn check_usable(&self, importer: &Importer, checkpoint: &Checkpoint) -> Result<ModelSizes, ImportError> {
-        check_all_used(checkpoint)?;
+        checkpoint.check_all_used()?;
         let sizes = ModelSizes::of_folder(&ModelFolder::Checkpoint(checkpoint.clone()));
         self.check_replacement(importer, &sizes)?;
         let state = importer.view.mesh();

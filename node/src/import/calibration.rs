@@ -29,9 +29,9 @@ const _: () = assert!(coel_model::internal::REFERENCE_ERROR == coel_store::inter
 
 /// All-zero popularity counts for an uncalibrated model. Their shape still gives the number of experts in each layer.
 pub(super) fn unmeasured(meta: &ModelMeta) -> Vec<Vec<u32>> {
-    let config = &meta.config;
-    (0..config.num_hidden_layers)
-        .map(|layer| vec![0; if config.is_sparse(layer) { config.num_experts } else { 0 }])
+    let spec = meta.spec();
+    (0..spec.num_hidden_layers())
+        .map(|layer| vec![0; if spec.is_sparse(layer) { spec.num_experts() } else { 0 }])
         .collect()
 }
 
@@ -63,10 +63,11 @@ pub(super) fn calibrate(
     workspace: &mut dyn Workspace,
     input: &Input,
     ledger: &MemoryLedger,
+    threads: usize,
 ) -> Result<Registration, WorkError> {
     reuse::kept_or(input.id, || {
         let _charge = (!input.sizes.is_dense()).then(|| ledger.charge(MemoryUse::Calibration, input.memory_bytes()));
-        let Calibration { survey: found, wire, lossy, gate_energy, .. } = measure(workspace, input)?;
+        let Calibration { survey: found, wire, lossy, gate_energy, .. } = measure(workspace, input, threads)?;
         let (popularity, sensitivity) = measurements(&found);
         let mut details = ModelDetails::default();
         if !input.sizes.is_dense() {
@@ -78,14 +79,14 @@ pub(super) fn calibrate(
     })
 }
 
-fn measure(workspace: &mut dyn Workspace, input: &Input) -> Result<Calibration, WorkError> {
+fn measure(workspace: &mut dyn Workspace, input: &Input, threads: usize) -> Result<Calibration, WorkError> {
     let mut experts = Experts { workspace, manifest: &input.manifest, present: None };
     let mut trunk = Vec::new();
     // Calibration does not run a dense model, so its trunk is not needed.
     let parts = input.manifest.trunk.iter().filter(|_| !input.sizes.is_dense());
     for part in parts.clone() {
         // Reports that no layer is done yet. The result is ignored, because `pause` below returns a cancellation.
-        experts.go_on(0, input.sizes.spec().config().num_hidden_layers);
+        experts.go_on(0, input.sizes.spec().num_hidden_layers());
         let kind = PartKind::Trunk { name: part.name.clone() };
         let exact = &part.slices.exact;
         experts.workspace.pause()?;
@@ -95,7 +96,7 @@ fn measure(workspace: &mut dyn Workspace, input: &Input) -> Result<Calibration, 
         trunk.push(mapped_tensors(blobs, exact, &kind.to_string()).map_err(|why| WorkError::Map { why })?);
     }
     let trunk = Tensors::merge(trunk).map_err(|error| WorkError::Load(Box::new(error)))?;
-    let measured = Calibration::measure(input.sizes.spec().clone(), &trunk, &input.tokens, 0, &mut experts);
+    let measured = Calibration::measure(input.sizes.spec().clone(), &trunk, &input.tokens, threads, &mut experts);
     experts.workspace.pause()?;
     // Verify the trunk again, because its files may have changed during a pause.
     for part in parts {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use coel_model::internal::USER_TEMPLATE;
 use coel_model::text::model::TextModel;
 use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::config::ModelConfig;
+use coel_model::weights::config::ModelSpec;
 use coel_model::weights::input::text;
 use coel_model::weights::model_files::is_extra;
 use coel_store::ModelDetails;
@@ -65,8 +65,8 @@ pub(super) fn keeping_user_template(imported: &ExtraFiles, logged: &ExtraFiles) 
 
 /// Loads the tokenizer and renders a trial chat. A broken template is an error only for a new local folder, where the
 /// user can fix it. A model from another source can be given a template once it is registered.
-pub(super) fn load_text(config: &ModelConfig, files: &Files, is_new_folder: bool) -> Result<TextModel, ImportError> {
-    let text = TextModel::load(config, files)?;
+pub(super) fn load_text(spec: &ModelSpec, files: &Files, is_new_folder: bool) -> Result<TextModel, ImportError> {
+    let text = TextModel::load(spec, files)?;
     match text.chat.trial_render() {
         Err(error) if is_new_folder => Err(ImportError::Template(error)),
         _ => Ok(text),

@@ -272,7 +272,7 @@ fn cut(
         }
     }
     // Report tokenizer and name errors before the weights are read.
-    let text = load_text(checkpoint.config(), &files, candidates.is_empty() && !checkpoint.is_gguf())?;
+    let text = load_text(checkpoint.spec(), &files, candidates.is_empty() && !checkpoint.is_gguf())?;
     context.check_name(importer, &candidates)?;
     let mut ahead = Ahead::default();
     if candidates.is_empty() {

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::internal::mtp_part;
 use coel_model::weights::parts::Part;
 use coel_store::{Attachment, BlobEntry, ModelDetails, ModelId};
 use tracing::warn;
@@ -24,7 +23,7 @@ fn blob_bytes(part: &Part) -> u64 {
 }
 
 pub(super) fn part_of(checkpoint: &Checkpoint) -> Option<Part> {
-    let part = mtp_part(checkpoint)?;
+    let part = checkpoint.mtp_part()?;
     if blob_bytes(&part) > ModelDetails::MTP_BYTES_MAX {
         warn!("{LEFT_OUT}: it is larger than {}", Size(ModelDetails::MTP_BYTES_MAX));
         return None;

@@ -155,7 +155,7 @@ impl Hashed {
             (Model { popularity: unmeasured(&meta), ..Model::default() }, ModelDetails::default())
         } else {
             let input = calibration::Input::of(&meta)?;
-            calibrate(workspace, &input, importer.registry.ledger())?
+            calibrate(workspace, &input, importer.registry.ledger(), importer.imports.threads())?
         };
         if is_calibrated && let Some(old) = inherited {
             measured = Model { source: None, ..Model::clone(&old.registration) };

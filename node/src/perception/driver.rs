@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use coel_gossip::Handle;
-use coel_model::internal::compute_threads;
 use coel_model::serve::device::Device;
 use coel_model::serve::engine::Engine;
 use tracing::info;
@@ -33,6 +32,8 @@ pub(crate) struct PerceptionHandles {
     pub data: PathBuf,
     /// Whether load from other programs reduces the allowance. The status is gossiped either way.
     pub sheds: bool,
+    /// The threads that the node computes on.
+    pub cpu_threads: usize,
     pub gossip: Handle,
     pub deployments: Deployments,
     pub training: TrainingLoad,
@@ -89,12 +90,11 @@ fn spare_bytes(readings: &Readings, ledger_bytes: u64) -> Option<u64> {
 
 /// Runs until the task is dropped.
 pub(crate) async fn run(handles: PerceptionHandles) {
-    let PerceptionHandles { data, sheds, gossip, deployments, training } = handles;
+    let PerceptionHandles { data, sheds, cpu_threads, gossip, deployments, training } = handles;
     let measured =
         || Source::Measured { sensor: Box::default(), estimator: Estimator::default(), gpu_readings: Vec::new() };
     let mut source = ImposedLoad::from_env(&data).map_or_else(measured, Source::Imposed);
     let mut governor = Governor::default();
-    let cpu_threads = compute_threads();
     let mut is_idle = false;
     // The bytes in use on each GPU when the GPUs were last queried.
     let mut gpu_bytes_at_query = Vec::new();

@@ -4,7 +4,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coel_api::internal::{EmbedRequest, Embeddings, ModelKind, Tokenizing};
+use coel_api::internal::{EmbedRequest, Embeddings, ModelKind, SubmittedRequest, Tokenizing};
 use coel_api::service::{
     AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull,
     PullRefusal, Readiness, Selected, Service, ServiceError, SubmitOptions, TracedAnswer,
@@ -90,15 +90,17 @@ impl NodeService {
     }
 
     /// A callback that resubmits the answer with a given index to the model's new version, if there is one.
-    fn resubmitter(&self, request: GenerateRequest, options: SubmitOptions, images: ChatImages) -> Resubmit {
+    fn resubmitter(&self, submitted: SubmittedRequest) -> Resubmit {
         let service = self.clone();
         Arc::new(move |index: usize| {
-            let model = service.redirected(&request.model)?;
+            let model = service.redirected(&submitted.request.model)?;
             let service = service.clone();
-            let images = images.clone();
-            let mut request = GenerateRequest { model, answers: 1, ..request.clone() };
+            let mut again = submitted.clone();
+            let request = &mut again.request;
+            request.model = model;
+            request.answers = 1;
             request.params.sampling.seed = request.params.sampling.seed.wrapping_add(index as u64);
-            Some(async move { service.submit_with_images(request, options, images).await }.boxed())
+            Some(async move { service.generate(again).await }.boxed())
         })
     }
 
@@ -239,37 +241,21 @@ impl Service for NodeService {
     }
 
     fn submit(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<mpsc::Receiver<Event>>, ServiceError>> {
-        self.submit_traced(request).map_ok(|all| all.into_iter().map(|answer| answer.events).collect()).boxed()
+        let submitted = SubmittedRequest { request, options: SubmitOptions::default(), images: ChatImages::default() };
+        self.generate(submitted).map_ok(|all| all.into_iter().map(|answer| answer.events).collect()).boxed()
     }
 
-    fn submit_traced(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        self.submit_with(request, SubmitOptions::default())
-    }
-
-    fn submit_with(
-        &self,
-        request: GenerateRequest,
-        options: SubmitOptions,
-    ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        self.submit_with_images(request, options, ChatImages::default())
-    }
-
-    fn submit_with_images(
-        &self,
-        request: GenerateRequest,
-        options: SubmitOptions,
-        images: ChatImages,
-    ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        self.call_current(request.model.clone(), move |model| {
-            let request = GenerateRequest { model, ..request.clone() };
-            let resubmit = self.resubmitter(request.clone(), options, images.clone());
-            let images = images.clone();
+    fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
+        self.call_current(submitted.request.model.clone(), move |model| {
+            let mut submitted = submitted.clone();
+            submitted.request.model = model;
+            let resubmit = self.resubmitter(submitted.clone());
             async move {
-                let requests = self.requests(&request.model);
+                let requests = self.requests(&submitted.request.model);
                 if let Some(id) = requests.node().view.model() {
-                    self.deployments.encoders().prepare_tower(id, &images).await;
+                    self.deployments.encoders().prepare_tower(id, &submitted.images).await;
                 }
-                requests.submit(request, images, options, Some(resubmit)).await
+                requests.submit(submitted, Some(resubmit)).await
             }
         })
         .boxed()

@@ -144,6 +144,7 @@ impl Starter<'_> {
         let handles = PerceptionHandles {
             data: config.data.clone(),
             sheds: config.sheds() && !config.store_only,
+            cpu_threads: config.engine.threads,
             gossip: gossip.clone(),
             deployments: self.deployments.clone(),
             training: training.load().clone(),

@@ -147,7 +147,7 @@ impl Shared {
         let metrics = new_metrics(broker);
         let answers = AnswerGate::default();
         let offer = initial_offer(node, api);
-        let imports = Imports::within(offer.work().clone());
+        let imports = Imports::within(offer.work().clone(), config.engine.threads);
         let cloud = metered_cloud(config, &metrics);
         let (fetcher, downloads) =
             Fetcher::new(gossip.clone(), blobs.clone(), metrics.clone(), Arc::new(cloud.clone()));
@@ -300,7 +300,7 @@ fn mesh_view(node: &Node, offer: &OwnOffer, registry: &ModelRegistry) -> MeshVie
         .with_prompt_cache(cache.clone())
         .with_key_uses(KeyUses::load(&config.data, config.requires_key))
         .with_unregistered(&config.data);
-    if config.yields == Yields::ExceptForeground { view.with_waiters() } else { view }
+    if config.engine.yields == Yields::ExceptForeground { view.with_waiters() } else { view }
 }
 
 /// Gives the draft model, if any, the priority of this node's requests, and offers the memory that it frees.

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::{Foreground, compute_threads, give_way};
+use coel_model::internal::{Foreground, give_way};
 use coel_model::serve::device::{self, Device as EngineDevice};
 use coel_store::Blobs;
 use coel_store::blobs::Pinned;
@@ -165,6 +165,7 @@ impl ModelTraining<'_> {
             gate.0.clone(),
             self.foreground(),
             metrics.clone(),
+            self.all.threads,
         );
         let counted = self.all.load.count(share);
         let lease = Lease { _weights: pinned, counted, gate: gate.0.clone(), layers: layers.len(), metrics };
@@ -222,7 +223,7 @@ impl ModelTraining<'_> {
             // Leave a twentieth of the GPU free, at most 1 GiB, so that training does not cause memory pressure.
             gpu: gpu.map(|memory| memory.free.saturating_sub((memory.total / 20).min(1 << 30))),
         };
-        (cuda.map_or(Device::Cpu { threads: compute_threads() }, Device::Cuda), bounds.grant(open.stages_here))
+        (cuda.map_or(Device::Cpu { threads: self.all.threads }, Device::Cuda), bounds.grant(open.stages_here))
     }
 
     /// Starts the worker's thread, which ends when the returned sender is dropped. The receiver gets the result of
@@ -288,6 +289,7 @@ fn layer_source(
     gate: Arc<Gate>,
     foreground: Foreground,
     metrics: Arc<Metrics>,
+    threads: usize,
 ) -> LayerSource {
     Box::new(move |part| {
         // A layer before the first wraps around to an index that is out of range.
@@ -295,7 +297,7 @@ fn layer_source(
         let parts = parts.ok_or_else(|| format!("this stage does not have {part:?}"))?;
         // The waits below do not count as work.
         gate.end_work(Instant::now());
-        give_way(compute_threads(), || !gate.is_closed() && !foreground.is_active());
+        give_way(threads, || !gate.is_closed() && !foreground.is_active());
         let start = Instant::now();
         if !gate.pass() {
             return Err("the stage has ended".into());

@@ -43,6 +43,7 @@ pub(crate) struct Training {
     deployments: Deployments,
     /// `--train-memory`.
     memory_bytes: Option<u64>,
+    threads: usize,
     data: PathBuf,
     load: TrainingLoad,
     runs: Runs,
@@ -60,7 +61,14 @@ impl Training {
     pub fn new(deployments: Deployments, config: &NodeConfig) -> Self {
         let memory_bytes = config.train_memory_bytes();
         let data = config.data.clone();
-        Self { deployments, memory_bytes, data, load: TrainingLoad::default(), runs: Runs::default() }
+        Self {
+            deployments,
+            memory_bytes,
+            threads: config.engine.threads,
+            data,
+            load: TrainingLoad::default(),
+            runs: Runs::default(),
+        }
     }
 
     pub fn load(&self) -> &TrainingLoad {

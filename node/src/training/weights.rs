@@ -91,7 +91,7 @@ impl ModelTraining<'_> {
             }
             Ok(parts)
         };
-        (0..meta.config.num_hidden_layers as u16).map(of_layer).collect()
+        (0..meta.spec().num_hidden_layers() as u16).map(of_layer).collect()
     }
 
     /// Records any missing hashes of `parts`, and returns the updated metadata. Hashes can be missing for a ladder,

@@ -48,9 +48,9 @@ impl Budget {
     pub fn for_executor(dir: &Path, executor: ExecutorKind) -> Result<Self> {
         let opened = ModelFolder::open(dir);
         let folder = opened.with_context(|| format!("the model in {} cannot be opened", dir.display()))?;
-        let config = folder.config();
-        let kv_tokens = KV_TOKENS.min(config.max_position_embeddings);
-        let ends_sparse = config.is_sparse(config.num_hidden_layers - 1);
+        let spec = folder.spec();
+        let kv_tokens = KV_TOKENS.min(spec.max_position_embeddings());
+        let ends_sparse = spec.is_sparse(spec.num_hidden_layers() - 1);
         let sizes = ModelSizes::of_folder(&folder);
         Ok(Self {
             fixed_bytes: sizes.fixed_bytes(kv_tokens, Precision::Exact)
@@ -59,7 +59,7 @@ impl Budget {
             expert_bytes: sizes.largest_expert_bytes(Precision::Exact),
             experts: sizes.experts().len(),
             pairs_per_token: sizes.pairs_per_token(),
-            pairs_last_layer: if ends_sparse { config.num_experts_per_tok as u64 } else { 0 },
+            pairs_last_layer: if ends_sparse { spec.num_experts_per_tok() as u64 } else { 0 },
         })
     }
 

@@ -52,7 +52,7 @@ impl Reference {
         } else {
             model.text.tokenizer.encode_prompt(prompt, true, usize::MAX)?
         };
-        let context = model.engine.kv_tokens().min(model.engine.config().max_position_embeddings);
+        let context = model.engine.kv_tokens().min(model.engine.spec().max_position_embeddings());
         let sequence = Sequence::new(prompt_tokens, params, context, model.text.tokenizer.clone())?;
         let sequence = if is_chat { sequence.starting_text() } else { sequence };
         let mut steps = Vec::new();

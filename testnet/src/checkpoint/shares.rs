@@ -36,7 +36,7 @@ impl Shares {
 
     /// The model's longest sequence.
     pub(crate) fn context_tokens(&self) -> usize {
-        self.sizes.spec().config().max_position_embeddings
+        self.sizes.spec().max_position_embeddings()
     }
 
     fn range_bytes(&self, layers: Range<usize>) -> u64 {

@@ -10,7 +10,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use clap::ValueEnum;
 use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::layout;
 use coel_model::weights::layout::ExpertId;
 use coel_model::weights::parts::{Part, PartKind, TensorRange, parts};
 use coel_os::file::FileExt;
@@ -62,7 +61,7 @@ fn copy_file(from: &Path, to: &Path) -> Result<()> {
 /// The expert that faults target. The choice of the last expert is arbitrary.
 pub fn victim(dir: &Path) -> Result<ExpertId> {
     let checkpoint = Checkpoint::open(dir).with_context(|| format!("the model in {}", dir.display()))?;
-    let last = layout::experts(checkpoint.config()).last();
+    let last = checkpoint.spec().experts().last();
     last.with_context(|| format!("the model in {} has no experts", dir.display()))
 }
 

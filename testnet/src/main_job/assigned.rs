@@ -9,7 +9,6 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::internal::mtp_part;
 use coel_node::status::Status;
 use coel_store::{ExpertId, Manifest, ModelId, NodeId, Precision};
 
@@ -67,7 +66,7 @@ pub(crate) fn blob_sizes(report: &Report, model: &Path, slices_later: bool) -> R
     let kept = copied.clone().filter(|blob| keeper_data.is_some_and(|data| has_begun(data, &blob.id.to_string())));
     let kept_bytes = manifest_bytes + kept.map(|blob| blob.bytes).sum::<u64>();
     // A folder of slices does not open as a checkpoint, and has no MTP layer.
-    let mtp = Checkpoint::open(model).ok().and_then(|checkpoint| mtp_part(&checkpoint));
+    let mtp = Checkpoint::open(model).ok().and_then(|checkpoint| checkpoint.mtp_part());
     let is_sliced = manifest.slices().any(|slices| slices.base.is_some());
     Ok(BlobSizes {
         late_manifest_bytes: if slices_later && is_sliced { manifest_bytes } else { 0 },

@@ -1,9 +1,6 @@
 //! The names that transformers gives a model's modules, and the tensor names that PEFT derives from them.
 
-use coel_weights::{
-    config::{Family, ModelSpec},
-    internal::is_wrapped,
-};
+use coel_weights::config::{Family, ModelSpec};
 
 use crate::{Target, target::trunk_targets};
 
@@ -146,8 +143,8 @@ pub(super) fn experts(spec: &ModelSpec) -> &'static str {
 pub(super) fn has_encoders(spec: &ModelSpec) -> bool {
     match spec.family() {
         Family::Qwen3VlMoe | Family::Glm5Next => true,
-        Family::Gemma4 => is_wrapped(spec) || spec.is_gguf(),
-        Family::KimiK2 | Family::Llama | Family::Qwen3 => is_wrapped(spec),
+        Family::Gemma4 => spec.is_wrapped() || spec.is_gguf(),
+        Family::KimiK2 | Family::Llama | Family::Qwen3 => spec.is_wrapped(),
         _ => false,
     }
 }

@@ -62,7 +62,7 @@ impl Sizes {
         let [heads, kv_heads, head_dim, steps] = shape.map(|size| size as f64);
         let mut sizes =
             Self { heads, head_dim, q: heads * head_dim, kv: kv_heads * head_dim, steps, ..Self::default() };
-        sizes.hidden = spec.config().hidden_size as f64;
+        sizes.hidden = spec.hidden_size() as f64;
         sizes.keys = if layer.compressed().is_some_and(|it| it.pool.is_some()) { 2.0 } else { 1.0 };
         let has_sinks = layer.compressed().is_some() || layer.attention().is_some_and(|it| it.sinks);
         sizes.weights = if has_sinks { 2.0 } else { 1.0 };
@@ -87,7 +87,7 @@ impl Sizes {
 impl ExtraBuffers {
     pub(super) fn of(spec: &ModelSpec, index: usize, work: &Work) -> Self {
         let layer = &spec.layers()[index];
-        let hidden = spec.config().hidden_size as f64;
+        let hidden = spec.hidden_size() as f64;
         let mut extra = Self::default();
         let vectors = layer_tensors(spec, index).into_iter().filter(|(_, tensor)| tensor.shape.len() != 2);
         extra.kept = 3.0 * vectors.map(|(_, tensor)| tensor.shape.iter().product::<usize>() as f64).sum::<f64>();

@@ -30,10 +30,9 @@ impl Parameters {
 
     /// The final norm is `InputNorm`, and the output matrix is `Output`.
     pub fn of_head(spec: &ModelSpec, tensors: &Tensors) -> Result<Self, LoadError> {
-        let config = spec.config();
         let mut parameters = Self::new(&LayerWeights::head(spec, tensors)?, None);
-        let name = if config.tie_word_embeddings { layout::EMBED } else { layout::HEAD };
-        parameters.matrices.insert(Role::Output, vec![tensors.weight(name, [config.vocab_size, config.hidden_size])?]);
+        let name = if spec.tie_word_embeddings() { layout::EMBED } else { layout::HEAD };
+        parameters.matrices.insert(Role::Output, vec![tensors.weight(name, [spec.vocab_size(), spec.hidden_size()])?]);
         Ok(parameters)
     }
 

@@ -30,7 +30,7 @@ impl Interpreted {
         let is_recurrent = spec.layers().iter().map(|layer| layer.cache == CacheKind::Recurrent).collect();
         Self {
             decoder,
-            width: spec.config().hidden_size,
+            width: spec.hidden_size(),
             residual_width: spec.residual_width(),
             residual_multiplier,
             is_recurrent,

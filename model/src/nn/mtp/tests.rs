@@ -6,7 +6,7 @@ use coel_kernels::{
     cpu::CpuKernels,
     internal::{ImageSpan, ImageStyle},
 };
-use coel_weights::{checkpoint::Checkpoint, internal::mtp_tensors, layout::ExpertId, memory::WeightBytes};
+use coel_weights::{checkpoint::Checkpoint, layout::ExpertId, memory::WeightBytes};
 
 use super::*;
 use crate::nn::{batch::Step, forward::ForwardContext, trunk::expert_weights_with_spec};
@@ -44,7 +44,7 @@ fn stored_keys_and_drafts_both_use_the_rotary_positions_of_images() {
         let style = ImageStyle { mrope: Some([2, 1, 1]), ..ImageStyle::default() };
         let span = |grid| ImageSpan { start: 2, grid, key: [0; 32], first_row: 0 };
         let [stored, drafted] = grids.map(|grid| ImageLayout::new(style, vec![span(grid)]).unwrap());
-        let mut mtp = Mtp::load(kernels, &trunk, &spec, mtp_tensors(&model).unwrap(), pool).unwrap();
+        let mut mtp = Mtp::load(kernels, &trunk, &spec, model.mtp_tensors().unwrap(), pool).unwrap();
         mtp.follow(kernels, &trunk, &chunks, &[stored], normed.clone());
         mtp.propose(kernels, &trunk, CachedSequence { pages: &[0], images: &drafted }, KNOWN, 9, 1)
     };
@@ -69,7 +69,7 @@ fn mtp_logits_match_llama_cpp() {
         let trunk = Trunk::load_with_spec(kernels, model.spec(), &model.trunk()).unwrap();
         let (spec, pool) =
             (MtpSpec::of(model.spec()).unwrap(), Pool { pages: 4, page_tokens: 4, precision: KvPrecision::F32 });
-        let mut mtp = Mtp::load(kernels, &trunk, &spec, mtp_tensors(&model).unwrap(), pool).unwrap();
+        let mut mtp = Mtp::load(kernels, &trunk, &spec, model.mtp_tensors().unwrap(), pool).unwrap();
         let chunk = |past: usize, rows: usize| SequenceChunk {
             tokens: tokens[past..][..rows].into(),
             past,
@@ -82,7 +82,7 @@ fn mtp_logits_match_llama_cpp() {
         let exported = mtp.export(kernels, &[2, 0, 3]).unwrap();
         let page_ends = [2, 0, 3].map(|page| mtp.rows.page_end(page).to_vec());
         let rows = mtp.rows;
-        let mut mtp = Mtp::load(kernels, &trunk, &spec, mtp_tensors(&model).unwrap(), pool).unwrap();
+        let mut mtp = Mtp::load(kernels, &trunk, &spec, model.mtp_tensors().unwrap(), pool).unwrap();
         let is_zero = |bytes: Vec<u8>| !bytes.is_empty() && bytes.iter().all(|byte| *byte == 0);
         mtp.follow(kernels, &trunk, &[chunk(1, 3)], &[], page_ends.concat());
         assert!(is_zero(mtp.export(kernels, &[2]).unwrap()), "a partly written page is not exported");

@@ -90,7 +90,7 @@ impl ForwardContext<'_> {
         held: impl Fn(u16) -> Option<&'e DeviceExpert>,
     ) -> bool {
         let groups =
-            tiles.take_groups(TILE_ROWS * self.trunk.config.num_experts_per_tok, |index| held(index).is_some());
+            tiles.take_groups(TILE_ROWS * self.trunk.spec.num_experts_per_tok(), |index| held(index).is_some());
         if groups.is_empty() {
             return false;
         }

@@ -49,13 +49,18 @@ struct Shared {
     has_warned: bool,
 }
 
-/// An engine's expert predictor. An engine starts with [`PredictorMode::Lookahead`].
+/// An engine's expert predictor. The default is [`PredictorMode::Lookahead`].
 #[derive(Debug)]
 pub struct PredictorHandle(Mutex<Shared>);
 
 impl Default for PredictorHandle {
     fn default() -> Self {
-        let mode = PredictorMode::Lookahead;
+        Self::new(PredictorMode::Lookahead)
+    }
+}
+
+impl PredictorHandle {
+    pub(crate) fn new(mode: PredictorMode) -> Self {
         Self(Mutex::new(Shared {
             mode,
             spare_bytes: 0,
@@ -65,9 +70,7 @@ impl Default for PredictorHandle {
             has_warned: false,
         }))
     }
-}
 
-impl PredictorHandle {
     /// Ignores poisoning: the weights affect only speed, so they are still usable after a panic.
     fn lock(&self) -> MutexGuard<'_, Shared> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)

@@ -25,10 +25,9 @@ pub(crate) struct Shape {
 impl Shape {
     /// The shape of `layers`, whose trunk is in `tensors`.
     pub fn of(spec: &ModelSpec, layers: Range<usize>, tensors: &Tensors) -> Result<Self, LoadError> {
-        let config = spec.config();
         let mut routers = BTreeMap::new();
-        for layer in layers.filter(|layer| config.is_sparse(*layer)) {
-            let mut row = vec![0.0; config.hidden_size];
+        for layer in layers.filter(|layer| spec.is_sparse(*layer)) {
+            let mut row = vec![0.0; spec.hidden_size()];
             if let Some(router) = LayerWeights::read(spec, layer, tensors)?.matrix(Role::Router) {
                 router.widen_row(0, &mut row);
             }
@@ -36,7 +35,7 @@ impl Shape {
             row.iter().for_each(|value| hash.add(&value.to_le_bytes()));
             routers.insert(layer, hash.value());
         }
-        Ok(Self { hidden: config.hidden_size, experts: config.num_experts, top_k: config.num_experts_per_tok, routers })
+        Ok(Self { hidden: spec.hidden_size(), experts: spec.num_experts(), top_k: spec.num_experts_per_tok(), routers })
     }
 
     /// The memory of a predictor of this shape.

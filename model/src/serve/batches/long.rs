@@ -12,7 +12,7 @@ use std::time::Instant;
 use coel_common::{
     CHUNK_ROWS,
     footprint::Footprint,
-    internal::{PAGED_CHUNK_ROWS_MAX, TILE_ROWS, waiting_row_bytes},
+    internal::{PAGED_CHUNK_ROWS_MAX, TILE_ROWS},
 };
 use coel_kernels::fault::DeviceFault;
 
@@ -64,8 +64,8 @@ impl LongChunks {
         let footprint = Footprint::of_range(&state.spec, state.layers());
         let copied_values = if state.runs_all_layers() { 0 } else { 2 * state.spec.residual_width() };
         Self {
-            rows_max: if state.options.rows_max < CHUNK_ROWS { 0 } else { footprint.long_chunk_rows() },
-            row_bytes: waiting_row_bytes(&footprint),
+            rows_max: if state.settings.rows_max < CHUNK_ROWS { 0 } else { footprint.long_chunk_rows() },
+            row_bytes: footprint.waiting_row_bytes(),
             copied_row_bytes: (copied_values * size_of::<f32>()) as u64,
             spare_bytes: footprint.buffer_bytes(CHUNK_ROWS) - footprint.buffer_bytes(TILE_ROWS),
             lendable_bytes: None,
@@ -105,7 +105,7 @@ impl OpenRequest {
 impl Batches {
     /// Follows the size of the disk cache, and gives up a chunk whose rows it can no longer hold.
     pub(super) fn fit_long_chunks(&mut self, executor: &mut Executor) {
-        let has_buffers = self.state.options.rows_max >= CHUNK_ROWS;
+        let has_buffers = self.state.settings.rows_max >= CHUNK_ROWS;
         self.long.lendable_bytes = (has_buffers && executor.streams_from_disk()).then(|| executor.lendable_bytes());
         self.long.to_device = has_buffers && executor.streams_to_device();
         executor.lend_to_images(self.gathered_image_bytes());
@@ -199,7 +199,7 @@ impl Batches {
         }
         let limit = limit.min(position + self.streamed_rows_max(request));
         // A chunk that the limit cuts short ends at a page boundary.
-        let end = if available_end <= limit { available_end } else { limit - limit % self.state.options.page_tokens };
+        let end = if available_end <= limit { available_end } else { limit - limit % self.state.settings.page_tokens };
         if end < position + rows_min {
             return None;
         }
@@ -240,7 +240,7 @@ impl Batches {
         // In f32 rows: a call to peers holds the row (1), its frame (1) and its f64 sums (2).
         let calls_peers = self.state.needed_source().is_some();
         let call_rows = if calls_peers { 4 } else { 0 };
-        let hidden_row_bytes = (self.state.config.hidden_size * size_of::<f32>()) as u64;
+        let hidden_row_bytes = (self.state.spec.hidden_size() * size_of::<f32>()) as u64;
         let waiting_bytes = if self.long.to_device {
             // The tally omits the f64 sums that collect peers' replies, and the routes, which get a quarter of a row.
             let sum_rows = if calls_peers { 2 } else { 0 };

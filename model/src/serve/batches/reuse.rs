@@ -116,7 +116,7 @@ impl Batches {
 
     pub(super) fn note_prompt(&mut self, tokens: &[u32], images: &ImageLayout) {
         self.follow_clears();
-        let page_tokens = self.state.options.page_tokens;
+        let page_tokens = self.state.settings.page_tokens;
         if let Some(tier) = &mut self.tier {
             tier.note_prompt(&cache_tokens(tokens, images, page_tokens));
         }
@@ -197,7 +197,7 @@ impl Batches {
     pub(super) fn receive_records(&mut self, executor: &mut Executor) {
         self.follow_clears();
         let Some(tier) = &mut self.tier else { return };
-        let page_tokens = self.state.options.page_tokens;
+        let page_tokens = self.state.settings.page_tokens;
         let ended = tier.receive(&mut Memory { executor, saved_rows: self.saved_rows.as_mut() });
         for (session, outcome) in ended {
             for request in self.requests.values_mut().filter(|request| request.session == session) {

@@ -171,7 +171,7 @@ impl Batches {
             let index = if let Some(index) = fetches.iter().position(|fetch| fetch.key == span.key) {
                 index
             } else {
-                fetches.push(Fetch::start(span.key, source, images, self.state.config.hidden_size));
+                fetches.push(Fetch::start(span.key, source, images, self.state.spec.hidden_size()));
                 fetches.len() - 1
             };
             match &fetches[index].result {

@@ -121,7 +121,7 @@ impl Workload {
         };
         Self::new(folder.spec(), threads, |group, TensorSpec { name, shape }| match precisions[group] {
             precision if precision != Precision::Exact && is_sliced(name, shape) => TensorType::Sliced(precision),
-            _ => stored(name).unwrap_or(TensorType::Float(folder.config().dtype)),
+            _ => stored(name).unwrap_or(TensorType::Float(folder.spec().dtype())),
         })
     }
 
@@ -129,12 +129,12 @@ impl Workload {
     /// name of a precision or GGUF quantization, and the total size in bytes if known.
     pub fn inferred(spec: &ModelSpec, held: [(&str, Option<u64>); 2], threads: usize) -> Self {
         let [trunk, experts] = tensors(spec).map(|tensors| tensors.iter().map(weights).sum::<usize>() as f64);
-        let counts = [trunk, experts * spec.config().num_experts as f64];
+        let counts = [trunk, experts * spec.num_experts() as f64];
         let kinds = [TRUNK, EXPERTS].map(|group| {
             let (name, total_bytes) = held[group];
             let bytes = total_bytes.map(|bytes| bytes as f64 / counts[group]);
             match (Precision::ALL.into_iter().find(|it| it.name() == name), spec.quantization()) {
-                (Some(Precision::Exact), None) => TensorType::Float(spec.config().dtype),
+                (Some(Precision::Exact), None) => TensorType::Float(spec.dtype()),
                 (Some(Precision::Exact), Some(quantization)) => TensorType::infer(quantization, bytes),
                 (Some(precision), _) => TensorType::Sliced(precision),
                 (None, _) => TensorType::infer(name, bytes),
@@ -151,11 +151,10 @@ impl Workload {
 
     /// `kind(group, tensor)` returns a matrix's type. `group` is [`TRUNK`] or [`EXPERTS`].
     fn new(spec: &ModelSpec, threads: usize, kind: impl Fn(usize, &TensorSpec) -> TensorType) -> Self {
-        let config = spec.config();
         let blocks = measured_blocks(spec);
-        let hidden = config.hidden_size;
-        let experts = config.num_experts.max(1);
-        let head = if config.tie_word_embeddings { layout::EMBED } else { layout::HEAD };
+        let hidden = spec.hidden_size();
+        let experts = spec.num_experts().max(1);
+        let head = if spec.tie_word_embeddings() { layout::EMBED } else { layout::HEAD };
         // The embedding table is only looked up, unless it is also the output head.
         let is_multiplied = |it: &&TensorSpec| it.shape.len() > 1 && (it.name != layout::EMBED || it.name == head);
         // By group and type, the weights that a token is multiplied with in decode and in prefill.

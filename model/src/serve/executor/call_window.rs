@@ -34,10 +34,10 @@ impl Executor {
         }
         let Some(claim) = self.claim() else { return };
         let per_layer = self.window_experts() / 2;
-        let config = &self.state.config;
-        let next = config.sparse_layers().find(|layer| *layer > usize::from(call.layer));
+        let spec = &self.state.spec;
+        let next = spec.sparse_layers().find(|layer| *layer > usize::from(call.layer));
         let next_experts =
-            (0..config.num_experts as u16).filter_map(|index| Some(ExpertId { layer: next? as u16, index }));
+            (0..spec.num_experts() as u16).filter_map(|index| Some(ExpertId { layer: next? as u16, index }));
         let absent = next_experts.filter(|id| self.comes_from_disk(*id) && !self.is_in_memory(*id));
         let ahead = Vec::from_iter(absent.take(per_layer));
         let read_for_layer = from_disk.iter().filter(|id| read_ahead.contains(*id) || !self.is_in_memory(**id));

@@ -16,7 +16,7 @@ type Check<'a> = dyn Fn(&mut SelfCheck, &mut dyn DynKernels, &EngineState) -> Re
 impl Executor {
     pub(super) fn check_trunk(&mut self, trunk: &Trunk, tensors: &Tensors) -> Result<(), EngineError> {
         self.check(&|check, kernels, state| {
-            check.trunk(kernels, trunk, tensors, state.options.kv, &|| state.watchdog.begin(Duration::ZERO))
+            check.trunk(kernels, trunk, tensors, state.settings.kv, &|| state.watchdog.begin(Duration::ZERO))
         })
     }
 
@@ -35,7 +35,7 @@ impl Executor {
         self.check(&|check, kernels, state| {
             let weights = expert_weights_with_spec(&state.spec, id, tensors)?;
             // This goes first, or a copy that writes nothing could find the same weights left in its slot.
-            if state.options.device_expert_bytes.is_some() {
+            if state.settings.device_expert_bytes.is_some() {
                 check.copies(kernels, &weights);
             }
             check.expert(kernels, &weights, tensors)

@@ -103,7 +103,7 @@ impl Executor {
         }
 
         // Each pair has its own input row, so half of a tile's pairs fill the buffers.
-        let pairs_max = TILE_ROWS * state.config.num_experts_per_tok / 2;
+        let pairs_max = TILE_ROWS * state.spec.num_experts_per_tok() / 2;
         let (groups, input) = tiles.take_for_host(pairs_max, |index| on_cpu.contains(&id(index)));
         let rows = Vec::from_iter(0..pairs_max as u32);
         let mut calls = Vec::new();

@@ -341,7 +341,7 @@ impl Executor {
         let mut from_disk = BTreeSet::new();
         let mut rows = routes.iter();
         for entry in entries.iter_mut() {
-            let mut is_noted = vec![false; self.state.config.num_experts];
+            let mut is_noted = vec![false; self.state.spec.num_experts()];
             for route in rows.by_ref().take(entry.chunk.rows).flatten() {
                 entry.advanced.pairs_here += 1;
                 if is_noted[usize::from(route.expert)] {

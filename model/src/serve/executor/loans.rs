@@ -92,7 +92,7 @@ impl Executor {
 
     fn wanted_bytes(&self) -> u64 {
         // The engine's buffers hold one full call.
-        let buffered = CHUNK_ROWS * (1 + self.state.config.num_experts_per_tok) * self.state.spec.expert_row_width();
+        let buffered = CHUNK_ROWS * (1 + self.state.spec.num_experts_per_tok()) * self.state.spec.expert_row_width();
         let Loans { chunk_bytes, image_bytes, call_bytes, benchmark_bytes, .. } = self.loans;
         chunk_bytes + image_bytes + benchmark_bytes + call_bytes.saturating_sub(4 * buffered as u64)
     }

@@ -127,9 +127,9 @@ fn needs_float_rows(precision: Precision, weights: &Gated<Weight>) -> bool {
 
 impl Executor {
     pub(crate) fn new(kernels: Box<dyn DynKernels>, state: Arc<EngineState>) -> Self {
-        let options = &state.options;
-        let cpu = options.device_expert_bytes.map(|budget| CpuOffload::new(budget, options.threads));
-        let check = |_| SelfCheck::new(state.device, state.setup.executor, options.threads, &state.spec);
+        let settings = &state.settings;
+        let cpu = settings.device_expert_bytes.map(|budget| CpuOffload::new(budget, settings.threads));
+        let check = |_| SelfCheck::new(state.device, settings.executor, settings.threads, &state.spec);
         Self {
             kernels,
             self_check: state.device.gpu().map(check),
@@ -295,7 +295,7 @@ impl Executor {
         self.check_expert(id, &weights, tensors)?;
         if self.disk.is_none() {
             let budget = self.state.accounts(|accounts| accounts.disk_cache_bytes);
-            let disk = DiskOffload::new(budget, self.state.options.readers);
+            let disk = DiskOffload::new(budget, self.state.settings.readers);
             self.disk = Some(disk.map_err(|error| OffloadError::Start { why: error.to_string() })?);
         }
         self.loans.note_expert(tensors.data_bytes());
@@ -398,7 +398,7 @@ impl Executor {
         let on_cpu = || self.cpu.as_ref().is_some_and(CpuOffload::holds_any);
         // A disk cache of size zero has nothing to prefetch into, so predicting for it would waste an attention pass.
         let on_disk = self.disk.as_ref().is_some_and(|disk| disk.capacity() > 0);
-        on_disk || on_cpu() || self.state.options.measure_recall
+        on_disk || on_cpu() || self.state.settings.measure_recall
     }
 
     /// Advances the offload caches' clocks at the start of a batch.
@@ -498,7 +498,7 @@ impl Executor {
 
     /// The engine's next layer with experts, from `layer` on.
     fn sparse_layer_from(&self, layer: usize) -> Option<usize> {
-        (layer..self.state.layers().end).find(|layer| self.state.config.is_sparse(*layer))
+        (layer..self.state.layers().end).find(|layer| self.state.spec.is_sparse(*layer))
     }
 
     /// Computes the batch's experts that are in memory, and the shared expert. Some may have been `launched` already.
@@ -618,14 +618,14 @@ impl Executor {
             }
             work
         });
-        let config = &self.state.config;
+        let spec = &self.state.spec;
         let shared = self.trunk.as_ref().and_then(|(trunk, _)| trunk.shared_expert(layer));
         if shared_rows > 0
-            && let Some(width) = config.shared_expert_intermediate_size
+            && let Some(width) = spec.shared_expert_intermediate_size()
             && let Some((precision, bytes)) = shared
         {
             // The shared expert counts as several routed ones, in proportion to its width.
-            let expert_equivalents = width as f64 / config.moe_intermediate_size as f64;
+            let expert_equivalents = width as f64 / spec.moe_intermediate_size() as f64;
             work = work.with(expert_equivalents, precision, bytes as f64, shared_rows);
         }
         self.state.pace(|pace| pace.note(work, since.elapsed().as_secs_f64(), Instant::now()));

@@ -26,7 +26,7 @@ impl Executor {
     pub(super) fn pass_layers(&mut self, batch: &mut Batch) -> Result<Step, EngineError> {
         // Peers' calls would queue behind all these layers, which is too long during prefill.
         let keeps_peers_waiting = || batch.rows() > FEW_ROWS && self.state.source().is_some();
-        if !batch.is_on_device() || self.disk.is_some() || self.state.options.measure_recall || keeps_peers_waiting() {
+        if !batch.is_on_device() || self.disk.is_some() || self.state.settings.measure_recall || keeps_peers_waiting() {
             return Ok(Step::NeedExperts);
         }
         while batch.is_on_device() {
@@ -61,7 +61,7 @@ impl Executor {
     ) -> Result<T, EngineError> {
         self.compute(|Self { kernels, trunk, experts, gate_bias, state, .. }| {
             let (trunk, cache) = trunk.as_mut().ok_or(EngineError::NoTrunk)?;
-            let ids = (0..state.config.num_experts as u16).map(|index| ExpertId { layer, index });
+            let ids = (0..state.spec.num_experts() as u16).map(|index| ExpertId { layer, index });
             let unadapted = |id: ExpertId| {
                 let (expert, _) = experts.get(&id)?;
                 (!adapters.adapt_expert(layer, id.index)).then_some(expert)

@@ -39,15 +39,15 @@ impl Executor {
             return;
         }
         let state = self.state.clone();
-        let config = &state.config;
+        let spec = &state.spec;
         let offload = Offload {
             disk_cache_bytes: self.disk.as_ref().map_or(0, |disk| disk.budget()),
             // Enough for one expert in f32, with ample space for padding.
-            disk_cache_bytes_min: (16 * config.hidden_size * config.moe_intermediate_size) as u64,
+            disk_cache_bytes_min: (16 * spec.hidden_size() * spec.moe_intermediate_size()) as u64,
             to_cpu: self.cpu.as_ref().is_some_and(CpuOffload::holds_any),
-            is_measuring: state.options.measure_recall,
+            is_measuring: state.settings.measure_recall,
         };
-        let offload = if state.options.predictor == Predictor::Off { Offload::default() } else { offload };
+        let offload = if state.settings.lookahead == Predictor::Off { Offload::default() } else { offload };
         self.is_trained = state.predictor.decide(offload, |bytes| {
             if let Some((disk, mut sink)) = self.disk() {
                 disk.reserve_for_predictor(bytes, &mut sink);
@@ -93,7 +93,7 @@ impl Executor {
         if let Some(next) = self.predicted_layer(batch)
             && self.needs_nearly_all(batch)
         {
-            self.prefetch(batch, &ids(next, 0..self.state.config.num_experts as u16));
+            self.prefetch(batch, &ids(next, 0..self.state.spec.num_experts() as u16));
         }
     }
 
@@ -117,7 +117,7 @@ impl Executor {
     /// Runs lookahead, but only while the layer waits for experts. Otherwise the next layer's real routes would be
     /// known as soon as the prediction. With `measure_recall`, an early prediction is made in either case.
     fn look_ahead(&mut self, batch: &mut InFlightBatch, next: usize, layer: &PendingLayer) -> Result<(), EngineError> {
-        let measures_recall = self.state.options.measure_recall;
+        let measures_recall = self.state.settings.measure_recall;
         let nearly_all = self.needs_nearly_all(batch);
         batch.prediction.layer = next;
         if measures_recall {
@@ -140,7 +140,7 @@ impl Executor {
     }
 
     fn routes_ahead(&mut self, batch: &Batch, known: &LayerOutputs) -> Result<Vec<Vec<Route>>, EngineError> {
-        let predictor = self.state.options.predictor;
+        let predictor = self.state.settings.lookahead;
         let since = Instant::now();
         let routes = self.compute(|executor| Ok(predictor.predict(&mut executor.context()?, batch, known)))?;
         if !routes.is_empty() {
@@ -157,9 +157,9 @@ impl Executor {
         next: usize,
     ) -> Result<Vec<Vec<Route>>, EngineError> {
         let logits = self.compute(|executor| Ok(executor.context()?.logits_ahead(batch, known, &[next], false)))?;
-        let config = &self.state.config;
-        let rows = logits.later[0].chunks_exact(config.num_experts);
-        Ok(rows.map(|row| preferred(row, config.num_experts_per_tok)).collect())
+        let spec = &self.state.spec;
+        let rows = logits.later[0].chunks_exact(spec.num_experts());
+        Ok(rows.map(|row| preferred(row, spec.num_experts_per_tok())).collect())
     }
 
     fn note_attention(&mut self, batch: &Batch, since: Instant) {
@@ -178,7 +178,7 @@ impl Executor {
     fn predict_trained(&mut self, batch: &mut InFlightBatch, pending: &PendingLayer) -> Result<(), EngineError> {
         let state = self.state.clone();
         let layer = usize::from(batch.batch.layer());
-        let measures_recall = state.options.measure_recall;
+        let measures_recall = state.settings.measure_recall;
         let nearly_all = self.needs_nearly_all(batch);
         let targets = state.predictor.with(|network| {
             let horizons = [Horizon::One, Horizon::Two, Horizon::Four].into_iter();
@@ -192,7 +192,7 @@ impl Executor {
             horizons.push(Horizon::OneWithAttention);
         }
 
-        let layer_experts = ids(layer, 0..state.config.num_experts as u16);
+        let layer_experts = ids(layer, 0..state.spec.num_experts() as u16);
         let is_missing = |id: &ExpertId| pending.from_disk.contains(id) || self.precision(*id).is_none();
         let mut missing: Vec<bool> = layer_experts.iter().map(is_missing).collect();
         // If nothing is offloaded, training and measuring simulate a cache that holds the busiest quarter of the
@@ -244,15 +244,15 @@ impl Executor {
     }
 
     fn first_learned_row(&self, batch: &InFlightBatch) -> usize {
-        let learns_all = self.state.options.measure_recall || !self.needs_nearly_all(batch);
+        let learns_all = self.state.settings.measure_recall || !self.needs_nearly_all(batch);
         if learns_all { 0 } else { batch.batch.rows().saturating_sub(LEARNED_ROWS_MAX) }
     }
 
     fn prefetch(&mut self, batch: &mut InFlightBatch, experts: &[ExpertId]) {
         if let Some(claim) = batch.claim.or_else(|| self.claim()) {
             batch.claim = Some(claim);
-            let config = &self.state.config;
-            let rows_per_expert = (batch.batch.rows() * config.num_experts_per_tok).div_ceil(config.num_experts.max(1));
+            let spec = &self.state.spec;
+            let rows_per_expert = (batch.batch.rows() * spec.num_experts_per_tok()).div_ceil(spec.num_experts().max(1));
             let delegated = self.left_to_peers(&batch.batch, experts, |_| rows_per_expert);
             let own = Vec::from_iter(experts.iter().copied().filter(|id| !delegated.contains(id)));
             self.prefetch_from_disk(claim, &own);
@@ -261,15 +261,15 @@ impl Executor {
 
     /// Whether a batch has so many rows that they will be routed to most experts of any layer.
     pub(super) fn needs_nearly_all(&self, batch: &InFlightBatch) -> bool {
-        let config = &self.state.config;
+        let spec = &self.state.spec;
         let rows: usize = batch.entries.iter().map(|entry| entry.chunk.rows).sum();
-        rows * config.num_experts_per_tok >= 2 * config.num_experts
+        rows * spec.num_experts_per_tok() >= 2 * spec.num_experts()
     }
 
     /// Counts how many of the layer's routes had been predicted.
     pub(super) fn note_recall(&self, batch: &mut InFlightBatch) {
         let layer = usize::from(batch.batch.layer());
-        let recall = batch.take_recall(self.state.options.measure_recall);
+        let recall = batch.take_recall(self.state.settings.measure_recall);
         if recall != LayerRecall::default() {
             self.state.meter.update(|stats| {
                 stats.recall.resize(stats.recall.len().max(layer + 1), Default::default());

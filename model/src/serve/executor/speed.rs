@@ -2,7 +2,6 @@
 
 use coel_kernels::{
     DynKernels,
-    internal::measure_encoded,
     speed::{ExpertSpeed, TokenExperts, prefill_speedup},
 };
 use coel_weights::config::ModelSpec;
@@ -33,7 +32,8 @@ struct Run {
 fn run(kernels: &mut dyn DynKernels, spec: &ModelSpec, token: TokenExperts) -> Run {
     let mut speedup = prefill_speedup(kernels, token);
     let encoding = exact_encoding(spec);
-    let (mut speed, wait_share) = crate::system::with_wait_share(|| measure_encoded(kernels, token, encoding));
+    let (mut speed, wait_share) =
+        crate::system::with_wait_share(|| ExpertSpeed::measure_encoded(kernels, token, encoding));
     // Block-quantized weights prefill on integer kernels like Q4 slices, so the exact (float) benchmark does not apply.
     if encoding.is_some() {
         let [q4_speedup, q8_speedup] = speedup;
@@ -48,7 +48,7 @@ impl Executor {
     /// over this engine's experts.
     pub(crate) fn measure_speed(&mut self) -> Result<ExpertSpeed, EngineError> {
         let token = measured_blocks(&self.state.spec);
-        if self.state.config.sparse_layers().next().is_none() {
+        if self.state.spec.sparse_layers().next().is_none() {
             return self.measure_dense_speed(token);
         }
         self.lend_to_benchmark(benchmark_bytes(&self.state.spec));
@@ -74,10 +74,10 @@ impl Executor {
 
     /// The stored size of the experts that this engine may be assigned, extrapolated from those that it holds.
     fn stored_expert_bytes(&self, token: TokenExperts) -> f64 {
-        let config = &self.state.config;
+        let spec = &self.state.spec;
         // An engine whose own layers have no experts may be assigned any expert of the model.
         let experts = match self.state.routed_experts() {
-            0 => config.sparse_layers().count() * config.num_experts,
+            0 => spec.sparse_layers().count() * spec.num_experts(),
             own => own,
         };
         let held_mean = self.state.accounts(|accounts| {

@@ -84,7 +84,7 @@ impl Executor {
         self.computed(claims.needed, &computed);
 
         // Fill the window with this layer's queued experts, and then with those of the next layer.
-        let experts = self.state.config.num_experts as u16;
+        let experts = self.state.spec.num_experts() as u16;
         let later = next_layer.into_iter().flat_map(|layer| (0..experts).map(move |index| ExpertId { layer, index }));
         let coming = queued.iter().copied().chain(later.filter(|id| self.comes_from_disk(*id)));
         let passing = coming.filter(|id| stream.passing.contains(id) || !self.is_in_memory(*id));
@@ -107,7 +107,7 @@ impl Executor {
 
     pub(super) fn window_experts(&self) -> usize {
         let bytes = self.disk.as_ref().map_or(0, |disk| disk.capacity()) / WINDOW_SHARE;
-        ((bytes / self.loans.expert_bytes.max(1)) as usize).clamp(1, self.state.config.num_experts)
+        ((bytes / self.loans.expert_bytes.max(1)) as usize).clamp(1, self.state.spec.num_experts())
     }
 
     /// The next layer with experts, if the chunk will need most of them.

@@ -20,7 +20,7 @@ fn awaits_reply(batch: &InFlightBatch, tiles: &Tiles) -> bool {
 
 impl Executor {
     fn supports_tiles(&self) -> bool {
-        self.state.setup.executor == ExecutorKind::Tuned && !self.state.options.measure_recall
+        self.state.settings.executor == ExecutorKind::Tuned && !self.state.settings.measure_recall
     }
 
     /// Whether long chunks run on the CPU alone.

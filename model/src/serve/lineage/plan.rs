@@ -11,7 +11,7 @@ use std::{
 
 use coel_kernels::kv::KvPrecision;
 use coel_weights::{
-    config::ModelConfig,
+    config::ModelSpec,
     layout::{EMBED, ExpertId},
     slices::Precision,
     tensors::Tensors,
@@ -21,7 +21,7 @@ use super::{
     digest,
     fingerprint::{Fingerprint, expert_bit, trunk_bit},
 };
-use crate::{nn::router::GateBias, serve::options::EngineOptions};
+use crate::{nn::router::GateBias, serve::options::EngineSettings};
 
 /// Raise this with any change to the bits of a layer's rows or to the layout of its pages, on any device. Pages that
 /// earlier revisions stored are then misses.
@@ -138,8 +138,8 @@ impl Sources {
 
 /// Everything that an engine's rows depend on, besides a request's tokens and [input](super::Input).
 pub(crate) struct Plan<'a> {
-    pub(crate) config: &'a ModelConfig,
-    pub(crate) options: &'a EngineOptions,
+    pub(crate) spec: &'a ModelSpec,
+    pub(crate) settings: &'a EngineSettings,
     pub(crate) trunk: &'a TrunkIdentity,
     /// The precision and size of an expert that the engine holds.
     pub(crate) held: &'a dyn Fn(ExpertId) -> Option<(Precision, u64)>,
@@ -202,7 +202,7 @@ impl Plan<'_> {
         // The index and kernel digest of each expert that may run on kernels other than the trunk's.
         let mut other_kernels = Vec::<u8>::new();
 
-        let count = if self.config.is_sparse(layer) { self.config.num_experts } else { 0 };
+        let count = if self.spec.is_sparse(layer) { self.spec.num_experts() } else { 0 };
         for id in (0..count).map(|index| ExpertId { layer: layer as u16, index: index as u16 }) {
             let ExpertIdentity { precision, bytes, is_rounded, unnamed_hosts, kernels } = self.expert(id);
             if let Some(precision) = precision {
@@ -229,7 +229,7 @@ impl Plan<'_> {
 
     fn basis(&self, layer: usize, kernels_digest: &[u8]) -> [u8; 32] {
         let Sources { tolerance, remote, opaque } = self.sources;
-        let kv = match self.options.kv {
+        let kv = match self.settings.kv {
             KvPrecision::F32 => "f32",
             KvPrecision::F16 => "f16",
             KvPrecision::Q8 => "q8",
@@ -242,7 +242,7 @@ impl Plan<'_> {
             self.trunk.kernels.as_bytes(),
             kernels_digest,
             kv.as_bytes(),
-            &(self.options.page_tokens as u64).to_le_bytes(),
+            &(self.settings.page_tokens as u64).to_le_bytes(),
             &bias,
             tolerance.as_ref().map_or("", |it| it.rungs.as_str()).as_bytes(),
             remote.as_ref().and_then(|it| it.rounding.as_deref()).unwrap_or("").as_bytes(),

@@ -1,22 +1,22 @@
-use std::{collections::BTreeMap, ops::Range, path::Path, sync::Arc};
+use std::{collections::BTreeMap, ops::Range, path::Path};
 
 use coel_kernels::kv::KvPrecision;
 use coel_weights::{
-    config::ModelConfig,
+    config::ModelSpec,
     folder::ModelFolder,
     layout::ExpertId,
     slices::Precision::{self, Exact, Q4, Q8},
 };
 
 use super::*;
-use crate::{nn::router::GateBias, serve::options::EngineOptions};
+use crate::{nn::router::GateBias, serve::options::EngineSettings};
 
 /// The inputs of a plan for two layers. The first `coarse` experts of each are at Q4, with a loss of 1 each. The others
 /// are at Q8, with none.
 #[derive(Clone)]
 struct Setting {
-    config: Arc<ModelConfig>,
-    options: EngineOptions,
+    spec: ModelSpec,
+    settings: EngineSettings,
     trunk: TrunkIdentity,
     coarse: u16,
     bias: Option<GateBias>,
@@ -30,8 +30,8 @@ impl Setting {
         let folder = ModelFolder::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fixture")).unwrap();
         let experts = (0..2).flat_map(|layer| (0..24).map(move |index| (ExpertId { layer, index }, [1, 0, 0])));
         Self {
-            config: folder.spec().config().clone(),
-            options: EngineOptions::default(),
+            spec: folder.spec().clone(),
+            settings: EngineSettings::default(),
             trunk: TrunkIdentity { kernels: kernels_name("cpu"), precision: Exact, bytes: BTreeMap::new() },
             coarse,
             bias: None,
@@ -62,14 +62,14 @@ impl Setting {
     }
 
     fn usable(&self, keys: &Keys) -> Vec<u64> {
-        let Self { config, options, trunk, coarse, bias, tolerance, remote, input } = self;
+        let Self { spec, settings, trunk, coarse, bias, tolerance, remote, input } = self;
         let held =
             |id: ExpertId| (!remote.experts.contains_key(&id)).then_some((if id.index < *coarse { Q4 } else { Q8 }, 9));
         let sources =
             Sources { tolerance: Some(tolerance.clone().into()), remote: Some(remote.clone().into()), opaque: None };
         keys.usable(
             *input,
-            keys.adopt(&Plan { config, options, trunk, held: &held, bias: bias.as_ref(), sources: &sources }),
+            keys.adopt(&Plan { spec, settings, trunk, held: &held, bias: bias.as_ref(), sources: &sources }),
         )
     }
 
@@ -96,8 +96,8 @@ impl Setting {
 fn pages_are_not_reused_with_other_kernels_or_options() {
     let base = Setting::new(8);
     let changes: [fn(&mut Setting); 9] = [
-        |it| it.options.kv = KvPrecision::F16,
-        |it| it.options.page_tokens = 16,
+        |it| it.settings.kv = KvPrecision::F16,
+        |it| it.settings.page_tokens = 16,
         |it| it.trunk.kernels = kernels_name("cuda"),
         |it| it.call("cuda", Q4),
         |it| it.remote.rounding = Some("int8".into()),

@@ -85,12 +85,12 @@ impl Catalog {
         let row_bytes = state.spec.residual_width() * size_of::<f32>();
         Self {
             cache,
-            page_tokens: state.options.page_tokens,
+            page_tokens: state.settings.page_tokens,
             caches: state.cache_plan(),
             keys: state.keys.clone(),
             layers: state.layers(),
             has_head: state.has_head(),
-            rows_bytes: if state.has_head() { 0 } else { state.options.page_tokens * row_bytes },
+            rows_bytes: if state.has_head() { 0 } else { state.settings.page_tokens * row_bytes },
         }
     }
 

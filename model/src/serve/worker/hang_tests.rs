@@ -8,10 +8,11 @@ use super::*;
 use crate::{
     nn::batch::Want,
     serve::{
-        engine::{Engine, EngineOptions, block_on},
+        engine::{Engine, block_on},
         expert_source::{Arrangement, ExpertRequest, ExpertSource},
         jobs::JobQueue,
-        setup::{EngineSetup, ExecutorKind},
+        options::EngineSettings,
+        setup::ExecutorKind,
     },
 };
 
@@ -20,8 +21,8 @@ const MESSAGE: &str = "the driver did not respond within 0.008 s";
 
 fn fixture() -> (Checkpoint, JobQueue, mpsc::Receiver<Job>) {
     let checkpoint = Checkpoint::open(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/fixture"))).unwrap();
-    let options = EngineOptions { kv_tokens: 64, ..EngineOptions::default() };
-    let state = EngineState::new(checkpoint.spec().clone(), options, EngineSetup::default());
+    let settings = EngineSettings { kv_tokens: 64, ..EngineSettings::default() };
+    let state = EngineState::new(checkpoint.spec().clone(), settings);
     let (queue, jobs) = JobQueue::new(Arc::new(state));
     (checkpoint, queue, jobs)
 }

@@ -33,13 +33,13 @@ use crate::{
         expert_call::{ExpertCall, by_expert},
     },
     serve::{
-        engine::{Engine, EngineOptions},
+        engine::Engine,
         expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource, Share, SourceError},
         jobs::JobQueue,
+        options::EngineSettings,
         requests::RemoteCall,
         results::{Advanced, Routes},
         session::Session,
-        setup::EngineSetup,
     },
 };
 
@@ -81,8 +81,8 @@ impl Bench {
     /// Like `build`, with the model in `dir`.
     fn over(dir: &Path, kernels: Box<dyn DynKernels>, device_expert_bytes: Option<u64>, kv_tokens: usize) -> Self {
         let checkpoint = Checkpoint::open(dir).unwrap();
-        let options = EngineOptions { kv_tokens, page_tokens: 16, device_expert_bytes, ..EngineOptions::default() };
-        let state = EngineState::new(checkpoint.spec().clone(), options, EngineSetup::default());
+        let settings = EngineSettings { kv_tokens, page_tokens: 16, device_expert_bytes, ..EngineSettings::default() };
+        let state = EngineState::new(checkpoint.spec().clone(), settings);
         let (jobs, queue) = JobQueue::new(Arc::new(state));
         let mut worker = Worker::new(kernels, jobs.state.clone());
         let engine = Engine::new(jobs, Device::Cpu, "test");

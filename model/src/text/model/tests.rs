@@ -1,5 +1,6 @@
 //! Tests loading a [`TextModel`], and that text in a request never becomes a control token.
 
+use coel_weights::config::ModelConfig;
 use serde_json::json;
 
 use super::*;

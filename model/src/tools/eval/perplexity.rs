@@ -74,13 +74,13 @@ pub fn eval_text_against(
     file: &Path,
     window: usize,
 ) -> Result<TextReport, EvalError> {
-    let ours = model.engine.config();
-    let theirs = exact.engine.config();
+    let ours = model.engine.spec();
+    let theirs = exact.engine.spec();
     let sizes = [
-        ("tokens in their vocabularies", ours.vocab_size, theirs.vocab_size),
-        ("layers", ours.num_hidden_layers, theirs.num_hidden_layers),
-        ("hidden dimensions", ours.hidden_size, theirs.hidden_size),
-        ("experts per layer", ours.num_experts, theirs.num_experts),
+        ("tokens in their vocabularies", ours.vocab_size(), theirs.vocab_size()),
+        ("layers", ours.num_hidden_layers(), theirs.num_hidden_layers()),
+        ("hidden dimensions", ours.hidden_size(), theirs.hidden_size()),
+        ("experts per layer", ours.num_experts(), theirs.num_experts()),
     ];
     if let Some((what, one, other)) = sizes.into_iter().find(|(_, one, other)| one != other) {
         let why = format!("the models have {one} and {other} {what}: they are not the same model");

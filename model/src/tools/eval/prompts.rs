@@ -58,7 +58,7 @@ pub fn eval_prompts(
     [prompt, window]: [usize; 2],
     reductions: &[Reduction],
 ) -> Result<Vec<PromptReport>, EvalError> {
-    let vocab = exact.engine.config().vocab_size;
+    let vocab = exact.engine.spec().vocab_size();
     let mut totals = vec![Totals::default(); reductions.len()];
     let mut count = 0;
     let mut prompt_tokens = 0;

@@ -12,7 +12,7 @@ use crate::{
     text::{sampling::SamplingParams, sequence::GenerateParams},
     tools::text_file::{self, failed},
 };
-use coel_weights::internal::parse_json_record;
+use coel_weights::internal::parse_record;
 
 /// The answer length limit.
 pub const ANSWER_TOKENS_MAX: usize = 40;
@@ -111,7 +111,7 @@ fn parse(line: &[u8]) -> Result<Option<Question>, LineError> {
     if line.is_empty() {
         return Ok(None);
     }
-    parse_json_record(line).map(Some).map_err(|cause| LineError::Malformed { cause })
+    parse_record(line).map(Some).map_err(|cause| LineError::Malformed { cause })
 }
 
 #[cfg(test)]

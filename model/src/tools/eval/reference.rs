@@ -60,12 +60,12 @@ struct Reference {
 /// `routes` [n, layers with experts, t, k]. End-of-text is ignored and no special tokens are added.
 pub fn eval_reference(model: &LocalModel, file: &Path) -> Result<ReferenceReport, EvalError> {
     let reference = Reference::read(model, file)?;
-    let config = model.engine.config().clone();
-    let vocab = config.vocab_size;
+    let spec = model.engine.spec();
+    let vocab = spec.vocab_size();
     let mut errors = LogitErrors::default();
     let mut greedy_equal = 0;
     let mut routes_equal = 0;
-    let sparse_layers: Vec<usize> = config.sparse_layers().collect();
+    let sparse_layers: Vec<usize> = spec.sparse_layers().collect();
     let mut session = model.engine.open_session(reference.input_len + reference.generated_len)?;
     for row in 0..reference.rows {
         session.truncate(0)?;
@@ -167,7 +167,7 @@ impl Reference {
         let bytes = if file.is_file() { WeightBytes::map(file) } else { text_file::map_pipe(file) };
         let bytes = bytes.map_err(fault::at(file)).map_err(failed(file))?;
         let tensors = Tensors::parse(bytes, &name)?;
-        let config = model.engine.config();
+        let spec = model.engine.spec();
         let wrong = |tensor: &str, found: &[usize], expected: String| {
             let why = format!("tensor {tensor} has shape {found:?}, expected {expected}");
             EvalError::Input { file: name.clone(), why }
@@ -182,8 +182,8 @@ impl Reference {
         });
         let why = "it has no BF16, F16 or F32 tensor named `logits`".to_owned();
         let (logits_shape, logits, dtype) = floats.ok_or_else(|| EvalError::Input { file: name.clone(), why })?;
-        if logits_shape != [rows, input, config.vocab_size] {
-            return Err(wrong("logits", &logits_shape, format!("[{rows}, {input}, {}]", config.vocab_size)));
+        if logits_shape != [rows, input, spec.vocab_size()] {
+            return Err(wrong("logits", &logits_shape, format!("[{rows}, {input}, {}]", spec.vocab_size())));
         }
         let (greedy_shape, greedy) = tensors.integers("greedy")?;
         let generated_len = match greedy_shape[..] {
@@ -194,7 +194,7 @@ impl Reference {
             None => None,
             Some(_) => {
                 let (shape, routes) = tensors.integers("routes")?;
-                let expected = [rows, config.sparse_layers().count(), input, config.num_experts_per_tok];
+                let expected = [rows, spec.sparse_layers().count(), input, spec.num_experts_per_tok()];
                 if shape != expected {
                     return Err(wrong("routes", &shape, format!("{expected:?}")));
                 }
@@ -205,9 +205,9 @@ impl Reference {
             return Err(wrong("input_ids", &ids_shape, "at least one row of at least one token".into()));
         }
         let token = |id: &i64| {
-            let token = u32::try_from(*id).ok().filter(|token| (*token as usize) < config.vocab_size);
+            let token = u32::try_from(*id).ok().filter(|token| (*token as usize) < spec.vocab_size());
             token.ok_or_else(|| {
-                let why = format!("token {id} is outside the vocabulary of {}", config.vocab_size);
+                let why = format!("token {id} is outside the vocabulary of {}", spec.vocab_size());
                 EvalError::Input { file: name.clone(), why }
             })
         };

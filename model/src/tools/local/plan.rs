@@ -1,6 +1,6 @@
-//! Decides where a local model's weights go and how long its context is, from the options and the memory.
+//! Decides where a local model's weights go and how long its context is, from the settings and the memory.
 
-use super::LocalOptions;
+use super::LocalSettings;
 use crate::budget::{
     fit::{DeviceTooSmall, Fit, Needs},
     gpu::{GpuMemory, KV_TOKENS_MIN, KV_TOKENS_USUAL, shorter_contexts},
@@ -80,11 +80,11 @@ pub(super) enum Memories {
 
 impl MemoryPlan {
     /// Everything on one device, within `--memory`. `needs` describes the model with a KV cache of the given size.
-    pub fn single(options: &LocalOptions, contexts: Contexts, host: Host, needs: impl Fn(usize) -> Needs) -> Self {
+    pub fn single(settings: &LocalSettings, contexts: Contexts, host: Host, needs: impl Fn(usize) -> Needs) -> Self {
         let default = || {
             let mut lengths = contexts.lengths();
             lengths.retain(|tokens| needs(*tokens).kv <= host.memory_bytes);
-            let Some(budget) = options.memory else { return lengths.first().copied() };
+            let Some(budget) = settings.memory else { return lengths.first().copied() };
             let resident = lengths.iter().copied().find(|tokens| needs(*tokens).fit(budget) == Ok(Fit::All));
             let pages_modestly = |tokens: &usize| {
                 let needs = needs(*tokens);
@@ -96,26 +96,26 @@ impl MemoryPlan {
             }
             lengths.into_iter().find(pages_modestly).or(resident)
         };
-        let kv_tokens = options.kv_tokens.or_else(default).unwrap_or(contexts.least);
-        Self { kv_tokens, memories: Memories::One(options.memory), shared_bytes: 0 }
+        let kv_tokens = settings.kv_tokens.or_else(default).unwrap_or(contexts.least);
+        Self { kv_tokens, memories: Memories::One(settings.memory), shared_bytes: 0 }
     }
 
     /// The plan for `gpu`. `needs` does not include the GPU's overhead.
     pub fn on_gpu(
-        options: &LocalOptions,
+        settings: &LocalSettings,
         contexts: Contexts,
         host: Host,
         gpu: GpuMemory,
         needs: impl Fn(usize) -> Needs,
     ) -> Result<Self, DeviceTooSmall> {
-        let single = Self::single(options, contexts, host, &needs);
-        let budget = gpu.budget(options.vram);
+        let single = Self::single(settings, contexts, host, &needs);
+        let budget = gpu.budget(settings.vram);
         let with_overhead = |tokens| {
             let needs = needs(tokens);
             Needs { buffers: needs.buffers + gpu.overhead, ..needs }
         };
         // Without --vram, --memory bounds both memories together.
-        let total = options.memory.filter(|_| options.vram.is_none());
+        let total = settings.memory.filter(|_| settings.vram.is_none());
         let usable = budget.saturating_sub(gpu.overhead);
         if let Some(total) = total {
             let whole = with_overhead(single.kv_tokens);
@@ -128,16 +128,16 @@ impl MemoryPlan {
         let is_acceptable = |tokens: &usize| {
             let needs = with_overhead(*tokens);
             needs.fit_device(budget).is_ok_and(|left| {
-                options.vram.is_some() || left >= needs.experts || contexts.is_modest(*tokens, needs.kv, left)
+                settings.vram.is_some() || left >= needs.experts || contexts.is_modest(*tokens, needs.kv, left)
             })
         };
         // The longest acceptable context, or else the shortest.
         let default = || contexts.lengths().into_iter().find(is_acceptable);
-        let kv_tokens = options.kv_tokens.or_else(default).unwrap_or(contexts.least);
+        let kv_tokens = settings.kv_tokens.or_else(default).unwrap_or(contexts.least);
         let needs = with_overhead(kv_tokens);
         let device_experts = needs.fit_device(budget)?;
         let memories = match total.map(|total| total - usable) {
-            None => Memories::Two { device_experts, host: options.memory },
+            None => Memories::Two { device_experts, host: settings.memory },
             Some(host) if needs.fit_host(host, device_experts).is_ok() => {
                 Memories::Two { device_experts, host: Some(host) }
             }
@@ -175,10 +175,10 @@ mod tests {
         }
     }
 
-    fn plan(free: u64, options: LocalOptions) -> Result<(usize, Memories), DeviceTooSmall> {
+    fn plan(free: u64, settings: LocalSettings) -> Result<(usize, Memories), DeviceTooSmall> {
         // A total of 0 makes the default headroom 0.
         let gpu = GpuMemory { overhead: 1500, ..GpuMemory::discrete(free, 0) };
-        MemoryPlan::on_gpu(&options, Contexts::any(CONTEXT), HOST, gpu, needs)
+        MemoryPlan::on_gpu(&settings, Contexts::any(CONTEXT), HOST, gpu, needs)
             .map(|plan| (plan.kv_tokens, plan.memories))
     }
 
@@ -188,7 +188,7 @@ mod tests {
 
     #[test]
     fn default_context_shrinks_to_fit_experts_then_trunk() {
-        let with = |left| plan(FIXED + left, LocalOptions::default());
+        let with = |left| plan(FIXED + left, LocalSettings::default());
         assert_eq!(with(32_768 + EXPERTS), two(32_768, EXPERTS, None));
         assert_eq!(with(16_384 + EXPERTS), two(16_384, EXPERTS, None));
         assert_eq!(with(40_000), two(8192, 40_000 - 8192, None));
@@ -200,8 +200,8 @@ mod tests {
 
     /// The KV cache on a CPU whose budget has `left` bytes for it and the experts.
     fn on_cpu(left: Option<u64>, contexts: Contexts, host: Host) -> usize {
-        let options = LocalOptions { memory: left.map(|left| 100 + 11_000 + 500 + left), ..LocalOptions::default() };
-        MemoryPlan::single(&options, contexts, host, needs).kv_tokens
+        let settings = LocalSettings { memory: left.map(|left| 100 + 11_000 + 500 + left), ..LocalSettings::default() };
+        MemoryPlan::single(&settings, contexts, host, needs).kv_tokens
     }
 
     #[test]
@@ -227,7 +227,7 @@ mod tests {
     fn unified_memory_is_not_budgeted_twice() {
         let shared = |free, is_shared| {
             let gpu = GpuMemory { overhead: 1500, is_shared, ..GpuMemory::discrete(free, 0) };
-            MemoryPlan::on_gpu(&LocalOptions::default(), Contexts::any(1024), HOST, gpu, needs).unwrap().shared_bytes
+            MemoryPlan::on_gpu(&LocalSettings::default(), Contexts::any(1024), HOST, gpu, needs).unwrap().shared_bytes
         };
         assert_eq!([shared(50_000, false), shared(50_000, true)], [0, 50_000]);
         assert_eq!(shared(1 << 30, true), FIXED + 1024 + EXPERTS, "only the memory that the model uses counts");
@@ -235,22 +235,22 @@ mod tests {
 
     #[test]
     fn an_explicit_context_is_never_shortened() {
-        let with = |left| plan(FIXED + left, LocalOptions { kv_tokens: Some(9000), ..LocalOptions::default() });
+        let with = |left| plan(FIXED + left, LocalSettings { kv_tokens: Some(9000), ..LocalSettings::default() });
         assert_eq!(with(9000), two(9000, 0, None));
         assert_eq!(with(8999).unwrap_err().least, FIXED + 9000);
     }
 
     #[test]
     fn vram_includes_the_overhead_and_is_lowered_to_what_is_free() {
-        let options = LocalOptions { vram: Some(FIXED + 40_000), memory: Some(7), ..LocalOptions::default() };
-        assert_eq!(plan(1 << 30, options.clone()), two(CONTEXT, 40_000 - 32_768, Some(7)));
-        assert_eq!(plan(FIXED + 20_000, options), two(16_384, 20_000 - 16_384, Some(7)));
+        let settings = LocalSettings { vram: Some(FIXED + 40_000), memory: Some(7), ..LocalSettings::default() };
+        assert_eq!(plan(1 << 30, settings.clone()), two(CONTEXT, 40_000 - 32_768, Some(7)));
+        assert_eq!(plan(FIXED + 20_000, settings), two(16_384, 20_000 - 16_384, Some(7)));
     }
 
     #[test]
     fn without_vram_the_memory_budget_covers_host_and_gpu() {
         let with = |free, memory| {
-            plan(free, LocalOptions { memory: Some(memory), kv_tokens: Some(1000), ..LocalOptions::default() })
+            plan(free, LocalSettings { memory: Some(memory), kv_tokens: Some(1000), ..LocalSettings::default() })
         };
         let one = |budget| Ok((1000, Memories::One(Some(budget))));
         assert_eq!(with(51_500, 50_100), one(50_100), "the GPU holds the whole budget");

@@ -32,7 +32,7 @@ impl Resolved {
     pub fn new(folder: &ModelFolder, trunk: Precision, experts: Precision) -> Result<Self, TooPrecise> {
         let spec = folder.spec();
         let mut held = Self { trunk, experts, notice: None, is_requantized: false };
-        let has_experts = spec.config().sparse_layers().next().is_some();
+        let has_experts = spec.sparse_layers().next().is_some();
         let Some(source) = SourceType::of(spec) else {
             if has_experts && experts != Precision::Exact && !spec.has_sliceable_experts() {
                 held.experts = Precision::Exact;

@@ -16,6 +16,6 @@ impl Reply {
     /// Loads a model's tokenizer and chat template ahead of its weights. Also returns its context length.
     pub fn load_text(dir: &Path) -> Result<(TextModel, usize), LocalError> {
         let folder = ModelFolder::open(dir)?;
-        Ok((load_text(&folder)?, folder.config().max_position_embeddings))
+        Ok((load_text(&folder)?, folder.spec().max_position_embeddings()))
     }
 }

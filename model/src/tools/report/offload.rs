@@ -89,7 +89,7 @@ pub(super) fn advance(session: &mut Session, tokens: &[u32]) -> Result<Advanced,
 impl Offloaded {
     /// Times the second of two requests. The first compiles kernels and lets the engine measure its costs.
     pub(super) fn measure(engine: &Engine, short: &Speed) -> Result<Self, EngineError> {
-        let longest = engine.kv_tokens().min(engine.config().max_position_embeddings);
+        let longest = engine.kv_tokens().min(engine.spec().max_position_embeddings());
         let decoded = ((short.decode_tok_s * DECODE_S) as usize).clamp(2, DECODE_TOKENS_MAX).min(longest / 2);
         let prefilled =
             ((short.prefill_tok_s * PREFILL_S) as usize).clamp(16, PAGED_CHUNK_ROWS_MAX).min(longest - decoded);

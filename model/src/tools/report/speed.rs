@@ -47,7 +47,7 @@ pub(super) struct Speed {
 impl Speed {
     pub(super) fn measure(engine: &Engine, reference_gb_s: f64) -> Result<Self, EngineError> {
         let mut bench = Bench::on_engine(engine, 1);
-        let longest = KV_TOKENS.min(engine.kv_tokens()).min(engine.config().max_position_embeddings);
+        let longest = KV_TOKENS.min(engine.kv_tokens()).min(engine.spec().max_position_embeddings());
         let (decode_tokens, decode_tok_s) = rate(2, DECODE_TOKENS_MAX.min(longest), |tokens| bench.decode(0, tokens))?;
         let (prefill_tokens, prefill_tok_s) = rate(16, longest, |tokens| bench.prefill(tokens))?;
         let bytes_per_token = bench.bytes_per_token();
@@ -64,7 +64,7 @@ impl Speed {
             reference_gb_s,
             bandwidth_share: decode_gb_s / reference_gb_s,
             is_offloaded: device.hits + device.promoted + device.on_cpu > 0,
-            context_tokens: engine.config().max_position_embeddings,
+            context_tokens: engine.spec().max_position_embeddings(),
         })
     }
 }

@@ -18,8 +18,9 @@ use serde_json::{Value, json};
 
 use crate::serve::{
     device::Device,
-    engine::{Engine, EngineError, EngineOptions, block_on},
-    setup::{EngineSetup, ExecutorKind},
+    engine::{Engine, EngineError, block_on},
+    options::EngineSettings,
+    setup::ExecutorKind,
 };
 
 /// The synthetic model's name in reports.
@@ -52,8 +53,8 @@ pub(super) fn narrow_shape() -> Value {
 
 /// Starts an engine on a selected device, and loads the synthetic model into it.
 pub fn start(device: Device, executor: ExecutorKind, threads: usize, kv_tokens: usize) -> Result<Engine, EngineError> {
-    let options = EngineOptions { kv_tokens, kv: KvPrecision::F16, threads, ..EngineOptions::default() };
-    load(&shape(), device, options, EngineSetup::default().with_executor(executor))
+    let settings = EngineSettings { executor, kv_tokens, kv: KvPrecision::F16, threads, ..EngineSettings::default() };
+    load(&shape(), device, settings)
 }
 
 /// Like [`start`], for a model of `shape` with `expert_bytes` of its experts on the GPU.
@@ -66,19 +67,25 @@ pub(super) fn start_offloaded(
     kv_tokens: usize,
 ) -> Result<Engine, EngineError> {
     let device_expert_bytes = Some(expert_bytes);
-    let options =
-        EngineOptions { kv_tokens, kv: KvPrecision::F16, threads, device_expert_bytes, ..EngineOptions::default() };
-    load(shape, device, options, EngineSetup::default().with_executor(executor))
+    let settings = EngineSettings {
+        executor,
+        kv_tokens,
+        kv: KvPrecision::F16,
+        threads,
+        device_expert_bytes,
+        ..EngineSettings::default()
+    };
+    load(shape, device, settings)
 }
 
-fn load(shape: &Value, device: Device, options: EngineOptions, setup: EngineSetup) -> Result<Engine, EngineError> {
+fn load(shape: &Value, device: Device, settings: EngineSettings) -> Result<Engine, EngineError> {
     let spec = ModelSpec::parse(&shape.to_string()).expect("a valid configuration");
-    let engine = Engine::start_with(device, spec, options, setup)?;
-    let config = engine.config();
+    let engine = Engine::launch(device, spec, settings)?;
+    let spec = engine.spec();
     let rng = &mut ChaCha8Rng::seed_from_u64(1);
-    block_on(engine.load_trunk_tensors(tensors(&layout::trunk(config), rng)))?;
-    for id in layout::experts(config) {
-        block_on(engine.load_expert_tensors(id, tensors(&layout::expert(config, id), rng)))?;
+    block_on(engine.load_trunk_tensors(tensors(&layout::trunk_tensors(spec), rng)))?;
+    for id in spec.experts() {
+        block_on(engine.load_expert_tensors(id, tensors(&layout::expert_tensors(spec, id), rng)))?;
     }
     Ok(engine)
 }
@@ -132,8 +139,8 @@ mod tests {
 
     #[test]
     fn a_small_synthetic_model_uses_all_its_experts_and_can_be_measured() {
-        let options = EngineOptions { kv_tokens: 64, threads: 1, ..EngineOptions::default() };
-        let engine = load(&narrow_shape(), Device::Cpu, options, EngineSetup::default()).unwrap();
+        let settings = EngineSettings { kv_tokens: 64, threads: 1, ..EngineSettings::default() };
+        let engine = load(&narrow_shape(), Device::Cpu, settings).unwrap();
         let tokens: Vec<u32> = (0..64).collect();
         let (advanced, routes) =
             block_on(engine.open_session(64).unwrap().advance_watched(&tokens, Want::All)).unwrap();

@@ -154,7 +154,7 @@ fn divergences(
     pause: &mut dyn FnMut(),
 ) -> Vec<f32> {
     let rows = exact.rows();
-    let vocab = trunk.config.vocab_size;
+    let vocab = trunk.spec.vocab_size();
     let mut totals = vec![0.0; trials.len()];
     for first in (0..rows).step_by(ROWS) {
         let mut logits = |batch: &Batch| {

@@ -9,7 +9,7 @@ use std::{
 use coel_os::path::canonicalize;
 use coel_weights::{
     input::{json, text},
-    internal::{parse_json_record, too_long, without_path},
+    internal::{parse_record, too_long, without_path},
 };
 use serde_json::{Value, json, value::RawValue};
 
@@ -179,7 +179,7 @@ impl Dataset {
                 self.problems.push(Problem::new(file.clone(), Some(place), cause));
                 continue;
             }
-            match parse_json_record::<Value>(piece) {
+            match parse_record::<Value>(piece) {
                 Ok(value) => self.records.push(Record { file: file.clone(), place, json: value.to_string() }),
                 Err(error) => self.problems.push(Problem::new(file.clone(), Some(place), error.to_string())),
             }

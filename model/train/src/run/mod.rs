@@ -157,7 +157,7 @@ impl Run {
         let history = job.from.as_ref().map(|from| History::find(from, &folders)).unwrap_or_default();
         let can_resume = saved.as_ref() == Some(&identity) && is_readable(&job);
         let (examples, Remarks { mut notes, left_out }) =
-            match Examples::encode(&job, &history, text, spec.config().max_position_embeddings) {
+            match Examples::encode(&job, &history, text, spec.max_position_embeddings()) {
                 // An earlier release read fewer fields, so the same records may be too long now. Resume from its saved
                 // tokens.
                 Err(_) if can_resume => (Reader::open(dir.join(PREPARED))?.read()?, Remarks::default()),

@@ -1,16 +1,12 @@
 //! The full description of a model.
-//!
-//! [`ModelConfig`] is exhaustive and cannot grow without breaking callers, so new properties go into [`ModelSpec`],
-//! whose fields are private. Invariant: a `ModelConfig` that omits part of what its model computes has a NaN
-//! `rms_norm_eps`, so it cannot be mistaken for a complete description.
 
 use std::sync::Arc;
 
 use serde::de::Error as _;
 
 use super::{
-    ConfigError, ExpertForm, Family, Indexer, LayerSpec, Mixer, ModelConfig, RotaryScaling, Storage, Streams,
-    common::Common, invalid, storage::Source, view,
+    ConfigError, ExpertForm, Family, Indexer, LayerSpec, Mixer, RotaryScaling, Storage, Streams, common::Common,
+    compat::View, invalid, sizes::Sizes, storage::Source,
 };
 use crate::input::text;
 
@@ -31,14 +27,16 @@ pub struct Multipliers {
 /// Everything that `config.json` says about a model of any [`Family`]. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct ModelSpec {
-    family: Family,
-    layers: Arc<[LayerSpec]>,
-    config: Arc<ModelConfig>,
-    rms_norm_eps: f32,
-    multipliers: Option<Multipliers>,
-    logit_softcap: Option<f32>,
-    storage: Storage,
-    source: Source,
+    pub(super) family: Family,
+    pub(super) layers: Arc<[LayerSpec]>,
+    pub(super) sizes: Arc<Sizes>,
+    pub(super) rms_norm_eps: f32,
+    pub(super) multipliers: Option<Multipliers>,
+    pub(super) logit_softcap: Option<f32>,
+    pub(super) storage: Storage,
+    pub(super) source: Source,
+    pub(super) is_complete: bool,
+    pub(super) view: View,
     /// Whether the model is the `text_config` of a multimodal one. This affects only how tensors are named in files, so
     /// equality ignores it.
     pub(crate) is_wrapped: bool,
@@ -66,7 +64,9 @@ impl ModelSpec {
         }
         Ok(Self {
             family: common.family,
-            config: Arc::new(view::config(&common, &description)),
+            sizes: Arc::new(Sizes::of(&common, &description.layers)),
+            is_complete: true,
+            view: View::of(&common, &description),
             layers: description.layers.into(),
             rms_norm_eps: common.rms_norm_eps,
             multipliers: description.multipliers,
@@ -86,16 +86,6 @@ impl ModelSpec {
         &self.layers
     }
 
-    /// The model as a [`ModelConfig`].
-    ///
-    /// For a family that is not an [`Architecture`](super::Architecture), this is only a view of the vocabulary, the
-    /// hidden size, the layers and their experts. Its `rms_norm_eps` is NaN, and no trunk can be loaded with it. Take
-    /// the sizes of attention from [`layers`](Self::layers), and tensor names from the functions of
-    /// [`layout`](crate::layout) that take a spec.
-    pub fn config(&self) -> &Arc<ModelConfig> {
-        &self.config
-    }
-
     /// `None` if the model has one residual stream.
     pub fn streams(&self) -> Option<Streams> {
         self.layers.first()?.streams
@@ -103,19 +93,19 @@ impl ModelSpec {
 
     /// Values per token that pass from one layer to the next.
     pub fn residual_width(&self) -> usize {
-        self.config.hidden_size * self.streams().map_or(1, |streams| streams.count)
+        self.hidden_size() * self.streams().map_or(1, |streams| streams.count)
     }
 
     /// Values in a routed expert's input row and in its output row.
     pub fn expert_row_width(&self) -> usize {
         let experts = self.layers.iter().find_map(LayerSpec::experts);
-        experts.and_then(|experts| experts.latent_width).unwrap_or(self.config.hidden_size)
+        experts.and_then(|experts| experts.latent_width).unwrap_or(self.hidden_size())
     }
 
     /// The number of weights in the matrices of one routed expert; 0 in a dense model.
     pub fn expert_weights(&self) -> u64 {
         let matrices = if self.has_gates() { 3 } else { 2 };
-        matrices * self.config.moe_intermediate_size as u64 * self.expert_row_width() as u64
+        matrices * self.moe_intermediate_size() as u64 * self.expert_row_width() as u64
     }
 
     /// Whether the feed-forward blocks have gate projections. All layers agree on this.
@@ -163,6 +153,12 @@ impl ModelSpec {
         self.source.is_gguf()
     }
 
+    /// Whether the model is the `text_config` of a multimodal model.
+    #[doc(hidden)]
+    pub fn is_wrapped(&self) -> bool {
+        self.is_wrapped
+    }
+
     /// False if the experts are stored in a form that is never [sliced](crate::slices::is_sliced), as in the
     /// safetensors of gpt-oss and Qwen3-VL.
     pub fn has_sliceable_experts(&self) -> bool {
@@ -194,52 +190,39 @@ impl ModelSpec {
 
     /// False if this was converted from a [view](Self::config) that omits part of its model.
     pub fn is_complete(&self) -> bool {
-        !self.rms_norm_eps.is_nan()
+        self.is_complete
     }
 }
 
 impl PartialEq for ModelSpec {
     fn eq(&self, other: &Self) -> bool {
-        // NaN differs from itself, so the epsilon is compared by its bits. The layers of an incomplete spec hold that
-        // NaN too. They are derived from its `ModelConfig`, so they need no comparison.
+        // The epsilon of an incomplete spec is not a number, so it is compared by its bits. Such a spec's layers follow
+        // from its view.
         let key = |spec: &Self| {
             let Self {
                 family,
                 layers,
-                config,
+                sizes,
                 rms_norm_eps,
                 multipliers,
                 logit_softcap,
                 storage,
                 source,
+                is_complete,
+                view,
                 is_wrapped: _,
             } = spec;
-            let config = ModelConfig { rms_norm_eps: 0.0, ..ModelConfig::clone(config) };
             let scalars = (rms_norm_eps.to_bits(), *multipliers, *logit_softcap);
-            (*family, spec.is_complete().then(|| layers.clone()), config, scalars, *storage, source.clone())
+            (
+                *family,
+                is_complete.then(|| layers.clone()),
+                sizes.clone(),
+                scalars,
+                *storage,
+                source.clone(),
+                view.clone(),
+            )
         };
         key(self) == key(other)
-    }
-}
-
-impl From<Arc<ModelConfig>> for ModelSpec {
-    fn from(config: Arc<ModelConfig>) -> Self {
-        Self {
-            family: Family::of(config.architecture),
-            layers: (0..config.num_hidden_layers).map(|layer| config.layer_spec(layer)).collect(),
-            rms_norm_eps: config.rms_norm_eps,
-            multipliers: None,
-            logit_softcap: None,
-            storage: Storage::default(),
-            source: Source::Plain,
-            is_wrapped: false,
-            config,
-        }
-    }
-}
-
-impl From<&Arc<ModelConfig>> for ModelSpec {
-    fn from(config: &Arc<ModelConfig>) -> Self {
-        Self::from(config.clone())
     }
 }

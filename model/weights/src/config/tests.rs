@@ -1,6 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
+
 fn sample() -> Value {
     json!({
         "architectures": ["Qwen2MoeForCausalLM"], "vocab_size": 64, "hidden_size": 32,
@@ -323,6 +324,17 @@ fn a_model_config_is_incomplete_for_a_family_that_it_cannot_describe() {
             assert!(error.contains(family.name()) && error.contains("ModelSpec::parse"), "{error}");
             assert!(!from_view.is_complete());
         }
+    }
+}
+
+#[test]
+fn the_view_has_the_sizes_of_its_spec() {
+    let folders = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/families")).unwrap();
+    let files = folders.filter_map(|folder| std::fs::read(folder.unwrap().path().join("config.json")).ok());
+    let specs: Vec<_> = files.map(|json| ModelSpec::from_bytes(&json).unwrap()).collect();
+    assert!(specs.len() > 20);
+    for spec in specs {
+        assert_eq!(ModelSpec::from(spec.config()).sizes, spec.sizes, "{:?}", spec.family());
     }
 }
 

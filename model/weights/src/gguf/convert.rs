@@ -11,7 +11,7 @@ use super::{
     names::{PROJECTIONS, global_name, layer_name},
 };
 use crate::{
-    config::{ModelSpec, RopeScaling, RotaryScaling},
+    config::{Attention, FeedForward, LayerSpec, ModelSpec, RopeScaling, RotaryScaling},
     error::LoadError,
     layout::{self, ExpertId, Role, TensorSpec},
     matrix::{DType, Matrix},
@@ -49,14 +49,15 @@ pub(crate) fn convert(
     choose: Choose,
 ) -> Result<Writer, ConvertError> {
     let architecture = architecture(spec)?;
-    let mut metadata = metadata(spec, architecture);
+    let attention = spec.layers().iter().find_map(LayerSpec::attention).ok_or(ConvertError::UnsupportedLayers)?;
+    let mut metadata = metadata(spec, attention, architecture);
     add_tokenizer(&mut metadata, spec, files)?;
     let mut writer = Writer::new(metadata);
     let read = |tensor: &TensorSpec| tensors.matrix(&tensor.name, &tensor.shape);
-    for tensor in layout::embeddings(spec.config()).into_iter().chain(layout::head(spec.config())) {
+    for tensor in [layout::embedding_table(spec)].into_iter().chain(layout::head_tensors(spec)) {
         add(&mut writer, global_name(&tensor.name), &tensor.shape, &[read(&tensor)?], choose)?;
     }
-    let head_dim = spec.config().head_dim;
+    let head_dim = attention.head_dim;
     for (index, layer) in spec.layers().iter().enumerate() {
         for (role, tensor) in layout::layer_tensors(spec, index) {
             let mut matrix = read(&tensor)?;
@@ -112,31 +113,35 @@ fn architecture(spec: &ModelSpec) -> Result<&'static str, ConvertError> {
     })
 }
 
-fn metadata(spec: &ModelSpec, architecture: &str) -> Metadata {
-    let config = spec.config();
+fn metadata(spec: &ModelSpec, attention: &Attention, architecture: &str) -> Metadata {
+    let dense_width = spec.layers().iter().find_map(|layer| match layer.feed_forward {
+        FeedForward::Dense { width } => Some(width),
+        FeedForward::Sparse(_) | FeedForward::None => None,
+    });
+    let experts = spec.layers().iter().find_map(LayerSpec::experts);
     let mut metadata = Metadata::default();
     metadata.insert("general.architecture", architecture);
     for (key, size) in [
-        ("block_count", config.num_hidden_layers),
-        ("context_length", config.max_position_embeddings),
-        ("embedding_length", config.hidden_size),
-        ("feed_forward_length", config.intermediate_size.unwrap_or(config.moe_intermediate_size)),
-        ("attention.head_count", config.num_attention_heads),
-        ("attention.head_count_kv", config.num_key_value_heads),
-        ("attention.key_length", config.head_dim),
-        ("attention.value_length", config.head_dim),
-        ("expert_count", config.num_experts),
-        ("expert_used_count", config.num_experts_per_tok),
-        ("expert_feed_forward_length", config.moe_intermediate_size),
-        ("expert_shared_feed_forward_length", config.shared_expert_intermediate_size.unwrap_or(0)),
+        ("block_count", spec.num_hidden_layers()),
+        ("context_length", spec.max_position_embeddings()),
+        ("embedding_length", spec.hidden_size()),
+        ("feed_forward_length", dense_width.unwrap_or(spec.moe_intermediate_size())),
+        ("attention.head_count", attention.heads),
+        ("attention.head_count_kv", attention.kv_heads),
+        ("attention.key_length", attention.head_dim),
+        ("attention.value_length", attention.head_dim),
+        ("expert_count", spec.num_experts()),
+        ("expert_used_count", spec.num_experts_per_tok()),
+        ("expert_feed_forward_length", spec.moe_intermediate_size()),
+        ("expert_shared_feed_forward_length", spec.shared_expert_intermediate_size().unwrap_or(0)),
     ] {
         metadata.insert(format!("{architecture}.{key}"), size as u32);
     }
     let scales = spec.multipliers();
     for (key, value) in [
         ("attention.layer_norm_rms_epsilon", Some(spec.rms_norm_eps())),
-        ("rope.freq_base", Some(config.rope_theta)),
-        ("attention.clamp_kqv", config.clip_qkv),
+        ("rope.freq_base", Some(attention.rotary.theta)),
+        ("attention.clamp_kqv", attention.clip_qkv),
         ("embedding_scale", scales.map(|scales| scales.embedding_multiplier)),
         ("attention.scale", scales.map(|scales| scales.attention_multiplier)),
         ("residual_scale", scales.map(|scales| scales.residual_multiplier)),
@@ -146,7 +151,8 @@ fn metadata(spec: &ModelSpec, architecture: &str) -> Metadata {
             metadata.insert(format!("{architecture}.{key}"), value);
         }
     }
-    metadata.insert(format!("{architecture}.expert_weights_norm"), config.norm_topk_prob);
+    metadata
+        .insert(format!("{architecture}.expert_weights_norm"), experts.is_some_and(|experts| experts.router.normalize));
     metadata
 }
 
@@ -162,7 +168,7 @@ fn add_tokenizer(metadata: &mut Metadata, spec: &ModelSpec, files: &[(String, Ve
     if tokenizer["model"]["type"] != "BPE" || tokenizer["pre_tokenizer"]["type"] != "ByteLevel" {
         return Err(ConvertError::UnsupportedTokenizer);
     }
-    let mut tokens: Vec<_> = (0..spec.config().vocab_size).map(|id| (format!("[PAD{id}]"), UNUSED)).collect();
+    let mut tokens: Vec<_> = (0..spec.vocab_size()).map(|id| (format!("[PAD{id}]"), UNUSED)).collect();
     let vocabulary = tokenizer["model"]["vocab"].as_object().into_iter().flatten();
     let added = tokenizer["added_tokens"].as_array().into_iter().flatten().map(|token| {
         let kind = if token["special"] == true { CONTROL } else { USER_DEFINED };
@@ -185,7 +191,7 @@ fn add_tokenizer(metadata: &mut Metadata, spec: &ModelSpec, files: &[(String, Ve
     metadata.insert("tokenizer.ggml.token_type", kinds);
     metadata.insert("tokenizer.ggml.merges", merges);
     metadata.insert("tokenizer.ggml.add_bos_token", false);
-    if let Some(eos) = spec.config().eos_token_id.first() {
+    if let Some(eos) = spec.eos_token_id().first() {
         metadata.insert("tokenizer.ggml.eos_token_id", *eos);
     }
     if let Some(template) = file("chat_template.jinja") {

@@ -32,7 +32,7 @@ pub(super) fn tensors(
 ) -> Result<Tensors, LoadError> {
     let mut mapper = Mapper::new(table);
     let head = layout::head_tensors(spec).into_iter().filter(|tensor| tensor.name == layout::HEAD);
-    for tensor in layout::embeddings(spec.config()).into_iter().chain(head) {
+    for tensor in [layout::embedding_table(spec)].into_iter().chain(head) {
         mapper.whole(global_name(&tensor.name), tensor)?;
     }
     for (role, tensor) in layout::head_roles(spec) {

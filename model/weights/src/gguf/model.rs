@@ -57,7 +57,7 @@ impl Model {
         let blocks = metadata.get_integer(&format!("{architecture}.block_count")).map_err(invalid(file))?.unwrap_or(0);
         let tensors = mapping::tensors(&spec, architecture, blocks as usize, &table)?;
         let mtp = MtpSpec::of(&spec).and_then(|mtp| mtp::usable(mapping::mtp_tensors(&mtp, architecture, &table)));
-        check_vocabulary(&metadata, spec.config().vocab_size).map_err(invalid(file))?;
+        check_vocabulary(&metadata, spec.vocab_size()).map_err(invalid(file))?;
         let mut files = tokenizer::files(&metadata).map_err(invalid(file))?;
         files.push(("config.json", text));
         files.extend(template.map(|template| ("chat_template.json", template)));

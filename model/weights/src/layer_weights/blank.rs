@@ -35,8 +35,8 @@ pub fn blank_expert(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Option
         };
         matrix.map(Weight::from)
     };
-    let d = spec.config().hidden_size;
-    let width = spec.config().moe_intermediate_size;
+    let d = spec.hidden_size();
+    let width = spec.moe_intermediate_size();
     Some([blank(gate, width, d)?, blank(up, width, d)?, blank(down, d, width)?])
 }
 

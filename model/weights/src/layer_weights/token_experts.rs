@@ -19,7 +19,7 @@ pub fn token_experts(spec: &ModelSpec, layer: usize, tensors: &Tensors) -> Resul
     let table = layer_tensors(spec, layer).into_iter().find(|(role, _)| *role == Role::TokenExperts);
     let Some((_, table)) = table else { return Ok(None) };
     let values = values(tensors, &table)?;
-    let count = spec.config().num_experts;
+    let count = spec.num_experts();
     // The table is read as floats, so each must be a whole number.
     let is_valid = |value: &f32| *value == f32::from(*value as u16) && (*value as usize) < count;
     for (token, row) in values.chunks(table.shape[1]).enumerate() {

@@ -3,7 +3,7 @@
 use super::{LayerNames, NORM, PoolRoles, Role, SHARED_GATE, StreamRoles, TensorSpec};
 use crate::config::{
     Attention, CompressedAttention, DeltaNet, Experts, FeedForward, Indexer, LatentAttention, LayerSpec, Mixer, Mixing,
-    ModelConfig, Ngrams, Pool, Pooling, QkNorm, Recurrence, Shared, Storage, Streams,
+    Ngrams, Pool, Pooling, QkNorm, Recurrence, Shared, Storage, Streams,
 };
 
 /// The tensors of a layer, except those of its routed experts.
@@ -12,10 +12,10 @@ use crate::config::{
 pub(super) fn table(
     names: &LayerNames,
     layer: &LayerSpec,
-    config: &ModelConfig,
+    hidden: usize,
+    vocab_size: usize,
     storage: Storage,
 ) -> Vec<(Role, TensorSpec)> {
-    let hidden = config.hidden_size;
     let mut table = Table { names, hidden, tensors: Vec::new() };
     if let Some(streams) = layer.streams {
         table.streams(streams);
@@ -42,7 +42,7 @@ pub(super) fn table(
     }
     match &layer.feed_forward {
         FeedForward::Dense { width } => table.gated(names.dense(hidden, *width)),
-        FeedForward::Sparse(experts) => table.sparse(experts, config.vocab_size),
+        FeedForward::Sparse(experts) => table.sparse(experts, vocab_size),
         FeedForward::None => {}
     }
     // Gate matrices were added unconditionally, but an ungated activation has none.

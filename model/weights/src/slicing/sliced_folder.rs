@@ -11,7 +11,6 @@ use std::{
     fs,
     io::ErrorKind,
     path::{Component, Path, PathBuf},
-    sync::Arc,
 };
 
 use serde::{Deserialize, Serialize};
@@ -19,10 +18,10 @@ use serde::{Deserialize, Serialize};
 use super::{checksums, part_slices::PartBytes};
 use crate::{
     checkpoint::{files_beside, read_spec},
-    config::{ModelConfig, ModelSpec},
+    config::ModelSpec,
     error::LoadError,
     input::{bytes::read_regular, json},
-    layout::{self, ExpertId},
+    layout::ExpertId,
     memory::WeightBytes,
     parts::{PartKind, part_kinds},
     slices::{FORMAT, PartBlobs, Precision, Slice},
@@ -104,7 +103,7 @@ impl SlicedFolder {
             return Err(LoadError::Format { file, found: listed.format });
         }
         // Checked before enumerating the parts, since a tiny configuration can imply more parts than fit in memory.
-        let experts = layout::experts(spec.config()).take(listed.parts.len() + 1).count();
+        let experts = spec.experts().take(listed.parts.len() + 1).count();
         if experts > listed.parts.len() {
             return Err(wrong(format!("its {} parts are fewer than the model's experts", listed.parts.len())));
         }
@@ -132,11 +131,6 @@ impl SlicedFolder {
     /// The full description of the model.
     pub fn spec(&self) -> &ModelSpec {
         &self.spec
-    }
-
-    /// See [`ModelSpec::config`].
-    pub fn config(&self) -> &Arc<ModelConfig> {
-        self.spec.config()
     }
 
     /// The files other than weights, as (name, path).

@@ -32,6 +32,7 @@ use super::truncation::truncate;
 use crate::service::callable::partition_tools;
 use crate::service::{
     GenerateRequest, LOAD_SILENCE, ModelKind, ModelState, Prompt, PromptUsage, Readiness, ServiceError, SubmitOptions,
+    SubmittedRequest,
 };
 
 /// How often a pending submission checks whether it is waiting for its model to load.
@@ -281,7 +282,7 @@ async fn submit(
     let mut first_prompt_usage: Option<Arc<PromptUsage>> = None;
     for prompt in std::mem::take(&mut asked.prompts) {
         let request = generate_request(&target, &asked, prompt);
-        let submitted = app.service.submit_with_images(request, options, images.clone());
+        let submitted = app.service.generate(SubmittedRequest { request, options, images: images.clone() });
         let answers = events.read_during(until_closing(&app, submitted)).await?;
         if first_prompt_usage.is_none() {
             first_prompt_usage = answers.first().map(|answer| answer.prompt.clone());

@@ -71,7 +71,6 @@ pub struct ModelDetails {
 impl ModelDetails {
     /// Reads the details from a model's configuration and text files. The byte counts are left at 0.
     pub fn new(spec: &ModelSpec, text: &TextModel) -> Self {
-        let config = spec.config();
         let name = spec.family().name();
         // The lookup comes first, so that describing a model does not build its tables for encoding.
         let is_token = |marker: &&str| {
@@ -82,13 +81,13 @@ impl ModelDetails {
         Self {
             family: name.split_once("For").map_or(name, |(family, _)| family).to_lowercase(),
             is_gguf: spec.is_gguf(),
-            weight_type: spec.quantization().map_or_else(|| format!("{:?}", config.dtype).to_uppercase(), Into::into),
+            weight_type: spec.quantization().map_or_else(|| format!("{:?}", spec.dtype()).to_uppercase(), Into::into),
             parameters: parameters(spec),
             layers: spec.layers().len(),
-            hidden_size: config.hidden_size,
-            context_tokens: config.max_position_embeddings,
-            experts: config.num_experts,
-            experts_per_token: config.num_experts_per_tok,
+            hidden_size: spec.hidden_size(),
+            context_tokens: spec.max_position_embeddings(),
+            experts: spec.num_experts(),
+            experts_per_token: spec.num_experts_per_tok(),
             sampling: text.sampling,
             chats: text.chat.is_present(),
             reasons,
@@ -114,11 +113,10 @@ fn supports_reasoning(text: &TextModel) -> bool {
 
 /// The number of weights: those of the trunk, of n-gram tables and of all routed experts.
 fn parameters(spec: &ModelSpec) -> u64 {
-    let config = spec.config();
     let tables = (0..spec.layers().len()).flat_map(|layer| table_shards(spec, layer));
     let trunk: usize = tables.chain(trunk_tensors(spec)).map(|tensor| tensor.shape.iter().product::<usize>()).sum();
     let sparse_layers = spec.layers().iter().filter(|layer| layer.experts().is_some()).count();
-    trunk as u64 + (sparse_layers * config.num_experts) as u64 * spec.expert_weights()
+    trunk as u64 + (sparse_layers * spec.num_experts()) as u64 * spec.expert_weights()
 }
 
 #[cfg(test)]

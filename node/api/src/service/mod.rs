@@ -14,6 +14,7 @@ mod prefill;
 pub(crate) mod prompt_usage;
 mod pull;
 pub(crate) mod route;
+pub(crate) mod submitted;
 pub(crate) mod tokenizing;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +44,7 @@ pub(crate) use prompt_usage::PrefillProgress;
 pub use prompt_usage::PromptUsage;
 pub use pull::{Pull, PullProgress, PullRefusal};
 pub use route::{NodeApi, RouteStage, RouteUsage, TracedAnswer};
+pub(crate) use submitted::SubmittedRequest;
 pub(crate) use tokenizing::Tokenizing;
 
 /// How long a streamed request waits for its model to load before the response starts with keep-alives. An error after
@@ -403,6 +405,16 @@ pub trait Service: Send + Sync + 'static {
         _images: ChatImages,
     ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
         self.submit_with(request, options)
+    }
+
+    /// Starts the completions of a prompt. The server calls only this method. Its default adapts the released
+    /// `submit` methods, each of which drops something and calls the one before.
+    ///
+    /// # Errors
+    /// Those of [`Self::submit`].
+    #[doc(hidden)]
+    fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
+        self.submit_with_images(submitted.request, submitted.options, submitted.images)
     }
 
     /// Runs a batch on an embedding model or a reranker, which is loaded if necessary. Dropping the future cancels it.

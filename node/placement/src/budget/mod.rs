@@ -305,7 +305,6 @@ impl ModelSizes {
     }
 
     fn empty_range(spec: &ModelSpec, layers: Range<usize>, layer_footprints: Arc<[Footprint]>) -> Self {
-        let config = spec.config();
         let sparse = spec.layers()[layers.clone()].iter().filter_map(LayerSpec::experts);
         let top_k = sparse.clone().map(|experts| experts.router.top_k);
         Self {
@@ -314,20 +313,20 @@ impl ModelSizes {
             trunk: Vec::new(),
             tables: Vec::new(),
             embeddings: SizeByPrecision::default(),
-            is_head_tied: config.tie_word_embeddings && layers.end == spec.layers().len(),
+            is_head_tied: spec.tie_word_embeddings() && layers.end == spec.layers().len(),
             experts: ExpertTable::default(),
-            context_tokens: config.max_position_embeddings,
+            context_tokens: spec.max_position_embeddings(),
             experts_per_token: top_k.clone().max().unwrap_or(0),
             pairs_per_token: top_k.sum(),
             expert_row_width: spec.expert_row_width(),
             block_weights: match spec.expert_weights() {
                 // Without a figure from the spec, count the gate, up and down matrices.
-                0 => 3 * config.hidden_size as u64 * measured_blocks(spec).intermediate_size as u64,
+                0 => 3 * spec.hidden_size() as u64 * measured_blocks(spec).intermediate_size as u64,
                 weights => weights,
             },
             shared_widths: sparse.map(|experts| experts.shared_width.unwrap_or(0)).collect(),
             layers_bytes: 0,
-            weight_bytes: config.dtype.size() as f64,
+            weight_bytes: spec.dtype().size() as f64,
             exact_only: ExactOnly::default(),
             rungs: Rungs::default(),
             footprint: Footprint::of_range(spec, layers),
@@ -368,14 +367,14 @@ impl ModelSizes {
     /// The mean size of a layer's shared expert, in units of one routed expert.
     pub fn shared_experts(&self) -> f64 {
         let mean_width = self.shared_widths.iter().sum::<usize>() as f64 / self.shared_widths.len().max(1) as f64;
-        let config = self.spec.config();
-        mean_width / config.moe_intermediate_size.max(1) as f64
-            * (config.hidden_size as f64 / self.expert_row_width as f64)
+        let spec = &self.spec;
+        mean_width / spec.moe_intermediate_size().max(1) as f64
+            * (spec.hidden_size() as f64 / self.expert_row_width as f64)
     }
 
     /// The memory of a long chunk's row while it waits for experts.
     pub(crate) fn waiting_row_bytes(&self) -> u64 {
-        coel_common::internal::waiting_row_bytes(&self.footprint)
+        self.footprint.waiting_row_bytes()
     }
 
     /// See [`Footprint::long_chunk_rows`].

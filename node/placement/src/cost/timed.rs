@@ -38,7 +38,7 @@ const UNPACK_ROWS: f64 = 5.0;
 
 /// The trunk's layers, in feed-forward blocks.
 fn trunk_blocks(sizes: &ModelSizes) -> f64 {
-    sizes.trunk_experts() + sizes.shared_experts() * sizes.spec().config().sparse_layers().count() as f64
+    sizes.trunk_experts() + sizes.shared_experts() * sizes.spec().sparse_layers().count() as f64
 }
 
 /// Whether measurements of this model mostly show noise.

@@ -34,7 +34,7 @@ pub(super) fn run(mut local: LocalArgs, json: bool) -> Result<(), Failure> {
         let name = local.dir().file_name().unwrap_or(local.dir().as_os_str()).to_string_lossy().into_owned();
         local.fetch()?;
         let is_dense =
-            ModelFolder::open(local.dir()).is_ok_and(|folder| folder.config().sparse_layers().next().is_none());
+            ModelFolder::open(local.dir()).is_ok_and(|folder| folder.spec().sparse_layers().next().is_none());
         format!("{name}, {}", print::weight_precisions(is_dense, local.precision(), local.trunk()))
     };
     note(format_args!("checking and measuring; this takes a minute or two"));
@@ -44,7 +44,7 @@ pub(super) fn run(mut local: LocalArgs, json: bool) -> Result<(), Failure> {
         } else {
             // The report is about the GPU, even if the CPU is faster on this model.
             local.set_device(device);
-            let opened = local.open_with(Some(kv_tokens), false).map_err(|failure| failure.message)?;
+            let opened = local.open_with(Some(kv_tokens)).map_err(|failure| failure.message)?;
             opened.unmap_offloaded_experts(local.dir(), local.precision()).map_err(|error| error.to_string())?;
             Ok(opened.engine)
         }

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{ArgGroup, Args};
+use coel_model::internal::{LocalSettings, Purpose};
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::nn::wire_costs::WireSetting;
 use coel_model::tools::eval::{
@@ -137,10 +138,13 @@ impl Eval {
             return self.verdict(&model, &report, passed, "too few answers equal the reference");
         }
         let exact = match &self.against {
-            Some(dir) => Some(LocalModel::open(dir, self.local.device()?)?),
+            Some(dir) => {
+                let settings = LocalSettings { device: self.local.device()?, ..LocalSettings::default() };
+                Some(LocalModel::load(dir, &settings, Purpose::Any)?)
+            }
             None => None,
         };
-        let context = model.engine.config().max_position_embeddings;
+        let context = model.engine.spec().max_position_embeddings();
         if self.window > context {
             return Err(Failure::usage(format!("--window {}: the model's context has {context} tokens", self.window)));
         }

@@ -37,7 +37,7 @@ impl Trace {
         let model = self.local.open_for_texts(Some(popularity::WINDOW_TOKENS), 0, false)?;
         let tokens = write_trace(&model, &self.text, &self.out)?;
         if self.out != Path::new("/dev/stdout") {
-            writeln!(stdout(), "{tokens} tokens through {} layers", model.engine.config().sparse_layers().count())?;
+            writeln!(stdout(), "{tokens} tokens through {} layers", model.engine.spec().sparse_layers().count())?;
         }
         Ok(())
     }

@@ -16,7 +16,6 @@ use coel_model::tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT};
 use coel_model::tools::survey::{SurveySource, survey_with_spec};
 use coel_model::weights::error::LoadError;
 use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::layout;
 use coel_model::weights::layout::ExpertId;
 use coel_model::weights::slices::Precision;
 use coel_model::weights::tensors::Tensors;
@@ -188,12 +187,12 @@ struct Bench<'a> {
 
 impl<'a> Bench<'a> {
     fn new(local: &LocalArgs, folder: &'a ModelFolder, compared: &'a Comparison<'a>) -> Result<Self, Failure> {
-        let window = compared.window.min(folder.config().max_position_embeddings);
+        let window = compared.window.min(folder.spec().max_position_embeddings());
         // Both models answer the questions, which may need the full context.
         let kv_tokens = compared.questions.is_none().then_some(window);
         let exact = local.open_as(Precision::Exact, Precision::Exact, kv_tokens)?;
         let mixed = local.open_as(local.trunk(), Precision::Q4, kv_tokens)?;
-        let held = layout::experts(folder.config()).map(|expert| (expert, Precision::Q4)).collect();
+        let held = folder.spec().experts().map(|expert| (expert, Precision::Q4)).collect();
         Ok(Self { folder, compared, exact, mixed, held, predicted: 0 })
     }
 
@@ -245,8 +244,8 @@ impl<'a> Bench<'a> {
 
 /// Calibrates popularity and sensitivity on the built-in text, as an import does.
 fn measure(folder: &ModelFolder, threads: usize, progress: &mut Progress) -> Result<Measured, Failure> {
-    let config = folder.config();
-    let text = TextModel::load(config, &folder.read_files()?.into_iter().collect())?;
+    let spec = folder.spec();
+    let text = TextModel::load(spec, &folder.read_files()?.into_iter().collect())?;
     let tokens = text.tokenizer.encode(CALIBRATION_TEXT, true)?;
     let trunk = folder.trunk(Precision::Exact)?;
     let mut experts = Folder { folder, progress };

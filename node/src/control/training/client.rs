@@ -77,7 +77,7 @@ impl Mesh {
         let ModelFiles { id, name, files } = connection.recv_value(&mut |_, _| ())?;
         let files: BTreeMap<_, _> = files.into_iter().map(|(name, bytes)| (name, bytes.into_vec())).collect();
         let spec = ModelSpec::from_bytes(files.get("config.json").context("the model has no config.json")?)?;
-        let text = TextModel::load(spec.config(), &files)?;
+        let text = TextModel::load(&spec, &files)?;
         let data = data.to_owned();
         let run = rand::random();
         Ok(Self { name, id: id.to_string(), spec, text, model: id, data, run, _connection: connection })
@@ -146,7 +146,7 @@ impl Mesh {
         }
         // With tied weights, the embedding table is also the output head. Load it at the head's precision, because the
         // loss is more sensitive to the head than to the input embeddings.
-        let embedding = if self.spec.config().tie_word_embeddings { plan.head } else { plan.embedding };
+        let embedding = if self.spec.tie_word_embeddings() { plan.head } else { plan.embedding };
         let ends = [self.trunk("embeddings", embedding, progress)?, self.trunk("head", plan.head, progress)?];
         let base = Base::new(self.spec.clone(), self.text.clone(), Tensors::merge(ends)?)?;
         let stages = remotes.into_iter().map(|remote| Box::new(remote) as Box<dyn Stage>).collect();

@@ -121,7 +121,7 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         }
     }
     let files = Arc::new(files);
-    let mut types = Types::new(spec.config().dtype);
+    let mut types = Types::new(spec.dtype());
     // Start over if a part turns out to have other element types than predicted.
     let target = loop {
         let mut parts = headers(stock, &spec, &weights, &mut types).await?;

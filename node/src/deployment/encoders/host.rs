@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use coel_api::internal::ModelKind;
 use coel_gossip::Incoming;
-use coel_model::internal::compute_threads;
 use coel_os::sync::lock;
 use coel_placement::internal::encoders::{Accounts, Lane, set_aside};
 use coel_store::{BlobId, ModelId};
@@ -332,7 +331,8 @@ impl Encoders {
             });
             let expected = expected_aside.get(&id).copied().unwrap_or(0);
             aside_bytes = aside_bytes.saturating_add(recorded_aside.max(expected));
-            let advert = EncoderAdvert { threads: compute_threads(), is_loaded, aside_bytes: recorded_aside };
+            let advert =
+                EncoderAdvert { threads: node.lanes.compute_threads(), is_loaded, aside_bytes: recorded_aside };
             node.view.offer().for_model(id).set_encoder(advert);
         }
         self.evict_excess_tokenizers();

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 use coel_model::internal::encoder::{Cpu, Proceed};
-use coel_model::internal::{Foreground, NICE_FAIR, NICE_LOW, at_compute_priority, compute_threads, give_way};
+use coel_model::internal::{Foreground, NICE_FAIR, NICE_LOW, at_compute_priority, give_way};
 use coel_os::process::register_arena;
 use coel_os::sync::lock;
 use coel_placement::internal::encoders::{Lane, Pace};
@@ -43,13 +43,18 @@ pub(super) struct Lanes {
 struct Shared {
     serving: ServingSignal,
     is_low_priority: bool,
+    compute_threads: usize,
 }
 
 impl Lanes {
-    pub fn new(serving: ServingSignal, is_low_priority: bool) -> Self {
+    pub fn new(serving: ServingSignal, is_low_priority: bool, compute_threads: usize) -> Self {
         let threads = Default::default();
         let queues = std::array::from_fn(|_| JobQueue::new(1));
-        Self { queues, threads, shared: Arc::new(Shared { serving, is_low_priority }) }
+        Self { queues, threads, shared: Arc::new(Shared { serving, is_low_priority, compute_threads }) }
+    }
+
+    pub fn compute_threads(&self) -> usize {
+        self.shared.compute_threads
     }
 
     /// The channel to the lane's thread, which is started if need be.
@@ -78,7 +83,7 @@ impl Lanes {
 
 impl Shared {
     fn serve(&self, lane: Lane, tasks: &mpsc::Receiver<Task>) {
-        let threads = compute_threads();
+        let threads = self.compute_threads;
         let mut pool = None;
         let mut pace = Pace::default();
         let mut mark = Instant::now();
@@ -133,7 +138,7 @@ mod tests {
     async fn a_query_overtakes_bulk_work_which_stops_when_cancelled_and_advances_during_decoding() {
         let serving = ServingSignal::default();
         let _decoding = serving.include(|| true);
-        let lanes = Lanes::new(serving, false);
+        let lanes = Lanes::new(serving, false, 1);
         let run = |lane, work: Work| lanes.run(lane, 1, Foreground::default(), work);
         let steps = || -> Work { Box::new(|_, proceed| Ok((0..3).map(|_| f32::from(proceed())).collect())) };
         let (start, started) = oneshot::channel();

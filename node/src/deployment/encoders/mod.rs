@@ -135,7 +135,8 @@ impl Encoders {
             accounts.budget_bytes = config.host_memory_bytes();
             accounts.draft_bytes = config.draft.as_ref().map_or(0, |draft| draft.bytes());
         });
-        let lanes = Lanes::new(view.serving_signal().clone(), config.yields != Yields::Never);
+        let lanes =
+            Lanes::new(view.serving_signal().clone(), config.engine.yields != Yields::Never, config.engine.threads);
         let (hosted, borrowing, records, tokenizers, calls) = Default::default();
         let all = Inner { view, store, loans, metrics, stopping, lanes, hosted, borrowing, records, tokenizers, calls };
         Self(Arc::new(all))

@@ -133,7 +133,7 @@ impl Caller {
         let matches_all_own = |name: &String| own_kernels.values().all(|own| own == name);
         let has_same_kernels =
             |advert: &ModelAdvert| !advert.kernels.is_empty() && advert.kernels.values().all(matches_all_own);
-        let mut paging = Paging { layer_experts: meta.config.num_experts, ..Paging::default() };
+        let mut paging = Paging { layer_experts: meta.spec().num_experts(), ..Paging::default() };
         for (&node, advert) in adverts {
             if advert.stage_loads.iter().any(|load| load.pages) {
                 let Some((expert, replica)) = state.placement()?.of(node).next() else { continue };

@@ -134,7 +134,7 @@ impl Completion {
             }
             let options = self.session_options(&model, tokens).await?;
             if let Some(session) = self.open_session(&model, tokens_max, options)? {
-                let layers = 0..self.meta.config.num_hidden_layers as u16;
+                let layers = 0..self.meta.spec().num_hidden_layers() as u16;
                 self.hops = vec![(Slot::new(own, device), layers)];
                 if let (Some(client), Some(watch)) = (&client, self.prefill.local_watch()) {
                     client.follow_session(watch);

@@ -39,7 +39,7 @@ impl RequestHandles {
         let kv = self.loaded.hold_kv();
         // While the layout changes, the sizes of the new KV pools are unknown, so fall back to the configured size.
         let pool = self.context(meta).unwrap_or_else(|| kv.limit(meta.sizes.kv_tokens(self.kv_tokens)));
-        let limit = match meta.config.max_position_embeddings {
+        let limit = match meta.spec().max_position_embeddings() {
             context if context <= pool => Limit::Context(context),
             _ if self.own_context() == Some(pool) => Limit::Node(pool),
             _ => Limit::Stages(pool),

@@ -186,7 +186,7 @@ impl Requests {
         // Clients read this value only once, so it must not depend on whether the model is loaded.
         let pool = self.node.context(&meta).or_else(|| self.node.expected_context(&meta));
         let pool = pool.unwrap_or_else(|| meta.sizes.kv_tokens(self.node.kv_tokens));
-        Some(pool.min(meta.config.max_position_embeddings))
+        Some(pool.min(meta.spec().max_position_embeddings()))
     }
 
     /// The type of a model's source, if that is quantized.

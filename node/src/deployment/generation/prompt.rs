@@ -178,7 +178,7 @@ fn encode(
 ) -> Result<Encoded, ServiceError> {
     let (param, mut text, is_chat) = match prompt {
         Prompt::Tokens(tokens) => {
-            return match tokens.iter().find(|&&token| token as usize >= meta.config.vocab_size) {
+            return match tokens.iter().find(|&&token| token as usize >= meta.spec().vocab_size()) {
                 Some(token) => Err(beyond_vocabulary("prompt", *token, meta)),
                 None => Ok(Encoded { tokens, thinking: false, images: None }),
             };
@@ -207,7 +207,7 @@ fn encode(
 pub(super) fn detokenize(meta: &ModelMeta, tokens: &[u32]) -> Result<String, ServiceError> {
     let mut bytes = Vec::new();
     for &token in tokens {
-        if token as usize >= meta.config.vocab_size {
+        if token as usize >= meta.spec().vocab_size() {
             return Err(beyond_vocabulary("tokens", token, meta));
         }
         bytes.extend(meta.text.tokenizer.token_bytes(token));
@@ -219,6 +219,6 @@ pub(super) fn detokenize(meta: &ModelMeta, tokens: &[u32]) -> Result<String, Ser
 }
 
 pub(super) fn beyond_vocabulary(param: &'static str, token: u32, meta: &ModelMeta) -> ServiceError {
-    let message = format!("token {token} is beyond the vocabulary of {}", meta.config.vocab_size);
+    let message = format!("token {token} is beyond the vocabulary of {}", meta.spec().vocab_size());
     ServiceError::Invalid { param: Some(param), message }
 }

@@ -21,7 +21,7 @@ impl Completion {
         top: usize,
     ) -> Result<(), End> {
         let prompt = sequence.prompt();
-        let rows_max = score_rows_max(self.meta.config.vocab_size).min(CHUNK_ROWS_MAX);
+        let rows_max = score_rows_max(self.meta.spec().vocab_size()).min(CHUNK_ROWS_MAX);
         self.send_scores(vec![(prompt[0], None)]).await?;
         // `scored` rows have been sent, and `held` rows are in the backend's KV cache. A reopened backend first
         // recomputes the scored rows.

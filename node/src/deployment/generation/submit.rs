@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use coel_api::internal::SubmittedRequest;
 use coel_api::internal::take_callable_names;
 use coel_api::service::{
     GenerateRequest, Prompt, PromptUsage, ServiceError, SubmitOptions, TracedAnswer, Usage, take_prefill,
@@ -91,11 +92,10 @@ impl Requests {
     /// Starts the completions of a request. Dropping the receiver of one cancels it.
     pub async fn submit(
         &self,
-        mut request: GenerateRequest,
-        images: ChatImages,
-        options: SubmitOptions,
+        submitted: SubmittedRequest,
         resubmit: Option<Resubmit>,
     ) -> Result<Vec<TracedAnswer>, ServiceError> {
+        let SubmittedRequest { mut request, options, images } = submitted;
         let retiring = || ServiceError::NotReady("this node is leaving the mesh; ask another one".into());
         let answering = self.node.answers.begin().ok_or_else(retiring)?;
         self.wait_for_tokenizer().await;
@@ -110,7 +110,7 @@ impl Requests {
         // The KV pool sizes are known only once every node has loaded the model.
         let loaded_limit = (hold_if_ready.is_some() && !self.node.is_loading(&meta)).then(|| self.node.limit(&meta));
         let limit =
-            loaded_limit.as_ref().map_or(Limit::Context(meta.config.max_position_embeddings), |(limit, _)| *limit);
+            loaded_limit.as_ref().map_or(Limit::Context(meta.spec().max_position_embeddings()), |(limit, _)| *limit);
         let mut prepared = self.prepare(meta, request, images, prefill, options, limit).await?;
         let sequences = prepared.sequences(limit).await?;
         let guide = self.compile_guide(&mut prepared).await?;
@@ -349,7 +349,7 @@ impl Prepared {
 }
 
 fn check_logit_bias(params: &GenerateParams, meta: &ModelMeta) -> Result<(), ServiceError> {
-    match params.sampling.logit_bias.keys().find(|&&token| token as usize >= meta.config.vocab_size) {
+    match params.sampling.logit_bias.keys().find(|&&token| token as usize >= meta.spec().vocab_size()) {
         Some(token) => Err(prompt::beyond_vocabulary("logit_bias", *token, meta)),
         None => Ok(()),
     }

@@ -16,8 +16,8 @@ pub async fn follow(loaded: Loaded, strengths: Vec<f32>) {
         held.mark_unchanged();
         models.mark_unchanged();
         for (_, model) in loaded.stages() {
-            let config = &model.meta.config;
-            let mut near = vec![vec![false; config.num_experts]; config.num_hidden_layers];
+            let spec = model.meta.spec();
+            let mut near = vec![vec![false; spec.num_experts()]; spec.num_hidden_layers()];
             for expert in loaded.held().keys() {
                 let layer = near.get_mut(usize::from(expert.layer));
                 layer

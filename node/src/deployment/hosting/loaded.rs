@@ -339,7 +339,7 @@ impl Loaded {
 
     /// The engine that runs all layers, if there is one.
     pub fn whole(&self) -> Option<LoadedModel> {
-        let runs_all = |model: &&Hosted| model.engine.layers().len() == model.meta.config.num_hidden_layers;
+        let runs_all = |model: &&Hosted| model.engine.layers().len() == model.meta.spec().num_hidden_layers();
         self.0.engines.borrow().values().find(runs_all).map(Hosted::model)
     }
 

@@ -49,6 +49,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coel_model::internal::EngineSettings;
 use coel_model::serve::device::Device;
 use coel_model::serve::expert_source::ExpertSource;
 use coel_store::internal::Rounded;
@@ -135,6 +136,8 @@ pub(crate) type SourceFor = Box<dyn Fn(Range<usize>) -> Arc<dyn ExpertSource> + 
 pub(crate) struct Settings {
     /// For the node as a whole.
     pub request: Request,
+    /// What all engines share.
+    pub engine: EngineSettings,
     /// As listed by `--device`; never empty.
     pub devices: Vec<Device>,
     /// The node's own `--split`, which may not have reached the log yet.

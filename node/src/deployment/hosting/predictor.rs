@@ -1,4 +1,4 @@
-//! Selects each engine's expert predictor, and persists the trained predictor in the data folder.
+//! Persists each engine's trained expert predictor in the data folder.
 //!
 //! An engine holds the trained predictor only while it offloads experts. The stored predictor is loaded whenever it was
 //! trained on more tokens than the engine's, for example after a restart. The file is only a cache, so it is replaced
@@ -13,7 +13,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coel_model::offload::trained::{PredictorError, PredictorMode};
+use coel_model::offload::trained::PredictorError;
 use coel_model::serve::engine::Engine;
 use coel_model::tools::predictor::FILE_NAME;
 use coel_store::ModelId;
@@ -101,7 +101,7 @@ fn default_model(view: &MeshView) -> Option<ModelId> {
 }
 
 /// Runs until the node stops.
-pub(crate) async fn follow(loaded: Loaded, mode: PredictorMode, data: PathBuf, view: MeshView) {
+pub(crate) async fn follow(loaded: Loaded, data: PathBuf, view: MeshView) {
     let mut models = loaded.model_changes();
     let mut files = BTreeMap::<u8, Stored>::new();
     if let Some(default) = default_model(&view)
@@ -121,7 +121,6 @@ pub(crate) async fn follow(loaded: Loaded, mode: PredictorMode, data: PathBuf, v
             engine.predictor().set_spare_bytes(host.saturating_sub(engine.memory().cpu_offload_bytes));
         }
         for (device, model) in loaded.stages() {
-            model.engine.predictor().select(mode);
             let Some(tokens) = model.engine.predictor().trained_tokens() else { continue };
             let stored = files.entry(device).or_default();
             let now = Instant::now();

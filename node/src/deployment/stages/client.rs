@@ -197,7 +197,7 @@ impl StageClient {
         self.route = Some(route.clone());
         let meta = self.stages.0.node.view.model_meta(self.model).ok_or(StageFailure::ModelChanged)?;
         let answer = Answer::decode(&answer)
-            .and_then(|answer| query.check_answer(&answer, meta.config.vocab_size).map(|()| answer))
+            .and_then(|answer| query.check_answer(&answer, meta.spec().vocab_size()).map(|()| answer))
             .map_err(|error| StageFailure::Internal(format!("the last stage sent an invalid answer: {error}")))?;
         Ok(StageReply {
             answer,

@@ -130,7 +130,7 @@ fn experts_on_gpu(view: &MeshView, device: u8, model: &LoadedModel, experts: &Ex
 /// The profile of the stage on `device`, without its request load.
 pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedModel) -> StageLoad {
     let sizes = &*model.meta.sizes;
-    let config = &model.meta.config;
+    let spec = model.meta.spec();
     let experts = Experts::of(view, loaded, model);
     let state = view.mesh();
     let peers = view.peers();
@@ -148,9 +148,9 @@ pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedMod
 
     // `step_s` is the time of a decode step, and `row_s` that of one prefill row. Both start with the stage's share of
     // the trunk, and then account for its experts, disk reads and remote calls.
-    let share = model.engine.layers().len() as f64 / config.num_hidden_layers.max(1) as f64;
+    let share = model.engine.layers().len() as f64 / spec.num_hidden_layers().max(1) as f64;
     let Rates { byte_s, block_s } = rates(measured.as_ref(), Some(1.0), model.trunk, sizes);
-    let blocks = sizes.trunk_experts() + sizes.shared_experts() * config.sparse_layers().count() as f64;
+    let blocks = sizes.trunk_experts() + sizes.shared_experts() * spec.sparse_layers().count() as f64;
     let mut step_s = share * sizes.trunk_bytes_read(model.trunk) as f64 * byte_s;
     let mut row_s = share * blocks * block_s;
     // The chance that a token uses a given expert.

@@ -68,7 +68,7 @@ pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topo
     let peers = view.peers();
     let peer = |node: NodeId| peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?);
     let deployment = state.deployment(model);
-    let layers = meta.config.num_hidden_layers as u16;
+    let layers = meta.spec().num_hidden_layers() as u16;
     let mut stages = Vec::new();
     for (&slot, stage) in &deployment.stages {
         let running = deployment.running.get(&slot).filter(|running| running.stage.layers == stage.layers);
@@ -118,7 +118,7 @@ fn whole_node(
 ) -> Option<Candidate> {
     let offer = view.offer_of(node, peer).filter(|offer| !offer.store_only)?;
     let placement = state.placement_of(meta.id);
-    let layers = 0..meta.config.num_hidden_layers as u16;
+    let layers = 0..meta.spec().num_hidden_layers() as u16;
     let mut candidate = Candidate::new(Slot::new(node, 0), layers, meta.sizes.kv_tokens(offer.kv_tokens as usize));
     candidate.trunk = offer.trunk?;
     candidate.is_usable = placement.is_some_and(|placement| placement.trunk_ready.contains(&node));

@@ -252,7 +252,7 @@ impl Work {
             engine.set_pipeline_depth(stages);
         }
         let mut kv = self.stages.0.node.loaded.hold_kv();
-        let capacity = job.capacity.min(growth.reachable(engine)).min(model.meta.config.max_position_embeddings);
+        let capacity = job.capacity.min(growth.reachable(engine)).min(model.meta.spec().max_position_embeddings());
         if job.is_open_ended() {
             kv.set_open_ended(job.tokens.len(), capacity);
         } else {
@@ -341,7 +341,7 @@ impl Work {
             compute.start = replayed.end;
         }
         let tokens = &job.tokens[compute.clone()];
-        query.check(tokens.len(), model.meta.config.vocab_size).map_err(internal)?;
+        query.check(tokens.len(), model.meta.spec().vocab_size()).map_err(internal)?;
         let want = query.want();
         let is_window = has_drafts || (matches!(query, Query::Sample(_)) && query.rows() > 1);
         let (ran, sampled, time_ahead) = match ahead {

@@ -442,7 +442,8 @@ impl JobThread {
         {
             return Err(JobError::Memory { needed_bytes, budget_bytes });
         }
-        let measured = calibration::calibrate(workspace, input, self.importer.registry.ledger())?;
+        let Importer { registry, imports, .. } = &self.importer;
+        let measured = calibration::calibrate(workspace, input, registry.ledger(), imports.threads())?;
         Ok(Attachment::Calibration(Box::new(measured)))
     }
 }

@@ -167,7 +167,7 @@ impl Pull<'_> {
     async fn fetch(self, location: &Location, twin: Option<ModelId>) -> Result<ModelInfo, ImportError> {
         let Self { importer, checkpoint, context, weight_files, turn, .. } = &self;
         // Report tokenizer, name and size errors before a download that may take hours.
-        let text = load_text(checkpoint.headers().config(), &self.files, false);
+        let text = load_text(checkpoint.headers().spec(), &self.files, false);
         let text = text.map_err(|error| ImportError::at(location, error))?;
         let mut alike = Vec::new();
         for model in &context.known {
@@ -301,7 +301,7 @@ impl Pull<'_> {
         let mut progress = turn.progress();
         let assembled = run_blocking(move || {
             let headers = checkpoint.headers();
-            let text = text.map_or_else(|| load_text(headers.config(), &files, false), Ok)?;
+            let text = text.map_or_else(|| load_text(headers.spec(), &files, false), Ok)?;
             let hashed = Hashed::new(headers.spec(), checkpoint.parts(), blobs, files, text);
             hashed.assemble(&importing, &context, &tower, until, &mut progress)
         });

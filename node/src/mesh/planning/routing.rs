@@ -59,7 +59,7 @@ pub(crate) async fn follow(own: &OwnMeasurements) {
 pub(crate) fn record_request(view: &MeshView, traffic: &OwnTraffic, engine: &Engine) {
     let routed = engine.take_routed_rows();
     if let Some(base) = base(view) {
-        traffic.with_routing(|window| window.record(&base, &routed, engine.config().num_experts_per_tok));
+        traffic.with_routing(|window| window.record(&base, &routed, engine.spec().num_experts_per_tok()));
     }
 }
 

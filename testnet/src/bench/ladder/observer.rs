@@ -153,8 +153,8 @@ impl<'a> Observer<'a> {
 
     /// Returns the layer that a part belongs to, and the nodes that have the part loaded.
     fn holders(&self, status: &FullStatus, kind: &PartKind) -> (u16, BTreeMap<NodeId, Precision>) {
-        let config = self.files.rungs[0].sizes.spec().config();
-        let last_layer = config.num_hidden_layers as u16 - 1;
+        let spec = self.files.rungs[0].sizes.spec();
+        let last_layer = spec.num_hidden_layers() as u16 - 1;
         // The layer that the part counts for, and another layer whose stage loads it too.
         let (layer, other_layer) = match kind {
             PartKind::Expert(id) => {
@@ -164,7 +164,7 @@ impl<'a> Observer<'a> {
             // Tied embeddings are loaded by both the first and the last stage. They count as the output head, where
             // precision matters most.
             PartKind::Trunk { name } if name == "embeddings" => {
-                (if config.tie_word_embeddings { last_layer } else { 0 }, 0)
+                (if spec.tie_word_embeddings() { last_layer } else { 0 }, 0)
             }
             PartKind::Trunk { name } => {
                 // A part without a layer number counts for the last layer.

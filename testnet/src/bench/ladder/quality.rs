@@ -22,8 +22,8 @@ pub(super) struct Reference<'a> {
 impl<'a> Reference<'a> {
     pub fn open(path: &Path, files: &'a Files) -> Result<Self> {
         let model = open(path)?;
-        let vocab_size = files.rungs[0].sizes.spec().config().vocab_size;
-        ensure!(model.engine.config().vocab_size == vocab_size, "the reference and the rungs differ in vocabulary");
+        let vocab_size = files.rungs[0].sizes.spec().vocab_size();
+        ensure!(model.engine.spec().vocab_size() == vocab_size, "the reference and the rungs differ in vocabulary");
         Ok(Self { model, files })
     }
 
@@ -38,7 +38,7 @@ impl<'a> Reference<'a> {
     /// The mean divergence of each mix on `tokens`, in nats.
     pub fn score(&self, mixes: &[Mix], tokens: &[u32]) -> Result<Vec<f64>> {
         let windows = tokens.chunks(WINDOW_TOKENS);
-        let vocab = self.model.engine.config().vocab_size;
+        let vocab = self.model.engine.spec().vocab_size();
         let expected = windows.clone().map(|window| logits(&self.model, window)).collect::<Result<Vec<_>>>()?;
         let score = |mix: &Mix| {
             let model = self.load(mix)?;

@@ -75,7 +75,7 @@ impl Evaluator {
     /// Scores `placements` on `tokens`, as served by `home`.
     pub fn score(&mut self, placements: &[Assignment; 3], home: NodeId, tokens: &[u32]) -> Result<Scores> {
         let models = placements.iter().map(|replicas| self.as_served(replicas, home)).collect::<Result<Vec<_>>>()?;
-        let vocab = self.folder.config().vocab_size;
+        let vocab = self.folder.spec().vocab_size();
         // For every `SAMPLE_TOKENS` tokens, each placement's summed divergence.
         let mut samples = Vec::new();
         for window in tokens.chunks(WINDOW_TOKENS) {

@@ -123,7 +123,7 @@ impl LocalEngine {
         let tolerance = Noise {
             has_other_kernels: mesh.launcher().executor() != ExecutorKind::Tuned || mesh.gpu().is_some(),
             is_quantized: precisions != [Precision::Exact].into() || !usage["source_type"].is_null(),
-            has_unequal_embeddings: self.model.engine.config().tie_word_embeddings && self.precisions.ends_differ(),
+            has_unequal_embeddings: self.model.engine.spec().tie_word_embeddings() && self.precisions.ends_differ(),
             wire: usage["quality"].as_str().map_or(Ok(WireMode::EXACT), str::parse)?,
         }
         .tolerance();

@@ -29,7 +29,7 @@ pub(super) fn load(nodes: &[StoredModel], precisions: &Precisions, kv_tokens: us
         files.insert(name.clone(), pieces.iter().map(WeightBytes::as_slice).collect::<Vec<_>>().concat());
     }
     let spec = ModelSpec::from_bytes(files.get("config.json").context("the first node has no config.json")?)?;
-    let text = TextModel::load(spec.config(), &files)?;
+    let text = TextModel::load(&spec, &files)?;
     let options = EngineOptions { kv_tokens, kv: KvPrecision::default(), ..EngineOptions::default() };
     let engine = Engine::start_with_spec(Device::Cpu, spec, options)?;
 

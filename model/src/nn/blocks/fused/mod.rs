@@ -147,11 +147,10 @@ impl Fused {
         range: Range<usize>,
         tensors: &Tensors,
     ) -> Result<Self, LoadError> {
-        let config = spec.config();
         let mut blocks = Self::load_without_head(kernels, spec, range.clone(), tensors)?;
         if range.end == spec.layers().len() {
-            let name = if config.tie_word_embeddings { layout::EMBED } else { layout::HEAD };
-            blocks.head = Some(kernels.matrix(tensors.weight(name, [config.vocab_size, config.hidden_size])?));
+            let name = if spec.tie_word_embeddings() { layout::EMBED } else { layout::HEAD };
+            blocks.head = Some(kernels.matrix(tensors.weight(name, [spec.vocab_size(), spec.hidden_size()])?));
         }
         Ok(blocks)
     }
@@ -162,9 +161,8 @@ impl Fused {
         range: Range<usize>,
         tensors: &Tensors,
     ) -> Result<Self, LoadError> {
-        let config = spec.config();
         let scaling = Scaling::of(spec);
-        let width = config.hidden_size;
+        let width = spec.hidden_size();
         let mut ropes = Ropes::default();
         let layers = range.clone().map(|layer| {
             let weights = LayerWeights::read(spec, layer, tensors)?;

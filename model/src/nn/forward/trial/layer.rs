@@ -56,12 +56,12 @@ fn context(spec: &ModelSpec, layers: Range<usize>) -> usize {
     });
     let reach = reaches.flatten().max().unwrap_or(0).min(CONTEXT_MAX);
     let wanted = (reach + reach / 4).clamp(CONTEXT_MIN, CONTEXT_MAX).next_multiple_of(CONTEXT_STEP);
-    wanted.min(spec.config().max_position_embeddings).next_multiple_of(PAGE_TOKENS)
+    wanted.min(spec.max_position_embeddings()).next_multiple_of(PAGE_TOKENS)
 }
 
 /// A chunk of `rows` random tokens that needs no logits.
 fn random_chunk(spec: &ModelSpec, rng: &mut ChaCha8Rng, rows: usize, past: usize, pages: Vec<u32>) -> SequenceChunk {
-    let tokens = (0..rows).map(|_| rng.random_range(0..spec.config().vocab_size as u32)).collect();
+    let tokens = (0..rows).map(|_| rng.random_range(0..spec.vocab_size() as u32)).collect();
     SequenceChunk { tokens, past, pages, wanted: 0 }
 }
 
@@ -338,7 +338,7 @@ impl LayerTrial<'_> {
             sorted.sort_unstable_by(|a, b| b.total_cmp(a));
             sorted.into_iter().take(SHORTLIST)
         };
-        let logit_rows = values[DEVICE].chunks_exact(self.spec.config().vocab_size);
+        let logit_rows = values[DEVICE].chunks_exact(self.spec.vocab_size());
         // A shortlist must have the best logits of its row, and each of its logits must belong to its token.
         shortlists.rows(&words).zip(logit_rows).try_for_each(|((tokens, listed), row)| {
             let of_tokens = tokens.iter().filter_map(|token| row.get(*token as usize).copied());

@@ -8,7 +8,7 @@ use crate::serve::disk::PromptCache;
 /// A bench whose engine takes its CPU kernels for those of `device`.
 fn bench_on(device: Device) -> Bench {
     let Bench { engine, now, checkpoint, .. } = Bench::new();
-    let state = EngineState::new(engine.spec().clone(), engine.queue.state.options.clone(), EngineSetup::default());
+    let state = EngineState::new(engine.spec().clone(), engine.settings().clone());
     let (jobs, queue) = JobQueue::new(Arc::new(state.on(device)));
     let worker = Worker::new(Box::new(CpuKernels::default()), jobs.state.clone());
     Bench { engine: Engine::new(jobs, device, "test"), worker, queue, now, checkpoint }

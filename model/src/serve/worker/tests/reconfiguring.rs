@@ -28,7 +28,7 @@ fn a_running_request_has_the_same_logits_after_a_resize() {
         let (advanced, routes) = poll(&mut request).expect("the request has finished").1.unwrap();
         assert_eq!((advanced.logits, routes), expected);
         assert_eq!(bench.engine.kv_tokens(), size);
-        let per_token = bench.engine.footprint().kv_bytes_per_token(EngineOptions::default().kv);
+        let per_token = bench.engine.footprint().kv_bytes_per_token(EngineSettings::default().kv);
         assert_eq!(bench.engine.memory().kv_bytes_reserved, size as u64 * per_token);
         assert_eq!(bench.engine.open_session(400).is_ok(), size > 400);
     }

@@ -32,9 +32,13 @@ impl Chain {
         let stage = |(index, tokens): (usize, &usize)| {
             let checkpoint = Checkpoint::open(dir).unwrap();
             let layers = index..if index + 1 == kv_tokens.len() { checkpoint.spec().layers().len() } else { index + 1 };
-            let options = EngineOptions { kv_tokens: *tokens, page_tokens: 4, ..EngineOptions::default() };
-            let setup = EngineSetup::default().with_layers(layers);
-            let (jobs, queue) = JobQueue::new(Arc::new(EngineState::new(checkpoint.spec().clone(), options, setup)));
+            let settings = EngineSettings {
+                layers: Some(layers),
+                kv_tokens: *tokens,
+                page_tokens: 4,
+                ..EngineSettings::default()
+            };
+            let (jobs, queue) = JobQueue::new(Arc::new(EngineState::new(checkpoint.spec().clone(), settings)));
             let worker = Worker::new(Box::new(CpuKernels::default()), jobs.state.clone());
             Bench { engine: Engine::new(jobs, Device::Cpu, "test"), worker, queue, now, checkpoint }
         };

@@ -4,15 +4,14 @@
 use serde::Deserialize;
 
 use super::{
-    Architecture, CacheKind, Common, ConfigError, Defaults, Definition, Description, Dialect, Experts, FeedForward,
-    Groups, LatentAttention, LayerSpec, Mixer, Scoring, Setting, Shared, Source, Spelling, Storage, given, invalid,
-    positive, product, refuse_if, routed, size, within,
+    CacheKind, Common, ConfigError, Defaults, Definition, Description, Dialect, Experts, FeedForward, Groups,
+    LatentAttention, LayerSpec, Mixer, Scoring, Setting, Shared, Source, Spelling, Storage, given, invalid, positive,
+    product, refuse_if, routed, size, within,
 };
 
 pub(super) const FAMILY: Definition = Definition {
     name: "DeepseekV3ForCausalLM",
     model_type: "deepseek_v3",
-    view: Architecture::Qwen3Moe,
     defaults: Defaults {
         vocab_size: 129_280,
         hidden_size: 7168,

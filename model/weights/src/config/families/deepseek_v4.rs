@@ -32,7 +32,6 @@ pub(super) const FAMILY: Definition = Definition {
         ..deepseek_v3::FAMILY.spelling
     },
     describe,
-    ..deepseek_v3::FAMILY
 };
 
 const SLIDING: &str = "sliding_attention";

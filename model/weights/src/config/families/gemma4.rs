@@ -7,9 +7,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{
-    Activation, Architecture, Attention, CacheKind, Common, ConfigError, Defaults, Definition, Description, Dialect,
-    Experts, FeedForward, FusedNames, LayerSpec, Mixer, Multipliers, QkNorm, Rotary, RotaryKeys, Setting, Shared,
-    Spelling, invalid, positive, product, refuse_if, routed, size,
+    Activation, Attention, CacheKind, Common, ConfigError, Defaults, Definition, Description, Dialect, Experts,
+    FeedForward, FusedNames, LayerSpec, Mixer, Multipliers, QkNorm, Rotary, RotaryKeys, Setting, Shared, Spelling,
+    invalid, positive, product, refuse_if, routed, size,
 };
 
 const FUSED: FusedNames = ["experts.gate_up_proj", "experts.down_proj", "router.proj.weight"];
@@ -17,7 +17,6 @@ const FUSED: FusedNames = ["experts.gate_up_proj", "experts.down_proj", "router.
 pub(super) const FAMILY: Definition = Definition {
     name: "Gemma4ForCausalLM",
     model_type: "gemma4_text",
-    view: Architecture::Qwen3Moe,
     defaults: Defaults {
         vocab_size: 262_144,
         hidden_size: 2304,

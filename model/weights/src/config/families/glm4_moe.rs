@@ -4,15 +4,13 @@
 use serde::Deserialize;
 
 use super::{
-    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, LayerSpec, Mixer, QkNorm,
-    RotaryKeys,
+    Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, LayerSpec, Mixer, QkNorm, RotaryKeys,
     deepseek_v3::{self, SparseDefaults},
 };
 
 pub(super) const FAMILY: Definition = Definition {
     name: "Glm4MoeForCausalLM",
     model_type: "glm4_moe",
-    view: Architecture::Qwen3Moe,
     defaults: Defaults {
         vocab_size: 151_552,
         hidden_size: 4096,

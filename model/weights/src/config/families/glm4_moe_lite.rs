@@ -1,14 +1,13 @@
 //! GLM-4.7-Flash: DeepSeek-V3's layers with other defaults, and a list that says which layers have experts.
 
 use super::{
-    Architecture, Common, ConfigError, Defaults, Definition, Description, Dialect,
+    Common, ConfigError, Defaults, Definition, Description, Dialect,
     deepseek_v3::{self, LatentDefaults, SparseDefaults},
 };
 
 pub(super) const FAMILY: Definition = Definition {
     name: "Glm4MoeLiteForCausalLM",
     model_type: "glm4_moe_lite",
-    view: Architecture::Qwen3Moe,
     defaults: Defaults {
         vocab_size: 154_880,
         hidden_size: 2048,

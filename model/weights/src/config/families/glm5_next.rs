@@ -27,7 +27,6 @@ pub(super) const FAMILY: Definition = Definition {
     },
     spelling: Spelling { rename: Some(rename), export: Some(export), ..glm_moe_dsa::FAMILY.spelling },
     describe,
-    ..glm_moe_dsa::FAMILY
 };
 
 const LATENT: LatentDefaults = LatentDefaults { query_rank: 1536, nope_dim: 256, rope_dim: 0, value_dim: 256 };

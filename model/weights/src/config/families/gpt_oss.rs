@@ -3,8 +3,8 @@
 use serde::Deserialize;
 
 use super::{
-    Activation, Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect,
-    ExpertDefaults, ExpertForm, FeedForward, FusedNames, RotaryKeys, Source, Spelling, Storage, given, positive,
+    Activation, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults, ExpertForm,
+    FeedForward, FusedNames, RotaryKeys, Source, Spelling, Storage, given, positive,
 };
 
 const FUSED: FusedNames = ["mlp.experts.gate_up_proj", "mlp.experts.down_proj", "mlp.router.weight"];
@@ -16,7 +16,6 @@ const YARN: &str =
 pub(super) const FAMILY: Definition = Definition {
     name: "GptOssForCausalLM",
     model_type: "gpt_oss",
-    view: Architecture::Qwen3Moe,
     defaults: Defaults {
         vocab_size: 201_088,
         hidden_size: 2880,

@@ -3,14 +3,13 @@
 use serde::Deserialize;
 
 use super::{
-    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults,
-    FeedForward, Multipliers, Spelling, mixtral, positive,
+    Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults, FeedForward,
+    Multipliers, Spelling, mixtral, positive,
 };
 
 pub(super) const FAMILY: Definition = Definition {
     name: "GraniteMoeForCausalLM",
     model_type: "granitemoe",
-    view: Architecture::Mixtral,
     defaults: Defaults {
         vocab_size: 32_000,
         hidden_size: 4096,

@@ -3,14 +3,12 @@
 use serde::Deserialize;
 
 use super::{
-    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, FeedForward, Spelling,
-    refuse_if,
+    Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, FeedForward, Spelling, refuse_if,
 };
 
 pub(super) const FAMILY: Definition = Definition {
     name: "LlamaForCausalLM",
     model_type: "llama",
-    view: Architecture::Qwen3Moe,
     defaults: Defaults {
         vocab_size: 32_000,
         hidden_size: 4096,

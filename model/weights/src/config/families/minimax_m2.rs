@@ -4,14 +4,13 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{
-    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults,
-    FeedForward, QkNorm, RotaryKeys, Scoring, Spelling, mixtral, refuse_if, rotated,
+    Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults, FeedForward, QkNorm,
+    RotaryKeys, Scoring, Spelling, mixtral, refuse_if, rotated,
 };
 
 pub(super) const FAMILY: Definition = Definition {
     name: "MiniMaxM2ForCausalLM",
     model_type: "minimax_m2",
-    view: Architecture::Mixtral,
     defaults: Defaults {
         vocab_size: 200_064,
         hidden_size: 3072,

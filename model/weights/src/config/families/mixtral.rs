@@ -2,15 +2,11 @@
 
 use serde::Deserialize;
 
-use super::{
-    Architecture, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults, FeedForward,
-    Spelling,
-};
+use super::{Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults, FeedForward, Spelling};
 
 pub(super) const FAMILY: Definition = Definition {
     name: "MixtralForCausalLM",
     model_type: "mixtral",
-    view: Architecture::Mixtral,
     defaults: Defaults {
         vocab_size: 32_000,
         hidden_size: 4096,

@@ -34,9 +34,9 @@ mod qwen4_moe;
 mod tests;
 
 use super::{
-    Activation, Architecture, Attention, CacheKind, CompressedAttention, ConfigError, DeltaNet, ExpertForm, Experts,
-    FeedForward, Groups, Indexer, LatentAttention, LayerSpec, Mixer, Mixing, Multipliers, Pool, Pooling, QkNorm,
-    Recurrence, Rotary, Scoring, Shared, Storage, Streams,
+    Activation, Attention, CacheKind, CompressedAttention, ConfigError, DeltaNet, ExpertForm, Experts, FeedForward,
+    Groups, Indexer, LatentAttention, LayerSpec, Mixer, Mixing, Multipliers, Pool, Pooling, QkNorm, Recurrence, Rotary,
+    Scoring, Shared, Storage, Streams,
     common::{Common, Defaults, count, given, positive, product, rotated, size, within},
     invalid, refuse_if,
     rope::Fields,
@@ -101,8 +101,6 @@ pub(super) struct Definition {
     /// The entry under `architectures` in `config.json`.
     pub name: &'static str,
     pub model_type: &'static str,
-    /// The `architecture` of the family's [view](super::ModelSpec::config).
-    pub view: Architecture,
     pub defaults: Defaults,
     pub dialect: Dialect,
     pub spelling: Spelling,
@@ -247,18 +245,9 @@ impl Family {
         Self::ALL.iter().copied().find(|family| family.definition().model_type == name || is_multimodal_name(family))
     }
 
-    pub(crate) const fn of(architecture: Architecture) -> Self {
-        match architecture {
-            Architecture::Qwen2Moe => Self::Qwen2Moe,
-            Architecture::Qwen3Moe => Self::Qwen3Moe,
-            Architecture::Mixtral => Self::Mixtral,
-            Architecture::Olmoe => Self::Olmoe,
-        }
-    }
-
-    /// Whether this is one of the [`Architecture`]s. Other families only borrow one as their view.
+    /// Whether this is one of the [`Architecture`](super::Architecture)s.
     pub(super) fn is_architecture(self) -> bool {
-        Self::of(self.definition().view) == self
+        matches!(self, Self::Qwen2Moe | Self::Qwen3Moe | Self::Mixtral | Self::Olmoe)
     }
 }
 

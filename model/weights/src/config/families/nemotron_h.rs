@@ -5,8 +5,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{
-    Activation, Architecture, Attention, CacheKind, Common, ConfigError, Defaults, Definition, DeltaNet, Description,
-    Dialect, Experts, FeedForward, LayerSpec, Mixer, Recurrence, Spelling, Storage, count,
+    Activation, Attention, CacheKind, Common, ConfigError, Defaults, Definition, DeltaNet, Description, Dialect,
+    Experts, FeedForward, LayerSpec, Mixer, Recurrence, Spelling, Storage, count,
     deepseek_v3::{self, SparseDefaults},
     deepseek_v4::replaced,
     invalid, product, refuse_if, size, within,
@@ -15,7 +15,6 @@ use super::{
 pub(super) const FAMILY: Definition = Definition {
     name: "NemotronHForCausalLM",
     model_type: "nemotron_h",
-    view: Architecture::Qwen3Moe,
     defaults: Defaults {
         vocab_size: 131_072,
         hidden_size: 4096,

@@ -3,14 +3,13 @@
 use serde::Deserialize;
 
 use super::{
-    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults,
-    FeedForward, QkNorm, Spelling, positive,
+    Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults, FeedForward, QkNorm,
+    Spelling, positive,
 };
 
 pub(super) const FAMILY: Definition = Definition {
     name: "OlmoeForCausalLM",
     model_type: "olmoe",
-    view: Architecture::Olmoe,
     defaults: Defaults {
         vocab_size: 50_304,
         hidden_size: 2048,

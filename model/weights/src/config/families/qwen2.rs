@@ -3,15 +3,11 @@
 
 use serde::Deserialize;
 
-use super::{
-    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, FeedForward, Spelling,
-    given,
-};
+use super::{Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, FeedForward, Spelling, given};
 
 pub(super) const FAMILY: Definition = Definition {
     name: "Qwen2ForCausalLM",
     model_type: "qwen2",
-    view: Architecture::Qwen2Moe,
     defaults: Defaults {
         vocab_size: 151_936,
         hidden_size: 4096,

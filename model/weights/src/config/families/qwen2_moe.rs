@@ -3,14 +3,13 @@
 use serde::Deserialize;
 
 use super::{
-    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults,
-    FeedForward, Spelling, qwen2::Window, size,
+    Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, ExpertDefaults, FeedForward, Spelling,
+    qwen2::Window, size,
 };
 
 pub(super) const FAMILY: Definition = Definition {
     name: "Qwen2MoeForCausalLM",
     model_type: "qwen2_moe",
-    view: Architecture::Qwen2Moe,
     defaults: Defaults {
         vocab_size: 151_936,
         hidden_size: 2048,

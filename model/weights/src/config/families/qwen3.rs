@@ -3,14 +3,13 @@
 use serde::Deserialize;
 
 use super::{
-    Architecture, Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, FeedForward, QkNorm,
-    Spelling, qwen2::Window,
+    Attention, Common, ConfigError, Defaults, Definition, Description, Dialect, FeedForward, QkNorm, Spelling,
+    qwen2::Window,
 };
 
 pub(super) const FAMILY: Definition = Definition {
     name: "Qwen3ForCausalLM",
     model_type: "qwen3",
-    view: Architecture::Qwen3Moe,
     defaults: Defaults {
         vocab_size: 151_936,
         hidden_size: 4096,

@@ -4,15 +4,14 @@
 use serde::Deserialize;
 
 use super::{
-    Architecture, Attention, CacheKind, Common, ConfigError, Defaults, Definition, DeltaNet, Description, Dialect,
-    ExpertDefaults, FeedForward, LayerSpec, Mixer, QkNorm, Recurrence, RotaryKeys, Spelling, Storage, invalid, product,
-    refuse_if, size,
+    Attention, CacheKind, Common, ConfigError, Defaults, Definition, DeltaNet, Description, Dialect, ExpertDefaults,
+    FeedForward, LayerSpec, Mixer, QkNorm, Recurrence, RotaryKeys, Spelling, Storage, invalid, product, refuse_if,
+    size,
 };
 
 pub(super) const FAMILY: Definition = Definition {
     name: "Qwen3_5MoeForCausalLM",
     model_type: "qwen3_5_moe_text",
-    view: Architecture::Qwen2Moe,
     defaults: Defaults {
         vocab_size: 248_320,
         hidden_size: 2048,

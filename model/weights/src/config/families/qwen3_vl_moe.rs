@@ -26,7 +26,6 @@ pub(super) const FAMILY: Definition = Definition {
         ..Spelling::USUAL
     },
     describe,
-    ..qwen3_moe::FAMILY
 };
 
 const EXPERTS: ExpertDefaults = ExpertDefaults { key: "num_experts", count: 60, top_k: 4 };

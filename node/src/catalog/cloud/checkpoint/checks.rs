@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coel_model::weights::internal::{check_hash_constants, hash_constants};
 use coel_model::weights::tensors::TensorView;
 
 use super::headers::HEADER_BYTES;
@@ -44,7 +43,7 @@ impl CloudCheckpoint {
 
     /// Checks that the n-gram hash constants stored in the checkpoint equal those computed from its configuration.
     pub(crate) async fn check_ngram_hash(&self) -> Result<(), CloudError> {
-        let constants = hash_constants(self.headers());
+        let constants = self.headers().hash_constants();
         let mut fetched = BTreeMap::new();
         let views: Vec<_> = constants.iter().collect();
         for (name, view) in views {
@@ -55,7 +54,7 @@ impl CloudCheckpoint {
             }
         }
         let stored = constants.moved(|name, hole| Ok(fetched.remove(name).map_or_else(|| hole.clone(), Into::into)));
-        stored.and_then(|stored| check_hash_constants(self.headers(), &stored)).map_err(|error| {
+        stored.and_then(|stored| self.headers().check_hash_constants(&stored)).map_err(|error| {
             let why = without_local_path(&error, self.headers().dir());
             CloudError::Checkpoint { location: self.location.to_string(), why }
         })

@@ -46,7 +46,7 @@ fn raise_for_share(needed: u64, granted: u64, share: u64, whole: u64) -> u64 {
 
 impl Registry {
     pub(super) async fn load(&self, id: BlobId, layers: Range<usize>) -> Result<Arc<LoadedAdapter>, AdapterError> {
-        let count = self.meta.config.num_hidden_layers;
+        let count = self.meta.spec().num_hidden_layers();
         if layers.is_empty() || layers.end > count {
             return Err(AdapterError::Unusable(format!(
                 "an adapter was requested for layers {layers:?}, which are not a non-empty range within 0..{count}"

@@ -240,7 +240,7 @@ impl Registry {
         // has its blobs deleted, which must not happen while a timed-out update could still be committed.
         self.adapters.manifests().insert(id, manifest.clone());
         if !was_listed {
-            let top_k = self.meta.config.num_experts_per_tok;
+            let top_k = self.meta.spec().num_experts_per_tok();
             routing::record_training(&self.node.view, &self.node.traffic, &manifest.metadata.expert_tokens, top_k);
         }
         let wait_max = COPY_TIMEOUT + Duration::from_secs(manifest.bytes() / COPY_BYTES_PER_SECOND);

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use coel_base::internal::{Charge, MemoryUse};
-use coel_model::internal::{benchmark_bytes, compute_threads, select_except, with_slot_cut};
+use coel_model::internal::{EngineSettings, benchmark_bytes, select_except};
 use coel_model::serve::device::{Device, DeviceError};
-use coel_model::serve::engine::{Engine, EngineError, EngineOptions};
+use coel_model::serve::engine::{Engine, EngineError};
 use coel_model::serve::scratch::gpu_memory;
-use coel_model::serve::setup::EngineSetup;
 use coel_model::weights::tensors::Tensors;
 use coel_store::internal::Preload;
 use coel_store::{Precision, RunningStage, Stage};
@@ -33,7 +32,7 @@ const RESIZE_RUNS: u64 = 8;
 
 async fn resize_kv(engine: &Engine, tokens: usize) -> Result<(), EngineError> {
     engine.resize_kv_keeping_cache(tokens).await?;
-    let max_model_len = tokens.min(engine.config().max_position_embeddings);
+    let max_model_len = tokens.min(engine.spec().max_position_embeddings());
     info!(tokens, size = %Size(engine.memory().kv_bytes_reserved), max_model_len, "KV cache");
     Ok(())
 }
@@ -99,9 +98,9 @@ impl Driver {
 
     pub(super) async fn probe(&self, devices: Vec<Device>) -> Result<Event, Stop> {
         let meta = self.meta()?;
-        let executor = self.settings.request.executor;
+        let EngineSettings { executor, threads, .. } = self.settings.engine;
         self.node.offer_disk(meta.id).await;
-        let workload = self.settings.request.workload(&meta.sizes, compute_threads());
+        let workload = self.settings.request.workload(&meta.sizes, threads);
         let preloaded_bytes = Preload::of(&self.node.blobs).bytes();
         let avoided = self.settings.broker.devices().faults.avoided(Some(meta.id));
         let probe = move |wanted| {
@@ -134,23 +133,22 @@ impl Driver {
         let meta = self.meta()?;
         let failed = |error| self.load_fault(device, "the trunk", error);
         let spec = sizes.spec().clone();
-        let setup = EngineSetup::default().with_executor(self.settings.request.executor);
-        let setup = match &role {
-            Role::Whole => with_slot_cut(setup, slot_cut),
-            Role::Stage(layers) => with_slot_cut(setup.with_layers(layers.clone()), slot_cut),
-            Role::NoLayers => setup.without_layers(),
+        let layers = match &role {
+            Role::Whole => None,
+            Role::Stage(layers) => Some(layers.clone()),
+            Role::NoLayers => Some(0..0),
         };
-        let options = EngineOptions {
+        let settings = EngineSettings {
+            layers,
+            state_sessions_max: slot_cut.map(|cut| cut.sessions),
             kv_tokens: sizes.kv_tokens(limits.kv_tokens),
             kv: limits.kv,
-            rows_max: (node.rows_max)(meta.config.hidden_size, meta.config.num_experts_per_tok),
-            threads: compute_threads(),
-            low_priority: node.low_priority,
+            rows_max: (node.rows_max)(meta.spec().hidden_size(), meta.spec().num_experts_per_tok()),
             device_expert_bytes: gpu_expert_bytes,
-            ..EngineOptions::default()
+            ..self.settings.engine.clone()
         };
         let mut started = self.started.clone().lock_owned().await;
-        let launch = move || Engine::start_with(device, spec, options, setup).inspect(|it| started.push(it.clone()));
+        let launch = move || Engine::launch(device, spec, settings).inspect(|it| started.push(it.clone()));
         let engine = run_blocking(launch).await.map_err(failed)?;
         self.supervise(&engine, meta.id);
         engine.set_foreground(node.view.waiters().foreground(Need::Model(meta.id)));

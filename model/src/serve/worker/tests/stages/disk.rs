@@ -3,7 +3,6 @@
 use std::{fs, path::PathBuf};
 
 use coel_adapters::{Adapter, Lora, Target};
-use coel_weights::internal::mtp_tensors;
 use rand::seq::IndexedRandom;
 
 use super::*;
@@ -36,9 +35,14 @@ fn text(count: usize, salt: u32) -> Vec<u32> {
 }
 
 fn start_engine(model: &Checkpoint, layers: std::ops::Range<usize>) -> Engine {
-    let options = EngineOptions { kv_tokens: CONTEXT, page_tokens: 4, threads: 1, ..EngineOptions::default() };
-    let setup = EngineSetup::default().with_layers(layers);
-    let engine = Engine::start_with(Device::Cpu, model.spec().clone(), options, setup).unwrap();
+    let settings = EngineSettings {
+        layers: Some(layers),
+        kv_tokens: CONTEXT,
+        page_tokens: 4,
+        threads: 1,
+        ..EngineSettings::default()
+    };
+    let engine = Engine::launch(Device::Cpu, model.spec().clone(), settings).unwrap();
     block_on(engine.load_checkpoint(model)).unwrap();
     engine
 }
@@ -241,7 +245,7 @@ fn drafts_of_the_mtp_layer_are_the_same_after_a_restart() {
     let mut host = Host::new(&fixtures("mtp/qwen3_5-moe"), &[]);
     let [(cold, expected), (restored, drafts)] = [(); 2].map(|()| {
         host.restart(&[]);
-        block_on(host.engines[0].set_mtp(mtp_tensors(&host.model).cloned())).unwrap();
+        block_on(host.engines[0].set_mtp(host.model.mtp_tensors().cloned())).unwrap();
         let mut session = host.engines[0].open_session(CONTEXT).unwrap();
         let cached = block_on(session.advance(&text(95, 1), Want::Last)).unwrap().cached_tokens;
         (cached, block_on(session.propose(95, 9, 4)))
