@@ -362,6 +362,26 @@ fn core_code_does_not_read_the_released_views() {
 }
 
 #[test]
+fn core_code_does_not_use_the_released_options_or_the_flat_config() {
+    let options = ["EngineOptions", "EngineSetup", "LocalOptions", "Engine::start", "LocalModel::open_"];
+    let others = ["ModelConfig", ".config()", "meta.config", "submit_traced", "submit_with"];
+    // These hold a released field, lend a released type, or declare the released methods.
+    let holders = ["node/src/catalog/registry.rs", "model/src/serve/state.rs", "node/api/src/service/mod.rs"];
+    for (path, text) in ["model", "node"].into_iter().flat_map(sources) {
+        let name = relative(&path);
+        let is_client = name.contains("tests") || name.contains("examples");
+        if is_client || name.contains(COMPAT) || holders.contains(&name.as_str()) {
+            continue;
+        }
+        for line in code(&text).lines() {
+            let is_exempt = line.starts_with("pub use ") || line.contains("a ModelConfig cannot");
+            let found = options.iter().chain(&others).find(|released| line.contains(**released));
+            assert!(is_exempt || found.is_none(), "{name}: {line}");
+        }
+    }
+}
+
+#[test]
 fn workspace_members_match_the_listed_crates() {
     let manifest: Table = std::fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
     let members = manifest["workspace"]["members"].as_array().unwrap();
