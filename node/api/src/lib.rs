@@ -22,6 +22,6 @@ pub mod internal {
     pub use crate::service::encoders::{EmbedInput, EmbedRequest, Embeddings, ModelKind, capabilities};
     pub use crate::service::prompt_usage::PrefillProgress;
     pub use crate::service::route::api_url;
-    pub use crate::service::submitted::SubmittedRequest;
+    pub use crate::service::submitted::{RequestError, SubmittedRequest};
     pub use crate::service::tokenizing::Tokenizing;
 }

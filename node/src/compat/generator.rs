@@ -132,7 +132,7 @@ impl Service for Generator {
         request: GenerateRequest,
         options: SubmitOptions,
     ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        self.requests.submit(SubmittedRequest { request, options, images: Default::default() }, None).boxed()
+        self.requests.submit(SubmittedRequest { request, options, images: Default::default() }, None).err_into().boxed()
     }
 
     fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {

@@ -201,6 +201,6 @@ impl Deployment {
 
     /// Loads the model if necessary, and keeps it loaded until the hold is dropped.
     pub async fn hold(&self) -> Result<Hold, ServiceError> {
-        self.admitter.hold().await
+        Ok(self.admitter.hold().await?)
     }
 }

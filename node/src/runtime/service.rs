@@ -4,7 +4,7 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coel_api::internal::{EmbedRequest, Embeddings, ModelKind, SubmittedRequest, Tokenizing};
+use coel_api::internal::{EmbedRequest, Embeddings, ModelKind, RequestError, SubmittedRequest, Tokenizing};
 use coel_api::service::{
     AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull,
     PullRefusal, Readiness, Selected, Service, ServiceError, SubmitOptions, TracedAnswer,
@@ -75,11 +75,11 @@ impl NodeService {
 
     /// Runs `call` on the model named `asked`. If the call fails and a new version has replaced the model meanwhile,
     /// retries on the new version.
-    async fn call_current<T, F: Future<Output = Result<T, ServiceError>>>(
+    async fn call_current<T, E, F: Future<Output = Result<T, E>>>(
         &self,
         mut asked: String,
         call: impl Fn(String) -> F,
-    ) -> Result<T, ServiceError> {
+    ) -> Result<T, E> {
         loop {
             asked = self.redirected(&asked).unwrap_or(asked);
             match call(asked.clone()).await {
@@ -242,10 +242,10 @@ impl Service for NodeService {
 
     fn submit(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<mpsc::Receiver<Event>>, ServiceError>> {
         let submitted = SubmittedRequest { request, options: SubmitOptions::default(), images: ChatImages::default() };
-        self.generate(submitted).map_ok(|all| all.into_iter().map(|answer| answer.events).collect()).boxed()
+        self.generate(submitted).map_ok(|all| all.into_iter().map(|answer| answer.events).collect()).err_into().boxed()
     }
 
-    fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
+    fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, RequestError>> {
         self.call_current(submitted.request.model.clone(), move |model| {
             let mut submitted = submitted.clone();
             submitted.request.model = model;

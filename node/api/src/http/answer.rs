@@ -31,8 +31,8 @@ use super::thinking::set_history_switches;
 use super::truncation::truncate;
 use crate::service::callable::partition_tools;
 use crate::service::{
-    GenerateRequest, LOAD_SILENCE, ModelKind, ModelState, Prompt, PromptUsage, Readiness, ServiceError, SubmitOptions,
-    SubmittedRequest,
+    GenerateRequest, LOAD_SILENCE, ModelKind, ModelState, Prompt, PromptUsage, Readiness, RequestError, ServiceError,
+    SubmitOptions, SubmittedRequest,
 };
 
 /// How often a pending submission checks whether it is waiting for its model to load.
@@ -49,7 +49,7 @@ const IGNORED_LOGGED_MAX: usize = 256;
 const REPLY_TOKENS_MAX: usize = 2048;
 
 /// The outcome of [`submit`].
-type Submitted = Result<(Events, Accepted), ServiceError>;
+type Submitted = Result<(Events, Accepted), RequestError>;
 
 /// The API format of a request and its reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -96,7 +96,7 @@ impl Target {
         let found = catalog.find(asked).map_err(|unknown| {
             let error = app.service.import_progress(asked).map_or(unknown, ServiceError::NotReady);
             // The node's readiness describes another model. Setting `ready` keeps its progress out of the message.
-            refusal(&error, prompt_field, || Readiness { ready: true, ..app.service.readiness() })
+            refusal(&error.into(), prompt_field, || Readiness { ready: true, ..app.service.readiness() })
         })?;
         Ok(Self {
             name: asked.map_or_else(|| found.public_id(&catalog.models), str::to_owned),
@@ -110,6 +110,10 @@ impl Target {
 
     /// Maps a service error for this model to an HTTP error.
     pub fn refusal(&self, app: &App, error: &ServiceError) -> ApiError {
+        self.failure(app, &error.clone().into())
+    }
+
+    fn failure(&self, app: &App, error: &RequestError) -> ApiError {
         refusal(error, self.prompt_field, || {
             // The node's readiness describes the default model. For other models, set `ready` to keep its progress out
             // of the message.
@@ -221,7 +225,7 @@ pub(super) async fn respond(
     let submitted = await_submission(app, target, &mut submission, &mut turn, may_load_tower, silent_until).await;
     let source = match submitted {
         Some(submitted) => {
-            let (events, accepted) = submitted.map_err(refused)?;
+            let (events, accepted) = submitted.map_err(|error| target.failure(app, &error))?;
             reply.accept(accepted);
             // The prompt is tokenized, so release the memory reserved for the body.
             drop(turn);
@@ -237,7 +241,7 @@ pub(super) async fn respond(
     let to_api_error = {
         let app = app.clone();
         let target = target.clone();
-        move |error: &ServiceError| target.refusal(&app, error)
+        move |error: &RequestError| target.failure(&app, error)
     };
     stream::streamed(reply, source, framing, keepalive, to_api_error).await.map_err(refused)
 }
@@ -325,11 +329,11 @@ fn echo_text(prompt: Prompt, spell: &TokenBytes) -> String {
 }
 
 /// Awaits a service call, and fails if the server closes first.
-pub(super) async fn until_closing<T>(
+pub(super) async fn until_closing<T, E: From<ServiceError>>(
     app: &App,
-    waiting: impl Future<Output = Result<T, ServiceError>>,
-) -> Result<T, ServiceError> {
-    app.closing.run_until_cancelled(waiting).await.unwrap_or_else(|| Err(stream::shutting_down()))
+    waiting: impl Future<Output = Result<T, E>>,
+) -> Result<T, E> {
+    app.closing.run_until_cancelled(waiting).await.unwrap_or_else(|| Err(stream::shutting_down().into()))
 }
 
 /// Counts the tokens of a request's prompts, and returns the reply with `input_tokens` and `coel.ignored`.
@@ -450,8 +454,8 @@ pub(super) fn check_ignored(app: &App, ignored: &[Entry]) -> Result<(), ApiError
 }
 
 /// Maps a service error to an HTTP error, and logs it.
-fn refusal(error: &ServiceError, prompt_field: &str, readiness: impl FnOnce() -> Readiness) -> ApiError {
-    let refused = ApiError::from_service(error, prompt_field, readiness);
+fn refusal(error: &RequestError, prompt_field: &str, readiness: impl FnOnce() -> Readiness) -> ApiError {
+    let refused = ApiError::from_request(error, prompt_field, readiness);
     tracing::info!(status = refused.status.as_u16(), message = refused.message, "refused");
     refused
 }

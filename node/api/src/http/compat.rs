@@ -1,4 +1,5 @@
-//! The released parsers of request bodies, as adapters over those that the server uses.
+//! The released parsers of request bodies, as adapters over those that the server uses, and the reader of the released
+//! error for a node that is not ready.
 
 use coel_model::text::grammar::Form;
 use coel_model::text::sampling::SamplingPreferences;
@@ -8,8 +9,8 @@ use serde_json::{Map, Value};
 use super::error::ApiError;
 use super::request::Submission;
 use super::{anthropic, ignored, openai};
-use crate::service::Prompt;
 use crate::service::callable::{CALLABLE_TOOLS, partition_tools};
+use crate::service::{Prompt, Readiness};
 
 /// A parsed request in any dialect.
 #[derive(Debug, Clone)]
@@ -93,4 +94,12 @@ pub fn messages(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
 /// 400, naming the field at fault, or 404 for a reference.
 pub fn responses(body: &[u8], seed: u64) -> Result<Asked, ApiError> {
     super::responses::read_without_store(body, seed).map(to_released)
+}
+
+impl Readiness {
+    /// Whether the `message` of a `ServiceError::NotReady` includes this state's `Display` form. A service may build
+    /// the one from the other, and the released variant has no field that says so.
+    pub(crate) fn is_quoted_in(&self, message: &str) -> bool {
+        message.contains(&self.to_string())
+    }
 }

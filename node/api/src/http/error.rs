@@ -16,7 +16,7 @@ use coel_store::internal::Rounded;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::service::{Readiness, ServiceError};
+use crate::service::{Readiness, RequestError, ServiceError};
 
 /// Values of `Retry-After`, in seconds. A busy node frees a slot as soon as a completion ends, and a node that is not
 /// ready takes longer to get its weights. Missing experts take longest, because the mesh must first detect the dead
@@ -112,8 +112,9 @@ impl ApiError {
                 ..Self::refused(StatusCode::NOT_FOUND, message).code("model_not_found")
             },
             ServiceError::NotReady(_) => {
-                let message = with_progress(message, &readiness());
-                server(StatusCode::SERVICE_UNAVAILABLE, "not_ready", message).retry_after(RETRY_NOT_READY_S)
+                let readiness = readiness();
+                let cause = if readiness.is_quoted_in(&message) { String::new() } else { format!("{readiness}; ") };
+                Self::not_ready(with_progress(message, &cause, &readiness))
             }
             ServiceError::Busy(_) => Self::busy(message),
             ServiceError::MissingExperts(_) => {
@@ -121,6 +122,20 @@ impl ApiError {
             }
             ServiceError::Internal(_) => Self::internal(message),
         }
+    }
+
+    /// Like [`from_service`](Self::from_service), for a request that did not start.
+    pub(super) fn from_request(error: &RequestError, prompt: &str, readiness: impl FnOnce() -> Readiness) -> Self {
+        match error {
+            RequestError::NotReady(_) => Self::not_ready(with_progress(error.to_string(), "", &readiness())),
+            RequestError::Other(error) => Self::from_service(error, prompt, readiness),
+        }
+    }
+
+    fn not_ready(message: String) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message)
+            .code("not_ready")
+            .retry_after(RETRY_NOT_READY_S)
     }
 
     fn retry_after(self, seconds: u32) -> Self {
@@ -197,19 +212,17 @@ fn abridge(message: String) -> String {
     format!("{}…{}", &message[..head], &message[tail..])
 }
 
-/// Appends the node's loading progress to `message`: what the node is waiting for (unless the message already says so),
-/// the model's coverage in the mesh, and the bytes of weights held locally. Appends nothing if `readiness.ready` is
-/// set, as it is during a shutdown.
-fn with_progress(message: String, readiness: &Readiness) -> String {
+/// Appends a further `cause`, the model's coverage in the mesh, and the bytes of weights held locally to `message`.
+/// Appends nothing if `readiness.ready` is set, as it is during a shutdown.
+fn with_progress(message: String, cause: &str, readiness: &Readiness) -> String {
     if readiness.ready {
         return message;
     }
-    let waiting = if readiness.is_quoted_in(&message) { String::new() } else { format!("{readiness}; ") };
     let held = match readiness.bytes_assigned {
         0 => String::new(),
         assigned => format!(", {} of {} held here", Rounded::Nearest(readiness.bytes_held), Rounded::Nearest(assigned)),
     };
-    format!("{message} ({waiting}{:.0} % of the model ready in the mesh{held})", readiness.coverage * 100.0)
+    format!("{message} ({cause}{:.0} % of the model ready in the mesh{held})", readiness.coverage * 100.0)
 }
 
 impl IntoResponse for ApiError {

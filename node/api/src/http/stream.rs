@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use super::body::Held;
 use super::error::ApiError;
 use super::reply::{Accepted, Chunk, Reply};
-use crate::service::{Event, RouteUsage, ServiceError, TracedAnswer, Usage};
+use crate::service::{Event, RequestError, RouteUsage, ServiceError, TracedAnswer, Usage};
 
 /// Longest time that a stream's headers are held back for the first event, so that an early error gets its own HTTP
 /// status. After that, the headers are sent anyway, so that clients do not time out during a long prefill.
@@ -46,7 +46,7 @@ pub(super) enum Framing {
 /// The source of a stream's events.
 pub(super) enum Source {
     /// The request waits for its model to load. Dropping the future cancels it.
-    Waiting(BoxFuture<'static, Result<(Events, Accepted), ServiceError>>),
+    Waiting(BoxFuture<'static, Result<(Events, Accepted), RequestError>>),
     Running(Events),
 }
 
@@ -155,7 +155,7 @@ pub(super) async fn streamed(
     mut source: Source,
     framing: Framing,
     keepalive: Duration,
-    fault: impl Fn(&ServiceError) -> ApiError + Send + 'static,
+    fault: impl Fn(&RequestError) -> ApiError + Send + 'static,
 ) -> Result<Response, ServiceError> {
     if let Source::Running(events) = &mut source {
         match timeout(FIRST_EVENT, events.next()).await {
@@ -193,7 +193,7 @@ struct State<F> {
     fault: F,
 }
 
-impl<F: Fn(&ServiceError) -> ApiError> State<F> {
+impl<F: Fn(&RequestError) -> ApiError> State<F> {
     /// The next chunk, which is a heartbeat if nothing else is ready within `keepalive`. `None` after the last one.
     async fn next(&mut self) -> Option<Chunk> {
         let heartbeat_at = Instant::now() + self.keepalive;
@@ -234,13 +234,13 @@ impl<F: Fn(&ServiceError) -> ApiError> State<F> {
                         self.reply = None;
                     }
                 }
-                (_, Event::Failed(error)) => self.fail(&error),
+                (_, Event::Failed(error)) => self.fail(&error.into()),
             }
         }
     }
 
     /// Ends the stream with an error chunk.
-    fn fail(&mut self, error: &ServiceError) {
+    fn fail(&mut self, error: &RequestError) {
         if let Some(reply) = self.reply.take() {
             let error = (self.fault)(error);
             self.ready.push_back(reply.fault(&error));

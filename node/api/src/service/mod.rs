@@ -44,7 +44,7 @@ pub(crate) use prompt_usage::PrefillProgress;
 pub use prompt_usage::PromptUsage;
 pub use pull::{Pull, PullProgress, PullRefusal};
 pub use route::{NodeApi, RouteStage, RouteUsage, TracedAnswer};
-pub(crate) use submitted::SubmittedRequest;
+pub(crate) use submitted::{RequestError, SubmittedRequest};
 pub(crate) use tokenizing::Tokenizing;
 
 /// How long a streamed request waits for its model to load before the response starts with keep-alives. An error after
@@ -249,14 +249,6 @@ impl ModelInfo {
     }
 }
 
-impl Readiness {
-    /// Whether the `message` of a [`ServiceError::NotReady`] includes this state's `Display` form. A service may build
-    /// the one from the other, and the released variant has no field that says so.
-    pub(crate) fn is_quoted_in(&self, message: &str) -> bool {
-        message.contains(&self.to_string())
-    }
-}
-
 impl fmt::Display for Readiness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.problem, &self.waiting_for) {
@@ -413,8 +405,8 @@ pub trait Service: Send + Sync + 'static {
     /// # Errors
     /// Those of [`Self::submit`].
     #[doc(hidden)]
-    fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        self.submit_with_images(submitted.request, submitted.options, submitted.images)
+    fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, RequestError>> {
+        self.submit_with_images(submitted.request, submitted.options, submitted.images).err_into().boxed()
     }
 
     /// Runs a batch on an embedding model or a reranker, which is loaded if necessary. Dropping the future cancels it.

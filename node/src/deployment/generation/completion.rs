@@ -116,7 +116,7 @@ impl From<SequenceError> for End {
 async fn relay(again: Submission, events: &mpsc::Sender<Event>, route: &OnceLock<RouteUsage>) {
     let mut answer = match again.await {
         Ok(mut answers) => answers.remove(0),
-        Err(error) => return drop(events.send(Event::Failed(error)).await),
+        Err(error) => return drop(events.send(Event::Failed(error.into())).await),
     };
     while let Some(event) = answer.events.recv().await {
         if let Some(taken) = answer.route.get() {

@@ -34,6 +34,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use coel_api::internal::RequestError;
 use coel_api::internal::{Tokenizing, take_callable_names};
 use coel_api::service::{AdapterInfo, ModelInfo, Prompt, Selected, ServiceError, TracedAnswer, take_final_message};
 use coel_model::internal::{ChatImages, DraftModel};
@@ -70,7 +71,7 @@ const FILES_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Starts the completion with this index again on the model's new version. `None` if the model has not been replaced.
 pub(crate) type Resubmit = Arc<dyn Fn(usize) -> Option<Submission> + Send + Sync>;
-pub(crate) type Submission = BoxFuture<'static, Result<Vec<TracedAnswer>, ServiceError>>;
+pub(crate) type Submission = BoxFuture<'static, Result<Vec<TracedAnswer>, RequestError>>;
 
 /// Admits the requests for one model, and runs them.
 pub(crate) struct Requests {
@@ -257,7 +258,7 @@ impl Requests {
     }
 
     /// The model of this id or name, if it is the one that is served.
-    fn model(&self, asked: &str) -> Result<Arc<ModelMeta>, ServiceError> {
+    fn model(&self, asked: &str) -> Result<Arc<ModelMeta>, RequestError> {
         let state = self.node.view.mesh();
         if !self.node.view.is_member(&state) {
             return Err(self.not_ready());
@@ -269,13 +270,13 @@ impl Requests {
         let loaded = self.node.loaded.model().map(|model| model.meta.id);
         if let Some(served) = loaded.or(state.default).filter(|served| *served != named) {
             let served = state.registration(served).map_or("another model", |model| model.name.as_str());
-            return Err(ServiceError::NotReady(format!("the mesh serves '{served}' only")));
+            return Err(ServiceError::NotReady(format!("the mesh serves '{served}' only")).into());
         }
         self.node.view.model_meta(named).ok_or_else(|| self.not_ready())
     }
 
     /// The model that `asked` names, and the version of its adapter if it names one.
-    fn select(&self, asked: &str) -> Result<(Arc<ModelMeta>, Option<Arc<RequestAdapter>>), ServiceError> {
+    fn select(&self, asked: &str) -> Result<(Arc<ModelMeta>, Option<Arc<RequestAdapter>>), RequestError> {
         let models = self.models();
         let adapters = self.adapters();
         let Some(Selected { model, adapter: Some((name, version)), .. }) =
@@ -294,14 +295,17 @@ impl Requests {
         Some(Adapted::new(meta, &manifest).ok()?.meta)
     }
 
-    fn not_ready(&self) -> ServiceError {
+    fn not_ready(&self) -> RequestError {
         let obstacle = self.node.view.model().and_then(|model| self.node.view.why_not_loadable(model));
-        ServiceError::NotReady(obstacle.unwrap_or_else(|| self.node.readiness.now().to_string()))
+        match obstacle {
+            Some(obstacle) => ServiceError::NotReady(obstacle).into(),
+            None => RequestError::NotReady(self.node.readiness.now()),
+        }
     }
 
     /// Loads the model as a request would.
     pub async fn load(&self) -> Result<(), ServiceError> {
-        self.node.admitter.hold().await.map(drop)
+        Ok(self.node.admitter.hold().await.map(drop)?)
     }
 
     /// Completions that wait for a slot, plus sessions that wait for KV cache pages on this node.

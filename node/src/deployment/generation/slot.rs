@@ -66,7 +66,7 @@ impl Completion {
             self.events.reserve_many(events_max).await.map_err(|_| End::Cancelled)?;
         }
         if self.holds.is_none() {
-            let model = self.node.admitter.hold().await?;
+            let model = self.node.admitter.hold().await.map_err(|error| End::Failed(error.into()))?;
             let open_length = self.is_open_ended.then_some(sequence.tokens().len());
             self.holds = Some(Holds::new(model, &self.node.loaded, sequence.tokens_max(), open_length));
         }

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use coel_api::internal::SubmittedRequest;
 use coel_api::internal::take_callable_names;
+use coel_api::internal::{RequestError, SubmittedRequest};
 use coel_api::service::{
     GenerateRequest, Prompt, PromptUsage, ServiceError, SubmitOptions, TracedAnswer, Usage, take_prefill,
 };
@@ -94,7 +94,7 @@ impl Requests {
         &self,
         submitted: SubmittedRequest,
         resubmit: Option<Resubmit>,
-    ) -> Result<Vec<TracedAnswer>, ServiceError> {
+    ) -> Result<Vec<TracedAnswer>, RequestError> {
         let SubmittedRequest { mut request, options, images } = submitted;
         let retiring = || ServiceError::NotReady("this node is leaving the mesh; ask another one".into());
         let answering = self.node.answers.begin().ok_or_else(retiring)?;

@@ -75,7 +75,7 @@ impl Deployments {
                 self.wish(id, Wish::Load).await?;
             }
         }
-        deployment.admitter.wait().await.map(drop).map_err(ActionError::Service)
+        deployment.admitter.wait().await.map(drop).map_err(|error| ActionError::Service(error.into()))
     }
 
     /// Unpins and unloads a model once its requests have ended, and waits until its memory on this node is free.

@@ -5,13 +5,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coel_api::internal::RequestError;
 use coel_api::service::ServiceError;
 use coel_placement::internal::{adopt_load, is_starved, requeue};
 use coel_store::{ModelId, NodeId, Resident, Wish};
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
-use super::waiting::{Observed, WaitTimers};
+use super::waiting::{Cause, Observed, WaitTimers};
 use crate::base::lifecycle::Lifecycle;
 use crate::base::system::run_blocking;
 use crate::deployment::readiness::ReadinessView;
@@ -221,25 +222,25 @@ impl Admitter {
     }
 
     /// Holds the model for a request on this node, after waiting for it if necessary.
-    pub async fn hold(&self) -> Result<Hold, ServiceError> {
+    pub async fn hold(&self) -> Result<Hold, RequestError> {
         match self.try_hold() {
             Some(hold) => Ok(hold),
-            None if self.is_store_only() => Err(ServiceError::NotReady(self.0.readiness.now().to_string())),
+            None if self.is_store_only() => Err(RequestError::NotReady(self.0.readiness.now())),
             None => self.wait().await,
         }
     }
 
     /// Waits until the model is ready, and holds it. The wait counts as demand, which makes the planner load the model.
-    pub async fn wait(&self) -> Result<Hold, ServiceError> {
+    pub async fn wait(&self) -> Result<Hold, RequestError> {
         let Some(model) = self.0.model else {
-            return Err(ServiceError::NotReady(self.0.readiness.now().to_string()));
+            return Err(RequestError::NotReady(self.0.readiness.now()));
         };
         if self.view().mesh().is_embedder(model) {
             let name = self.view().mesh().record(model).registration.name.clone();
             let message = format!("'{name}' is an embedding model or a reranker, and does not generate text");
-            return Err(ServiceError::Invalid { param: Some("model"), message });
+            return Err(ServiceError::Invalid { param: Some("model"), message }.into());
         }
-        let gone_error = self.gone_error(model);
+        let gone_error = self.gone_error(model).into();
         let arrived = self.with(|state| if state.is_removing { None } else { Some(state.admission.arrive()) });
         let Some(ticket) = arrived else { return Err(gone_error) };
         let hold = Hold { admitter: self.clone(), ticket: Some(ticket) };
@@ -272,7 +273,7 @@ impl Admitter {
                 _ = changes.changed() => {}
                 () = sleep(POLL) => {}
                 () = self.0.lifecycle.stopping().cancelled() => {
-                    return Err(ServiceError::NotReady("this node is stopping; ask another one".into()));
+                    return Err(ServiceError::NotReady("this node is stopping; ask another one".into()).into());
                 }
             }
         }
@@ -320,10 +321,9 @@ impl Admitter {
                 awaited.any(|(_, it)| it.requests_running > 0 || it.requests_waiting > 0)
             };
             return Observed {
-                status: "the leader has not loaded it".into(),
                 progress: state.revision,
                 is_behind_requests: state.residency().iter().any(has_requests),
-                blocked: no_quorum.map(|why| format!("the model cannot be loaded now: {why}")),
+                blocked: no_quorum.map(|why| Cause::Elsewhere(format!("the model cannot be loaded now: {why}"))),
                 is_refusal_final: !is_member_down,
                 ..Observed::default()
             };
@@ -355,9 +355,12 @@ impl Admitter {
         let bytes_held = members.values().map(|member| member.bytes_held).fold(readiness.bytes_held, u64::wrapping_add);
         Observed {
             is_behind_requests: problem.is_none() && waits_for_memory,
-            blocked: is_stuck.then(|| readiness.to_string()).or(blocking_problem),
+            blocked: is_stuck.then(|| Cause::Own(readiness.clone())).or(blocking_problem.map(Cause::Elsewhere)),
             is_troubled: problem.is_some() || no_quorum.is_some() || is_member_down,
-            status: problem.unwrap_or_else(|| readiness.to_string()),
+            status: match problem {
+                Some(problem) if readiness.problem.is_none() => Cause::Elsewhere(problem),
+                _ => Cause::Own(readiness),
+            },
             progress: bytes_held.wrapping_add(work_progress),
             ..Observed::default()
         }

@@ -2,9 +2,11 @@
 //!
 //! A load has no deadline, since it may include a download of any size. Only the time without progress counts.
 
+use std::fmt;
 use std::time::{Duration, Instant};
 
-use coel_api::service::{LOAD_SILENCE, ServiceError};
+use coel_api::internal::RequestError;
+use coel_api::service::{LOAD_SILENCE, Readiness, ServiceError};
 
 /// The timeout without progress while there is a known problem. It must exceed the 30 s that the leader waits, at each
 /// load, before it plans around an absent host.
@@ -16,11 +18,43 @@ const REFUSAL_GRACE: Duration = Duration::from_secs(LOAD_SILENCE.as_secs() / 2);
 /// The timeout without progress while there is no known problem.
 const STALLED_MAX: Duration = Duration::from_secs(600);
 
+/// What a request waits for.
+#[derive(Debug, Clone)]
+pub(super) enum Cause {
+    /// This node's own state.
+    Own(Readiness),
+    /// The state of the leader or of a peer.
+    Elsewhere(String),
+}
+
+impl Default for Cause {
+    fn default() -> Self {
+        Self::Elsewhere("the leader has not loaded it".into())
+    }
+}
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Own(readiness) => readiness.fmt(f),
+            Self::Elsewhere(why) => f.write_str(why),
+        }
+    }
+}
+
+impl From<Cause> for RequestError {
+    fn from(cause: Cause) -> Self {
+        match cause {
+            Cause::Own(readiness) => Self::NotReady(readiness),
+            Cause::Elsewhere(why) => ServiceError::NotReady(why).into(),
+        }
+    }
+}
+
 /// The state of a load, as seen by a waiting request.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Observed {
-    /// A description of what the request waits for.
-    pub status: String,
+    pub status: Cause,
     /// Changes whenever the load advances.
     pub progress: u64,
     /// The load waits for running requests, which may take arbitrarily long.
@@ -28,7 +62,7 @@ pub(super) struct Observed {
     /// The load has a problem, or a member is down.
     pub is_troubled: bool,
     /// Why the load cannot advance: there is no quorum, or all of its remaining work keeps failing.
-    pub blocked: Option<String>,
+    pub blocked: Option<Cause>,
     /// Why the live members cannot hold or obtain the model.
     pub unloadable: Option<String>,
     /// The model is not loaded and no member is down, so a retry would fail with the same `unloadable` reason.
@@ -46,13 +80,16 @@ pub(super) struct WaitTimers {
 
 impl WaitTimers {
     /// Returns an error once the request should stop waiting.
-    pub fn check(&mut self, observed: Observed, now: Instant) -> Result<(), ServiceError> {
+    pub fn check(&mut self, observed: Observed, now: Instant) -> Result<(), RequestError> {
         let Observed { status, progress, is_behind_requests, is_troubled, blocked, unloadable, is_refusal_final } =
             observed;
         let refusal = match (unloadable, blocked) {
-            (Some(message), _) if is_refusal_final => Some(ServiceError::Invalid { param: Some("model"), message }),
-            (Some(why), Some(more)) => Some(ServiceError::NotReady(format!("{why}. Also: {more}"))),
-            (Some(why), None) | (None, Some(why)) => Some(ServiceError::NotReady(why)),
+            (Some(message), _) if is_refusal_final => {
+                Some(ServiceError::Invalid { param: Some("model"), message }.into())
+            }
+            (Some(why), Some(more)) => Some(ServiceError::NotReady(format!("{why}. Also: {more}")).into()),
+            (Some(why), None) => Some(ServiceError::NotReady(why).into()),
+            (None, Some(cause)) => Some(RequestError::from(cause)),
             (None, None) => None,
         };
         self.refused_since = refusal.is_some().then(|| self.refused_since.unwrap_or(now));
@@ -69,7 +106,7 @@ impl WaitTimers {
             Some(since) => now - since.max(advanced_at) >= TROUBLED_MAX,
             None => now - advanced_at >= STALLED_MAX,
         };
-        if is_over { Err(ServiceError::NotReady(status)) } else { Ok(()) }
+        if is_over { Err(status.into()) } else { Ok(()) }
     }
 }
 
@@ -80,11 +117,11 @@ mod tests {
     /// The second at which the request fails, within an hour.
     fn fails_at(observe: impl Fn(u64) -> Observed) -> Option<(u64, ServiceError)> {
         let (mut timers, start) = (WaitTimers::default(), Instant::now());
-        (0..3600).find_map(|s| Some((s, timers.check(observe(s), start + Duration::from_secs(s)).err()?)))
+        (0..3600).find_map(|s| Some((s, timers.check(observe(s), start + Duration::from_secs(s)).err()?.into())))
     }
 
     fn seen() -> Observed {
-        Observed { status: "loading".into(), ..Observed::default() }
+        Observed { status: Cause::Elsewhere("loading".into()), ..Observed::default() }
     }
 
     #[test]
@@ -110,7 +147,8 @@ mod tests {
         let message = String::from("too large");
         assert_eq!(too_large(false), Some((2, ServiceError::NotReady(message.clone()))));
         assert_eq!(too_large(true), Some((2, ServiceError::Invalid { param: Some("model"), message })));
-        let no_quorum = fails_at(|s| Observed { blocked: (s > 3).then(|| "no quorum".into()), ..seen() });
+        let no_quorum =
+            fails_at(|s| Observed { blocked: (s > 3).then(|| Cause::Elsewhere("no quorum".into())), ..seen() });
         assert!(matches!(no_quorum, Some((6, ServiceError::NotReady(why))) if why.ends_with("no quorum")));
     }
 
@@ -118,6 +156,6 @@ mod tests {
     fn briefly_stale_pin_or_quorum_state_fails_no_request() {
         let at_times = |s: u64| (s % 10 < 2).then(|| "outdated".to_owned());
         assert_eq!(fails_at(|s| Observed { unloadable: at_times(s), progress: s, ..seen() }), None);
-        assert_eq!(fails_at(|s| Observed { blocked: at_times(s), progress: s, ..seen() }), None);
+        assert_eq!(fails_at(|s| Observed { blocked: at_times(s).map(Cause::Elsewhere), progress: s, ..seen() }), None);
     }
 }

@@ -179,6 +179,22 @@ async fn errors_before_the_first_token_have_their_status() {
     }
 }
 
+#[test]
+fn a_refusal_for_the_nodes_readiness_names_it_once_although_the_load_advances() {
+    let loading = |held: u64| Readiness {
+        ready: false,
+        waiting_for: Some(format!("loading weights: {held} of 8")),
+        problem: None,
+        coverage: 0.5,
+        bytes_assigned: 0,
+        bytes_held: 0,
+    };
+    let error = crate::service::RequestError::NotReady(loading(3));
+    let refused = crate::http::error::ApiError::from_request(&error, "messages", || loading(4));
+    assert_eq!(refused.message, "not serving: loading weights: 3 of 8 (50 % of the model ready in the mesh)");
+    assert_eq!((refused.status.as_u16(), refused.code, refused.retry_after_s), (503, Some("not_ready"), Some(2)));
+}
+
 #[tokio::test]
 async fn not_ready_reports_progress() {
     let waiting = Readiness {
