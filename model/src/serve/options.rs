@@ -7,6 +7,7 @@ use coel_kernels::kv::KvPrecision;
 
 use super::setup::ExecutorKind;
 use crate::{
+    lossy::LossySettings,
     nn::batch::CHUNK_ROWS,
     offload::{disk::READERS, predict::Predictor, trained::PredictorMode},
     system::guest::Yields,
@@ -46,6 +47,8 @@ pub struct EngineSettings {
     pub predictor: PredictorMode,
     /// How the next layer's experts are predicted without training.
     pub lookahead: Predictor,
+    /// Token fusion and pruning in calls to remote experts, which the expert source resolves for each link.
+    pub lossy: LossySettings,
     /// Predicts for all rows and measures recall, even without disk offload.
     pub measure_recall: bool,
 }
@@ -67,6 +70,7 @@ impl Default for EngineSettings {
             readers: READERS,
             predictor: PredictorMode::Lookahead,
             lookahead: Predictor::default(),
+            lossy: LossySettings::default(),
             measure_recall: false,
         }
     }

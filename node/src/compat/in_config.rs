@@ -8,7 +8,6 @@ use coel_api::http;
 use coel_gossip::Multiaddr;
 use coel_model::internal::Yields;
 use coel_model::kernels::kv::KvPrecision;
-use coel_model::lossy::LossySettings;
 use coel_model::nn::rounding::WireMode;
 use coel_model::serve::device::Device;
 use coel_store::Bounds;
@@ -259,7 +258,6 @@ impl From<Config> for NodeConfig {
             train_memory_bytes: None,
             split: None,
             kl_budget: None,
-            lossy: LossySettings::default(),
             gate_kl: None,
             speculates: true,
             draft_source: None,

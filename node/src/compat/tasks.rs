@@ -68,13 +68,12 @@ pub async fn host_model(node: HostingHandles) {
     let request =
         Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: false, devices: 1 };
     let source = node.remote_experts.clone();
-    let source_for = Box::new(move |_| source.clone());
     let settings = Settings {
         request,
         engine,
         devices: vec![device],
         split: None,
-        source_for,
+        source_for: Box::new(move |_| source.clone()),
         loads_mtp: false,
         broker: Broker::new(vec![limits]),
         caches: None,

@@ -7,7 +7,7 @@ use clap::{ArgAction, Args};
 use coel_gossip::Multiaddr;
 use coel_model::internal::{EngineSettings, threads_or_default};
 use coel_model::kernels::kv::KvPrecision;
-use coel_model::lossy::{Fuse, Prune};
+use coel_model::lossy::{Fuse, LossySettings, Prune};
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::KlBudget;
 use coel_model::offload::trained::PredictorMode;
@@ -291,6 +291,7 @@ impl Flags {
             threads: threads_or_default(self.threads.unwrap_or(0)),
             yields: self.priority.map(Priority::yields).unwrap_or_default(),
             predictor: self.predictor.unwrap_or(defaults.predictor),
+            lossy: LossySettings::new(self.fuse, self.prune),
             ..defaults
         }
     }

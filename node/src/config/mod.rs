@@ -25,7 +25,6 @@ use clap::builder::{OsStr, Resettable};
 use coel_gossip::Multiaddr;
 use coel_gossip::status::Policy;
 use coel_model::internal::{DraftModel, EngineSettings, Yields};
-use coel_model::lossy::LossySettings;
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::KlBudget;
 use coel_model::serve::device::Device;
@@ -166,8 +165,6 @@ pub(crate) struct NodeConfig {
     /// The `--split` given at this start, which replaces the mesh's setting.
     pub split: Option<Split>,
     pub kl_budget: Option<KlBudget>,
-    /// `--fuse` and `--prune`.
-    pub lossy: LossySettings,
     /// `--gate-kl`, if it is on.
     pub gate_kl: Option<f64>,
     pub speculates: bool,
@@ -273,7 +270,6 @@ impl Flags {
             train_memory_bytes: args.train_memory.map(|size| size.0),
             split: args.split,
             kl_budget: None,
-            lossy: LossySettings::new(args.fuse, args.prune),
             gate_kl: args.gate_kl.map(|budget| f64::from(budget.nats())).filter(|nats| *nats > 0.0),
             speculates,
             draft_source: args.draft.filter(|_| speculates && !args.store_only),
@@ -383,7 +379,7 @@ impl NodeConfig {
 
     /// Whether the node rounds activations, or lets a model's calibration choose how to reduce them.
     pub(crate) fn needs_wire_costs(&self) -> bool {
-        self.kl_budget.is_some() || self.quality != WireMode::EXACT || self.lossy.is_auto(self.quality.into())
+        self.kl_budget.is_some() || self.quality != WireMode::EXACT || self.engine.lossy.is_auto(self.quality.into())
     }
 
     /// Whether the node gives up experts while other programs load the machine.

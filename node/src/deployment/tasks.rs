@@ -65,7 +65,7 @@ impl Deployment {
             devices: config.devices().to_vec(),
             split: config.split,
             loads_mtp: config.speculates,
-            source_for: Box::new(move |layers| Arc::new(caller.for_layers(layers))),
+            source_for: Box::new(move |engine| Arc::new(caller.for_engine(engine))),
             broker: self.wiring.broker.clone(),
             caches: Some(Caches { view: self.view.unscoped(), data: config.data.clone() }),
         };

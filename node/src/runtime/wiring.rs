@@ -296,7 +296,6 @@ fn mesh_view(node: &Node, offer: &OwnOffer, registry: &ModelRegistry) -> MeshVie
     let Node { config, gossip, log, cache, .. } = node;
     let view = MeshView::new(log.clone(), gossip.clone(), offer.clone(), registry.clone())
         .with_kl_budget(config.kl_budget())
-        .with_lossy(config.lossy)
         .with_prompt_cache(cache.clone())
         .with_key_uses(KeyUses::load(&config.data, config.requires_key))
         .with_unregistered(&config.data);

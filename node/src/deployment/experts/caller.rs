@@ -11,8 +11,9 @@ use coel_calls::internal::{CallSetup, Home, HomeNode, LiveHosts, Paging, live_ho
 use coel_gossip::{PeerId, PeerView};
 use coel_model::gate::ExpertCosts;
 use coel_model::internal::{RemoteExperts, Tolerance};
-use coel_model::lossy::Reduction;
+use coel_model::lossy::{LossySettings, Reduction};
 use coel_model::nn::rounding::{WireMode, WirePrecision};
+use coel_model::serve::engine::Engine;
 use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource};
 use coel_model::weights::config::{LayerSpec, ModelSpec};
 use coel_placement::internal::DISK_BYTES_S;
@@ -57,6 +58,7 @@ pub struct Caller {
 struct CallerNode {
     handles: Arc<CallerHandles>,
     arrangement: KnownArrangement,
+    lossy: LossySettings,
 }
 
 impl Caller {
@@ -66,18 +68,18 @@ impl Caller {
     /// Outside of a tokio runtime.
     pub fn new(handles: CallerHandles) -> Self {
         let home = Home::new(handles.view.gossip().clone(), handles.metrics.clone());
-        Self::with_home(home, Arc::new(handles), 0..usize::MAX)
+        Self::with_home(home, Arc::new(handles), 0..usize::MAX, LossySettings::default())
     }
 
-    /// A caller for an engine that runs only `layers`. It shares this caller's host table, but has its own
+    /// A caller for the layers of one engine. It shares this caller's host table, but has its own
     /// [`Arrangement`], so that the engine's prefix cache stays valid when experts of other layers move.
-    pub(crate) fn for_layers(&self, layers: Range<usize>) -> Self {
-        Self::with_home(self.home.clone(), self.node.handles.clone(), layers)
+    pub(crate) fn for_engine(&self, engine: &Engine) -> Self {
+        Self::with_home(self.home.clone(), self.node.handles.clone(), engine.layers(), engine.settings().lossy)
     }
 
-    fn with_home(home: Home, handles: Arc<CallerHandles>, layers: Range<usize>) -> Self {
+    fn with_home(home: Home, handles: Arc<CallerHandles>, layers: Range<usize>, lossy: LossySettings) -> Self {
         let arrangement = KnownArrangement::new(handles.view.node(), layers, &handles.view.mesh());
-        Self { home, node: Arc::new(CallerNode { handles, arrangement }), live: Memo::default() }
+        Self { home, node: Arc::new(CallerNode { handles, arrangement, lossy }), live: Memo::default() }
     }
 
     fn view(&self) -> &MeshView {
@@ -89,7 +91,7 @@ impl Caller {
     }
 
     fn reductions(&self) -> [Reduction; 2] {
-        self.view().resolve_lossy(self.node.handles.wire)
+        self.view().resolve_lossy(self.node.lossy, self.node.handles.wire)
     }
 
     /// The latency of one row for each expert, estimated from its hosts' round trips, measured speed and gossiped load.
@@ -206,7 +208,7 @@ impl HomeNode for CallerNode {
             nesting: model.meta.sizes.rungs().nesting(),
             engine: model.engine,
             wire: view.resolve_wire(*wire),
-            reductions: view.resolve_lossy(*wire),
+            reductions: view.resolve_lossy(self.lossy, *wire),
             mesh: watch_replicas(view, &loaded, layer, experts),
             guard: Box::new(loaded),
         })

@@ -200,7 +200,8 @@ impl Completion {
     /// Whether a local session's rows depend on this node's gate, fusion or pruning. If so, no peer has cached the same
     /// rows.
     fn has_own_rows(&self) -> bool {
-        let [_, on_slow_links] = self.node.view.resolve_lossy(self.node.quality);
+        let lossy = self.node.loaded.whole().map(|model| model.engine.settings().lossy).unwrap_or_default();
+        let [_, on_slow_links] = self.node.view.resolve_lossy(lossy, self.node.quality);
         self.gate.is_some() || self.node.gate_biased || on_slow_links != Reduction::OFF
     }
 

@@ -34,8 +34,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use coel_api::internal::RequestError;
-use coel_api::internal::{Tokenizing, take_callable_names};
+use coel_api::internal::{RequestError, Tokenizing, take_callable_names};
 use coel_api::service::{AdapterInfo, ModelInfo, Prompt, Selected, ServiceError, TracedAnswer, take_final_message};
 use coel_model::internal::{ChatImages, DraftModel};
 use coel_model::nn::rounding::WireMode;

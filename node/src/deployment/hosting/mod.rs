@@ -45,12 +45,12 @@ pub mod steps;
 mod storing;
 mod tasks;
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use coel_model::internal::EngineSettings;
 use coel_model::serve::device::Device;
+use coel_model::serve::engine::Engine;
 use coel_model::serve::expert_source::ExpertSource;
 use coel_store::internal::Rounded;
 use coel_store::{BlobId, Blobs, Split};
@@ -129,8 +129,8 @@ pub struct HostingHandles {
     pub rows_max: fn(usize, usize) -> usize,
 }
 
-/// The source of remote experts for an engine that runs these layers.
-pub(crate) type SourceFor = Box<dyn Fn(Range<usize>) -> Arc<dyn ExpertSource> + Send + Sync>;
+/// The source of remote experts for an engine.
+pub(crate) type SourceFor = Box<dyn Fn(&Engine) -> Arc<dyn ExpertSource> + Send + Sync>;
 
 /// Hosting's configuration besides its [`HostingHandles`].
 pub(crate) struct Settings {

@@ -73,7 +73,6 @@ pub struct MeshView {
     reports: Arc<Mutex<BTreeMap<Option<ModelId>, Reports>>>,
     is_placement_held: Arc<AtomicBool>,
     kl_budget: Option<KlBudget>,
-    lossy: LossySettings,
     waiters: Waiters,
     serving: ServingSignal,
     prompt_cache: PromptCache,
@@ -99,7 +98,6 @@ impl MeshView {
             reports,
             is_placement_held,
             kl_budget: None,
-            lossy: LossySettings::default(),
             waiters: Waiters::default(),
             serving: ServingSignal::default(),
             prompt_cache: PromptCache::default(),
@@ -112,11 +110,6 @@ impl MeshView {
     /// Sets the KL budget of `--wire auto`.
     pub(crate) fn with_kl_budget(self, kl_budget: Option<KlBudget>) -> Self {
         Self { kl_budget, ..self }
-    }
-
-    /// Sets `--fuse` and `--prune`.
-    pub(crate) fn with_lossy(self, lossy: LossySettings) -> Self {
-        Self { lossy, ..self }
     }
 
     pub(crate) fn with_prompt_cache(self, prompt_cache: PromptCache) -> Self {
@@ -481,14 +474,14 @@ impl MeshView {
     }
 
     /// The fusion and pruning settings, as `[on any link, on a slow link]`.
-    pub(crate) fn resolve_lossy(&self, mode: WireMode) -> [Reduction; 2] {
+    pub(crate) fn resolve_lossy(&self, lossy: LossySettings, mode: WireMode) -> [Reduction; 2] {
         let wire = self.kl_budget.map_or(mode.into(), Into::into);
         let calibration = || {
             let id = self.mesh().default?;
             self.wire_costs().zip(LossyCosts::from_map(&self.mesh().record(id).details.wire_kl))
         };
-        let costs = self.lossy.is_auto(wire).then(calibration).flatten();
-        [self.lossy.fixed(), self.lossy.resolve(wire, costs.as_ref().map(|(wire, lossy)| (wire, lossy)))]
+        let costs = lossy.is_auto(wire).then(calibration).flatten();
+        [lossy.fixed(), lossy.resolve(wire, costs.as_ref().map(|(wire, costs)| (wire, costs)))]
     }
 
     /// The homes' reports that this node has collected for the view's model.

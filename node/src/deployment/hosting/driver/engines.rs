@@ -153,7 +153,7 @@ impl Driver {
         self.supervise(&engine, meta.id);
         engine.set_foreground(node.view.waiters().foreground(Need::Model(meta.id)));
         node.offer.set_kernels(index, coel_model::internal::kernels_name(engine.class()));
-        engine.set_source((self.settings.source_for)(role.layers(sizes.spec())));
+        engine.set_source((self.settings.source_for)(&engine));
         engine.set_prompt_cache(node.view.prompt_cache().model(meta.id.0)).await.map_err(failed)?;
         let model = Hosted { device: index, role, meta, sizes, engine, trunk };
         self.waiting.send_modify(|waiting| waiting.push(model.clone()));
