@@ -2,12 +2,12 @@
 
 pub use crate::base::median::{median, upper_median};
 pub use crate::catalog::inventory::leaving::last_copies;
+pub use crate::compat::requests::add_model;
 pub use crate::control::handover::{Takeover, has_same_weights};
 pub use crate::control::models::{await_model, locate_model};
 pub use crate::control::stored::{StoredModel, StoredPart};
 pub use crate::deployment::encoders::wire::{encoder_calls, is_encoder_call};
 pub use crate::deployment::stages::prefixes::is_prefix_message;
-use crate::import::Until;
 pub use crate::import::ahead::{decode_ahead, wait_for_slow_peers};
 pub use crate::import::reuse::reuse_calibrations;
 pub use crate::mesh::admission::verifier::{Signature as InviteSignature, invite_verifier};
@@ -17,15 +17,9 @@ pub use coel_api::internal::set_history_switches;
 pub use coel_base::internal::{shell_path, shell_word};
 pub use coel_calls::internal::plant_wrong_sums;
 
-/// Sends an import or a pull request. With `serve_first`, returns before any part is sliced or calibrated.
-pub async fn add_model(
-    data: &std::path::Path,
-    request: &crate::control::Request,
-    serve_first: bool,
-    progress: &mut (dyn FnMut(&str, u64, u64) + Send),
-) -> Result<coel_api::service::ModelInfo, crate::control::ControlError> {
-    let until = if serve_first { Until::Exact } else { Until::Complete };
-    crate::control::ask_to_add(data, request, &[], until.into(), progress).await
+/// Whether `line` decodes as a control request, for the fuzzer.
+pub fn is_control_request(line: &[u8]) -> bool {
+    serde_json::from_slice::<crate::control::request::RequestLine>(line).is_ok()
 }
 
 /// The logic that decides which weights stay on disk, for the simulator.

@@ -40,7 +40,7 @@ use crate::base::workers::spawn_for_clients;
 use crate::base::{beat, test_variables};
 pub use crate::compat::in_runtime::*;
 use crate::config::{Limits, NodeConfig, Size, TlsFiles};
-use crate::control::{Listener, NodeFile, commands};
+use crate::control::{Listener, NodeFile, dispatch};
 use crate::deployment::hosting::Broker;
 use crate::deployment::hosting::broker::Devices;
 use crate::deployment::hosting::budget::Request;
@@ -537,7 +537,7 @@ async fn supervise(node: &Node, running: &mut Running, control: &mut Listener, s
                 let handles = running.commands.clone();
                 let models = Some(running.deployments.clone());
                 let training = Some(running.training.clone());
-                spawn_for_clients(commands::converse_with(conversation, handles, models, training));
+                spawn_for_clients(dispatch::converse_with(conversation, handles, models, training));
             }
             Some(why) = running.tasks.next_end() => lifecycle.fail(why),
         }

@@ -25,7 +25,6 @@ use coel_model::weights::gguf::{self, Metadata, TensorType, Writer};
 use coel_model::weights::matrix::DType;
 use coel_model::weights::packed::Encoding;
 use coel_model::weights::tensors::Tensors;
-use coel_node::control::Request;
 use coel_node::dashboard::stats::NodeStats;
 use coel_node::experts::wire as experts;
 use coel_node::http::{anthropic, openai, responses};
@@ -127,7 +126,7 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "facts", accepts: is_cbor::<Facts>, samples: || vec![cbor_of(&Facts::default())] },
     Decoder { name: "report", accepts: is_cbor::<HomeReport>, samples: || vec![cbor_of(&HomeReport::default())] },
     Decoder { name: "stats", accepts: is_cbor::<NodeStats>, samples: || vec![cbor_of(&NodeStats::default())] },
-    Decoder { name: "control-request", accepts: is_control_request, samples: control_requests },
+    Decoder { name: "control-request", accepts: coel_node::internal::is_control_request, samples: control_requests },
     Decoder { name: "http-chat", accepts: |body| openai::chat(body, 1).is_ok(), samples: chats },
     Decoder { name: "http-completion", accepts: |body| openai::completion(body, 1).is_ok(), samples: completions },
     Decoder { name: "http-response", accepts: |body| responses::responses(body, 1).is_ok(), samples: response_bodies },
@@ -419,15 +418,8 @@ fn selections() -> Vec<Vec<u8>> {
     vec![cbor_of(&Selection::These { experts: vec![ExpertId::new(1, 2)], layers: vec![3] })]
 }
 
-fn is_control_request(line: &[u8]) -> bool {
-    serde_json::from_slice::<Request>(line).is_ok()
-        || serde_json::from_slice::<coel_node::control::settings::SettingsRequest>(line).is_ok()
-}
-
 fn control_requests() -> Vec<Vec<u8>> {
-    [Request::Status, Request::Invite { uses: 1, ttl_s: 60 }]
-        .map(|request| serde_json::to_vec(&request).expect("plain data"))
-        .into()
+    texts(&Vec::from_iter(include_str!("../../node/src/control/released_requests.jsonl").lines()))
 }
 
 fn texts(texts: &[&str]) -> Vec<Vec<u8>> {

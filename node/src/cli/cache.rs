@@ -9,8 +9,8 @@ use coel_store::Log;
 use super::console::{note, single_line};
 use super::{ClientArgs, Failure, print};
 use crate::config::{Size, stored_formats};
-use crate::control::ControlError;
-use crate::control::cache::{CacheListing, CacheRequest, NodeCache};
+use crate::control::cache::{CacheListing, NodeCache};
+use crate::control::{ControlError, ControlRequest, Scope};
 use crate::mesh::prompt_cache::clear_folder;
 use crate::runtime;
 
@@ -33,13 +33,14 @@ pub(super) enum Cache {
 
 impl Cache {
     pub(super) async fn run(self) -> Result<(), Failure> {
+        let clears = matches!(self, Self::Clear { .. });
         let (request, client) = match self {
-            Self::Ls { client } => (CacheRequest::List, client),
-            Self::Clear { client } => (CacheRequest::Clear, client),
+            Self::Ls { client } => (ControlRequest::CacheList, client),
+            Self::Clear { client } => (ControlRequest::CacheClear, client),
         };
         let data = &client.data.dir;
-        let listing = match request.ask(data).await {
-            Err(ControlError::NotRunning(_)) if request == CacheRequest::Clear && runtime::had_mesh(data) => {
+        let listing = match Scope::from(data.as_path()).ask(request).await {
+            Err(ControlError::NotRunning(_)) if clears && runtime::had_mesh(data) => {
                 clear_stopped(data).await?;
                 CacheListing::default()
             }
@@ -47,14 +48,13 @@ impl Cache {
         };
         if client.output.json {
             print::json(&listing)?;
-        } else if request == CacheRequest::List {
+        } else if !clears {
             list(&mut io::stdout(), &listing.nodes)?;
         } else if !listing.nodes.is_empty() {
             let names = Vec::from_iter(listing.nodes.iter().map(|node| node.name.as_str())).join(", ");
             note(format_args!("Cleared the prompt cache on {}.", single_line(&names)));
         }
-        let outlook =
-            if request == CacheRequest::Clear { "; if it has a cache, it clears it when it returns" } else { "" };
+        let outlook = if clears { "; if it has a cache, it clears it when it returns" } else { "" };
         for name in &listing.absent {
             note(format_args!("{} did not reply{outlook}.", single_line(name)));
         }

@@ -4,15 +4,16 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coel_cloud::Location;
+use coel_cloud::{Environment, Location};
 use humantime::format_duration;
 
 use super::console::{note, single_line};
 use super::paths::{self, PullSource};
 use super::{ClientArgs, Failure, Pull, ScopedArgs, print, until_interrupted};
 use crate::config::DataArgs;
-use crate::control::{InviteInfo, Request, Scope, ask, ask_to_add};
-use crate::import::{AddOptions, Until};
+use crate::control::request::{self, Import};
+use crate::control::{ControlRequest, InviteInfo, Scope};
+use crate::import::Until;
 use coel_api::service::ModelInfo;
 
 mod qr;
@@ -22,7 +23,8 @@ const WATCH_PERIOD: Duration = Duration::from_secs(1);
 
 /// `coel invite`.
 pub async fn invite(client: ClientArgs, uses: u32, ttl: Duration, as_qr: bool) -> Result<(), Failure> {
-    let line: String = ask(&client.data.dir, &Request::Invite { uses, ttl_s: ttl.as_secs() }, |_, _, _| ()).await?;
+    let request = ControlRequest::Invite { uses, ttl_s: ttl.as_secs() };
+    let line: String = Scope::from(&*client.data.dir).ask(request).await?;
     if client.output.json {
         return print::json(&serde_json::json!({ "invite": line, "uses": uses, "ttl_s": ttl.as_secs() }));
     }
@@ -35,7 +37,7 @@ pub async fn invite(client: ClientArgs, uses: u32, ttl: Duration, as_qr: bool) -
 
 /// `coel invite ls`.
 pub async fn invites(client: ClientArgs) -> Result<(), Failure> {
-    let invites: Vec<InviteInfo> = ask(&client.data.dir, &Request::Invites, |_, _, _| ()).await?;
+    let invites: Vec<InviteInfo> = Scope::from(&*client.data.dir).ask(ControlRequest::Invites).await?;
     if client.output.json {
         return print::json(&invites);
     }
@@ -53,7 +55,7 @@ pub async fn invites(client: ClientArgs) -> Result<(), Failure> {
 
 /// `coel invite revoke`.
 pub async fn revoke(invite: String, data: DataArgs) -> Result<(), Failure> {
-    ask::<()>(&data.dir, &Request::Revoke { invite }, |_, _, _| ()).await?;
+    Scope::from(&*data.dir).ask::<()>(ControlRequest::Revoke { invite }).await?;
     note("Revoked the invite.");
     Ok(())
 }
@@ -62,14 +64,15 @@ pub async fn revoke(invite: String, data: DataArgs) -> Result<(), Failure> {
 pub async fn leave(data: DataArgs) -> Result<(), Failure> {
     let mut progress = print::Progress::new();
     let show_progress = move |what: &str, done, total| progress.set(what, done, total);
-    ask::<()>(&data.dir, &Request::Leave, show_progress).await?;
+    Scope::from(&*data.dir).follow::<()>(ControlRequest::Leave, show_progress).await?;
     note("Left the mesh.");
     Ok(())
 }
 
 /// `coel forget`.
 pub async fn forget(node: String, data: DataArgs) -> Result<(), Failure> {
-    ask::<()>(&data.dir, &Request::Forget { node: node.clone() }, |what, _, _| note(single_line(what))).await?;
+    let request = ControlRequest::Forget { node: node.clone() };
+    Scope::from(&*data.dir).follow::<()>(request, |what, _, _| note(single_line(what))).await?;
     note(format_args!("Removed node {node}."));
     Ok(())
 }
@@ -111,7 +114,8 @@ pub async fn import(
     let name = name.or(paths::in_ollama(model)?.map(|_| model.display().to_string()));
     let dir = resolve(model)?;
     let rungs = rungs.iter().map(|rung| resolve(rung)).collect::<Result<Vec<_>, _>>()?;
-    print_model(&add_model(&Request::Import { dir, name }, &rungs, &client.data.dir, wait).await?, &client)
+    let request = ControlRequest::import(Import { dir, name, rungs, until: until(wait) });
+    print_model(&add_model(request, &client.data.dir).await?, &client)
 }
 
 /// `coel model pull`.
@@ -120,47 +124,38 @@ pub async fn pull(Pull { location, client, name, wait, page }: Pull) -> Result<(
         PullSource::Location(location) => location,
         PullSource::Ollama(model) => return import(&model, &[], client, name, wait).await,
     };
-    let request = Request::Pull { location: paths::location_for_node(location)?, name };
-    let options = AddOptions { until: until(wait), may_page: page };
-    let model = add_with(&request, &[], &client.data.dir, options).await?;
-    print_model(&model, &client)
+    let pull = request::Pull { until: until(wait), may_page: page, ..pull_of(location, name)? };
+    print_model(&add_model(ControlRequest::Pull(pull), &client.data.dir).await?, &client)
+}
+
+/// A pull with this process's cloud variables, which returns once the model can be served.
+fn pull_of(location: Location, name: Option<String>) -> Result<request::Pull, Failure> {
+    let location = paths::location_for_node(location)?;
+    let environment = Some(Environment::of_process());
+    Ok(request::Pull { location, name, environment, until: Until::Servable, may_page: false })
 }
 
 /// Makes the node on `data` pull a model with this process's cloud variables, and shows progress. Prints nothing on
 /// stdout.
 pub async fn pull_model(location: Location, data: &Path, name: Option<String>) -> Result<ModelInfo, Failure> {
-    add_model(&Request::Pull { location: paths::location_for_node(location)?, name }, &[], data, false).await
+    add_model(ControlRequest::Pull(pull_of(location, name)?), data).await
 }
 
 /// `coel model restore`.
 pub async fn restore(client: ClientArgs, name: Option<String>) -> Result<(), Failure> {
-    print_model(&add_model(&Request::Restore { name }, &[], &client.data.dir, false).await?, &client)
-}
-
-/// Sends a request that registers a model, and shows its progress until it ends or is interrupted.
-pub(super) async fn add_model(
-    request: &Request,
-    rungs: &[PathBuf],
-    data: &Path,
-    wait: bool,
-) -> Result<ModelInfo, Failure> {
-    add_with(request, rungs, data, until(wait).into()).await
+    print_model(&add_model(ControlRequest::Restore { name }, &client.data.dir).await?, &client)
 }
 
 fn until(wait: bool) -> Until {
     if wait { Until::Complete } else { Until::Servable }
 }
 
-async fn add_with(
-    request: &Request,
-    rungs: &[PathBuf],
-    data: &Path,
-    options: AddOptions,
-) -> Result<ModelInfo, Failure> {
+/// Sends a request that registers a model, and shows its progress until it ends or is interrupted.
+pub(super) async fn add_model(request: ControlRequest, data: &Path) -> Result<ModelInfo, Failure> {
     let mut progress = print::Progress::new();
     let show_progress = |what: &str, done, total| progress.set(what, done, total);
     until_interrupted(async {
-        let model: ModelInfo = ask_to_add(data, request, rungs, options, show_progress).await?;
+        let model: ModelInfo = Scope::from(data).follow(request, show_progress).await?;
         super::template::check(Scope::new(data, &model.id)).await;
         Ok(model)
     })

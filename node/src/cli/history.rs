@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use super::console::{cell, note, printable_json};
 use super::{ClientArgs, Failure, print};
-use crate::control::history::{HistoryItem, HistoryRequest, HistoryStream};
+use crate::control::history::{HistoryItem, HistoryStream};
 use crate::monitor::history::HistoryEntry;
 
 /// The width of the term column under `--follow`, where later terms are unknown. It holds those of a sole voter that
@@ -23,7 +23,7 @@ pub(super) struct History {
 
 impl History {
     pub(super) async fn run(self) -> Result<(), Failure> {
-        let stream = HistoryRequest { follow: self.follow }.ask(&self.client.data.dir).await?;
+        let stream = HistoryStream::open(&self.client.data.dir, self.follow).await?;
         match (self.client.output.json, self.follow) {
             (false, false) => table(&all_entries(stream).await?),
             (false, true) => followed_table(stream).await,

@@ -8,8 +8,7 @@ use coel_store::{Log, MeshId, NodeId};
 use super::console::{note, single_line};
 use super::detach::Role;
 use crate::config::{NodeConfig, Size};
-use crate::control::Scope;
-use crate::control::models::{ModelRequest, ask};
+use crate::control::{ControlRequest, Scope};
 use crate::mesh::membership::orphan;
 use crate::monitor::status::{FullStatus, ModelSummary};
 use crate::runtime;
@@ -74,7 +73,7 @@ pub(super) async fn announce(config: &NodeConfig, inviter: &str, former: Option<
         )
     });
     let brought: Vec<String> =
-        ask(Scope::from(config.data.as_path()), &ModelRequest::Brought, |_, _, _| ()).await.unwrap_or_default();
+        Scope::from(config.data.as_path()).ask(ControlRequest::ModelBrought).await.unwrap_or_default();
     if !brought.is_empty() {
         note(format_args!(
             "This node has brought models that the mesh does not list: {}. `coel model restore` adds them.",

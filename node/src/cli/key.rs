@@ -9,7 +9,8 @@ use serde_json::json;
 
 use super::console::{note, single_line};
 use super::{ClientArgs, Failure, print};
-use crate::control::keys::{KEY_PREFIX, KeyInfo, KeyListing, KeyRemoval, KeyRequest};
+use crate::control::keys::{KEY_PREFIX, KeyInfo, KeyListing, KeyRemoval};
+use crate::control::{ControlRequest, Scope};
 use crate::mesh::now_ms;
 
 /// The random bytes of a key. The log has its hash, so it must withstand guessing offline.
@@ -57,7 +58,8 @@ impl Key {
 async fn add(name: String, inference_only: bool, client: ClientArgs) -> Result<(), Failure> {
     let key = format!("{KEY_PREFIX}{}", HEXLOWER.encode(&rand::random::<[u8; KEY_BYTES]>()));
     let hash = TokenHash::of(key.as_bytes());
-    KeyRequest::Add { name: name.clone(), hash, inference_only }.ask::<()>(&client.data.dir).await?;
+    let request = ControlRequest::KeyAdd { name: name.clone(), hash, inference_only };
+    Scope::from(&*client.data.dir).ask::<()>(request).await?;
     if client.output.json {
         return print::json(&json!({ "name": name, "key": key, "inference_only": inference_only }));
     }
@@ -67,7 +69,7 @@ async fn add(name: String, inference_only: bool, client: ClientArgs) -> Result<(
 }
 
 async fn list(client: ClientArgs) -> Result<(), Failure> {
-    let listing: KeyListing = KeyRequest::List.ask(&client.data.dir).await?;
+    let listing: KeyListing = Scope::from(&*client.data.dir).ask(ControlRequest::KeyList).await?;
     if client.output.json {
         return print::json(&listing);
     }
@@ -90,7 +92,8 @@ async fn list(client: ClientArgs) -> Result<(), Failure> {
 }
 
 async fn remove(name: String, client: ClientArgs) -> Result<(), Failure> {
-    let removal: KeyRemoval = KeyRequest::Remove { name: name.clone() }.ask(&client.data.dir).await?;
+    let removal: KeyRemoval =
+        Scope::from(&*client.data.dir).ask(ControlRequest::KeyRemove { name: name.clone() }).await?;
     if client.output.json {
         print::json(&removal)?;
     } else {

@@ -6,8 +6,8 @@ use std::path::Path;
 use super::Failure;
 use super::console::{note, note_part, single_line};
 use crate::config::DataArgs;
-use crate::control::losses::KickPreviewRequest;
-use crate::control::{Request, ask};
+use crate::control::losses::KickPreview;
+use crate::control::{ControlRequest, Scope};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Kick {
@@ -26,7 +26,9 @@ impl Kick {
         // A script that was started on a terminal inherits its streams, but usually redirects one of them.
         let is_attended = io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal();
         let node = if is_attended && !self.yes { confirmed(data, &self.node).await? } else { self.node.clone() };
-        ask::<()>(data, &Request::Kick { node }, |what, _, _| note(single_line(what))).await?;
+        Scope::from(data.as_path())
+            .follow::<()>(ControlRequest::Kick { node }, |what, _, _| note(single_line(what)))
+            .await?;
         note(format_args!(
             "Removed node {}. All open invites were revoked, since it may have known them; `coel invite` makes new ones.",
             single_line(&self.node)
@@ -37,7 +39,8 @@ impl Kick {
 
 /// Asks the user if the member `name` has a last copy. Returns its id, so that the answer cannot apply to another.
 async fn confirmed(data: &Path, name: &str) -> Result<String, Failure> {
-    let Some(preview) = KickPreviewRequest { node: name.to_owned() }.ask(data).await? else {
+    let request = ControlRequest::KickPreview { node: name.to_owned() };
+    let Some(preview) = Scope::from(data).ask_if_known::<KickPreview>(request).await? else {
         return Ok(name.to_owned());
     };
     if preview.losses.is_empty() {

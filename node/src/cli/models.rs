@@ -12,8 +12,8 @@ use super::joined::NOT_SYNCED;
 use super::print::{self, Progress};
 use super::{ClientArgs, Failure, until_ctrl_c};
 use crate::control::description::Description;
-use crate::control::models::{self, ModelRequest, Removed};
-use crate::control::{ControlError, Scope};
+use crate::control::models::{self, Removed};
+use crate::control::{ControlError, ControlRequest, Scope};
 use crate::monitor::status::{ModelState, ModelSummary};
 
 const NO_MODELS: &str = "has no models; add one with `coel pull` or `coel model import`";
@@ -74,14 +74,14 @@ pub struct Alias {
 }
 
 /// Sends a request, and shows its progress. A report without a total is printed as a message.
-pub async fn ask<T: DeserializeOwned>(scope: Scope<'_>, request: ModelRequest) -> Result<T, ControlError> {
+pub async fn ask<T: DeserializeOwned>(scope: Scope<'_>, request: ControlRequest) -> Result<T, ControlError> {
     let mut progress = Progress::new();
     let show = |what: &str, done, total| if total == 0 { progress.note(what) } else { progress.set(what, done, total) };
-    models::ask(scope, &request, show).await
+    scope.follow(request, show).await
 }
 
 /// Like [`ask`], until Ctrl-C.
-async fn send<T: DeserializeOwned>(scope: Scope<'_>, request: ModelRequest) -> Result<T, Failure> {
+async fn send<T: DeserializeOwned>(scope: Scope<'_>, request: ControlRequest) -> Result<T, Failure> {
     let interrupted = || Failure::new("interrupted. The mesh may still complete the change; see `coel model ls`");
     Ok(until_ctrl_c(ask(scope, request)).await.ok_or_else(interrupted)??)
 }
@@ -127,13 +127,13 @@ pub async fn running(client: ClientArgs) -> Result<(), Failure> {
 }
 
 impl Named {
-    async fn send<T: DeserializeOwned>(&self, request: ModelRequest) -> Result<T, Failure> {
+    async fn send<T: DeserializeOwned>(&self, request: ControlRequest) -> Result<T, Failure> {
         send(Scope::new(&self.client.data.dir, &self.model), request).await
     }
 
     /// `coel model show`.
     pub async fn show(self) -> Result<(), Failure> {
-        let model: Description = ask(Scope::new(&self.client.data.dir, &self.model), ModelRequest::Show).await?;
+        let model: Description = ask(Scope::new(&self.client.data.dir, &self.model), ControlRequest::ModelShow).await?;
         if self.client.output.json {
             return print::json(&model);
         }
@@ -142,7 +142,7 @@ impl Named {
 
     /// `coel model unload`.
     pub async fn unload(self) -> Result<(), Failure> {
-        let model: ModelSummary = self.send(ModelRequest::Unload).await?;
+        let model: ModelSummary = self.send(ControlRequest::ModelUnload).await?;
         if self.client.output.json {
             return print::json(&model);
         }
@@ -153,7 +153,7 @@ impl Named {
     /// `coel model rm`.
     pub async fn remove(self) -> Result<(), Failure> {
         super::adapter_files::save_all(Scope::new(&self.client.data.dir, &self.model)).await?;
-        let removed: Removed = self.send(ModelRequest::Remove).await?;
+        let removed: Removed = self.send(ControlRequest::ModelRemove).await?;
         if self.client.output.json {
             return print::json(&removed);
         }
@@ -176,7 +176,7 @@ impl Load {
     pub async fn run(self) -> Result<(), Failure> {
         // `None` leaves the pin as it is.
         let pin = (self.pin || self.unpin).then_some(self.pin);
-        let model: ModelSummary = self.named.send(ModelRequest::Load { pin }).await?;
+        let model: ModelSummary = self.named.send(ControlRequest::ModelLoad { pin }).await?;
         if self.named.client.output.json {
             return print::json(&model);
         }
@@ -189,7 +189,7 @@ impl SetDefault {
     pub async fn run(self) -> Result<(), Failure> {
         let data = &self.client.data.dir;
         let model: ModelSummary = match &self.model {
-            Some(model) => send(Scope::new(data, model), ModelRequest::Default).await?,
+            Some(model) => send(Scope::new(data, model), ControlRequest::ModelDefault).await?,
             None => {
                 let models = summaries(data).await?;
                 let lack = if models.is_empty() { NO_MODELS } else { "has no chat model, and therefore no default" };
@@ -210,7 +210,8 @@ impl Alias {
         let data = &*client.data.dir;
         let is_change = rm || model.is_some();
         if is_change && let Some(alias) = alias.clone() {
-            let request = if rm { ModelRequest::Unalias { alias } } else { ModelRequest::Alias { alias } };
+            let request =
+                if rm { ControlRequest::ModelUnalias { alias } } else { ControlRequest::ModelAlias { alias } };
             send::<()>(Scope { data, model: model.as_deref() }, request).await?;
         }
         let models = summaries(data).await?;

@@ -23,7 +23,7 @@ use crate::base::rung_names::{self, RungNames};
 use crate::budget::{Limits, ModelSizes};
 use crate::config::toml_file::{self, Document};
 use crate::config::{KV_TOKENS, Rate, Size, keys, size, spelling};
-use crate::control::{Request, Scope, ask_plan};
+use crate::control::{ControlRequest, Scope, request};
 use crate::import::ladder_sizes;
 use crate::monitor::status::{Extended, FullPlan, ModelState};
 use crate::placement::{Machine, PipelinePlan, Proposal};
@@ -163,9 +163,9 @@ impl PlanArgs {
         let data = &self.client.data.dir;
         let trace_file = self.trace.as_ref().map(|trace| FileForNode::new(trace, data)).transpose()?;
         let trace = trace_file.as_ref().map(|file| file.path.clone());
-        let request = Request::Plan { trace, answers: self.answers.map(f64::from) };
+        let plan = request::Plan { trace, answers: self.answers.map(f64::from), split: self.split };
         let scope = Scope { data, model: self.model.as_deref() };
-        let reply: Extended<FullPlan, Stages> = ask_plan(scope, &request, self.split).await?;
+        let reply: Extended<FullPlan, Stages> = scope.ask(ControlRequest::Plan(plan)).await?;
         if self.client.output.json {
             return print::json(&reply);
         }

@@ -15,10 +15,11 @@ use super::paths;
 use super::print::Progress;
 use super::{Failure, client, interruptible, models, until_interrupted};
 use crate::catalog::work::LOADING;
-use crate::control::models::{ModelRequest, await_model};
-use crate::control::{ControlError, Request, Scope};
-use crate::import::ImportFailure;
+use crate::control::models::await_model;
+use crate::control::request::Import;
+use crate::control::{ControlError, ControlRequest, Scope};
 use crate::import::ollama::OllamaModel;
+use crate::import::{ImportFailure, Until};
 use crate::mesh::view::progress::{WorkKind, WorkStatus};
 use crate::monitor::status::{FullStatus, ModelState, ModelSummary};
 use coel_api::service::ModelInfo;
@@ -204,10 +205,12 @@ async fn find_or_add(
             return std::future::pending().await;
         }
     };
-    let identify = async { Ok(models::ask::<Option<ModelInfo>>(data.into(), ModelRequest::Identify { dir }).await?) };
+    let identify =
+        async { Ok(models::ask::<Option<ModelInfo>>(data.into(), ControlRequest::ModelIdentify { dir }).await?) };
     if let Some(model) = interruptible(identify).await? {
         if matches!(wanted, WantedModel::Name(_))
-            && let Err(why) = models::ask::<()>(Scope::new(data, &model.id), ModelRequest::Alias { alias: text }).await
+            && let Err(why) =
+                models::ask::<()>(Scope::new(data, &model.id), ControlRequest::ModelAlias { alias: text }).await
         {
             note(format_args!("The mesh has {wanted} as {}, and cannot add an alias: {why}", model.name));
         }
@@ -223,12 +226,12 @@ async fn pull(data: &Path, location: &Location, gives_up: bool) -> Result<ModelI
     if gives_up {
         return client::pull_model(location.clone(), data, None).await;
     }
-    let request = ModelRequest::Pull { location: location.clone() };
+    let request = ControlRequest::ModelPull { location: location.clone() };
     let mut pause = PULL_RETRY;
     loop {
         let mut progress = Progress::new();
         let show = move |what: &str, done, total| progress.set(what, done, total);
-        let pulling = crate::control::models::ask::<Result<ModelInfo, ImportFailure>>(data.into(), &request, show);
+        let pulling = Scope::from(data).follow::<Result<ModelInfo, ImportFailure>>(request.clone(), show);
         match until_interrupted(async { Ok(pulling.await?) }).await? {
             Ok(model) => {
                 super::template::check(Scope::new(data, &model.id)).await;
@@ -277,7 +280,8 @@ async fn register(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<M
         }
     };
     note(format_args!("Importing {wanted}{}", if name.is_some() { " from Ollama's store" } else { "" }));
-    client::add_model(&Request::Import { dir, name }, &[], data, false).await
+    let import = Import { dir, name, rungs: Vec::new(), until: Until::Servable };
+    client::add_model(ControlRequest::Import(import), data).await
 }
 
 fn ollama_file(name: &str) -> Result<PathBuf, Failure> {
@@ -352,7 +356,7 @@ async fn wait_until_ready(
             state => state != ModelState::Loaded,
         };
         if scope.model.is_some() && status.selected_summary().is_some_and(is_unloaded) {
-            match models::ask::<ModelSummary>(scope, ModelRequest::Load { pin: None }).await {
+            match models::ask::<ModelSummary>(scope, ControlRequest::ModelLoad { pin: None }).await {
                 Ok(_) => return Ok(scope.status().await?),
                 Err(ControlError::Refused(why)) if !gives_up => {
                     if load_failure.as_ref() != Some(&why) {

@@ -12,8 +12,7 @@ use super::provision::{self, WantedModel};
 use super::up::{self, Lifetime};
 use super::{Failure, draft, interruptible, models};
 use crate::config::{DataArgs, StartArgs};
-use crate::control::Scope;
-use crate::control::models::ModelRequest;
+use crate::control::{ControlRequest, Scope};
 use crate::monitor::q8_gain::Q8Gain;
 
 /// The file in the data folder that lists the models for which Q8 has been suggested.
@@ -69,7 +68,7 @@ async fn suggest_q8(data: &Path, model: &ModelInfo, is_own_node: bool) {
     let file = data.join(HINTS_FILE);
     let told = std::fs::read_to_string(&file).unwrap_or_default();
     if !told.contains(&model.id)
-        && let Ok(Some(gain)) = models::ask(Scope::new(data, &model.id), ModelRequest::Q8Gain).await
+        && let Ok(Some(gain)) = models::ask(Scope::new(data, &model.id), ControlRequest::ModelQ8Gain).await
     {
         note(q8_hint(gain, &model.name, is_own_node));
         let _ = std::fs::write(file, format!("{told}{}\n", model.id));

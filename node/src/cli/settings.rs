@@ -14,8 +14,9 @@ use super::plan::Stages;
 use super::{ClientArgs, Failure, ScopedArgs, print};
 use crate::base::rung_names::RungNames;
 use crate::config::spelling;
-use crate::control::settings::{MeshSettings, SettingsRequest};
-use crate::control::{Request, Scope, ask_plan, ask_settings};
+use crate::control::request::Plan;
+use crate::control::settings::MeshSettings;
+use crate::control::{ControlRequest, Scope};
 
 /// The arguments of `coel model precision`.
 #[derive(Debug, clap::Args)]
@@ -66,20 +67,20 @@ impl Precision {
             self.bounds.as_ref().map(|BoundsText(text)| rungs.parse(text)).transpose().map_err(Failure::usage)?;
         let sets_bounds = bounds.is_some() || self.prefer.is_some();
         let frozen = if self.freeze || self.unfreeze {
-            send(scope, SettingsRequest::Freeze { frozen: self.freeze }).await?.frozen
+            send(scope, ControlRequest::Freeze { frozen: self.freeze }).await?.frozen
         } else if sets_bounds && !self.client.output.json {
             // Skip the query: `frozen` is not printed in this case, and a node that is still catching up does not know
             // it.
             false
         } else {
             // A node of an older release does not support freezing.
-            ask_settings(scope, SettingsRequest::Settings).await?.is_some_and(|settings| settings.frozen)
+            scope.ask_if_known(ControlRequest::Settings).await?.is_some_and(|settings: MeshSettings| settings.frozen)
         };
         let mut settings = PrecisionSettings { bounds: current_bounds, preference, frozen, rungs };
         if sets_bounds {
             let bounds = bounds.unwrap_or(current_bounds);
             let preference = self.prefer.unwrap_or_default();
-            scope.converse::<()>(&Request::Precision { bounds, preference }, drop).await?;
+            scope.ask::<()>(ControlRequest::Precision { bounds, preference }).await?;
             settings = PrecisionSettings { bounds, preference, frozen, rungs };
         }
         if self.client.output.json {
@@ -131,11 +132,11 @@ fn context_floor(text: &str) -> anyhow::Result<Floor> {
 impl Context {
     pub async fn run(self) -> Result<(), Failure> {
         let scope = self.client.scope();
-        let request = self.floor.map_or(SettingsRequest::Settings, |Floor(tokens)| SettingsRequest::Context { tokens });
+        let request = self.floor.map_or(ControlRequest::Settings, |Floor(tokens)| ControlRequest::Context { tokens });
         let stored_floor = send(scope, request).await?.context_floor as usize;
         let floor = (stored_floor > 0).then_some(stored_floor);
         // The setting is already stored, so a failure to plan is not an error.
-        let plan: Option<Stages> = ask_plan(scope, &Request::Plan { trace: None, answers: None }, None).await.ok();
+        let plan: Option<Stages> = scope.ask(ControlRequest::Plan(Plan::default())).await.ok();
         let plan = plan.map(|plan| plan.pipeline).unwrap_or_default();
         if self.client.output.json {
             print::json(&json!({ "floor": floor, "context_tokens": plan.context_tokens }))?;
@@ -166,7 +167,7 @@ pub struct Replicas {
 
 impl Replicas {
     pub async fn run(self) -> Result<(), Failure> {
-        let request = self.count.map_or(SettingsRequest::Settings, |count| SettingsRequest::Replicas { count });
+        let request = self.count.map_or(ControlRequest::Settings, |count| ControlRequest::Replicas { count });
         let MeshSettings { replicas, nodes, .. } = send(self.client.data.dir.as_path().into(), request).await?;
         if self.client.output.json {
             print::json(&json!({ "replicas": replicas, "nodes": nodes }))?;
@@ -183,8 +184,8 @@ impl Replicas {
     }
 }
 
-async fn send(scope: Scope<'_>, request: SettingsRequest) -> Result<MeshSettings, Failure> {
-    let settings = ask_settings(scope, request).await?;
+async fn send(scope: Scope<'_>, request: ControlRequest) -> Result<MeshSettings, Failure> {
+    let settings = scope.ask_if_known(request).await?;
     settings.ok_or_else(|| Failure::new("the node runs an older release without this setting; restart it to upgrade"))
 }
 

@@ -11,7 +11,7 @@ use super::models::Named;
 use super::{ClientArgs, Failure, Output};
 use crate::config::DataArgs;
 use crate::control::data_folder::unusable_folder;
-use crate::control::{ControlError, NodeFile, Request, Scope};
+use crate::control::{ControlError, ControlRequest, NodeFile, Scope};
 use crate::runtime::{self, RunError};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
@@ -52,7 +52,7 @@ impl Stop {
 async fn stop(data: &Path) -> Result<Option<NodeFile>, ControlError> {
     let node = loop {
         let node = NodeFile::read(data);
-        match Scope::from(data).converse(&Request::Stop, drop).await {
+        match Scope::from(data).ask(ControlRequest::Stop).await {
             Ok(()) => break node.or_else(|| NodeFile::read(data)),
             // A node that is starting or stopping holds the folder, but takes no commands.
             Err(ControlError::NotRunning(_) | ControlError::Broken(_)) if is_in_use(data) => sleep(POLL_PERIOD).await,

@@ -9,9 +9,8 @@ use coel_model::internal::read_template;
 
 use super::console::{note, printable, single_line};
 use super::{ClientArgs, Failure, models, print};
-use crate::control::Scope;
-use crate::control::models::ModelRequest;
 use crate::control::template::ModelTemplate;
+use crate::control::{ControlRequest, Scope};
 
 const ADVICE: &str = "Set one with `coel model template MODEL FILE`";
 
@@ -32,7 +31,7 @@ pub struct Template {
 impl Template {
     pub async fn run(self) -> Result<(), Failure> {
         let source = self.file.as_deref().map(read_template).transpose().map_err(Failure::new)?;
-        let request = ModelRequest::Template { source: source.or(self.reset.then(String::new)) };
+        let request = ControlRequest::ModelTemplate { source: source.or(self.reset.then(String::new)) };
         let now: ModelTemplate = models::ask(Scope::new(&self.client.data.dir, &self.model), request).await?;
         if self.client.output.json {
             return print::json(&now);
@@ -53,7 +52,7 @@ impl Template {
 
 /// Warns if the chat template of a model that was just added does not work.
 pub async fn check(scope: Scope<'_>) {
-    models::ask(scope, ModelRequest::Template { source: None }).await.iter().for_each(warn);
+    models::ask(scope, ControlRequest::ModelTemplate { source: None }).await.iter().for_each(warn);
 }
 
 fn warn(template: &ModelTemplate) {

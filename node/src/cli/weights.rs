@@ -30,7 +30,7 @@ use crate::control::weights::{
     Did, FetchFrom, FullListing, Group, Listing, Report, Step, Talk, Task, leftover_notice, precision_named,
     run_stopped,
 };
-use crate::control::{ControlError, Reply, Request, Scope};
+use crate::control::{ControlError, ControlRequest, Reply, Scope};
 use crate::mesh::now_ms;
 use crate::runtime::{self, RunError};
 use which::Which;
@@ -235,8 +235,8 @@ impl Weights {
 /// runs it in this process.
 async fn run_task<T: DeserializeOwned>(scope: Scope<'_>, task: Task, screen: &mut Screen) -> Result<T, Failure> {
     let work = async {
-        let request = Request::Weights { task: task.clone() };
-        match scope.converse(&request, |reply| screen.show(&reply)).await {
+        let request = ControlRequest::weights(task.clone());
+        match scope.converse(request, |reply| screen.show(&reply)).await {
             Err(ControlError::NotRunning(_)) if needs_no_peers(&task) => run_offline(scope, task, screen).await,
             answer => Ok(answer?),
         }

@@ -13,8 +13,6 @@ use anyhow::{Context, anyhow, bail};
 use coel_adapters::check_name;
 use coel_adapters::stored::{MANIFEST_BYTES_MAX, Manifest};
 use coel_store::{BlobId, ModelId};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 
@@ -23,7 +21,7 @@ use super::error::Disconnected;
 use super::{Conversation, Reply};
 use crate::base::system::run_blocking;
 pub(crate) use crate::deployment::adapters::Published;
-use crate::deployment::adapters::{Adapted, Registry};
+use crate::deployment::adapters::{Adapted, AdapterStatus, Registry};
 use crate::mesh::MeshView;
 pub(crate) use client::{download, list, model_spec, pinned_id, publish, remove, roll_back};
 
@@ -31,88 +29,38 @@ pub(crate) use client::{download, list, model_spec, pinned_id, publish, remove, 
 const START_WAIT: Duration = Duration::from_secs(10);
 const START_POLL: Duration = Duration::from_millis(50);
 
-/// An adapter command. A `reference` is `NAME` or `NAME@VERSION`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "do")]
-pub(super) enum AdapterRequest {
-    /// Replies with a list of [`AdapterStatus`](crate::deployment::adapters::AdapterStatus).
-    #[serde(rename = "adapter_list")]
-    List { only: Option<String> },
-    /// Replies with the bytes of the model's `config.json`.
-    #[serde(rename = "adapter_model")]
-    Model,
-    /// Replies with the model id that selects exactly this version in the API.
-    #[serde(rename = "adapter_resolve")]
-    Resolve { reference: String },
-    /// Receives the blobs, and replies with [`Published`].
-    #[serde(rename = "adapter_publish")]
-    Publish { name: String, manifest_bytes: u64 },
-    /// Sends the blobs.
-    #[serde(rename = "adapter_download")]
-    Download { reference: String },
-    /// Replies with [`Published`].
-    #[serde(rename = "adapter_rollback")]
-    RollBack { reference: String },
-    /// Replies with [`Published`] if the adapter has a version left, and otherwise with `null`.
-    #[serde(rename = "adapter_remove")]
-    Remove { reference: String },
+/// The model's adapter called `only`, or else all of its adapters.
+pub(super) async fn list_of(node: &CommandHandles, only: Option<&str>) -> anyhow::Result<Vec<AdapterStatus>> {
+    let registry = match only {
+        Some(reference) => registry_of(node, reference).await?,
+        None => registry(node).await?,
+    };
+    Ok(registry.list(only).await?)
 }
 
-impl AdapterRequest {
-    /// The prefix of every `do` tag.
-    pub(super) const TAG_PREFIX: &str = "adapter_";
-
-    /// The name of the existing adapter that the request refers to.
-    fn name(&self) -> Option<&str> {
-        let reference = match self {
-            Self::List { only } => only.as_ref()?,
-            Self::Resolve { reference }
-            | Self::Download { reference }
-            | Self::RollBack { reference }
-            | Self::Remove { reference } => reference,
-            Self::Model | Self::Publish { .. } => return None,
-        };
-        reference.split('@').next()
-    }
+/// The model's `config.json`.
+pub(super) async fn model_config(node: &CommandHandles) -> anyhow::Result<Vec<u8>> {
+    let registry = registry(node).await?;
+    let config = registry.meta.manifest.file("config.json").context("the model has no config.json")?;
+    let sources = node.view.blob_sources(&node.view.mesh(), registry.meta.id, None);
+    Ok(node.importer.fetcher.obtain("the file config.json", config, &sources).await?)
 }
 
-pub(super) async fn handle(
-    conversation: &mut Conversation,
-    node: &CommandHandles,
-    request: AdapterRequest,
-) -> anyhow::Result<Value> {
-    if let Some(name) = request.name() {
-        check_model(&node.view, name)?;
-    }
-    until_readable(node).await;
-    let registry = node.status.loaded.adapters().registry()?;
-    Ok(match request {
-        AdapterRequest::List { only } => json!(registry.list(only.as_deref()).await?),
-        AdapterRequest::Model => {
-            let config = registry.meta.manifest.file("config.json").context("the model has no config.json")?;
-            let sources = node.view.blob_sources(&node.view.mesh(), registry.meta.id, None);
-            let text = node.importer.fetcher.obtain("the file config.json", config, &sources).await;
-            json!(text?)
-        }
-        AdapterRequest::Resolve { reference } => json!(registry.pinned_id(&reference)?),
-        AdapterRequest::Publish { name, manifest_bytes } => {
-            json!(receive(conversation, node, &registry, &name, manifest_bytes).await?)
-        }
-        AdapterRequest::Download { reference } => json!(send(conversation, node, &registry, &reference).await?),
-        AdapterRequest::RollBack { reference } => {
-            json!(registry.roll_back(&reference).await?)
-        }
-        AdapterRequest::Remove { reference } => json!(registry.remove(&reference).await?),
-    })
+/// The model's adapters, for a request about the existing adapter `NAME` or `NAME@VERSION`.
+pub(super) async fn registry_of(node: &CommandHandles, reference: &str) -> anyhow::Result<Registry> {
+    let name = reference.split_once('@').map_or(reference, |(name, _)| name);
+    check_model(&node.view, name)?;
+    registry(node).await
 }
 
-/// Waits up to [`START_WAIT`] until this node can read the adapters that the log lists for the model.
-async fn until_readable(node: &CommandHandles) {
+/// The model's adapters. Waits up to [`START_WAIT`] until this node can read those that the log lists.
+async fn registry(node: &CommandHandles) -> anyhow::Result<Registry> {
     let has_adapters = !node.view.mesh().default_record().deployment.adapters.is_empty();
     let deadline = Instant::now() + START_WAIT;
     while has_adapters && node.status.loaded.adapters().registry().is_err() && Instant::now() < deadline {
         sleep(START_POLL).await;
     }
+    Ok(node.status.loaded.adapters().registry()?)
 }
 
 /// Fails if the view's model has no adapter of this name, but another model has one.
@@ -128,7 +76,7 @@ fn check_model(view: &MeshView, name: &str) -> anyhow::Result<()> {
 }
 
 /// The adapters of all `models`.
-pub(super) async fn list_all(models: &[CommandHandles]) -> anyhow::Result<Value> {
+pub(super) async fn list_all(models: &[CommandHandles]) -> anyhow::Result<Vec<AdapterStatus>> {
     let mut all = Vec::new();
     for model in models {
         let state = model.view.mesh();
@@ -139,17 +87,17 @@ pub(super) async fn list_all(models: &[CommandHandles]) -> anyhow::Result<Value>
         let registry = model.status.loaded.adapters().registry()?;
         all.extend(registry.list(None).await?);
     }
-    Ok(json!(all))
+    Ok(all)
 }
 
 /// Checks and stores an adapter one layer at a time, then publishes it.
-async fn receive(
+pub(super) async fn receive(
     conversation: &mut Conversation,
     node: &CommandHandles,
-    registry: &Registry,
     name: &str,
     manifest_bytes: u64,
 ) -> anyhow::Result<Published> {
+    let registry = registry(node).await?;
     check_name(name)?;
     check_quorum(&node.view)?;
     if manifest_bytes > MANIFEST_BYTES_MAX as u64 {
@@ -186,12 +134,12 @@ async fn read_blob(conversation: &mut Conversation, bytes: u64) -> Result<Vec<u8
     }
 }
 
-async fn send(
+pub(super) async fn send(
     conversation: &mut Conversation,
     node: &CommandHandles,
-    registry: &Registry,
     reference: &str,
 ) -> anyhow::Result<()> {
+    let registry = registry_of(node, reference).await?;
     let id = registry.find(reference).map(|(_, version)| version.manifest)?;
     let _pinned = node.importer.blobs.pin(vec![id]);
     let manifest = registry.manifest(id).await?;

@@ -1,22 +1,12 @@
-//! The requests of `coel cache`, and their reply.
+//! Handles the requests of `coel cache`.
 
-use std::path::Path;
+use std::collections::BTreeMap;
 
 use coel_model::internal::disk::StoredModel;
 use coel_store::{ModelId, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::{ControlError, exchange, explain_older};
-use crate::mesh::prompt_cache::Caches;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "do")]
-pub(crate) enum CacheRequest {
-    #[serde(rename = "cache_list")]
-    List,
-    #[serde(rename = "cache_clear")]
-    Clear,
-}
+use crate::mesh::prompt_cache::{Caches, Report};
 
 /// The prompt caches on all members' disks.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -50,18 +40,16 @@ pub(crate) struct ModelEntries {
     pub idle_seconds: u64,
 }
 
-impl CacheRequest {
-    pub(super) const TAG_PREFIX: &str = "cache_";
+pub(super) async fn list(caches: Caches) -> CacheListing {
+    CacheListing::of(&caches, caches.list().await)
+}
 
-    pub(crate) async fn ask(self, data: &Path) -> Result<CacheListing, ControlError> {
-        exchange(data.into(), self, drop).await.map_err(explain_older)
-    }
+pub(super) async fn clear(caches: Caches) -> CacheListing {
+    CacheListing::of(&caches, caches.clear().await)
+}
 
-    pub(super) async fn handle(self, caches: Caches) -> CacheListing {
-        let reports = match self {
-            Self::List => caches.list().await,
-            Self::Clear => caches.clear().await,
-        };
+impl CacheListing {
+    fn of(caches: &Caches, reports: BTreeMap<NodeId, Report>) -> Self {
         let state = caches.view.mesh();
         let labels = state.labels();
         let absent = state.members.keys().filter(|node| !reports.contains_key(node));

@@ -1,6 +1,4 @@
-//! Executes the requests that arrive on the control socket.
-//!
-//! Invariant: a refused request has changed nothing, and its error gives the reason and the remedy.
+//! The handles that control requests use, and the handlers that remove members, set precisions or run long work.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,17 +7,14 @@ use anyhow::{Context, anyhow, bail};
 use coel_cloud::Waits;
 use coel_store::internal::MeshState;
 use coel_store::{BlobId, Bounds, Command, ExpertId, NodeId, NodeLabels, Outcome, Precision, Preference, Refusal};
-use futures::TryFutureExt;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::adapters::AdapterRequest;
 use super::error::Disconnected;
 use super::leave::{leave, resident};
-use super::plan::plan;
 use super::progress::{self, Note};
-use super::{Conversation, Incoming, Reply, Request, adapters, invites, losses, models, settings, weights};
+use super::{Conversation, Reply, invites, losses, settings, weights};
 use crate::base::lifecycle::Lifecycle;
 use crate::catalog::work::NOTE;
 pub use crate::compat::tasks::converse;
@@ -27,18 +22,13 @@ pub use crate::compat::views::member_named;
 use crate::deployment::generation::AnswerGate;
 use crate::deployment::hosting::PartStore;
 use crate::deployment::{Deployment, Deployments};
-use crate::import::pull::pull_until;
-use crate::import::restore::restore_with_notes;
-use crate::import::{AddOptions, Importer, import_until};
+use crate::import::Importer;
 use crate::mesh::membership::members::{Departure, FAREWELL};
 use crate::mesh::planning::reports::OwnMeasurements;
-use crate::mesh::prompt_cache::Caches;
 use crate::mesh::{MeshView, PROPOSE_DEADLINE, ProposalError, now_ms};
-use crate::monitor::dashboard::stats::clock_offsets;
 use crate::monitor::status::StatusView;
 use crate::placement::Unplaceable;
 use crate::placement::models::Unloadable;
-use crate::training::Training;
 
 /// Interval for retrying a member's removal, and for polling until it has taken effect.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -91,16 +81,6 @@ impl CommandHandles {
         }
     }
 
-    /// The handles for the chat model that a request names. Without `deployments`, returns `self`.
-    fn of_model(&self, deployments: Option<&Deployments>, asked: Option<&str>) -> anyhow::Result<Self> {
-        let Some(deployments) = deployments else { return Ok(self.clone()) };
-        let deployment = deployments.find(asked)?;
-        if let Some(id) = deployment.model {
-            self.view.mesh().check_chat_model(id)?;
-        }
-        Ok(self.scoped(&deployment))
-    }
-
     /// The handles for each registered model.
     pub(super) fn of_each_model(&self, deployments: Option<&Deployments>) -> Vec<Self> {
         match deployments {
@@ -108,143 +88,6 @@ impl CommandHandles {
             None => vec![self.clone()],
         }
     }
-}
-
-/// Handles one control connection. With `deployments`, `node` is not scoped to a model.
-pub(crate) async fn converse_with(
-    mut conversation: Conversation,
-    mut node: CommandHandles,
-    deployments: Option<Deployments>,
-    training: Option<Training>,
-) {
-    let Some(incoming) = conversation.read(Incoming::parse).await else { return };
-    if let Some(variables) = conversation.environment() {
-        node.importer.cloud = node.importer.cloud.for_command(variables);
-    }
-    let deployments = deployments.as_ref();
-    let asked = conversation.model.clone();
-    let needs_log = !matches!(incoming, Incoming::Request(Request::Status | Request::Clocks | Request::Stop));
-    let caught_up = async {
-        if needs_log {
-            node.view.until_joined().await;
-        }
-        // Another member may just have registered the model.
-        if deployments.is_some_and(|all| all.find(asked.as_deref()).is_err()) {
-            node.view.until_level_with_peers().await;
-        }
-    };
-    // A command that is interrupted while it waits must not run afterwards.
-    tokio::select! {
-        biased;
-        () = caught_up => {}
-        () = conversation.closed() => return,
-    }
-    let model_handles = || node.of_model(deployments, asked.as_deref());
-    let request = match incoming {
-        Incoming::Request(request) => request,
-        Incoming::Training => return super::training::converse(conversation, training).await,
-        Incoming::History(request) => return request.handle(conversation, node.view.log()).await,
-        Incoming::Settings(request) => {
-            let reply = async { json(&settings::handle(&model_handles()?.view, request).await?) }.await;
-            return conversation.say(&Reply::of(reply)).await;
-        }
-        Incoming::Adapter(request) => {
-            let state = node.view.mesh();
-            let has_other_models = state.models.keys().any(|id| Some(*id) != state.default);
-            let reply = match request {
-                AdapterRequest::List { only: None } if asked.is_none() && has_other_models => {
-                    adapters::list_all(&node.of_each_model(deployments)).await
-                }
-                request => async { adapters::handle(&mut conversation, &model_handles()?, request).await }.await,
-            };
-            return conversation.say(&Reply::of(reply)).await;
-        }
-        Incoming::Cache(request) => {
-            let listing = request.handle(Caches { view: node.view.unscoped(), data: node.importer.data.clone() }).await;
-            return conversation.say(&Reply::of(json(&listing))).await;
-        }
-        Incoming::Key(request) => return conversation.say(&Reply::of(request.handle(&node.view).await)).await,
-        Incoming::KickPreview(request) => {
-            let reply = request.handle(&node.importer).await.and_then(|preview| json(&preview));
-            return conversation.say(&Reply::of(reply)).await;
-        }
-        Incoming::Model(request) => {
-            let reply = match deployments {
-                Some(deployments) => models::handle(&mut conversation, &node.importer, deployments, request).await,
-                None => Err(anyhow!("this node does not support several models")),
-            };
-            return conversation.say(&Reply::of(reply)).await;
-        }
-    };
-    let is_change =
-        !matches!(request, Request::Status | Request::Clocks | Request::Invites | Request::Plan { .. } | Request::Stop);
-    if is_change && let Err(duplicate) = node.view.gossip().confirmed().await {
-        return conversation.say(&Reply::Failed(duplicate.to_string())).await;
-    }
-    let until = conversation.until;
-    let answer = match request {
-        Request::Status => match deployments {
-            Some(all) => {
-                let found = all.find(asked.as_deref()).map_err(anyhow::Error::from);
-                found.and_then(|one| json(&node.status.full_for(all, &one)))
-            }
-            None => json(&node.status.full()),
-        },
-        Request::Invite { uses, ttl_s } => invites::issue(&node.view, uses, ttl_s).await.and_then(|line| json(&line)),
-        Request::Clocks => json(&clock_offsets(&node.view).await),
-        Request::Invites => json(&invites::list(&node.view.mesh(), now_ms())),
-        Request::Revoke { invite } => invites::revoke(&node.view, &invite).await.and_then(|()| json(&())),
-        Request::Import { dir, name } => {
-            let rungs = std::mem::take(&mut conversation.rungs);
-            run_with_progress(&mut conversation, Waits::none(), |note| {
-                import_until(&node.importer, &dir, &rungs, name, until, note).map_err(anyhow::Error::from)
-            })
-            .await
-        }
-        Request::Pull { location, name } => {
-            let options = AddOptions { until, may_page: conversation.may_page };
-            run_with_progress(&mut conversation, node.importer.cloud.waits(), |note| {
-                pull_until(&node.importer, &location, name, options, note).map_err(anyhow::Error::from)
-            })
-            .await
-        }
-        Request::Restore { name } => {
-            // Unlike an import, it continues if the client disconnects, so that `gc` keeps every model's weights.
-            let mut notes = Vec::new();
-            let restored = restore_with_notes(&node.importer, name, &mut notes).await.map_err(anyhow::Error::from);
-            for what in notes {
-                conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
-            }
-            restored.and_then(|model| json(&model))
-        }
-        Request::Plan { trace, answers } => {
-            let split = conversation.split;
-            async { plan(&model_handles()?, trace, answers, split).await }.await
-        }
-        Request::Place { replicas } => async { json(&place(&model_handles()?.view, replicas).await?) }.await,
-        Request::Weights { task } => run_weights_task(&mut conversation, &node, deployments, task).await,
-        Request::Forget { node: name } => with_losses(&mut conversation, &node, &name, forget(&node.view, &name)).await,
-        Request::Kick { node: name } => {
-            let removal = kick(&node.view, &name).map_ok(|()| Vec::new());
-            with_losses(&mut conversation, &node, &name, removal).await
-        }
-        Request::Precision { bounds, preference } => {
-            async { json(&precision(&model_handles()?.view, bounds, preference).await?) }.await
-        }
-        Request::Leave => match run_leave(&mut conversation, &node, deployments).await {
-            Ok(()) => {
-                node.lifecycle.set_left();
-                conversation.say(&Reply::Done(Value::Null)).await;
-                return node.lifecycle.stop();
-            }
-            Err(why) => Err(why),
-        },
-        Request::Stop => {
-            conversation.say(&Reply::Done(Value::Null)).await;
-            return node.lifecycle.stop();
-        }
-    };
-    conversation.say(&Reply::of(answer)).await;
 }
 
 /// Runs long work and sends its progress. The work is cancelled if the client disconnects.
@@ -263,7 +106,7 @@ where
 }
 
 /// Leaves the mesh and sends the progress. It continues if the client disconnects.
-async fn run_leave(
+pub(super) async fn run_leave(
     conversation: &mut Conversation,
     node: &CommandHandles,
     deployments: Option<&Deployments>,
@@ -275,22 +118,24 @@ async fn run_leave(
         }
     };
     let (left, ()) = tokio::join!(Box::pin(leave(node, deployments, talk)), forward);
-    left
+    left?;
+    node.lifecycle.set_left();
+    Ok(())
 }
 
 /// Runs a `coel weights` task. It is cancelled if the client disconnects.
-async fn run_weights_task(
+pub(super) async fn run_weights_task(
     conversation: &mut Conversation,
     node: &CommandHandles,
     deployments: Option<&Deployments>,
+    asked: Option<&str>,
     task: weights::Task,
 ) -> anyhow::Result<Value> {
     let (talk, said) = weights::Talk::new();
-    let asked = conversation.model.clone();
     let work = async {
         match deployments {
             None => weights::run_one(&weights::stock::Stock::of(node).await?, task, &talk).await,
-            Some(deployments) => weights::run_named(node, deployments, asked.as_deref(), task, &talk).await,
+            Some(deployments) => weights::run_named(node, deployments, asked, task, &talk).await,
         }
     };
     forward_replies(conversation, said, node.importer.cloud.waits(), work).await
@@ -319,7 +164,7 @@ async fn forward_replies(
     answer
 }
 
-fn json(value: &impl serde::Serialize) -> anyhow::Result<Value> {
+pub(super) fn json(value: &impl serde::Serialize) -> anyhow::Result<Value> {
     Ok(serde_json::to_value(value)?)
 }
 
@@ -328,7 +173,7 @@ pub(super) async fn propose(view: &MeshView, command: Command) -> anyhow::Result
 }
 
 /// Commits a fixed placement for a benchmark, and suspends the planner.
-async fn place(view: &MeshView, replicas: Vec<(ExpertId, Vec<NodeId>)>) -> anyhow::Result<()> {
+pub(super) async fn place(view: &MeshView, replicas: Vec<(ExpertId, Vec<NodeId>)>) -> anyhow::Result<()> {
     let state = view.mesh();
     let model = state.default.context("no model is registered")?;
     let hosts = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| (node, Precision::Exact)).collect();
@@ -348,7 +193,7 @@ pub(super) fn check_quorum(view: &MeshView) -> anyhow::Result<()> {
 
 /// Runs the removal of the member `name`, and tells the client which weights only that member had. The removal
 /// returns further notes.
-async fn with_losses(
+pub(super) async fn with_losses(
     conversation: &mut Conversation,
     node: &CommandHandles,
     name: &str,
@@ -370,7 +215,7 @@ async fn with_losses(
 }
 
 /// Removes a member that is permanently down. Returns notes on the invites that it may know.
-async fn forget(view: &MeshView, name: &str) -> anyhow::Result<Vec<String>> {
+pub(super) async fn forget(view: &MeshView, name: &str) -> anyhow::Result<Vec<String>> {
     check_quorum(view)?;
     let before = view.mesh();
     let node = to_forget(&before, view.node(), &view.unreachable(), name)?;
@@ -399,7 +244,7 @@ async fn retry_refused<F: Future<Output = Result<Outcome, ProposalError>>>(
 }
 
 /// Removes a member, whether it is up or not.
-async fn kick(view: &MeshView, name: &str) -> anyhow::Result<()> {
+pub(super) async fn kick(view: &MeshView, name: &str) -> anyhow::Result<()> {
     check_quorum(view)?;
     let node = find_member(&view.mesh(), name)?;
     if node == view.node() {
@@ -502,7 +347,7 @@ pub(super) fn unplaceable(why: Unloadable) -> Unplaceable {
 }
 
 /// Sets the experts' precision bounds. Refused if not all experts would fit.
-async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> anyhow::Result<()> {
+pub(super) async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> anyhow::Result<()> {
     check_quorum(view)?;
     settings::check_has_experts(view, settings::DENSE_PRECISION)?;
     settings::check_not_frozen(view, bounds, preference)?;

@@ -1,4 +1,4 @@
-//! The request of `coel history`, and the stream of lines that answers it.
+//! The stream of lines that answers `coel history`.
 
 use std::ops::RangeInclusive;
 use std::path::Path;
@@ -9,16 +9,10 @@ use coel_store::internal::{LogItem, LogReader, mesh_state};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 
-use super::{ControlError, Conversation, connect, explain_older};
+use super::client::broken;
+use super::{ControlError, ControlRequest, Conversation, Scope, explain_older};
 use crate::base::system::run_blocking;
 use crate::monitor::history::HistoryEntry;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "do", rename = "history")]
-pub(crate) struct HistoryRequest {
-    /// Whether to keep sending entries as they are applied.
-    pub follow: bool,
-}
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -40,33 +34,24 @@ enum HistoryReply {
 /// The client's end of the stream.
 pub(crate) struct HistoryStream(Lines<BufReader<Stream>>);
 
-impl HistoryRequest {
-    pub(super) const TAG: &str = "history";
-
-    pub(crate) async fn ask(self, data: &Path) -> Result<HistoryStream, ControlError> {
-        let (_, stream) = connect(data.into(), self).await?;
-        Ok(HistoryStream(BufReader::new(stream).lines()))
-    }
-
-    /// Reads an entry only once the previous one is sent, so nothing queues up for a slow client.
-    pub(super) async fn handle(self, mut conversation: Conversation, log: &Log) {
-        let mut state = mesh_state(&log.unscoped());
-        let mut reader = LogReader::new(log);
-        loop {
-            let reply;
-            (reply, reader) = run_blocking(move || (read(&mut reader), reader)).await;
-            if self.follow && matches!(reply, HistoryReply::End) {
-                tokio::select! {
-                    changed = state.changed() => if changed.is_err() { return },
-                    () = conversation.closed() => return,
-                }
-                continue;
+/// Reads an entry only once the previous one is sent, so nothing queues up for a slow client.
+pub(super) async fn send(mut conversation: Conversation, log: &Log, follow: bool) {
+    let mut state = mesh_state(&log.unscoped());
+    let mut reader = LogReader::new(log);
+    loop {
+        let reply;
+        (reply, reader) = run_blocking(move || (read(&mut reader), reader)).await;
+        if follow && matches!(reply, HistoryReply::End) {
+            tokio::select! {
+                changed = state.changed() => if changed.is_err() { return },
+                () = conversation.closed() => return,
             }
-            let line = serde_json::to_string(&reply).expect("replies are plain data") + "\n";
-            let is_sent = conversation.stream.write_all(line.as_bytes()).await.is_ok();
-            if !is_sent || !matches!(reply, HistoryReply::Item(_)) {
-                return;
-            }
+            continue;
+        }
+        let line = serde_json::to_string(&reply).expect("replies are plain data") + "\n";
+        let is_sent = conversation.stream.write_all(line.as_bytes()).await.is_ok();
+        if !is_sent || !matches!(reply, HistoryReply::Item(_)) {
+            return;
         }
     }
 }
@@ -81,12 +66,17 @@ fn read(reader: &mut LogReader) -> HistoryReply {
 }
 
 impl HistoryStream {
+    /// Asks the node on `data` for its history. With `follow`, the stream has no end.
+    pub(crate) async fn open(data: &Path, follow: bool) -> Result<Self, ControlError> {
+        let (_, stream) = Scope::from(data).connect(ControlRequest::History { follow }).await?;
+        Ok(Self(BufReader::new(stream).lines()))
+    }
+
     /// The next item, or `None` after the last one.
     pub(crate) async fn next(&mut self) -> Result<Option<HistoryItem>, ControlError> {
-        let broken = |error: &dyn std::fmt::Display| ControlError::Broken(error.to_string());
-        let line = self.0.next_line().await.map_err(|error| broken(&error))?;
-        let line = line.ok_or_else(|| broken(&"it closed the connection"))?;
-        match serde_json::from_str(&line).map_err(|error| broken(&error))? {
+        let line = self.0.next_line().await.map_err(broken)?;
+        let line = line.ok_or_else(|| broken("it closed the connection"))?;
+        match serde_json::from_str(&line).map_err(broken)? {
             HistoryReply::Item(item) => Ok(Some(item)),
             HistoryReply::End => Ok(None),
             HistoryReply::Failed(reason) => Err(explain_older(ControlError::Refused(reason))),

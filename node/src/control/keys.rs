@@ -1,36 +1,18 @@
-//! The requests of `coel key`, and their replies. The text of a key never reaches the node.
+//! Handles the requests of `coel key`. The text of a key never reaches the node.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use anyhow::{anyhow, bail};
 use coel_store::internal::{Access, ApiKey};
 use coel_store::{NodeId, TokenHash, Update};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::commands::check_quorum;
-use super::{ControlError, exchange, explain_older};
 use crate::mesh::keys::{KeyReport, MeshKeys};
 use crate::mesh::{MeshView, now_ms};
 
 /// The start of every key, by which people and secret scanners recognize one.
 pub(crate) const KEY_PREFIX: &str = "sk-coel-";
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "do")]
-pub(crate) enum KeyRequest {
-    /// Returns nothing.
-    #[serde(rename = "key_add")]
-    Add { name: String, hash: TokenHash, inference_only: bool },
-    /// Returns a [`KeyListing`].
-    #[serde(rename = "key_list")]
-    List,
-    /// Returns a [`KeyRemoval`].
-    #[serde(rename = "key_remove")]
-    Remove { name: String },
-}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct KeyListing {
@@ -57,26 +39,16 @@ pub(crate) struct KeyRemoval {
     pub pending: Vec<String>,
 }
 
-impl KeyRequest {
-    pub(super) const TAG_PREFIX: &str = "key_";
+pub(super) async fn add(view: &MeshView, name: String, hash: TokenHash, inference_only: bool) -> anyhow::Result<()> {
+    view.until_level_with_peers().await;
+    let key = ApiKey { hash, inference_only, created_ms: now_ms() };
+    commit(view, Update::AddKey { name, key }).await
+}
 
-    pub(crate) async fn ask<T: DeserializeOwned>(self, data: &Path) -> Result<T, ControlError> {
-        exchange(data.into(), self, drop).await.map_err(explain_older)
-    }
-
-    pub(super) async fn handle(self, view: &MeshView) -> anyhow::Result<Value> {
-        // Another member may just have added or removed a key.
-        view.until_level_with_peers().await;
-        Ok(match self {
-            Self::Add { name, hash, inference_only } => {
-                let key = ApiKey { hash, inference_only, created_ms: now_ms() };
-                commit(view, Update::AddKey { name, key }).await?;
-                Value::Null
-            }
-            Self::List => serde_json::to_value(list(view).await)?,
-            Self::Remove { name } => serde_json::to_value(remove(view, &name).await?)?,
-        })
-    }
+/// The keys, with any that another member has just added or removed.
+async fn current(view: &MeshView) -> MeshKeys {
+    view.until_level_with_peers().await;
+    MeshKeys::new(view.clone())
 }
 
 /// Commits an update, and waits for the live members, since the client's next request may go to any of them.
@@ -87,8 +59,8 @@ async fn commit(view: &MeshView, update: Update) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn list(view: &MeshView) -> KeyListing {
-    let keys = MeshKeys::new(view.clone());
+pub(super) async fn list(view: &MeshView) -> KeyListing {
+    let keys = current(view).await;
     let reports = keys.reports().await;
     KeyListing { keys: describe(&keys.access(), &reports), absent: members(view, |node| !reports.contains_key(node)) }
 }
@@ -106,8 +78,8 @@ fn describe(access: &Access, reports: &BTreeMap<NodeId, KeyReport>) -> Vec<KeyIn
     access.keys.iter().map(info).collect()
 }
 
-async fn remove(view: &MeshView, name: &str) -> anyhow::Result<KeyRemoval> {
-    let keys = MeshKeys::new(view.clone());
+pub(super) async fn remove(view: &MeshView, name: &str) -> anyhow::Result<KeyRemoval> {
+    let keys = current(view).await;
     let Some(key) = keys.access().keys.get(name).copied() else {
         if name.contains(KEY_PREFIX) {
             bail!("give the key's name instead of the key itself; `coel key ls` lists the names");

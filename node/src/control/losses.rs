@@ -1,15 +1,12 @@
 //! Names the weights that the mesh loses with a member that is forgotten or kicked.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use coel_store::internal::MeshState;
 use coel_store::{BlobId, Blobs, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::commands::{check_quorum, find_member};
-use super::protocol::is_unknown_request;
-use super::{ControlError, exchange};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::adapter_layers;
 use crate::catalog::encoders::owner;
@@ -18,13 +15,7 @@ use crate::catalog::inventory::replicas::DiskFacts;
 use crate::import::Importer;
 use crate::mesh::weights::quota::Disk;
 
-/// Asks what the mesh would lose with the member that has this id or name. Changes nothing.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "do", rename = "kick_preview")]
-pub(crate) struct KickPreviewRequest {
-    pub node: String,
-}
-
+/// What the mesh would lose with a member.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct KickPreview {
     pub node: NodeId,
@@ -32,28 +23,16 @@ pub(crate) struct KickPreview {
     pub losses: Vec<String>,
 }
 
-impl KickPreviewRequest {
-    pub(super) const TAG: &str = "kick_preview";
-
-    /// `None` if the node runs a release without this request.
-    pub(crate) async fn ask(self, data: &Path) -> Result<Option<KickPreview>, ControlError> {
-        match exchange(data.into(), self, drop).await {
-            Err(ControlError::Refused(reason)) if is_unknown_request(&reason) => Ok(None),
-            reply => reply.map(Some),
-        }
+pub(super) async fn preview(importer: &Importer, name: &str) -> anyhow::Result<KickPreview> {
+    let view = &importer.view;
+    check_quorum(view)?;
+    let node = find_member(&view.mesh(), name)?;
+    // The kick itself refuses this node.
+    if node == view.node() {
+        return Ok(KickPreview { node, losses: Vec::new() });
     }
-
-    pub(super) async fn handle(self, importer: &Importer) -> anyhow::Result<KickPreview> {
-        let view = &importer.view;
-        check_quorum(view)?;
-        let node = find_member(&view.mesh(), &self.node)?;
-        // The kick itself refuses this node.
-        if node == view.node() {
-            return Ok(KickPreview { node, losses: Vec::new() });
-        }
-        let census = view.take_census().await;
-        Ok(KickPreview { node, losses: find(importer, &census.facts, node).await })
-    }
+    let census = view.take_census().await;
+    Ok(KickPreview { node, losses: find(importer, &census.facts, node).await })
 }
 
 /// One sentence for each loss, and then the remedy. `before` describes the disks while `gone` was still a member.

@@ -5,14 +5,17 @@
 //! [`Reply::Done`] or [`Reply::Failed`]. A request that reads from the cloud includes the command's cloud variables,
 //! which may hold secrets and are never stored or logged. A request about one model may name it in a `model` field;
 //! otherwise it applies to the default model. Access is controlled by the socket's file permissions (owner only).
-//! [`commands`] executes the requests.
+//!
+//! `request` lists the requests, `Scope` sends them, and `dispatch` calls their handlers.
 
 pub(crate) mod adapters;
+mod adding;
 pub(crate) mod cache;
 mod client;
 pub mod commands;
 pub(crate) mod data_folder;
 pub(crate) mod description;
+pub(crate) mod dispatch;
 mod error;
 pub(crate) mod handover;
 pub(crate) mod history;
@@ -25,6 +28,7 @@ mod node_file;
 mod plan;
 mod progress;
 mod protocol;
+pub(crate) mod request;
 mod scope;
 mod server;
 pub mod settings;
@@ -35,11 +39,11 @@ mod tests;
 pub(crate) mod training;
 pub mod weights;
 
-pub use client::{ControlError, ask, converse};
-pub(crate) use client::{ask_plan, ask_settings, ask_to_add};
-use client::{connect, exchange, explain_older, on_progress};
+pub use crate::compat::requests::{Request, ask, converse};
+pub use client::ControlError;
+use client::explain_older;
 pub use node_file::NodeFile;
-use protocol::{Incoming, Line};
-pub use protocol::{InviteInfo, Reply, Request};
+pub use protocol::{InviteInfo, Reply};
+pub(crate) use request::ControlRequest;
 pub(crate) use scope::Scope;
 pub use server::{Conversation, Listener};

@@ -1,30 +1,24 @@
-//! Control requests that load, unload, remove and name models, and the client call that makes them.
+//! Handles the requests that load, unload, remove, name and describe a model.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use coel_base::internal::shell_operand;
-use coel_cloud::Location;
 use coel_store::{ModelId, Update};
-use futures::FutureExt;
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::adapters::rescue;
-use super::commands::run_with_progress;
-use super::error::{Disconnected, NoLogYet};
+use super::description::Description;
+use super::error::Disconnected;
 use super::stored::StoredModel;
-use super::{ControlError, Conversation, Reply, Scope, connect, exchange, explain_older, on_progress, template};
+use super::template::{self, ModelTemplate};
+use super::{ControlError, ControlRequest, Conversation, Reply, Scope};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::manifest_blobs;
 use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
-use crate::import::pull::pull_until;
-use crate::import::recognition::registered_as;
-use crate::import::restore::brought;
-use crate::import::{ImportFailure, Importer, Until};
+use crate::import::Importer;
 use crate::mesh::MeshView;
 use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::q8_gain::Q8Gain;
@@ -34,60 +28,6 @@ const RESERVED: [&str; 2] = ["default", "coel"];
 const PROGRESS_PERIOD: Duration = Duration::from_millis(200);
 /// Delay before the reason for a wait is reported.
 const QUIET_WAIT: Duration = Duration::from_secs(2);
-
-/// A command for the model that the request line names.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "do")]
-pub(crate) enum ModelRequest {
-    /// Sets or clears the pin, if given. Replies with a [`ModelSummary`] once this node serves the model.
-    #[serde(rename = "model_load")]
-    Load { pin: Option<bool> },
-    /// Replies with a [`ModelSummary`].
-    #[serde(rename = "model_unload")]
-    Unload,
-    /// Replies with [`Removed`].
-    #[serde(rename = "model_remove")]
-    Remove,
-    /// Makes it the default. Replies with a [`ModelSummary`].
-    #[serde(rename = "model_default")]
-    Default,
-    /// Replies with nothing.
-    #[serde(rename = "model_alias")]
-    Alias { alias: String },
-    /// Removes an alias of any model. Replies with nothing.
-    #[serde(rename = "model_unalias")]
-    Unalias { alias: String },
-    /// Sets the chat template, if given; an empty one resets it. Replies with a [`template::ModelTemplate`].
-    #[serde(rename = "model_template")]
-    Template { source: Option<String> },
-    /// Replies with the registered model that has the same contents as the checkpoint in `dir` (an absolute path).
-    /// Finds none unless this node has hashed these very files, so that the command imports them.
-    #[serde(rename = "model_identify")]
-    Identify { dir: PathBuf },
-    /// Pulls with the node's own cloud settings. Replies with the `Result`, so that its error keeps its type.
-    #[serde(rename = "model_pull")]
-    Pull { location: Location },
-    /// Replies with a [`super::description::Description`].
-    #[serde(rename = "model_show")]
-    Show,
-    /// Replies with a [`Q8Gain`], if there is one worth reporting.
-    #[serde(rename = "model_q8_gain")]
-    Q8Gain,
-    /// Gives the model's load foreground priority until the command closes the connection.
-    #[serde(rename = "model_await")]
-    Await,
-    /// Replies with a [`StoredModel`].
-    #[serde(rename = "model_locate")]
-    Locate,
-    /// Replies with the names of the models that this node has from another mesh or from a lost log.
-    #[serde(rename = "model_brought")]
-    Brought,
-}
-
-impl ModelRequest {
-    /// The prefix of every `do` tag.
-    pub(super) const TAG_PREFIX: &str = "model_";
-}
 
 /// The result of removing a model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -100,179 +40,160 @@ pub(crate) struct Removed {
     pub new_default: Option<String>,
 }
 
-/// Sends the request. `progress` receives the bytes done and the total, or a reason for waiting with a total of 0.
-pub(crate) async fn ask<T: DeserializeOwned>(
-    scope: Scope<'_>,
-    request: &ModelRequest,
-    progress: impl FnMut(&str, u64, u64),
-) -> Result<T, ControlError> {
-    exchange(scope, request, on_progress(progress)).await.map_err(explain_older)
-}
-
 /// Tells the node on `data` that a command is waiting for `model` to load, until the result is dropped. The load then
 /// runs at foreground priority. Older nodes refuse the request, which is harmless.
 pub async fn await_model(data: &Path, model: &str) -> impl Send + use<> {
-    connect(Scope::new(data, model), ModelRequest::Await).await.ok()
+    Scope::new(data, model).connect(ControlRequest::ModelAwait).await.ok()
 }
 
 /// Asks the node on `data` where it stores `model`.
 pub async fn locate_model(data: &Path, model: &str) -> Result<StoredModel, ControlError> {
-    ask(Scope::new(data, model), &ModelRequest::Locate, |_, _, _| ()).await
+    Scope::new(data, model).ask(ControlRequest::ModelLocate).await
 }
 
 pub(crate) fn unknown_alias(alias: &str) -> String {
     format!("the mesh has no alias '{alias}'; `coel model alias` lists them")
 }
 
-pub(super) async fn handle(
-    conversation: &mut Conversation,
-    importer: &Importer,
-    deployments: &Deployments,
-    request: ModelRequest,
-) -> anyhow::Result<Value> {
-    let view = deployments.view();
-    let asked = conversation.model.clone();
-    let needs_log = !matches!(request, ModelRequest::Identify { .. } | ModelRequest::Pull { .. });
-    if !view.is_member(&view.mesh()) && needs_log {
-        bail!(NoLogYet);
-    }
-    view.gossip().confirmed().await?;
-    let find = || {
-        let name = asked.as_deref().context("the request names no model")?;
-        let deployment = deployments.find(Some(name))?;
+/// The handlers, for the model that a request names.
+pub(super) struct ModelCommands<'a> {
+    pub importer: &'a Importer,
+    pub deployments: &'a Deployments,
+    pub asked: Option<&'a str>,
+}
+
+impl ModelCommands<'_> {
+    fn find(&self) -> anyhow::Result<(ModelId, Deployment)> {
+        let name = self.asked.context("the request names no model")?;
+        let deployment = self.deployments.find(Some(name))?;
         let id = deployment
             .model
             .context("the mesh has no models; add one with `coel model pull` or `coel model import`")?;
-        anyhow::Ok((id, deployment))
-    };
-    let find_id = || find().map(|(id, _)| id);
-    Ok(match request {
-        ModelRequest::Identify { dir } => json!(registered_as(importer, &dir).await?),
-        ModelRequest::Pull { location } => {
-            run_with_progress(conversation, importer.cloud.waits(), |note| {
-                pull_until(importer, &location, None, Until::Servable.into(), note)
-                    .map(|pulled| Ok(pulled.map_err(ImportFailure::from)))
-                    .boxed()
-            })
-            .await?
+        Ok((id, deployment))
+    }
+
+    pub fn describe(&self) -> anyhow::Result<Description> {
+        let (id, deployment) = self.find()?;
+        Ok(Description::of(id, &deployment))
+    }
+
+    pub fn q8_gain(&self) -> anyhow::Result<Option<Q8Gain>> {
+        let (_, deployment) = self.find()?;
+        Ok(Q8Gain::of(&deployment))
+    }
+
+    pub async fn locate(&self) -> anyhow::Result<StoredModel> {
+        let (id, _) = self.find()?;
+        let meta = self.importer.registry.get(id).context("this node has not read the model's manifest yet")?;
+        let extra = self.deployments.view().mesh().record(id).details.files.clone();
+        let blobs = self.importer.blobs.clone();
+        Ok(run_blocking(move || StoredModel::locate(&blobs, &meta.manifest, &extra)).await)
+    }
+
+    /// Gives the model's load foreground priority until the client disconnects.
+    pub async fn prioritize(&self, conversation: &mut Conversation) -> anyhow::Result<()> {
+        let (id, _) = self.find()?;
+        let _waiter = self.deployments.view().waiters().wait_for_load(id);
+        conversation.closed().await;
+        Ok(())
+    }
+
+    pub async fn load(&self, conversation: &mut Conversation, pin: Option<bool>) -> anyhow::Result<ModelSummary> {
+        let deployments = self.deployments;
+        let (mut id, mut deployment) = self.find()?;
+        loop {
+            let _waiter = deployments.view().waiters().wait_for_load(id);
+            let Err(why) = load(conversation, deployments, id, &deployment, pin).await else {
+                return Ok(deployment.summary());
+            };
+            // If an update has replaced the model meanwhile, load the new version.
+            let next = deployments.successor(id).and_then(|next| Some((next, deployments.get(next)?)));
+            let Some(next) = next else {
+                return Err(deployments.why_gone(id).map_or(why, |gone| anyhow!(gone)));
+            };
+            (id, deployment) = next;
         }
-        ModelRequest::Brought => json!(brought(importer).await),
-        ModelRequest::Q8Gain => {
-            let (_, deployment) = find()?;
-            json!(Q8Gain::of(&deployment))
-        }
-        ModelRequest::Locate => {
-            let id = find_id()?;
-            let meta = importer.registry.get(id).context("this node has not read the model's manifest yet")?;
-            let extra = view.mesh().record(id).details.files.clone();
-            let blobs = importer.blobs.clone();
-            let locate = move || serde_json::to_value(StoredModel::locate(&blobs, &meta.manifest, &extra));
-            run_blocking(locate).await?
-        }
-        ModelRequest::Await => {
-            let _waiter = view.waiters().wait_for_load(find_id()?);
-            conversation.closed().await;
-            Value::Null
-        }
-        ModelRequest::Load { pin } => {
-            let (mut id, mut deployment) = find()?;
-            loop {
-                let _waiter = view.waiters().wait_for_load(id);
-                let Err(why) = load(conversation, deployments, id, &deployment, pin).await else {
-                    break json!(deployment.summary());
-                };
-                // If an update has replaced the model meanwhile, load the new version.
-                let next = deployments.successor(id).and_then(|next| Some((next, deployments.get(next)?)));
-                let Some(next) = next else {
-                    return Err(deployments.why_gone(id).map_or(why, |gone| anyhow!(gone)));
-                };
-                (id, deployment) = next;
-            }
-        }
-        ModelRequest::Unload => {
-            let (id, deployment) = find()?;
-            with_progress(conversation, &deployment, deployments.unload(id)).await??;
-            json!(deployment.summary())
-        }
-        ModelRequest::Remove => {
-            let (id, deployment) = find()?;
-            json!(remove(conversation, importer, deployments, id, &deployment).await?)
-        }
-        ModelRequest::Template { source } => {
-            let id = find_id()?;
-            view.mesh().check_chat_model(id)?;
-            json!(template::handle(view, &importer.registry, id, source).await?)
-        }
-        ModelRequest::Show => {
-            let (id, deployment) = find()?;
-            json!(super::description::Description::of(id, &deployment))
-        }
-        ModelRequest::Default => {
-            let (id, deployment) = find()?;
-            commit(view, Update::SetDefault(id)).await?;
-            json!(deployment.summary())
-        }
-        ModelRequest::Alias { alias } if RESERVED.contains(&alias.as_str()) => {
+    }
+
+    pub async fn unload(&self, conversation: &mut Conversation) -> anyhow::Result<ModelSummary> {
+        let (id, deployment) = self.find()?;
+        with_progress(conversation, &deployment, self.deployments.unload(id)).await??;
+        Ok(deployment.summary())
+    }
+
+    pub async fn template(&self, source: Option<String>) -> anyhow::Result<ModelTemplate> {
+        let (id, _) = self.find()?;
+        let view = self.deployments.view();
+        view.mesh().check_chat_model(id)?;
+        template::handle(view, &self.importer.registry, id, source).await
+    }
+
+    pub async fn make_default(&self) -> anyhow::Result<ModelSummary> {
+        let (id, deployment) = self.find()?;
+        commit(self.deployments.view(), Update::SetDefault(id)).await?;
+        Ok(deployment.summary())
+    }
+
+    pub async fn add_alias(&self, alias: String) -> anyhow::Result<()> {
+        if RESERVED.contains(&alias.as_str()) {
             bail!("'{alias}' always means the default model; set that with `coel model default MODEL`");
         }
-        ModelRequest::Alias { alias } => {
-            json!(commit(view, Update::Alias { name: alias, model: Some(find_id()?) }).await?)
-        }
-        ModelRequest::Unalias { alias } if !view.mesh().aliases.contains_key(&alias) => {
+        let (id, _) = self.find()?;
+        commit(self.deployments.view(), Update::Alias { name: alias, model: Some(id) }).await
+    }
+
+    pub async fn remove_alias(&self, alias: String) -> anyhow::Result<()> {
+        let view = self.deployments.view();
+        if !view.mesh().aliases.contains_key(&alias) {
             bail!(unknown_alias(&alias));
         }
-        ModelRequest::Unalias { alias } => json!(commit(view, Update::Alias { name: alias, model: None }).await?),
-    })
-}
+        commit(view, Update::Alias { name: alias, model: None }).await
+    }
 
-/// Removes the model, unless the request names it by an alias or its adapters cannot be saved.
-async fn remove(
-    conversation: &mut Conversation,
-    importer: &Importer,
-    deployments: &Deployments,
-    id: ModelId,
-    deployment: &Deployment,
-) -> anyhow::Result<Removed> {
-    let view = deployments.view();
-    let asked = conversation.model.clone();
-    let ModelSummary { name, aliases, default: was_default, .. } = deployment.summary();
-    if let Some(alias) = asked.as_ref().filter(|asked| aliases.contains(asked)) {
-        bail!(
-            "'{alias}' is an alias. `coel model alias --rm {}` removes the alias, and `coel model rm {}` the model",
-            shell_operand(alias),
-            shell_operand(&name)
-        );
-    }
-    // Refuse the reserved names, because repeating the command would remove the next default model too.
-    if let Some(word) = asked.as_deref().filter(|asked| RESERVED.contains(asked) && *asked != name) {
-        bail!("'{word}' is an alias of the default model. `coel model rm {}` removes it", shell_operand(&name));
-    }
-    // Until this node has read the model, the `coel model rm` client cannot have saved its adapters.
-    if importer.registry.is_unread(id) && !view.mesh().deployment(id).adapters.is_empty() {
-        bail!("this node has just started and has not read the model's adapters; try again in a moment");
-    }
-    // The client exports adapters only if this node can read their model. Otherwise the node saves them itself.
-    if deployment.loaded.adapters().registry().is_err() {
-        for what in rescue::save_all(importer, id).await? {
-            conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
+    /// Removes the model, unless the request names it by an alias or its adapters cannot be saved.
+    pub async fn remove(&self, conversation: &mut Conversation) -> anyhow::Result<Removed> {
+        let Self { importer, deployments, asked } = *self;
+        let (id, deployment) = self.find()?;
+        let view = deployments.view();
+        let ModelSummary { name, aliases, default: was_default, .. } = deployment.summary();
+        if let Some(alias) = asked.filter(|asked| aliases.iter().any(|alias| alias == asked)) {
+            bail!(
+                "'{alias}' is an alias. `coel model alias --rm {}` removes the alias, and `coel model rm {}` the model",
+                shell_operand(alias),
+                shell_operand(&name)
+            );
         }
+        // Refuse the reserved names, because repeating the command would remove the next default model too.
+        if let Some(word) = asked.filter(|asked| RESERVED.contains(asked) && *asked != name) {
+            bail!("'{word}' is an alias of the default model. `coel model rm {}` removes it", shell_operand(&name));
+        }
+        // Until this node has read the model, the `coel model rm` client cannot have saved its adapters.
+        if importer.registry.is_unread(id) && !view.mesh().deployment(id).adapters.is_empty() {
+            bail!("this node has just started and has not read the model's adapters; try again in a moment");
+        }
+        // The client exports adapters only if this node can read their model. Otherwise the node saves them itself.
+        if deployment.loaded.adapters().registry().is_err() {
+            for what in rescue::save_all(importer, id).await? {
+                conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
+            }
+        }
+        let is_unregistered = !view.unscoped().agreed().models.contains_key(&id);
+        let manifests = Vec::from_iter(manifest_blobs(id, view.mesh().record(id).details.attached));
+        let absent = with_progress(conversation, &deployment, deployments.remove(id)).await??;
+        // The log cannot record this removal. Without its manifests, `gc` frees the model instead of keeping it.
+        if is_unregistered {
+            let blobs = importer.blobs.clone();
+            run_blocking(move || blobs.purge(&manifests)).await?;
+        }
+        let labels = view.mesh().labels();
+        let new_default = Some(deployments.default()).filter(|next| was_default && next.model.is_some());
+        Ok(Removed {
+            id: id.to_string(),
+            name,
+            absent: absent.into_iter().map(|node| labels.of(node)).collect(),
+            new_default: new_default.map(|next| next.summary().name),
+        })
     }
-    let is_unregistered = !view.unscoped().agreed().models.contains_key(&id);
-    let manifests = Vec::from_iter(manifest_blobs(id, view.mesh().record(id).details.attached));
-    let absent = with_progress(conversation, deployment, deployments.remove(id)).await??;
-    // The log cannot record this removal. Without its manifests, `gc` frees the model instead of keeping it.
-    if is_unregistered {
-        let blobs = importer.blobs.clone();
-        run_blocking(move || blobs.purge(&manifests)).await?;
-    }
-    let labels = view.mesh().labels();
-    let new_default = Some(deployments.default()).filter(|next| was_default && next.model.is_some());
-    Ok(Removed {
-        id: id.to_string(),
-        name,
-        absent: absent.into_iter().map(|node| labels.of(node)).collect(),
-        new_default: new_default.map(|next| next.summary().name),
-    })
 }
 
 /// Loads the model. It is pinned first, so that it cannot be evicted in between. A failed load undoes the new pin.

@@ -1,7 +1,6 @@
 //! Handles `coel plan` on the node.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
@@ -12,6 +11,7 @@ use serde_json::{Value, json};
 
 use super::commands::CommandHandles;
 use super::leave::resident;
+use super::request::Plan;
 use crate::base::system::run_blocking;
 use crate::mesh::MeshView;
 use crate::mesh::planning::reports::gather;
@@ -19,12 +19,7 @@ use crate::monitor::status::Extended;
 use crate::placement::{Liveness, Machine, PipelinePlan, Proposal};
 
 /// Runs the planner for the model of `node` without applying the result.
-pub(super) async fn plan(
-    node: &CommandHandles,
-    trace: Option<PathBuf>,
-    answers: Option<f64>,
-    split: Option<Split>,
-) -> anyhow::Result<Value> {
+pub(super) async fn plan(node: &CommandHandles, Plan { trace, answers, split }: Plan) -> anyhow::Result<Value> {
     let view = node.view.clone();
     view.offer().until_disk_probed().await;
     let is_unloaded = view.model().is_some() && resident(&view).is_none();

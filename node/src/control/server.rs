@@ -1,16 +1,13 @@
 //! The node's end of the control socket: accepts connections, reads a request from each, and writes the replies.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use coel_cloud::Environment;
 use coel_os::channel::{self, Stream};
-use coel_store::Split;
-use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
-use super::protocol::{NOT_A_REQUEST, Reply, Request};
-use crate::import::Until;
+use super::protocol::{NOT_A_REQUEST, Reply};
 
 /// Maximum length of a request line.
 const REQUEST_BYTES_MAX: u64 = 256 << 10;
@@ -21,82 +18,19 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct Conversation {
     pub(super) stream: Stream,
-    environment: Option<Environment>,
-    /// The `--split` of `coel plan`.
-    pub(super) split: Option<Split>,
-    /// The model that the request names.
-    pub(super) model: Option<String>,
-    /// The point at which an import or a pull returns.
-    pub(super) until: Until,
-    /// The `--page` of `coel pull`.
-    pub(super) may_page: bool,
-    /// The additional files of a ladder import.
-    pub(super) rungs: Vec<PathBuf>,
-}
-
-/// The fields of a request line that are not part of its request.
-#[derive(Deserialize)]
-struct ExtraFields {
-    model: Option<String>,
-    #[serde(default)]
-    serve_first: bool,
-    #[serde(default)]
-    exact_first: bool,
-    #[serde(default)]
-    may_page: bool,
-    #[serde(default)]
-    rungs: Vec<PathBuf>,
-}
-
-/// The `environment` field of a request line. It is parsed on its own, so that a malformed value is ignored.
-#[derive(Deserialize)]
-struct EnvironmentField {
-    environment: Environment,
-}
-
-/// Like [`EnvironmentField`], for `split`.
-#[derive(Deserialize)]
-struct SplitField {
-    split: Split,
 }
 
 impl Conversation {
-    /// Reads the request; `None` if it is malformed or the connection fails.
-    pub async fn request(&mut self) -> Option<Request> {
-        self.read(|line| serde_json::from_str(line)).await
-    }
-
-    /// Reads the request line. If `parse` fails, the client is told why.
-    pub(super) async fn read<T>(&mut self, parse: fn(&str) -> serde_json::Result<T>) -> Option<T> {
+    /// Reads the request line. If it is malformed, the client is told why.
+    pub(crate) async fn read<T: DeserializeOwned>(&mut self) -> Option<T> {
         let mut line = String::new();
         let read = BufReader::new((&mut self.stream).take(REQUEST_BYTES_MAX)).read_line(&mut line).await;
-        // Reject a malformed `model` field. Ignoring it would apply the request to the default model.
-        let parsed = parse(&line).and_then(|request| Ok((request, serde_json::from_str::<ExtraFields>(&line)?)));
-        match (read, parsed) {
-            (Ok(_), Ok((request, ExtraFields { model, serve_first, exact_first, may_page, rungs }))) => {
-                self.may_page = may_page;
-                self.model = model;
-                self.rungs = rungs;
-                self.until = match (exact_first, serve_first) {
-                    (true, _) => Until::Exact,
-                    (false, true) => Until::Servable,
-                    (false, false) => Until::Complete,
-                };
-                self.environment = serde_json::from_str(&line).ok().map(|EnvironmentField { environment }| environment);
-                self.split = serde_json::from_str(&line).ok().map(|SplitField { split }| split);
-                Some(request)
-            }
-            (_, Err(error)) => {
-                self.say(&Reply::Failed(format!("{NOT_A_REQUEST}{error}"))).await;
-                None
-            }
-            (Err(_), _) => None,
-        }
-    }
-
-    /// The client's cloud environment variables, if the request included them.
-    pub(super) fn environment(&self) -> Option<&Environment> {
-        self.environment.as_ref()
+        let refusal = match serde_json::from_str(&line) {
+            Ok(request) => return read.is_ok().then_some(request),
+            Err(error) => Reply::Failed(format!("{NOT_A_REQUEST}{error}")),
+        };
+        self.say(&refusal).await;
+        None
     }
 
     /// Sends one reply line. A disconnected client is not an error.
@@ -138,15 +72,7 @@ impl Listener {
             match self.listener.accept().await {
                 Ok(stream) => {
                     self.has_warned = false;
-                    return Conversation {
-                        stream,
-                        environment: None,
-                        split: None,
-                        model: None,
-                        until: Until::Complete,
-                        may_page: false,
-                        rungs: Vec::new(),
-                    };
+                    return Conversation { stream };
                 }
                 Err(error) => {
                     if !self.has_warned {

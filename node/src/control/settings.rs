@@ -1,7 +1,4 @@
-//! Control requests for the mesh settings that are stored in the log.
-//!
-//! [`Request`](super::Request) is an exhaustive public enum that cannot gain variants, so these requests have their own
-//! type. They use the same socket and the same `do` tag.
+//! Handles the requests for the mesh settings that are stored in the log.
 
 use std::time::Duration;
 
@@ -12,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::error::NoLogYet;
+pub use crate::compat::requests::SettingsRequest;
 use crate::mesh::MeshView;
 
 /// Time to wait for a change to appear in the local log state. It may never appear if another change overwrote it.
@@ -20,27 +18,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The hint given when a precision setting is applied to a dense model.
 pub(super) const DENSE_PRECISION: &str = "each node sets the precision of its layers with `coel up --precision`";
 
-/// Reads or changes a mesh setting. The node replies with the resulting [`MeshSettings`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "do", rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum SettingsRequest {
-    /// Changes nothing.
-    Settings,
-    /// Sets the target number of replicas per expert.
-    Replicas { count: u8 },
-    /// Freezes or unfreezes the precision assignment.
-    Freeze { frozen: bool },
-    /// Sets a model's minimum context length; 0 removes the minimum.
-    Context { tokens: u32 },
-}
-
-impl SettingsRequest {
-    /// The values of the `do` tag.
-    pub(super) const TAGS: [&str; 4] = ["settings", "replicas", "freeze", "context"];
-}
-
-/// The settings that a [`SettingsRequest`] reads.
+/// The reply to a request that reads or changes a setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MeshSettings {
@@ -55,34 +33,36 @@ pub struct MeshSettings {
     pub context_floor: u32,
 }
 
-pub(super) async fn handle(view: &MeshView, request: SettingsRequest) -> anyhow::Result<MeshSettings> {
-    let mut settings = current(view);
-    match request {
-        SettingsRequest::Settings if !view.is_member(&view.mesh()) => bail!(NoLogYet),
-        SettingsRequest::Settings => {}
-        SettingsRequest::Replicas { count } => {
-            commit(view, Update::Replicas(count), |now| now.settings.replicas == Some(count)).await?;
-            settings.replicas = count.into();
-        }
-        SettingsRequest::Freeze { frozen } => {
-            check_has_experts(view, DENSE_PRECISION)?;
-            commit(view, Update::Freeze(frozen), |now| now.precision().frozen.is_some() == frozen).await?;
-            settings.frozen = frozen;
-        }
-        SettingsRequest::Context { tokens } => {
-            let model = view.mesh().default.context("no model is registered; import or pull one first")?;
-            let meta =
-                view.model_meta(model).context("this node does not know the model yet; try again in a moment")?;
-            let limit = meta.spec().max_position_embeddings();
-            if tokens as usize > limit {
-                bail!("the model supports a context of at most {limit} tokens, not {tokens}");
-            }
-            commit(view, Update::Context { model, tokens }, |now| now.deployment(model).context_floor == tokens)
-                .await?;
-            settings.context_floor = tokens;
-        }
+pub(super) fn read(view: &MeshView) -> anyhow::Result<MeshSettings> {
+    if !view.is_member(&view.mesh()) {
+        bail!(NoLogYet);
     }
-    Ok(settings)
+    Ok(current(view))
+}
+
+pub(super) async fn set_replicas(view: &MeshView, count: u8) -> anyhow::Result<MeshSettings> {
+    let before = current(view);
+    commit(view, Update::Replicas(count), |now| now.settings.replicas == Some(count)).await?;
+    Ok(MeshSettings { replicas: count.into(), ..before })
+}
+
+pub(super) async fn set_frozen(view: &MeshView, frozen: bool) -> anyhow::Result<MeshSettings> {
+    let before = current(view);
+    check_has_experts(view, DENSE_PRECISION)?;
+    commit(view, Update::Freeze(frozen), |now| now.precision().frozen.is_some() == frozen).await?;
+    Ok(MeshSettings { frozen, ..before })
+}
+
+pub(super) async fn set_context(view: &MeshView, tokens: u32) -> anyhow::Result<MeshSettings> {
+    let before = current(view);
+    let model = view.mesh().default.context("no model is registered; import or pull one first")?;
+    let meta = view.model_meta(model).context("this node does not know the model yet; try again in a moment")?;
+    let limit = meta.spec().max_position_embeddings();
+    if tokens as usize > limit {
+        bail!("the model supports a context of at most {limit} tokens, not {tokens}");
+    }
+    commit(view, Update::Context { model, tokens }, |now| now.deployment(model).context_floor == tokens).await?;
+    Ok(MeshSettings { context_floor: tokens, ..before })
 }
 
 fn current(view: &MeshView) -> MeshSettings {

@@ -2,11 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use coel_cloud::Environment;
+use super::request::{Import, RequestLine};
+use super::settings::MeshSettings;
+use super::{ControlError, ControlRequest, Listener, NodeFile, Reply, Request, Scope, ask};
+use crate::import::Until;
 
-use super::settings::SettingsRequest;
-use super::{ControlError, Incoming, Line, Listener, NodeFile, Reply, Request, ask, ask_settings, ask_to_add};
-
+/// A node that knows only the released requests.
 async fn node(data: &Path, replies: Vec<Reply>) -> tokio::task::JoinHandle<Option<Request>> {
     let socket = data.join("node.sock");
     let mut listener = Listener::bind(&socket).unwrap();
@@ -48,53 +49,29 @@ async fn a_refusal_is_distinguished_from_a_closed_connection() {
     silent.await.unwrap();
 }
 
-#[test]
-fn settings_requests_are_recognized_by_their_tag() {
-    for request in [
-        SettingsRequest::Settings,
-        SettingsRequest::Replicas { count: 3 },
-        SettingsRequest::Freeze { frozen: true },
-        SettingsRequest::Context { tokens: 8192 },
-    ] {
-        let line = serde_json::to_string(&request).unwrap();
-        assert_eq!(Incoming::parse(&line).unwrap(), Incoming::Settings(request));
-    }
-    assert_eq!(Incoming::parse(r#"{"do": "status"}"#).unwrap(), Incoming::Request(Request::Status));
-    let error = Incoming::parse(r#"{"do": "replicas", "count": 300}"#).unwrap_err();
-    assert!(error.to_string().contains("300"), "{error}");
-}
-
 #[tokio::test]
 async fn a_node_without_settings_requests_is_recognized() {
     let data = tempfile::tempdir().unwrap();
     let older = node(data.path(), vec![]).await;
-    assert_eq!(ask_settings(data.path().into(), SettingsRequest::Settings).await.unwrap(), None);
+    let settings = Scope::from(data.path()).ask_if_known::<MeshSettings>(ControlRequest::Settings).await;
+    assert_eq!(settings.unwrap(), None);
     assert_eq!(older.await.unwrap(), None);
 }
 
 #[tokio::test]
 async fn rungs_reach_the_node_and_an_older_one_refuses_them() {
-    let (data, rungs) = (tempfile::tempdir().unwrap(), [PathBuf::from("/b.gguf")]);
-    let request = Request::Import { dir: "/a.gguf".into(), name: None };
-    let ask = || ask_to_add::<()>(data.path(), &request, &rungs, crate::import::Until::Servable.into(), |_, _, _| ());
+    let data = tempfile::tempdir().unwrap();
+    let rungs = vec![PathBuf::from("/b.gguf")];
+    let import = Import { dir: "/a.gguf".into(), name: None, rungs: rungs.clone(), until: Until::Servable };
+    let ask = || Scope::new(data.path(), "tiny").ask::<()>(ControlRequest::import(import.clone()));
     let older = node(data.path(), vec![]).await;
     assert!(ask().await.unwrap_err().to_string().contains("older release"));
     older.await.unwrap();
     let mut listener = Listener::bind(&data.path().join("node.sock")).unwrap();
-    let read = async {
-        let mut conversation = listener.next().await;
-        (conversation.read(Incoming::parse).await, conversation.rungs.clone())
-    };
-    assert_eq!(tokio::join!(read, ask()).0, (Some(Incoming::Request(request.clone())), rungs.to_vec()));
-}
-
-#[test]
-fn variables_do_not_affect_request_parsing() {
-    let request = Request::Pull { location: "org/name".parse().unwrap(), name: None };
-    let environment = Environment::new([("HF_TOKEN", "secret")]);
-    let line = serde_json::to_string(&Line { request: &request, environment: Some(&environment) }).unwrap();
-    assert_eq!(serde_json::from_str::<Request>(&line).unwrap(), request);
-    assert!(line.ends_with(r#""environment":{"HF_TOKEN":"secret"}}"#), "{line}");
+    let read = async { listener.next().await.read::<RequestLine>().await.unwrap() };
+    let (RequestLine { request, model }, _) = tokio::join!(read, ask());
+    assert!(matches!(&request, ControlRequest::ImportLadder(read) if read.rungs == rungs), "{request:?}");
+    assert_eq!(model.as_deref(), Some("tiny"));
 }
 
 #[tokio::test]

@@ -9,9 +9,6 @@ use crate::mesh::foreground::Need;
 use crate::training::Training;
 use crate::training::link::Link;
 
-/// The `do` tag of the request line.
-pub(super) const TAG: &str = "train";
-
 pub(super) async fn converse(mut conversation: Conversation, training: Option<Training>) {
     let Some(training) = training else {
         return conversation.say(&Reply::Failed("this node does not support training".into())).await;

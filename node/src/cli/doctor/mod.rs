@@ -20,7 +20,8 @@ use super::{ClientArgs, Failure, print};
 use crate::base::system::{Allowance, free_disk_bytes, raise_open_files};
 use crate::base::test_variables;
 use crate::config::{NodeConfig, StartArgs, Startup};
-use crate::control::{ControlError, Request, ask};
+use crate::control::request::Plan;
+use crate::control::{ControlError, ControlRequest, Scope};
 use crate::monitor::status::{FullStatus, ModelState};
 use crate::placement::Proposal;
 use checks::{Finding, Idle};
@@ -43,7 +44,7 @@ impl Doctor {
     pub async fn run(self) -> Result<(), Failure> {
         let Startup { config, exposed_secrets, .. } =
             self.node.resolve(&self.client.data.dir).map_err(Failure::usage)?;
-        let mut status = match ask::<FullStatus>(&config.data, &Request::Status, |_, _, _| ()).await {
+        let mut status = match Scope::from(&*config.data).ask::<FullStatus>(ControlRequest::Status).await {
             Ok(status) => Some(status.labelled()),
             Err(ControlError::NotRunning(_)) => None,
             Err(error) => return Err(error.into()),
@@ -196,13 +197,13 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     let has_idle_peer = peers.iter().any(|peer| peer.liveness == "up" && peer.experts == 0);
     // The plan shows whether a peer has no experts because it is too slow.
     if has_all_memory && has_placed_experts && has_idle_peer {
-        let plan = Request::Plan { trace: None, answers: None };
-        if let Ok(proposal) = ask::<Proposal>(&config.data, &plan, |_, _, _| ()).await {
+        let plan = ControlRequest::Plan(Plan::default());
+        if let Ok(proposal) = Scope::from(&*config.data).ask::<Proposal>(plan).await {
             let others_s = proposal.others_answer_s();
             idle.slow = proposal.left_out().map(|home| (home.node, (home.answer_s, others_s))).collect();
         }
     }
-    let offsets = ask::<BTreeMap<NodeId, i64>>(&config.data, &Request::Clocks, |_, _, _| ()).await;
+    let offsets = Scope::from(&*config.data).ask::<BTreeMap<NodeId, i64>>(ControlRequest::Clocks).await;
     let clocks = checks::clocks(&status.nodes, &offsets.unwrap_or_default());
     let probed = peers.iter().zip(&replies);
     let blocked = probed.clone().find_map(|(peer, replies)| checks::local_network(peer, replies));

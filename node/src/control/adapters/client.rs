@@ -10,47 +10,48 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
-use super::{AdapterRequest, Published};
+use super::Published;
+use crate::control::client::broken;
 use crate::control::protocol::is_unknown_request;
-use crate::control::{ControlError, Reply, Scope, connect};
+use crate::control::{ControlError, ControlRequest, Reply, Scope};
 use crate::deployment::adapters::AdapterStatus;
 
 /// Lists the adapter named `only`, or else all adapters of the scope's model. If the scope names no model, lists those
 /// of every model.
 pub(crate) async fn list(scope: Scope<'_>, only: Option<&str>) -> Result<Vec<AdapterStatus>, ControlError> {
-    let Some(only) = only else { return ask(scope, AdapterRequest::List { only: None }).await };
+    let Some(only) = only else { return ask(scope, ControlRequest::AdapterList { only: None }).await };
     let (scope, only) = scope.of_adapter(only);
-    ask(scope, AdapterRequest::List { only: Some(only.to_owned()) }).await
+    ask(scope, ControlRequest::AdapterList { only: Some(only.to_owned()) }).await
 }
 
 /// The configuration of the scope's model.
 pub(crate) async fn model_spec(scope: Scope<'_>) -> Result<ModelSpec, ControlError> {
-    ModelSpec::from_bytes(&ask::<Vec<u8>>(scope, AdapterRequest::Model).await?).map_err(broken)
+    ModelSpec::from_bytes(&ask::<Vec<u8>>(scope, ControlRequest::AdapterModel).await?).map_err(broken)
 }
 
 /// Resolves `reference` to a model id that pins its current version.
 pub(crate) async fn pinned_id(scope: Scope<'_>, reference: &str) -> Result<String, ControlError> {
     let (scope, reference) = scope.of_adapter(reference);
-    ask(scope, AdapterRequest::Resolve { reference: reference.into() }).await
+    ask(scope, ControlRequest::AdapterResolve { reference: reference.into() }).await
 }
 
 /// Rolls back to the version in `reference`, or to the previous version if it has none.
 pub(crate) async fn roll_back(scope: Scope<'_>, reference: &str) -> Result<Published, ControlError> {
     let (scope, reference) = scope.of_adapter(reference);
-    ask(scope, AdapterRequest::RollBack { reference: reference.into() }).await
+    ask(scope, ControlRequest::AdapterRollback { reference: reference.into() }).await
 }
 
 /// Removes `NAME@VERSION` or all of `NAME`. Returns the current version, if any is left.
 pub(crate) async fn remove(scope: Scope<'_>, reference: &str) -> Result<Option<Published>, ControlError> {
     let (scope, reference) = scope.of_adapter(reference);
-    ask(scope, AdapterRequest::Remove { reference: reference.into() }).await
+    ask(scope, ControlRequest::AdapterRemove { reference: reference.into() }).await
 }
 
 /// Makes `adapter` the current version of `name`. Returns once it is in the log and, if possible, on a second node.
 pub(crate) async fn publish(scope: Scope<'_>, name: &str, adapter: &Adapter) -> Result<Published, ControlError> {
     let (manifest, layers) = adapter.encode();
     let manifest = manifest.encode();
-    let request = AdapterRequest::Publish { name: name.into(), manifest_bytes: manifest.len() as u64 };
+    let request = ControlRequest::AdapterPublish { name: name.into(), manifest_bytes: manifest.len() as u64 };
     let mut call = Call::open(scope, request).await?;
     for blob in [manifest].into_iter().chain(layers) {
         call.announced().await?;
@@ -62,7 +63,7 @@ pub(crate) async fn publish(scope: Scope<'_>, name: &str, adapter: &Adapter) -> 
 /// All layers of `NAME` or `NAME@VERSION`.
 pub(crate) async fn download(scope: Scope<'_>, reference: &str) -> Result<Adapter, ControlError> {
     let (scope, reference) = scope.of_adapter(reference);
-    let mut call = Call::open(scope, AdapterRequest::Download { reference: reference.into() }).await?;
+    let mut call = Call::open(scope, ControlRequest::AdapterDownload { reference: reference.into() }).await?;
     let manifest = Manifest::decode(&call.blob().await?).map_err(broken)?;
     let mut blobs = VecDeque::new();
     for _ in &manifest.layers {
@@ -72,7 +73,7 @@ pub(crate) async fn download(scope: Scope<'_>, reference: &str) -> Result<Adapte
     manifest.load(.., |_| Ok::<_, AdapterError>(blobs.pop_front().unwrap_or_default())).map_err(broken)
 }
 
-async fn ask<T: DeserializeOwned>(scope: Scope<'_>, request: AdapterRequest) -> Result<T, ControlError> {
+async fn ask<T: DeserializeOwned>(scope: Scope<'_>, request: ControlRequest) -> Result<T, ControlError> {
     Call::open(scope, request).await?.result().await
 }
 
@@ -86,8 +87,8 @@ enum Line {
 }
 
 impl Call {
-    async fn open(scope: Scope<'_>, request: AdapterRequest) -> Result<Self, ControlError> {
-        let (_, stream) = connect(scope, request).await?;
+    async fn open(scope: Scope<'_>, request: ControlRequest) -> Result<Self, ControlError> {
+        let (_, stream) = scope.connect(request).await?;
         Ok(Self(BufReader::new(stream)))
     }
 
@@ -128,8 +129,4 @@ impl Call {
             Line::Blob { .. } => Err(broken("it announced an unexpected blob")),
         }
     }
-}
-
-fn broken(why: impl ToString) -> ControlError {
-    ControlError::Broken(why.to_string())
 }

@@ -20,9 +20,9 @@ use coel_train::internal::{Tables, with_tables};
 use coel_train::{Base, Device, MESSAGE_BYTES_MAX, Pipeline, Request, Rows, Stage, StageError};
 use serde::de::DeserializeOwned;
 
-use super::TAG;
 use crate::base::ids;
-use crate::control::{ControlError, NodeFile, Reply, Scope};
+use crate::control::request::RequestLine;
+use crate::control::{ControlError, ControlRequest, NodeFile, Reply, Scope};
 use crate::training::entry::{Ask, ModelFiles, TrainingPlan};
 use crate::training::tables::Lookup;
 use crate::training::wire::{self, Assembler, Fault, Hello, Job, Packet, Ready, SILENCE};
@@ -276,7 +276,7 @@ impl Connection {
             ErrorKind::PermissionDenied => ControlError::Denied(data.to_owned()),
             _ => not_running(),
         })?;
-        stream.write_all(format!("{{\"do\":\"{TAG}\"}}\n").as_bytes()).map_err(lost)?;
+        stream.write_all(&RequestLine { request: ControlRequest::Train, model: None }.encode()?).map_err(lost)?;
         let mut connection = Self(BufReader::new(stream));
         let mut line = String::new();
         connection.0.read_line(&mut line).map_err(lost)?;

@@ -1,0 +1,57 @@
+//! Handles the requests that register a model: imports, pulls and restores.
+
+use coel_api::service::ModelInfo;
+use coel_cloud::{Location, Waits};
+use futures::{FutureExt, TryFutureExt};
+use serde_json::Value;
+
+use super::commands::run_with_progress;
+use super::request::{Import, Pull};
+use super::{Conversation, Reply};
+use crate::import::pull::pull_until;
+use crate::import::restore::restore_with_notes;
+use crate::import::{AddOptions, ImportFailure, Importer, Until, import_until};
+
+pub(super) async fn import(client: &mut Conversation, importer: &Importer, import: Import) -> anyhow::Result<Value> {
+    let Import { dir, name, rungs, until } = import;
+    run_with_progress(client, Waits::none(), |note| {
+        import_until(importer, &dir, &rungs, name, until, note).map_err(anyhow::Error::from)
+    })
+    .await
+}
+
+pub(super) async fn pull(client: &mut Conversation, importer: &Importer, pull: Pull) -> anyhow::Result<Value> {
+    let Pull { location, name, until, may_page, .. } = pull;
+    run_with_progress(client, importer.cloud.waits(), |note| {
+        pull_until(importer, &location, name, AddOptions { until, may_page }, note).map_err(anyhow::Error::from)
+    })
+    .await
+}
+
+/// Pulls the model that the node was started with. A failure is part of the result.
+pub(super) async fn pull_for_node(
+    client: &mut Conversation,
+    importer: &Importer,
+    location: Location,
+) -> anyhow::Result<Value> {
+    run_with_progress(client, importer.cloud.waits(), |note| {
+        pull_until(importer, &location, None, Until::Servable.into(), note)
+            .map(|pulled| Ok(pulled.map_err(ImportFailure::from)))
+            .boxed()
+    })
+    .await
+}
+
+/// Unlike an import, it continues if the client disconnects, so that `gc` keeps every model's weights.
+pub(super) async fn restore(
+    client: &mut Conversation,
+    importer: &Importer,
+    name: Option<String>,
+) -> anyhow::Result<ModelInfo> {
+    let mut notes = Vec::new();
+    let restored = restore_with_notes(importer, name, &mut notes).await;
+    for what in notes {
+        client.say(&Reply::Progress { what, done: 0, total: 0 }).await;
+    }
+    Ok(restored?)
+}
