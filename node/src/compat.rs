@@ -7,6 +7,7 @@ pub(crate) mod in_config;
 pub(crate) mod in_weights;
 pub(crate) mod inventory;
 mod methods;
+pub(crate) mod reports;
 pub(crate) mod requests;
 pub(crate) mod tasks;
 pub(crate) mod views;

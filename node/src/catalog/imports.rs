@@ -10,6 +10,7 @@ use coel_store::ModelId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot, watch};
 
+use super::progress::Phase;
 use super::work::{Purpose, Step, Task, Work};
 
 /// The file in which the importing node records a ladder's rungs.
@@ -27,6 +28,12 @@ pub struct ImportProgress {
     pub what: String,
     pub done: u64,
     pub total: u64,
+}
+
+impl ImportProgress {
+    fn of(source: String, step: &Step) -> Self {
+        Self { source, what: step.what.to_string(), done: step.done, total: step.total }
+    }
 }
 
 /// [`ImportProgress`] in JSON. `dir` is the older name of `source`: both are written, and either is read.
@@ -116,7 +123,7 @@ impl HelpGuard {
     pub fn came(&self, bytes: u64) {
         let Help { task, done, total } = &*self.0;
         let done = done.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        task.set("pulled by this node so far, bytes", done.min(*total), *total);
+        task.set(&Phase::bytes("pulled by this node so far"), done.min(*total), *total);
     }
 }
 
@@ -129,7 +136,7 @@ pub(crate) struct ImportGuard {
 
 impl ImportGuard {
     /// Reports the import's progress.
-    pub fn set(&self, what: &str, done: u64, total: u64) {
+    pub fn set(&self, what: &Phase, done: u64, total: u64) {
         self.task.set(what, done, total);
     }
 }
@@ -170,17 +177,16 @@ impl Imports {
         }
     }
 
-    fn find(&self, source_of: impl Fn(Purpose) -> Option<String>) -> Option<ImportProgress> {
-        self.0.work.steps().into_iter().find_map(|Step { purpose, what, done, total, .. }| {
-            Some(ImportProgress { source: source_of(purpose)?, what, done, total })
-        })
+    /// The source and the step of the first task that `source_of` accepts.
+    fn find(&self, source_of: impl Fn(Purpose) -> Option<String>) -> Option<(String, Step)> {
+        self.0.work.steps().into_iter().find_map(|step| Some((source_of(step.purpose.clone())?, step)))
     }
 
-    fn running(&self) -> Option<ImportProgress> {
+    fn running(&self) -> Option<(String, Step)> {
         self.find(|purpose| if let Purpose::Import(source) = purpose { Some(source) } else { None })
     }
 
-    fn helping(&self) -> Option<ImportProgress> {
+    fn helping(&self) -> Option<(String, Step)> {
         self.find(|purpose| if let Purpose::Help(source) = purpose { Some(source) } else { None })
     }
 
@@ -216,10 +222,10 @@ impl Imports {
     }
 
     /// Waits while this node helps with a pull from `source`, and passes its progress to `shown`.
-    pub(crate) async fn while_helping(&self, source: &str, mut shown: impl FnMut(&ImportProgress)) {
+    pub(crate) async fn while_helping(&self, source: &str, mut shown: impl FnMut(&Step)) {
         let mut changes = self.0.work.changes();
         let mut last = None;
-        while let Some(same) = self.helping().filter(|progress| progress.source == source) {
+        while let Some((_, same)) = self.helping().filter(|(helped, _)| helped == source) {
             // Call `shown` only if the progress has changed, because `shown` may itself trigger a change notification.
             if last != Some(same.done) {
                 last = Some(same.done);
@@ -231,7 +237,8 @@ impl Imports {
 
     /// The progress of the local import, or else of the pull that this node helps with.
     pub fn progress(&self) -> Option<ImportProgress> {
-        self.running().or_else(|| self.helping())
+        let (source, step) = self.running().or_else(|| self.helping())?;
+        Some(ImportProgress::of(source, &step))
     }
 
     /// Begins an import from `source`. If one from the same source is running, waits for it and passes its progress to
@@ -239,19 +246,21 @@ impl Imports {
     pub(crate) async fn begin(
         &self,
         source: &str,
-        mut shown: impl FnMut(&ImportProgress),
+        mut shown: impl FnMut(&Step),
     ) -> Result<Arc<ImportGuard>, BeginError> {
         let mut changes = self.0.work.changes();
         loop {
             match self.running() {
-                Some(other) if other.source != source => return Err(BeginError::Busy(other)),
-                Some(same) => shown(&same),
+                Some((other, step)) if other != source => {
+                    return Err(BeginError::Busy(ImportProgress::of(other, &step)));
+                }
+                Some((_, same)) => shown(&same),
                 None => {}
             }
             tokio::select! {
                 turn = self.0.turn.clone().lock_owned() => {
                     let task = self.0.work.begin(Purpose::Import(source.to_owned()));
-                    task.set("reading the checkpoint's headers", 0, 0);
+                    task.set(&Phase::new("reading the checkpoint's headers"), 0, 0);
                     return Ok(Arc::new(ImportGuard { task, _turn: turn }));
                 }
                 changed = changes.changed() => changed?,
@@ -300,7 +309,7 @@ mod tests {
     async fn concurrent_import_waits_for_the_same_source_and_fails_for_another() {
         let imports = Imports::default();
         let guard = imports.begin("/models/a", |_| ()).await.unwrap();
-        guard.set("cutting weights, bytes", 1, 4);
+        guard.set(&Phase::bytes("cutting weights"), 1, 4);
         assert!(imports.is_running());
         let other = imports.begin("/models/b", |_| ()).await.unwrap_err().to_string();
         assert!(other.contains("/models/a: cutting weights, 25 %"), "{other}");

@@ -8,6 +8,7 @@ pub(crate) mod encoders;
 pub(crate) mod frame;
 pub(crate) mod imports;
 pub mod inventory;
+pub(crate) mod progress;
 pub(crate) mod records;
 pub mod registry;
 pub(crate) mod truncated;

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_cloud::Wait;
 use coel_store::ModelId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+
+use super::progress::{Phase, Unit};
 
 /// The rate is averaged over the last one to two windows of this length, so that it follows changes in network or CPU
 /// load.
@@ -20,15 +21,13 @@ const RATE_SPAN_MIN: Duration = Duration::from_secs(1);
 const ESTIMATE_AGE_MAX: Duration = Duration::from_secs(120);
 
 /// The step in which a node downloads its assigned weights.
-pub(crate) const TRANSFERRING: &str = "transferring weights, bytes";
+pub(crate) const TRANSFERRING: &Phase = &Phase::counting("transferring weights", Unit::Bytes);
 /// The step in which a node reads its assigned weights from its own disk.
-pub(crate) const LOADING: &str = "loading weights, bytes";
+pub(crate) const LOADING: &Phase = &Phase::counting("loading weights", Unit::Bytes);
 /// The step in which a request's prompt is computed.
-pub(crate) const PREFILLING: &str = "prefilling, tokens";
+pub(crate) const PREFILLING: &Phase = &Phase::counting("prefilling", Unit::Tokens);
 /// The step in which a prompt waits for a slot, for KV pages, or for its prefix to be restored from disk.
-pub(crate) const BEFORE_PREFILL: &str = "waiting to prefill, tokens";
-/// Prefix of a progress report that is a message for the command to print.
-pub(crate) const NOTE: &str = "Note: ";
+pub(crate) const BEFORE_PREFILL: &Phase = &Phase::counting("waiting to prefill", Unit::Tokens);
 
 /// The goal of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,8 +47,7 @@ pub(crate) enum Purpose {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Step {
     pub purpose: Purpose,
-    /// The phase, optionally followed by a comma and the unit of `done` and `total`.
-    pub what: String,
+    pub what: Phase,
     pub done: u64,
     /// 0 if it is not known.
     pub total: u64,
@@ -58,7 +56,7 @@ pub(crate) struct Step {
 
 impl Step {
     pub fn is_prefill(&self) -> bool {
-        [PREFILLING, BEFORE_PREFILL].contains(&self.what.as_str())
+        [PREFILLING, BEFORE_PREFILL].contains(&&self.what)
     }
 
     /// The step with its estimate adjusted for a report that is `age` old.
@@ -66,45 +64,6 @@ impl Step {
         let left = if age < ESTIMATE_AGE_MAX { self.left.and_then(|left| left.checked_sub(age)) } else { None };
         Self { left, ..self }
     }
-}
-
-/// The kind of a progress report. Released callbacks and the control channel carry a report as text, which only
-/// [`ReportKind::of`] classifies.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReportKind {
-    /// A message for the command to print, which no later report repeats.
-    Note,
-    /// A pause before a cloud request is retried.
-    Wait,
-    /// A step that counts bytes.
-    Bytes,
-    /// A step with another unit, or with none.
-    Count,
-}
-
-impl ReportKind {
-    pub fn of(what: &str) -> Self {
-        if what.starts_with(NOTE) {
-            return Self::Note;
-        }
-        if Wait::is_message(what) {
-            return Self::Wait;
-        }
-        match phase_and_unit(what) {
-            (_, Some("bytes")) => Self::Bytes,
-            _ => Self::Count,
-        }
-    }
-
-    /// Whether the report describes a step, as opposed to being a message.
-    pub fn is_step(self) -> bool {
-        matches!(self, Self::Bytes | Self::Count)
-    }
-}
-
-/// Splits a step's description into its phase and its unit.
-pub(crate) fn phase_and_unit(what: &str) -> (&str, Option<&str>) {
-    what.rsplit_once(", ").map_or((what, None), |(phase, unit)| (phase, Some(unit)))
 }
 
 /// Formats a remaining time, such as `about 12 s left`.
@@ -119,7 +78,7 @@ pub(crate) fn time_left(left: Duration) -> String {
 /// Estimates the remaining time of a phase from its recent rate. Pure.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
-    what: String,
+    what: Phase,
     /// Two earlier samples, oldest first. The rate is measured since the older one. After each window, the older one is
     /// dropped and the current sample is added.
     marks: Option<[(Instant, u64); 2]>,
@@ -127,10 +86,10 @@ pub(crate) struct Pace {
 
 impl Pace {
     /// Records a sample and returns the estimate. `None` until there is a rate, and while there is no progress.
-    pub fn left(&mut self, what: &str, done: u64, total: u64, now: Instant) -> Option<Duration> {
+    pub fn left(&mut self, what: &Phase, done: u64, total: u64, now: Instant) -> Option<Duration> {
         let went_back = self.marks.is_some_and(|[_, (_, newer_done)]| done < newer_done);
-        if self.what != what || went_back {
-            *self = Self { what: what.to_owned(), marks: None };
+        if self.what != *what || went_back {
+            *self = Self { what: what.clone(), marks: None };
         }
         let marks = self.marks.get_or_insert([(now, done); 2]);
         let (newer_at, _) = marks[1];
@@ -202,13 +161,13 @@ impl Task {
         step.aged(at.elapsed()).left
     }
 
-    /// Reports `done` of `total`. `what` has the format of [`Step::what`].
-    pub fn set(&self, what: &str, done: u64, total: u64) {
+    /// Reports `done` of `total`.
+    pub fn set(&self, what: &Phase, done: u64, total: u64) {
         self.work.0.send_if_modified(|Tasks(tasks)| {
             let task = tasks.entry(self.key).or_default();
             let now = Instant::now();
             let left = task.pace.left(what, done, total, now);
-            let step = Step { purpose: self.purpose.clone(), what: what.to_owned(), done, total, left };
+            let step = Step { purpose: self.purpose.clone(), what: what.clone(), done, total, left };
             let is_changed = task.step.as_ref().is_none_or(|(before, _)| *before != step);
             task.step = Some((step, now));
             is_changed
@@ -229,8 +188,8 @@ mod tests {
     #[test]
     fn estimate_follows_the_recent_rate_of_the_current_phase() {
         let (mut pace, start) = (Pace::default(), Instant::now());
-        let mut left = |what, second, done| {
-            pace.left(what, done, 10_000, start + Duration::from_secs(second)).map(|left| left.as_secs())
+        let mut left = |what: &'static str, second, done| {
+            pace.left(&Phase::new(what), done, 10_000, start + Duration::from_secs(second)).map(|left| left.as_secs())
         };
         assert_eq!(left("a", 0, 4000), None, "resumed progress does not count towards the rate");
         assert_eq!(left("a", 15, 5500), Some(45));
@@ -244,7 +203,7 @@ mod tests {
     fn an_estimate_counts_down_until_it_is_overdue_or_stale() {
         let aged = |left_s, age_s| {
             let (purpose, left) = (Purpose::Import("a".into()), Some(Duration::from_secs(left_s)));
-            let step = Step { purpose, what: LOADING.into(), done: 1, total: 2, left };
+            let step = Step { purpose, what: LOADING.clone(), done: 1, total: 2, left };
             step.aged(Duration::from_secs(age_s)).left.map(time_left).unwrap_or_default()
         };
         assert_eq!(
@@ -269,18 +228,5 @@ mod tests {
         }
         drop(task);
         assert_eq!(seen(), (true, 0));
-    }
-
-    #[test]
-    fn a_message_is_never_taken_for_a_step() {
-        for (what, expected) in [
-            (LOADING, ReportKind::Bytes),
-            (BEFORE_PREFILL, ReportKind::Count),
-            ("registering", ReportKind::Count),
-            ("Note: the columns are name, bytes", ReportKind::Note),
-            ("Waiting 2.0 s to retry (attempt 2 of 5): it sent headers, bytes", ReportKind::Wait),
-        ] {
-            assert_eq!(ReportKind::of(what), expected, "{what}");
-        }
     }
 }

@@ -63,7 +63,7 @@ pub async fn revoke(invite: String, data: DataArgs) -> Result<(), Failure> {
 /// `coel leave`.
 pub async fn leave(data: DataArgs) -> Result<(), Failure> {
     let mut progress = print::Progress::new();
-    let show_progress = move |what: &str, done, total| progress.set(what, done, total);
+    let show_progress = move |report| progress.show(report);
     Scope::from(&*data.dir).follow::<()>(ControlRequest::Leave, show_progress).await?;
     note("Left the mesh.");
     Ok(())
@@ -72,7 +72,7 @@ pub async fn leave(data: DataArgs) -> Result<(), Failure> {
 /// `coel forget`.
 pub async fn forget(node: String, data: DataArgs) -> Result<(), Failure> {
     let request = ControlRequest::Forget { node: node.clone() };
-    Scope::from(&*data.dir).follow::<()>(request, |what, _, _| note(single_line(what))).await?;
+    Scope::from(&*data.dir).follow::<()>(request, print::note_report).await?;
     note(format_args!("Removed node {node}."));
     Ok(())
 }
@@ -153,7 +153,7 @@ fn until(wait: bool) -> Until {
 /// Sends a request that registers a model, and shows its progress until it ends or is interrupted.
 pub(super) async fn add_model(request: ControlRequest, data: &Path) -> Result<ModelInfo, Failure> {
     let mut progress = print::Progress::new();
-    let show_progress = |what: &str, done, total| progress.set(what, done, total);
+    let show_progress = |report| progress.show(report);
     until_interrupted(async {
         let model: ModelInfo = Scope::from(data).follow(request, show_progress).await?;
         super::template::check(Scope::new(data, &model.id)).await;

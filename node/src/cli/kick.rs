@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::Failure;
 use super::console::{note, note_part, single_line};
+use super::print::note_report;
 use crate::config::DataArgs;
 use crate::control::losses::KickPreview;
 use crate::control::{ControlRequest, Scope};
@@ -26,9 +27,7 @@ impl Kick {
         // A script that was started on a terminal inherits its streams, but usually redirects one of them.
         let is_attended = io::stdin().is_terminal() && io::stdout().is_terminal() && io::stderr().is_terminal();
         let node = if is_attended && !self.yes { confirmed(data, &self.node).await? } else { self.node.clone() };
-        Scope::from(data.as_path())
-            .follow::<()>(ControlRequest::Kick { node }, |what, _, _| note(single_line(what)))
-            .await?;
+        Scope::from(data.as_path()).follow::<()>(ControlRequest::Kick { node }, note_report).await?;
         note(format_args!(
             "Removed node {}. All open invites were revoked, since it may have known them; `coel invite` makes new ones.",
             single_line(&self.node)

@@ -11,6 +11,7 @@ use super::print::Progress;
 use super::{Failure, block_on, console, paths};
 use crate::catalog::cloud::standalone;
 use crate::catalog::encoder_files::{NOT_A_CHAT_MODEL, is_embedder};
+use crate::catalog::progress::Phase;
 
 /// The remote checkpoint that a model argument names; `None` for a path.
 fn remote(model: &Path) -> Result<Option<Location>, Failure> {
@@ -45,7 +46,8 @@ pub fn model_dir(model: &Path) -> Result<PathBuf, Failure> {
     }
     let mut progress = Progress::new();
     block_on(async {
-        dir = standalone::download(&location, |done, total| progress.set("downloading, bytes", done, total)).await?;
+        dir = standalone::download(&location, |done, total| progress.set(&Phase::bytes("downloading"), done, total))
+            .await?;
         Ok(())
     })?;
     let names_one_file = location.gguf().is_some() && !location.is_ladder();

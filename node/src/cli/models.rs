@@ -73,11 +73,10 @@ pub struct Alias {
     client: ClientArgs,
 }
 
-/// Sends a request, and shows its progress. A report without a total is printed as a message.
+/// Sends a request, and shows its progress.
 pub async fn ask<T: DeserializeOwned>(scope: Scope<'_>, request: ControlRequest) -> Result<T, ControlError> {
     let mut progress = Progress::new();
-    let show = |what: &str, done, total| if total == 0 { progress.note(what) } else { progress.set(what, done, total) };
-    scope.follow(request, show).await
+    scope.follow(request, |report| progress.show(report)).await
 }
 
 /// Like [`ask`], until Ctrl-C.

@@ -19,6 +19,7 @@ use super::local::LocalArgs;
 use super::model_arg::require_experts;
 use super::print::{self, Progress};
 use super::{Failure, Output};
+use crate::catalog::progress::Phase;
 use crate::config::Size;
 
 #[derive(Debug, Subcommand)]
@@ -113,7 +114,7 @@ impl Texts {
 /// Returns a callback that shows how many of `tokens` are done. Dropping the callback clears the progress bar.
 fn progress_of(what: &'static str, tokens: u32) -> impl FnMut(usize) {
     let mut progress = Progress::new();
-    move |done| progress.set(what, done as u64, tokens.into())
+    move |done| progress.set(&Phase::new(what), done as u64, tokens.into())
 }
 
 impl Train {
@@ -209,7 +210,7 @@ impl Bench {
                     engine.predictor().select(PredictorMode::Lookahead);
                     lookahead.push(time_decode(engine, passage, prompt)?);
                 }
-                progress.set("decoding", (lookahead.len() + trained.len()) as u64, 2 * rounds as u64);
+                progress.set(&Phase::new("decoding"), (lookahead.len() + trained.len()) as u64, 2 * rounds as u64);
             }
         }
         drop(progress);

@@ -21,7 +21,8 @@ use serde::Serialize;
 use super::Failure;
 use super::console::{abridged, cell, message, note, printable_json, single_line};
 use crate::base::rung_names::RungNames;
-use crate::catalog::work::{Pace, ReportKind, phase_and_unit, time_left};
+use crate::catalog::progress::{Phase, Report};
+use crate::catalog::work::{Pace, time_left};
 use crate::mesh::now_ms;
 use crate::monitor::status::PlacementDetails;
 pub use description::description;
@@ -171,12 +172,17 @@ pub fn bar_label(text: &str) -> String {
     single_line(&abridged(text, BAR_LABEL_CHARS_MAX)).into_owned()
 }
 
+/// Prints a report as a line.
+pub fn note_report(report: Report) {
+    note(single_line(&report.to_string()));
+}
+
 /// A progress bar that appears after one second. Without a terminal, it prints a line every [`LINE_PERIOD`].
 pub struct Progress {
     bar: ProgressBar,
     started: Instant,
-    /// The phase that `bar` shows. Empty until the bar appears.
-    what: String,
+    /// The phase that `bar` shows. `None` until the bar appears.
+    phase: Option<Phase>,
     last_line_at: Instant,
     pace: Pace,
 }
@@ -186,27 +192,25 @@ impl Progress {
         Self {
             bar: ProgressBar::hidden(),
             started: Instant::now(),
-            what: String::new(),
+            phase: None,
             last_line_at: Instant::now(),
             pace: Pace::default(),
         }
     }
 
-    /// Prints a line above the bar.
-    pub fn note(&self, text: &str) {
-        self.bar.suspend(|| note(single_line(text)));
+    /// Shows a step on the bar, and any other report as a line above it.
+    pub fn show(&mut self, report: Report) {
+        match report {
+            Report::Step { phase, done, total } => self.set(&phase, done, total),
+            Report::Note(_) | Report::Retry(_) | Report::Message(_) => self.bar.suspend(|| note_report(report)),
+        }
     }
 
-    /// Reports `done` of `total` units of the phase `what`.
-    pub fn set(&mut self, what: &str, done: u64, total: u64) {
-        let kind = ReportKind::of(what);
-        if !kind.is_step() {
-            return self.note(what);
-        }
-        let (phase, _) = phase_and_unit(what);
-        let label = bar_label(phase);
+    /// Shows `done` of `total` units of a phase.
+    pub fn set(&mut self, phase: &Phase, done: u64, total: u64) {
+        let label = bar_label(&phase.name);
         if !std::io::stderr().is_terminal() {
-            let left = self.pace.left(what, done, total, Instant::now());
+            let left = self.pace.left(phase, done, total, Instant::now());
             if self.last_line_at.elapsed() >= LINE_PERIOD && total > 0 {
                 let left = left.map(|left| format!(", {}", time_left(left))).unwrap_or_default();
                 note(format_args!("{label}: {} %{left}", u128::from(done) * 100 / u128::from(total)));
@@ -214,9 +218,9 @@ impl Progress {
             }
             return;
         }
-        if self.what != what && self.started.elapsed() > Duration::from_secs(1) {
+        if self.phase.as_ref() != Some(phase) && self.started.elapsed() > Duration::from_secs(1) {
             self.bar.finish_and_clear();
-            let template = if kind == ReportKind::Bytes {
+            let template = if phase.counts_bytes() {
                 "{msg} {wide_bar} {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left"
             } else {
                 "{msg} {wide_bar} {percent} %, {eta} left"
@@ -227,7 +231,7 @@ impl Progress {
             self.bar.tick();
             self.bar.reset_eta();
             self.bar.set_draw_target(ProgressDrawTarget::stderr());
-            self.what = what.to_owned();
+            self.phase = Some(phase.clone());
         }
         self.bar.set_length(total);
         self.bar.set_position(done);

@@ -230,7 +230,7 @@ async fn pull(data: &Path, location: &Location, gives_up: bool) -> Result<ModelI
     let mut pause = PULL_RETRY;
     loop {
         let mut progress = Progress::new();
-        let show = move |what: &str, done, total| progress.set(what, done, total);
+        let show = move |report| progress.show(report);
         let pulling = Scope::from(data).follow::<Result<ModelInfo, ImportFailure>>(request.clone(), show);
         match until_interrupted(async { Ok(pulling.await?) }).await? {
             Ok(model) => {

@@ -22,6 +22,7 @@ use super::console::{note, single_line};
 use super::model_arg::model_dir;
 use super::print::Progress;
 use super::{Failure, block_on, template};
+use crate::catalog::progress::Phase;
 use crate::control::training::Mesh;
 use crate::control::{Scope, adapters};
 
@@ -208,7 +209,7 @@ impl Train {
             Target::Local { model, .. } => Ok(model.pipeline(run, device, memory, stop.clone())),
             Target::Mesh { mesh, .. } => {
                 let mut progress = Progress::new();
-                let mut show = |what: &str, done, total| progress.set(&format!("{what}, bytes"), done, total);
+                let mut show = |what: &str, done, total| progress.set(&Phase::bytes(what.to_owned()), done, total);
                 let route = mesh.open(memory, device, self.precision, &mut show).map_err(with_causes)?;
                 drop(progress);
                 route.description.iter().for_each(|stage| note(format_args!("Training {stage}.")));

@@ -23,7 +23,7 @@ use super::print::LINE_PERIOD;
 use super::read_only::ShadowFolder;
 use super::{Failure, ScopedArgs, print, until_interrupted};
 use crate::catalog::inventory::parts::{Extent, Selection};
-use crate::catalog::work::ReportKind;
+use crate::catalog::progress::Report as Progress;
 use crate::config::Size;
 use crate::control::data_folder::unusable_folder;
 use crate::control::weights::{
@@ -326,10 +326,14 @@ impl Screen {
         let is_listed = |did| is_notable(did) || (self.lists_drops && did == Did::WouldDrop);
         match (&mut self.style, reply) {
             // A wait for the cloud is reported as progress, but printed as a message.
-            (style, Reply::Progress { what, .. }) if ReportKind::of(what) == ReportKind::Wait => match style {
-                Style::Terminal(bar) => bar.suspend(|| note(what)),
-                Style::Lines { .. } | Style::Json { .. } => note(what),
-            },
+            (style, Reply::Progress { what, done, total })
+                if matches!(Progress::decode(what, *done, *total), Progress::Retry(_)) =>
+            {
+                match style {
+                    Style::Terminal(bar) => bar.suspend(|| note(what)),
+                    Style::Lines { .. } | Style::Json { .. } => note(what),
+                }
+            }
             (Style::Terminal(bar), Reply::Progress { what, done, total }) => {
                 if bar.is_hidden() {
                     let template =

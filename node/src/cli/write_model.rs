@@ -10,6 +10,7 @@ use coel_model::weights::slicing::slice_checkpoint;
 use super::Failure;
 use super::model_arg::model_dir;
 use super::print::Progress;
+use crate::catalog::progress::Phase;
 
 /// `coel model slice`.
 #[derive(Debug, Args)]
@@ -27,7 +28,7 @@ impl Slice {
         target::check_folder(&self.out)?;
         let dir = model_dir(&self.dir)?;
         let mut progress = Progress::new();
-        Ok(slice_checkpoint(&dir, &self.out, |done, total| progress.set("slicing, bytes of weights", done, total))?)
+        Ok(slice_checkpoint(&dir, &self.out, |done, total| progress.set(&Phase::new("slicing"), done, total))?)
     }
 }
 
@@ -57,7 +58,7 @@ impl Synth {
         let like = path::clean(&self.like).map_err(|error| Failure::usage(format!("--like {}: {error}", self.like)))?;
         let spec = SynthSpec::new(&like.to_string_lossy(), self.layers.map(usize::from), self.seed)?;
         let mut progress = Progress::new();
-        let show = |done, total| progress.set("making weights, bytes", done, total);
+        let show = |done, total| progress.set(&Phase::bytes("making weights"), done, total);
         if self.slices {
             spec.write_sliced(&self.out, show)?;
         } else {

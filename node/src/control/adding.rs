@@ -5,25 +5,26 @@ use coel_cloud::{Location, Waits};
 use futures::{FutureExt, TryFutureExt};
 use serde_json::Value;
 
+use super::Conversation;
 use super::commands::run_with_progress;
 use super::request::{Import, Pull};
-use super::{Conversation, Reply};
+use crate::catalog::progress::Report;
 use crate::import::pull::pull_until;
 use crate::import::restore::restore_with_notes;
 use crate::import::{AddOptions, ImportFailure, Importer, Until, import_until};
 
 pub(super) async fn import(client: &mut Conversation, importer: &Importer, import: Import) -> anyhow::Result<Value> {
     let Import { dir, name, rungs, until } = import;
-    run_with_progress(client, Waits::none(), |note| {
-        import_until(importer, &dir, &rungs, name, until, note).map_err(anyhow::Error::from)
+    run_with_progress(client, Waits::none(), |reporter| {
+        import_until(importer, &dir, &rungs, name, until, reporter).map_err(anyhow::Error::from)
     })
     .await
 }
 
 pub(super) async fn pull(client: &mut Conversation, importer: &Importer, pull: Pull) -> anyhow::Result<Value> {
     let Pull { location, name, until, may_page, .. } = pull;
-    run_with_progress(client, importer.cloud.waits(), |note| {
-        pull_until(importer, &location, name, AddOptions { until, may_page }, note).map_err(anyhow::Error::from)
+    run_with_progress(client, importer.cloud.waits(), |reporter| {
+        pull_until(importer, &location, name, AddOptions { until, may_page }, reporter).map_err(anyhow::Error::from)
     })
     .await
 }
@@ -34,8 +35,8 @@ pub(super) async fn pull_for_node(
     importer: &Importer,
     location: Location,
 ) -> anyhow::Result<Value> {
-    run_with_progress(client, importer.cloud.waits(), |note| {
-        pull_until(importer, &location, None, Until::Servable.into(), note)
+    run_with_progress(client, importer.cloud.waits(), |reporter| {
+        pull_until(importer, &location, None, Until::Servable.into(), reporter)
             .map(|pulled| Ok(pulled.map_err(ImportFailure::from)))
             .boxed()
     })
@@ -50,8 +51,8 @@ pub(super) async fn restore(
 ) -> anyhow::Result<ModelInfo> {
     let mut notes = Vec::new();
     let restored = restore_with_notes(importer, name, &mut notes).await;
-    for what in notes {
-        client.say(&Reply::Progress { what, done: 0, total: 0 }).await;
+    for note in notes {
+        client.report(Report::Note(note)).await;
     }
     Ok(restored?)
 }

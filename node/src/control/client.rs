@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use super::protocol::{Reply, is_unknown_request};
 use super::request::{ControlRequest, RequestLine};
 use super::{NodeFile, Scope, data_folder};
-use crate::catalog::work::ReportKind;
+use crate::catalog::progress::Report;
 use crate::monitor::status::FullStatus;
 
 /// A failed control request.
@@ -59,11 +59,12 @@ impl Scope<'_> {
     pub async fn follow<T: DeserializeOwned>(
         self,
         request: ControlRequest,
-        mut show: impl FnMut(&str, u64, u64),
+        mut show: impl FnMut(Report),
     ) -> Result<T, ControlError> {
+        let has_messages = request.reports_messages();
         let heard = |reply| {
             if let Reply::Progress { what, done, total } = reply {
-                show(&what, done, total);
+                show(decode(&what, done, total, has_messages));
             }
         };
         self.converse(request, heard).await
@@ -108,13 +109,15 @@ impl Scope<'_> {
         request: ControlRequest,
         mut heard: impl FnMut(Reply),
     ) -> Result<T, ControlError> {
+        let has_messages = request.reports_messages();
+        let is_retry = |what: &str, done, total| matches!(decode(what, done, total, has_messages), Report::Retry(_));
         let (node, stream) = self.connect(request).await?;
         let are_waits_logged = node.pid == std::process::id() && Wait::is_logged();
         let mut lines = BufReader::new(stream).lines();
         while let Some(line) = lines.next_line().await.map_err(broken)? {
             match serde_json::from_str(&line).map_err(broken)? {
                 // A node in this process has already logged the retry notice to the same stderr.
-                Reply::Progress { what, .. } if ReportKind::of(&what) == ReportKind::Wait && are_waits_logged => {}
+                Reply::Progress { what, done, total } if are_waits_logged && is_retry(&what, done, total) => {}
                 reply @ (Reply::Progress { .. } | Reply::Step(_)) => heard(reply),
                 Reply::Done(value) => return serde_json::from_value(value).map_err(broken),
                 Reply::Failed(reason) => return Err(ControlError::Refused(reason)),
@@ -122,6 +125,11 @@ impl Scope<'_> {
         }
         Err(broken("it closed the connection before it responded"))
     }
+}
+
+/// The report of a progress line. `has_messages` is the request's [`ControlRequest::reports_messages`].
+fn decode(what: &str, done: u64, total: u64, has_messages: bool) -> Report {
+    if has_messages && total == 0 { Report::Message(what.to_owned()) } else { Report::decode(what, done, total) }
 }
 
 pub(super) fn broken(why: impl ToString) -> ControlError {

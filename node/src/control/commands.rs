@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::error::Disconnected;
 use super::leave::{leave, resident};
-use super::progress::{self, Note};
+use super::progress::{self, Reporter};
 use super::{Conversation, Reply, invites, losses, settings, weights};
 use crate::base::lifecycle::Lifecycle;
-use crate::catalog::work::NOTE;
+use crate::catalog::progress::Report;
 pub use crate::compat::tasks::converse;
 pub use crate::compat::views::member_named;
 use crate::deployment::generation::AnswerGate;
@@ -94,14 +94,14 @@ impl CommandHandles {
 pub(super) async fn run_with_progress<T, F>(
     conversation: &mut Conversation,
     waits: Waits,
-    work: impl FnOnce(Note) -> F,
+    work: impl FnOnce(Reporter) -> F,
 ) -> anyhow::Result<Value>
 where
     T: serde::Serialize,
     F: Future<Output = anyhow::Result<T>>,
 {
-    let (note, progress) = progress::channel();
-    let work = work(note);
+    let (reporter, progress) = progress::channel();
+    let work = work(reporter);
     forward_replies(conversation, progress, waits, async { json(&work.await?) }).await
 }
 
@@ -154,7 +154,7 @@ async fn forward_replies(
         tokio::select! {
             answer = &mut work => break answer,
             Some(reply) = said.recv() => conversation.say(&reply).await,
-            wait = waits.next() => conversation.say(&Reply::Progress { what: wait.to_string(), done: 0, total: 0 }).await,
+            wait = waits.next() => conversation.report(wait.into()).await,
             () = conversation.closed() => return Err(Disconnected.into()),
         }
     };
@@ -209,7 +209,7 @@ pub(super) async fn with_losses(
         notes.extend(losses::describe(&node.importer, &census.facts, gone).await);
     }
     for note in notes {
-        conversation.say(&Reply::Progress { what: format!("{NOTE}{note}"), done: 0, total: 0 }).await;
+        conversation.report(Report::Note(note)).await;
     }
     Ok(Value::Null)
 }

@@ -15,6 +15,7 @@ use super::handover::{Handover, Takeover, has_same_weights};
 use super::weights::{self, Talk};
 use crate::catalog::imports::Imports;
 use crate::catalog::inventory::checks::Checks;
+use crate::catalog::progress::Phase;
 use crate::deployment::Deployments;
 use crate::mesh::{MeshView, prompt_cache};
 
@@ -84,7 +85,7 @@ async fn until_imported(imports: &Imports, talk: &Talk) {
     let mut idle = std::pin::pin!(imports.until_idle());
     while timeout(PROGRESS_PERIOD, &mut idle).await.is_err() {
         if let Some(import) = imports.progress() {
-            talk.progress("waiting for a running import or pull", import.done, import.total);
+            talk.progress(&Phase::new("waiting for a running import or pull"), import.done, import.total);
         }
     }
 }

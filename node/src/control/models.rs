@@ -14,9 +14,10 @@ use super::description::Description;
 use super::error::Disconnected;
 use super::stored::StoredModel;
 use super::template::{self, ModelTemplate};
-use super::{ControlError, ControlRequest, Conversation, Reply, Scope};
+use super::{ControlError, ControlRequest, Conversation, Scope};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::manifest_blobs;
+use crate::catalog::progress::Report;
 use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
 use crate::import::Importer;
 use crate::mesh::MeshView;
@@ -174,7 +175,7 @@ impl ModelCommands<'_> {
         // The client exports adapters only if this node can read their model. Otherwise the node saves them itself.
         if deployment.loaded.adapters().registry().is_err() {
             for what in rescue::save_all(importer, id).await? {
-                conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
+                conversation.report(Report::Message(what)).await;
             }
         }
         let is_unregistered = !view.unscoped().agreed().models.contains_key(&id);
@@ -260,12 +261,12 @@ async fn with_progress<T>(
         if model.state == ModelState::Loading
             && let Some(step) = WorkStatus::leading(&steps, &model.id)
         {
-            conversation.say(&Reply::Progress { what: step.what(), done: step.done, total: step.total }).await;
+            conversation.report(Report::step(&step.what(), step.done, step.total)).await;
         }
         if unchanged_since.elapsed() >= QUIET_WAIT && !explained {
             explained = true;
             let what = if is_registered { reason(&model) } else { "Waiting for the nodes to free their disks.".into() };
-            conversation.say(&Reply::Progress { what, done: 0, total: 0 }).await;
+            conversation.report(Report::Message(what)).await;
         }
     }
 }

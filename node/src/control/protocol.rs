@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::weights;
+use crate::catalog::progress::Report;
 
 /// The start of the reply to a line that does not parse. Released commands depend on it.
 pub(super) const NOT_A_REQUEST: &str = "not a request: ";
@@ -45,5 +46,12 @@ impl Reply {
     /// The final line of a response.
     pub(super) fn of(outcome: anyhow::Result<serde_json::Value>) -> Self {
         outcome.map_or_else(|error| Self::Failed(error.to_string()), Self::Done)
+    }
+}
+
+impl From<Report> for Reply {
+    fn from(report: Report) -> Self {
+        let (what, done, total) = report.encode();
+        Self::Progress { what, done, total }
     }
 }

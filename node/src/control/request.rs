@@ -160,6 +160,11 @@ impl ControlRequest {
         if import.rungs.is_empty() { Self::Import(import) } else { Self::ImportLadder(import) }
     }
 
+    /// Whether every step of the request has a total, so that a report without one is a message.
+    pub fn reports_messages(&self) -> bool {
+        matches!(self, Self::ModelLoad { .. } | Self::ModelUnload | Self::ModelRemove)
+    }
+
     /// A task, with this process's cloud variables if it names a source in the cloud.
     pub fn weights(task: Task) -> Self {
         let names_source = matches!(task, Task::Fetch { from: FetchFrom::Cloud(_), .. });

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
 use super::protocol::{NOT_A_REQUEST, Reply};
+use crate::catalog::progress::Report;
 
 /// Maximum length of a request line.
 const REQUEST_BYTES_MAX: u64 = 256 << 10;
@@ -38,6 +39,11 @@ impl Conversation {
         let mut line = serde_json::to_vec(reply).expect("replies are plain data");
         line.push(b'\n');
         let _ = self.stream.write_all(&line).await;
+    }
+
+    /// Sends a progress report.
+    pub(super) async fn report(&mut self, report: Report) {
+        self.say(&report.into()).await;
     }
 
     /// Resolves when the client disconnects.

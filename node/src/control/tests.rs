@@ -5,14 +5,21 @@ use std::path::{Path, PathBuf};
 use super::request::{Import, RequestLine};
 use super::settings::MeshSettings;
 use super::{ControlError, ControlRequest, Listener, NodeFile, Reply, Request, Scope, ask};
+use crate::catalog::progress::Report;
 use crate::import::Until;
+
+fn listen(data: &Path) -> Listener {
+    let socket = data.join("node.sock");
+    let listener = Listener::bind(&socket).unwrap();
+    let file =
+        NodeFile { pid: std::process::id(), peer_id: "p".into(), name: "n".into(), api: "http://x".into(), socket };
+    file.write(data).unwrap();
+    listener
+}
 
 /// A node that knows only the released requests.
 async fn node(data: &Path, replies: Vec<Reply>) -> tokio::task::JoinHandle<Option<Request>> {
-    let socket = data.join("node.sock");
-    let mut listener = Listener::bind(&socket).unwrap();
-    let file = NodeFile { pid: 1, peer_id: "p".into(), name: "n".into(), api: "http://x".into(), socket };
-    file.write(data).unwrap();
+    let mut listener = listen(data);
     tokio::spawn(async move {
         let mut conversation = listener.next().await;
         let request = conversation.request().await;
@@ -67,11 +74,34 @@ async fn rungs_reach_the_node_and_an_older_one_refuses_them() {
     let older = node(data.path(), vec![]).await;
     assert!(ask().await.unwrap_err().to_string().contains("older release"));
     older.await.unwrap();
-    let mut listener = Listener::bind(&data.path().join("node.sock")).unwrap();
+    let mut listener = listen(data.path());
     let read = async { listener.next().await.read::<RequestLine>().await.unwrap() };
     let (RequestLine { request, model }, _) = tokio::join!(read, ask());
     assert!(matches!(&request, ControlRequest::ImportLadder(read) if read.rungs == rungs), "{request:?}");
     assert_eq!(model.as_deref(), Some("tiny"));
+}
+
+#[tokio::test]
+async fn a_node_in_this_process_has_logged_its_retries_but_not_why_a_load_waits() {
+    let _log = tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(std::io::sink).finish());
+    let data = tempfile::tempdir().unwrap();
+    let retry = Report::Retry("Waiting 2.0 s to retry (attempt 2 of 5): the server is busy".into());
+    let reason = Report::Message("Waiting for memory for tiny.".into());
+    let pull = ControlRequest::ModelPull { location: "org/name".parse().unwrap() };
+    let load = ControlRequest::ModelLoad { pin: None };
+    for (request, report, expected) in [(pull, retry, vec![]), (load, reason.clone(), vec![reason])] {
+        let mut listener = listen(data.path());
+        let node = async {
+            let mut conversation = listener.next().await;
+            conversation.read::<RequestLine>().await.unwrap();
+            conversation.report(report).await;
+            conversation.say(&Reply::Done(().into())).await;
+        };
+        let mut shown = Vec::new();
+        let command = Scope::from(data.path()).follow::<()>(request, |report| shown.push(report));
+        tokio::join!(node, command).1.unwrap();
+        assert_eq!(shown, expected);
+    }
 }
 
 #[tokio::test]

@@ -21,9 +21,10 @@ use super::{Registration, reuse};
 use crate::base::ids;
 use crate::base::system::trim_heap;
 use crate::budget::ModelSizes;
+use crate::catalog::progress::{Phase, Unit};
 use crate::catalog::registry::ModelMeta;
 
-pub(super) const STEP: &str = "calibrating, layers";
+pub(super) const STEP: &Phase = &Phase::counting("calibrating", Unit::Layers);
 // The planner and the calibration must use the same reference error, since the planner scales losses relative to it.
 const _: () = assert!(coel_model::internal::REFERENCE_ERROR == coel_store::internal::REFERENCE_ERROR);
 

@@ -14,10 +14,11 @@ use coel_model::weights::slicing::writer::PartError;
 use coel_store::internal::FileStamp;
 use coel_store::{BlobEntry, BlobError, Blobs, CHUNK_BYTES, Manifest, NewPart, NewSlices, PartKey, Segment, Slices};
 
-use super::Progress;
+use super::OnStep;
 use super::ahead::Ahead;
 use super::hash::hash_parts;
 use crate::base::ids;
+use crate::catalog::progress::Phase;
 
 /// Limits of a commit batch. Each batch costs one index sync, but larger ones lose more work on interruption.
 const BATCH_BYTES: u64 = 128 << 20;
@@ -126,7 +127,7 @@ impl<'a> Cut<'a> {
     pub fn run(
         &self,
         ahead: &Ahead,
-        progress: Progress<'_>,
+        progress: OnStep<'_>,
         stopped: &dyn Fn() -> bool,
     ) -> Result<Vec<Slices>, CutError> {
         let stamps: Vec<_> = self.paths.iter().map(|path| (path, FileStamp::of(path))).collect();
@@ -158,7 +159,7 @@ impl<'a> Cut<'a> {
                 }
                 committed = done;
             }
-            progress("hashing weights, bytes", done, total);
+            progress(&Phase::bytes("hashing weights"), done, total);
             if stopped() { Err(CutError::Stopped) } else { Ok(()) }
         });
         if hashed.is_ok() {

@@ -26,6 +26,7 @@ use super::{ImportError, Importer, names};
 use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::encoder_files::{EncoderError, Files, FoundEncoder, projector_beside};
 use crate::catalog::inventory::succession::predecessor;
+use crate::catalog::progress::Phase;
 use crate::config::Size;
 
 /// Hashes the weights in place. Blocks.
@@ -147,7 +148,7 @@ pub(super) async fn register_embedder(
     if let Some(retired) = old.or(context.merged_into(&state, id))
         && context.heir(&state).is_none()
     {
-        turn.set("waiting for the old version's requests", 0, 0);
+        turn.set(&Phase::new("waiting for the old version's requests"), 0, 0);
         importer.imports.drain(retired).await;
     }
     let model = Model { name: name.clone(), manifest_bytes, source, ..Model::default() };

@@ -45,7 +45,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::instrument;
 
 pub use crate::catalog::imports::{ImportProgress, Imports};
+use crate::catalog::progress::{Phase, Report};
 pub use crate::compat::in_import::*;
+pub use crate::compat::reports::{Progress, import};
 pub use calibration::measurements;
 pub(crate) use error::{ImportError, ImportFailure};
 pub(crate) use ladder::listing::ladder_sizes;
@@ -81,7 +83,7 @@ pub(crate) enum Until {
     Complete,
 }
 
-/// The options of an import or a pull that its request has no fields for.
+/// The options of a pull.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct AddOptions {
     pub until: Until,
@@ -98,8 +100,8 @@ impl From<Until> for AddOptions {
 /// A model's entry in the log. Empty fields of the details leave the logged values unchanged.
 type Registration = (Model, ModelDetails);
 
-/// Progress callback: the phase and unit, the amount done, and the total.
-pub type Progress<'a> = &'a mut (dyn FnMut(&str, u64, u64) + Send);
+/// Progress callback: the phase, the amount done, and the total.
+type OnStep<'a> = &'a mut (dyn FnMut(&Phase, u64, u64) + Send);
 
 /// The node's handles that an import uses.
 #[derive(Clone)]
@@ -153,21 +155,8 @@ impl Importer {
     }
 }
 
-/// Imports `dir`, a folder or a GGUF file, and returns once the model is sliced and calibrated. Without a `name`, a
-/// known model keeps its name, and a new one is named after `dir`.
-///
-/// # Errors
-/// A message that gives the problem with the checkpoint, the budget or the mesh, and the remedy.
-pub async fn import(
-    importer: &Importer,
-    dir: &Path,
-    name: Option<String>,
-    progress: impl FnMut(&str, u64, u64) + Send + 'static,
-) -> Result<ModelInfo, String> {
-    import_until(importer, dir, &[], name, Until::Complete, progress).await.map_err(|error| error.to_string())
-}
-
-/// Like [`import`], but returns at `until`. If `rungs` is not empty, those files and `dir` become a ladder.
+/// Imports `dir`, a folder or a GGUF file, and returns at `until`. If `rungs` is not empty, those files and `dir`
+/// become a ladder. Without a `name`, a known model keeps its name, and a new one is named after `dir`.
 #[instrument(name = "import", skip(importer, rungs, until, progress))]
 pub(crate) async fn import_until(
     importer: &Importer,
@@ -175,7 +164,7 @@ pub(crate) async fn import_until(
     rungs: &[PathBuf],
     name: Option<String>,
     until: Until,
-    progress: impl FnMut(&str, u64, u64) + Send + 'static,
+    progress: impl FnMut(Report) + Send + 'static,
 ) -> Result<ModelInfo, ImportError> {
     let ollama = OllamaModel::at(dir)?;
     let dir = usable_path(ollama.as_ref().map_or(dir, |model| &model.file))?;
@@ -260,7 +249,7 @@ fn cut(
     checkpoint: &Checkpoint,
     context: &ImportContext,
     until: Until,
-    progress: Progress<'_>,
+    progress: OnStep<'_>,
 ) -> Result<(Hashed, Ahead), ImportError> {
     let files = read_files(checkpoint)?;
     let cut = Cut::new(checkpoint, &importer.blobs)?;

@@ -29,7 +29,7 @@ use super::slices::{self, RoomError, SliceBytes, check_room};
 use super::staging::stage;
 use super::turn::Turn;
 use super::workspace::OnNode;
-use super::{ImportError, Importer, Progress, Until, names};
+use super::{ImportError, Importer, OnStep, Until, names};
 use crate::base::ids;
 use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::registry::ModelMeta;
@@ -68,7 +68,7 @@ impl Hashed {
         context: &ImportContext,
         tower: &Tower,
         until: Until,
-        progress: Progress<'_>,
+        progress: OnStep<'_>,
     ) -> Result<Assembled, ImportError> {
         let Self { mut manifest, mut announced, files, text } = self;
         let blobs = &importer.blobs;

@@ -24,7 +24,6 @@ use crate::catalog::records::{self, Record};
 use crate::catalog::registry::{ExtraFilesError, ModelMeta, RegistryError, held_extra_files};
 use crate::catalog::unregistered::Unregistered;
 use crate::catalog::variants;
-use crate::catalog::work::NOTE;
 use crate::mesh::local::ChangeError;
 use crate::mesh::weights::quota::Disk;
 use coel_api::service::ModelInfo;
@@ -92,7 +91,7 @@ pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelI
     restore_with_notes(importer, name, &mut Vec::new()).await.map_err(|error| error.to_string())
 }
 
-/// [`restore`], which also appends the messages for the command to print to `notes`.
+/// [`restore`], which also appends the notes for the command to print to `notes`.
 pub(crate) async fn restore_with_notes(
     importer: &Importer,
     name: Option<String>,
@@ -119,10 +118,10 @@ pub(crate) async fn restore_with_notes(
             std::mem::swap(&mut outcome, &mut other);
         }
         match other {
-            Ok(model) => notes.push(format!("{NOTE}also restored '{}'.", model.name)),
+            Ok(model) => notes.push(format!("also restored '{}'.", model.name)),
             Err(why) => {
                 warn!("cannot restore another model on this disk: {why}");
-                notes.push(format!("{NOTE}cannot restore another model on this disk: {why}"));
+                notes.push(format!("cannot restore another model on this disk: {why}"));
             }
         }
     }
@@ -137,10 +136,10 @@ async fn restore_names(importer: &Importer, notes: &mut Vec<String>) -> Option<M
     for (id, name) in names {
         match importer.view.update_or_local(Update::Alias { name: name.clone(), model: Some(id) }).await {
             Ok(_) => {
-                notes.push(format!("{NOTE}the mesh already has the weights of '{name}', so that is now an alias."));
+                notes.push(format!("the mesh already has the weights of '{name}', so that is now an alias."));
                 restored = Some(ModelInfo { id: id.to_string(), name });
             }
-            Err(why) => notes.push(format!("{NOTE}cannot restore the name '{name}': {why}")),
+            Err(why) => notes.push(format!("cannot restore the name '{name}': {why}")),
         }
     }
     restored
@@ -262,14 +261,14 @@ async fn restore_aliases_and_adapters(importer: &Importer, model: ModelId, recor
     for (name, mut versions) in record.adapters {
         versions.retain(|version| importer.blobs.has(&version.manifest));
         if versions.is_empty() {
-            notes.push(format!("{NOTE}the adapter '{name}' is not on this disk."));
+            notes.push(format!("the adapter '{name}' is not on this disk."));
             continue;
         }
         updates.push((format!("the adapter '{name}'"), Update::Adapter { model, name, expect: Vec::new(), versions }));
     }
     for (what, update) in updates {
         if let Err(why) = importer.view.update_or_local(update).await {
-            notes.push(format!("{NOTE}cannot restore {what}: {why}"));
+            notes.push(format!("cannot restore {what}: {why}"));
         }
     }
 }
@@ -285,7 +284,7 @@ async fn prepare_chat_model(
     let meta = importer.registry.obtain_with(id, model, details, &[]).await.map_err(Box::new)?;
     if details.tower.is_none() && meta.sizes.spec().is_gguf() {
         warn!(model = model.name, "{UNKNOWN_GGUF_TOWER}");
-        notes.push(format!("{NOTE}'{}': {UNKNOWN_GGUF_TOWER}.", model.name));
+        notes.push(format!("'{}': {UNKNOWN_GGUF_TOWER}.", model.name));
     }
     let blobs = importer.blobs.clone();
     let seen = meta.clone();
@@ -299,7 +298,7 @@ async fn prepare_chat_model(
     // from deletion.
     if let Err(why) = run_blocking(move || check_fit(&node, &name, &meta.sizes, true)).await {
         warn!("{why}");
-        notes.push(format!("{NOTE}{why}"));
+        notes.push(why.to_string());
     }
     Ok(())
 }

@@ -20,6 +20,7 @@ use super::workspace::{WorkError, Workspace};
 use crate::base::ids;
 use crate::base::system::free_disk_bytes;
 use crate::catalog::blob_users::slices_key;
+use crate::catalog::progress::{Phase, Unit};
 use crate::config::Size;
 
 /// The size of a batch. Larger batches need fewer index syncs, but lose more work when they are interrupted.
@@ -28,7 +29,7 @@ const BATCH_BYTES: u64 = 64 << 20;
 const BATCH_PARTS: usize = 32;
 /// Extra disk space for the blob index.
 const INDEX_BYTES: u64 = 4 << 20;
-pub(super) const STEP: &str = "slicing weights, bytes";
+pub(super) const STEP: &Phase = &Phase::counting("slicing weights", Unit::Bytes);
 
 /// The lengths of a part's base and refine slice, if it has any.
 pub(super) type SliceBytes = Option<[u64; 2]>;

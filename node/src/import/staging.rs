@@ -28,6 +28,7 @@ use super::{ImportError, Importer};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::staging::{Stager, StagingStep, next_step, share_of, small_disks, with_weights};
+use crate::catalog::progress::Phase;
 use crate::mesh::rpc::starting;
 
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/update/1", MANIFEST_BYTES_MAX as u32 + 64);
@@ -320,7 +321,7 @@ pub(super) async fn stage(
             .fold(0, u64::saturating_add);
         total_bytes = missing_bytes.max(total_bytes);
         turn.set(
-            "copying the new version to the nodes that have the old one, bytes",
+            &Phase::bytes("copying the new version to the nodes that have the old one"),
             total_bytes - missing_bytes,
             total_bytes,
         );

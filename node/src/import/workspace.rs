@@ -14,8 +14,9 @@ use tokio::runtime::Handle;
 use tokio::sync::OwnedRwLockWriteGuard;
 
 use super::cut::CutError;
-use super::{Importer, Progress};
+use super::{Importer, OnStep};
 use crate::base::ids;
+use crate::catalog::progress::Phase;
 
 /// Why slicing or calibration has failed.
 #[derive(Debug, thiserror::Error)]
@@ -61,7 +62,7 @@ pub(super) trait Workspace: Send {
     /// Yields to other work. Fails once this work is cancelled.
     fn pause(&mut self) -> Result<(), WorkError>;
 
-    fn report(&mut self, what: &str, done: u64, total: u64);
+    fn report(&mut self, what: &Phase, done: u64, total: u64);
 
     /// Whether a request or command is waiting for the work.
     fn is_urgent(&self) -> bool {
@@ -96,7 +97,7 @@ pub(super) struct OnNode<'a> {
     /// Whether requests or commands wait for the work. Only then may it read the cloud.
     pub is_urgent: bool,
     pub rest: &'a mut (dyn FnMut() + Send),
-    pub progress: Progress<'a>,
+    pub progress: OnStep<'a>,
 }
 
 impl Workspace for OnNode<'_> {
@@ -145,7 +146,7 @@ impl Workspace for OnNode<'_> {
         if self.importer.stopping.is_cancelled() { Err(WorkError::Stopped) } else { Ok(()) }
     }
 
-    fn report(&mut self, what: &str, done: u64, total: u64) {
+    fn report(&mut self, what: &Phase, done: u64, total: u64) {
         (self.progress)(what, done, total);
     }
 

@@ -10,7 +10,7 @@ use futures::{FutureExt, TryFutureExt};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-use crate::catalog::work::{ReportKind, phase_and_unit};
+use crate::catalog::progress::Report;
 use crate::import::pull::pull_until;
 use crate::import::{Importer, Until};
 
@@ -40,15 +40,14 @@ impl ApiPuller {
         name: String,
         progress: watch::Sender<PullProgress>,
     ) -> anyhow::Result<ModelInfo> {
-        let report =
-            move |what: &str, done, total| progress.send_modify(|progress| advance(progress, what, done, total));
+        let report = move |report: Report| progress.send_modify(|progress| advance(progress, &report));
         let mut waits = self.importer.cloud.waits();
         // Pass no name, or the pull would rename a model that the mesh already has.
         let mut pulling = Box::pin(pull_until(&self.importer, &location, None, Until::Servable.into(), report.clone()));
         let model = loop {
             tokio::select! {
                 pulled = &mut pulling => break pulled?,
-                wait = waits.next() => report(&wait.to_string(), 0, 0),
+                wait = waits.next() => report(wait.into()),
             }
         };
         let id = model.id.parse::<ModelId>()?;
@@ -63,21 +62,22 @@ impl ApiPuller {
     }
 }
 
-/// Applies an import's progress report, whose `what` has the form `phase, unit`.
-fn advance(progress: &mut PullProgress, what: &str, done: u64, total: u64) {
-    match ReportKind::of(what) {
-        ReportKind::Bytes => {
-            let (phase, _) = phase_and_unit(what);
-            progress.step = phase.into();
-            progress.done_bytes = done;
-            progress.total_bytes = total;
+/// Applies an import's progress report.
+fn advance(progress: &mut PullProgress, report: &Report) {
+    match report {
+        Report::Step { phase, done, total } if phase.counts_bytes() => {
+            progress.step = phase.name.to_string();
+            progress.done_bytes = *done;
+            progress.total_bytes = *total;
         }
-        ReportKind::Wait => progress.step = what.into(),
-        // Show other phases only while no download is running, or the display would alternate between them.
-        ReportKind::Count | ReportKind::Note if progress.done_bytes == progress.total_bytes => {
-            progress.step = what.split_once(',').map_or(what, |(first_clause, _)| first_clause).into();
+        Report::Retry(notice) => progress.step.clone_from(notice),
+        // Show the rest only while no download is running, or the display would alternate between them.
+        _ if progress.done_bytes != progress.total_bytes => {}
+        Report::Step { phase, .. } => progress.step = phase.name.to_string(),
+        Report::Note(_) | Report::Message(_) => {
+            let sentence = report.to_string();
+            progress.step = sentence.split_once(',').map_or(&*sentence, |(first_clause, _)| first_clause).into();
         }
-        ReportKind::Count | ReportKind::Note => {}
     }
 }
 
@@ -94,7 +94,7 @@ mod tests {
             ("pulling weights, bytes", 40, 40, ("pulling weights", 40, 40)),
             ("measuring experts, layers", 5, 6, ("measuring experts", 40, 40)),
         ] {
-            advance(&mut progress, what, done, total);
+            advance(&mut progress, &Report::decode(what, done, total));
             assert_eq!((progress.step.as_str(), progress.done_bytes, progress.total_bytes), expected);
         }
     }

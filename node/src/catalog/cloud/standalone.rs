@@ -9,7 +9,7 @@ use coel_model::weights::checkpoint::INDEX;
 use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead, unchecked_notice};
 use super::copy;
 use crate::catalog::encoder_files::KIND_FILES;
-use crate::catalog::work::NOTE;
+use crate::catalog::progress::Report;
 
 /// Reads the configuration and the tensor headers of a checkpoint into a temporary folder, which is removed when the
 /// result is dropped.
@@ -53,7 +53,7 @@ pub async fn download(location: &Location, progress: impl FnMut(u64, u64) + Send
     let mut files = checkpoint.weight_files().await?;
     files.retain(|file| !file.is_cached);
     if let Some(notice) = unchecked_notice(&files) {
-        let _ = writeln!(std::io::stderr(), "{NOTE}{notice}.");
+        let _ = writeln!(std::io::stderr(), "{}", Report::Note(format!("{notice}.")));
     }
     if checkpoint.gguf_file().is_some() && !location.is_on_hub() {
         let downloads =

@@ -21,6 +21,7 @@ use coel_model::weights::slices::Precision;
 use coel_model::weights::tensors::Tensors;
 use serde_json::Value;
 
+use crate::catalog::progress::{Phase, Unit};
 use crate::cli::Failure;
 use crate::cli::print::Progress;
 use crate::deployment::experts::loopback::Loopback;
@@ -160,7 +161,7 @@ impl SurveySource for ExactExperts<'_> {
     }
 
     fn go_on(&mut self, done: usize, total: usize) -> bool {
-        self.progress.set("calibrating the wire, layers", done as u64, total as u64);
+        self.progress.set(&Phase::counting("calibrating the wire", Unit::Layers), done as u64, total as u64);
         true
     }
 }

@@ -26,6 +26,7 @@ use super::print::{self, Progress};
 use super::{Failure, Output};
 use crate::base::ids;
 use crate::budget::{ExpertSizes, SizeByPrecision};
+use crate::catalog::progress::{Phase, Unit};
 use crate::import::measurements;
 use crate::placement::Popularity;
 use rules::{Measured, Policy, bytes_at};
@@ -89,7 +90,8 @@ pub fn run(local: &LocalArgs, compared: &Comparison<'_>, output: Output) -> Resu
     let rules: Vec<Policy> =
         [Policy::Uniform, Policy::Popularity, Policy::ExpectedLoss].into_iter().chain(random).collect();
     // Three evaluations precede those of the rules: exact, which is already done, then Q4 and Q8.
-    let mut show_done = |done: usize| progress.set("evaluating policies", done as u64, rules.len() as u64 + 3);
+    let mut show_done =
+        |done: usize| progress.set(&Phase::new("evaluating policies"), done as u64, rules.len() as u64 + 3);
     show_done(1);
     let q4 = bench.evaluate_all_at(Precision::Q4, "q4")?;
     show_done(2);
@@ -265,7 +267,7 @@ impl SurveySource for Folder<'_> {
     }
 
     fn go_on(&mut self, done: usize, total: usize) -> bool {
-        self.progress.set("measuring experts, layers", done as u64, total as u64);
+        self.progress.set(&Phase::counting("measuring experts", Unit::Layers), done as u64, total as u64);
         true
     }
 }

@@ -13,6 +13,7 @@ use super::stock::Stock;
 use super::{Did, FetchFrom, Report, Step, Stocks, Talk, count};
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
+use crate::catalog::progress::Phase;
 use crate::deployment::hosting::corruption::is_corrupt;
 use crate::deployment::hosting::make_slices;
 use crate::mesh::prompt_cache::clear_stopped;
@@ -58,7 +59,7 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> anyhow
     let mut first_failure = None;
     let mut has_cleared_prompts = false;
     for (id, bytes) in held {
-        talk.progress("verifying", done, total);
+        talk.progress(&Phase::new("verifying"), done, total);
         let known = uses.get(&id).copied();
         let step = |did| {
             let named = |part: String| Step { did, part, slice: None, bytes, note: None };

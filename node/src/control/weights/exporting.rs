@@ -37,6 +37,7 @@ use super::{Did, FetchFrom, Report, Step, Talk};
 use crate::base::system::run_blocking;
 use crate::catalog::encoders::{UNKNOWN_GGUF_TOWER, read_note};
 use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of};
+use crate::catalog::progress::Phase;
 use crate::catalog::registry::held_extra_files;
 use crate::config::Size;
 
@@ -374,7 +375,7 @@ async fn write_weights(
     let mut done = 0;
     let total = weights.iter().map(|(_, part)| part.exact().bytes).sum();
     for (index, &(stock, part)) in weights.iter().enumerate() {
-        talk.progress("writing", done, total);
+        talk.progress(&Phase::new("writing"), done, total);
         let entry = part.exact();
         let is_written = {
             let target = target.clone();

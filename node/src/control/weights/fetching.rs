@@ -19,6 +19,7 @@ use super::{Did, FetchFrom, Report, Shares, Step, Talk, count};
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::Way;
 use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of, slot_of};
+use crate::catalog::progress::Phase;
 use crate::config::Size;
 use crate::mesh::weights::quota::Disk;
 use coel_transfer::fetch::FETCHES_MAX;
@@ -84,7 +85,7 @@ pub(super) async fn fetch(
         running,
         from: &from,
         talk,
-        what: progress_label(stock, shares, chosen, &from),
+        what: Phase::new(progress_label(stock, shares, chosen, &from)),
         wanted,
         settled: Mutex::default(),
     };
@@ -171,7 +172,9 @@ async fn download_pending(
                 let resume = |error| anyhow!("{error}. Progress is saved; run the same command again to resume");
                 return recorded.map(|_| names).map_err(resume);
             }
-            _ = tick.tick() => talk.progress("downloading", total.min(hosting.cloud.bytes_read() - before), total),
+            _ = tick.tick() => {
+                talk.progress(&Phase::new("downloading"), total.min(hosting.cloud.bytes_read() - before), total);
+            }
         }
     }
 }
@@ -293,7 +296,7 @@ struct Meter<'a> {
     running: &'a Running,
     from: &'a Sources,
     talk: &'a Talk,
-    what: String,
+    what: Phase,
     /// Every blob, and its length.
     wanted: BTreeMap<BlobId, u64>,
     /// The blobs that are complete on disk.
@@ -315,7 +318,8 @@ impl Meter<'_> {
             .wanted
             .iter()
             .map(|(id, bytes)| if settled.contains(id) { *bytes } else { watch.arrived(id).unwrap_or(0).min(*bytes) });
-        let what = if self.from.are_silent() { "waiting for nodes that are not responding" } else { &self.what };
+        let what =
+            if self.from.are_silent() { &Phase::new("waiting for nodes that are not responding") } else { &self.what };
         self.talk.progress(what, done.sum(), self.wanted.values().sum());
     }
 }

@@ -18,6 +18,7 @@ use crate::catalog::inventory::ledger::{Judged, Ledger, Tenant};
 use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::inventory::spare::WeightFile;
+use crate::catalog::progress::Phase;
 use crate::config::Size;
 use crate::control::commands::CommandHandles;
 use crate::mesh::weights::quota::Disk;
@@ -133,7 +134,7 @@ async fn confirm(disk: &Disk, checks: &mut Checks, judged: &[Judged], talk: &Tal
     if checks.open(judged).is_empty() {
         return;
     }
-    let what = "checking peers' copies, bytes";
+    let what = &Phase::bytes("checking peers' copies");
     let mut done = 0u64;
     let total = judged.iter().map(|it| it.file.bytes).sum::<u64>();
     talk.progress(what, done, total);

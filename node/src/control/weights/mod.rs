@@ -48,6 +48,7 @@ use crate::base::system::run_blocking;
 use crate::budget::Unmet;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
 use crate::catalog::inventory::succession::successor;
+use crate::catalog::progress::{self, Phase};
 use crate::deployment::Deployments;
 use crate::mesh::foreground::Need;
 
@@ -258,8 +259,8 @@ impl Talk {
     }
 
     /// Reports progress. Only the latest value matters, so it is dropped if the channel is full.
-    pub(super) fn progress(&self, what: &str, done: u64, total: u64) {
-        let _ = self.to.try_send(Reply::Progress { what: what.to_owned(), done, total });
+    pub(super) fn progress(&self, phase: &Phase, done: u64, total: u64) {
+        let _ = self.to.try_send(progress::Report::step(phase, done, total).into());
     }
 
     /// The totals so far, with `fault`.
@@ -285,7 +286,7 @@ async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> anyhow::R
     let asks_for_precision =
         matches!(task, Task::Fetch { precision: Some(_), .. } | Task::Push { precision: Some(_), .. });
     if let Some(model) = node.view.mesh().default.filter(|model| needs_slices && node.view.lacks_slices(*model)) {
-        talk.progress("waiting until the model is sliced", 0, 0);
+        talk.progress(&Phase::new("waiting until the model is sliced"), 0, 0);
         // A slicing error fails only a task that asks for a precision. Other tasks run, since they may find or fix its
         // cause.
         let sliced = node.view.until_sliced(model).await;

@@ -21,6 +21,7 @@ use super::stock::Stock;
 use super::{FetchFrom, Report, Shares, Talk, leftovers, until_removed};
 use crate::base::ids;
 use crate::catalog::inventory::parts::{ModelPart, Selection};
+use crate::catalog::progress::Phase;
 pub use crate::compat::in_weights::push;
 pub use crate::compat::tasks::serve_pushes as serve;
 use crate::control::Reply;
@@ -154,7 +155,10 @@ pub(super) async fn converse(
             .map_err(|error| broken(&error))?
             .ok_or_else(|| broken(&"it is not accepting more pushes at the moment"))?;
         match decode(&frame)? {
-            Reply::Progress { what, done, total } => talk.progress(&format!("{name} is {what}"), done, total),
+            Reply::Progress { what, done, total } => {
+                let phase = Phase::parse(&what);
+                talk.progress(&phase.renamed(format!("{name} is {}", phase.name)), done, total);
+            }
             Reply::Step(step) => talk.did(step).await,
             Reply::Done(report) => {
                 let report: Report = serde_json::from_value(report).map_err(|error| broken(&error))?;

@@ -14,6 +14,7 @@ use coel_model::serve::pages::PAGE_TOKENS;
 use coel_model::serve::session::SessionOptions;
 use coel_store::ModelId;
 
+use crate::catalog::progress::Phase;
 use crate::catalog::work::{BEFORE_PREFILL, PREFILLING, Purpose, Task, Work};
 
 /// The polling interval. A shorter prefill is never shown.
@@ -74,7 +75,7 @@ impl Prefill {
         self.local_watch().map(|watch| watch.lookup())
     }
 
-    fn phase(&self) -> Option<(&'static str, u64, u64)> {
+    fn phase(&self) -> Option<(&'static Phase, u64, u64)> {
         let State { source, tokens } = self.state().clone();
         let position = source.and_then(|source| match source {
             Source::Session(watch) => watch.position(),
@@ -109,7 +110,7 @@ impl Prefill {
 }
 
 /// The step to show, with its done and total tokens. `None` during decode.
-fn phase(position: Option<usize>, tokens: usize) -> Option<(&'static str, u64, u64)> {
+fn phase(position: Option<usize>, tokens: usize) -> Option<(&'static Phase, u64, u64)> {
     let (what, done) = position.map_or((BEFORE_PREFILL, 0), |position| (PREFILLING, position));
     (done + PAGE_TOKENS < tokens).then_some((what, done as u64, tokens as u64))
 }

@@ -26,6 +26,7 @@ use super::workspace::{Borrow, OnNode, WorkError, Workspace};
 use super::{Importer, calibration, ladder, slices};
 use crate::base::beat;
 use crate::base::system::{run_blocking, trim_heap, yield_to_everybody};
+use crate::catalog::progress::Phase;
 use crate::catalog::registry::RegistryError;
 use crate::mesh::local::ChangeError;
 use crate::placement::Liveness;
@@ -347,7 +348,7 @@ impl JobThread {
         let mut done_at_start = None;
         let step = if self.kind == Kind::Calibration { calibration::STEP } else { slices::STEP };
         let reached = watch::Sender::new((0, 0));
-        let show = |what: &str| {
+        let show = |what: &Phase| {
             let (done, total) = *reached.borrow();
             task.set(what, done, total);
         };
@@ -357,8 +358,7 @@ impl JobThread {
             let may_rest = || !is_urgent && !importer.stopping.is_cancelled();
             while may_rest() && self.pace.borrow().rests(worked_for, rest_began, Instant::now()) {
                 let cause = self.pace.borrow().cause(Instant::now());
-                // The step reads "name, unit", so this inserts the cause after the name.
-                show(&step.replace(',', &format!(" (paused {cause}),")));
+                show(&step.renamed(format!("{} (paused {cause})", step.name)));
                 std::thread::sleep(PERIOD);
             }
             if rest_began.elapsed() >= PERIOD {
@@ -370,7 +370,7 @@ impl JobThread {
             }
             resumed = Instant::now();
         };
-        let progress = &mut |what: &str, done: u64, total: u64| {
+        let progress = &mut |what: &Phase, done: u64, total: u64| {
             reached.send_replace((done, total));
             show(what);
             if total > 0 {

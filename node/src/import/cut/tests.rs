@@ -11,6 +11,7 @@ use coel_store::Precision;
 use serde_json::Value;
 
 use super::*;
+use crate::catalog::progress::Phase;
 use crate::import::ImportError;
 use crate::import::registration::{adopt_slices, describe};
 use crate::import::slices::{announce, check_room, complete, resume};
@@ -59,7 +60,7 @@ impl Workspace for LocalWorkspace<'_> {
         Ok(())
     }
 
-    fn report(&mut self, _: &str, done: u64, total: u64) {
+    fn report(&mut self, _: &Phase, done: u64, total: u64) {
         assert!(done <= total);
     }
 }

@@ -13,6 +13,7 @@ use super::error::LadderError;
 use super::note::{LocalFile, Note};
 use crate::base::beat;
 use crate::base::system::run_blocking;
+use crate::catalog::progress::Phase;
 use crate::import::ahead::Ahead;
 use crate::import::background::until_loaded;
 use crate::import::cut::Cut;
@@ -28,10 +29,10 @@ pub(super) async fn hash(
     model: ModelId,
     rung: &Rung,
     file: LocalFile,
-    mut progress: impl FnMut(&str, u64, u64) + Send + 'static,
+    mut progress: impl FnMut(&Phase, u64, u64) + Send + 'static,
 ) -> Result<Vec<Slices>, ImportError> {
     let (importer, _guard) = importer.guarded();
-    let what = format!("hashing weights of {}, bytes", rung.name);
+    let what = Phase::bytes(format!("hashing weights of {}", rung.name));
     run_blocking(move || {
         let checkpoint = file.reopen()?;
         let is_removed = || !importer.view.mesh().models.contains_key(&model);
@@ -89,7 +90,7 @@ pub async fn run(importer: Importer) {
                         "cannot hash rung {rung} of '{name}': {why}. If the file has moved or changed, import it again"
                     );
                     let task = importer.imports.background(*model);
-                    task.set(&format!("waiting to hash {rung} (the node's log says why)"), 0, 0);
+                    task.set(&Phase::new(format!("waiting to hash {rung} (the node's log says why)")), 0, 0);
                     failed.push(task);
                 }
             }
@@ -114,7 +115,7 @@ async fn complete(importer: &Importer, model: ModelId, rung: &Rung) -> Result<()
         return Ok(());
     };
     let task = importer.imports.background(model);
-    task.set(&format!("waiting to hash {}", rung.name), 0, 0);
+    task.set(&Phase::new(format!("waiting to hash {}", rung.name)), 0, 0);
     until_loaded(importer).await;
     let _tracker = importer.blobs.track();
     let blobs = hash(importer, model, rung, file, move |what, done, total| task.set(what, done, total)).await?;

@@ -34,6 +34,7 @@ use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::inventory::staging::with_weights;
 use crate::catalog::inventory::succession::own_source;
+use crate::catalog::progress::Phase;
 
 /// Imports two or more local files.
 pub(super) async fn import(
@@ -94,7 +95,7 @@ pub(super) async fn pull(
 }
 
 async fn compare(opened: Vec<Arc<CloudCheckpoint>>, turn: &Turn) -> Result<Vec<RungFile>, ImportError> {
-    turn.set("comparing samples of the files", 0, 0);
+    turn.set(&Phase::new("comparing samples of the files"), 0, 0);
     files::compare(opened).await
 }
 

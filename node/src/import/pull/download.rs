@@ -17,6 +17,7 @@ use super::part::PartPuller;
 use super::verify::{Arrived, Check, checked_bytes};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_notice};
+use crate::catalog::progress::Phase;
 use crate::import::registration::promised_bytes;
 use crate::import::slices::check_room;
 use crate::import::turn::Turn;
@@ -40,7 +41,7 @@ pub(super) struct Download {
     /// The model's name, for errors.
     pub name: String,
     /// The phase to report.
-    pub what: String,
+    pub what: Phase,
     pub slicing: Slicing,
     /// The registered model that the weights are for.
     pub model: Option<ModelId>,
@@ -93,7 +94,7 @@ pub(in crate::import) async fn download_part(
         check_room(&importer.blobs, &importer.data, total + reserved_bytes + promised_bytes(importer, None))
             .map_err(|_| DownloadError::NoSpaceForPart { bytes: total })?;
     }
-    let what = format!("pulling {what}, bytes");
+    let what = Phase::bytes(format!("pulling {what}"));
     let received = |bytes: u64| turn.set(&what, done.fetch_add(bytes, Relaxed) + bytes, total);
     Ok(puller.pull_parts(checkpoint, &[part], &received).await?.remove(0))
 }
@@ -133,7 +134,7 @@ impl Download {
             }
             checkpoint.bypass_cache(&damaged);
             self.damaged = damaged;
-            self.what = "pulling damaged weights again, bytes".into();
+            self.what = Phase::bytes("pulling damaged weights again");
             checkpoint = importer.cloud.reopen(&checkpoint).await?;
         }
     }
@@ -243,7 +244,7 @@ impl Download {
             let ahead =
                 until.map(|it| Ahead::plan(&importing, opened.headers(), opened.parts(), it)).unwrap_or_default();
             // The SHA-256 check is slower than this pass, so report this progress only if no file is checked.
-            let progress = &mut |_: &str, done: u64, all: u64| {
+            let progress = &mut |_: &Phase, done: u64, all: u64| {
                 if bytes_to_check == 0 {
                     shown.set(&what, done, all);
                 }

@@ -16,6 +16,7 @@ use super::{RECHECKING, known_blobs, source_of};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::encoder_files::FoundEncoder;
 use crate::catalog::inventory::succession::predecessor;
+use crate::catalog::progress::Phase;
 use crate::import::admission::{ImportContext, KnownModel};
 use crate::import::encoders::{note_no_tower, note_tower, register_embedder};
 use crate::import::identity::Tower;
@@ -65,7 +66,7 @@ async fn download(
     turn: &Turn,
 ) -> Result<(Arc<CloudCheckpoint>, BlobEntry), ImportError> {
     let name = source.location().model_name();
-    let what = format!("pulling {what}, bytes");
+    let what = Phase::bytes(format!("pulling {what}"));
     let mut downloaded = Download { name, what, ..Download::default() }.run(importer, source, turn).await?;
     Ok((downloaded.checkpoint, downloaded.blobs.remove(0).exact))
 }
@@ -156,7 +157,7 @@ async fn fetch_tower(
             } else {
                 // A published hash covers a whole file, so check the tower along with the model's stored weights.
                 let name = known.name.clone();
-                let what = RECHECKING.into();
+                let what = RECHECKING.clone();
                 let id = known.meta.id;
                 let known = known_blobs(&known.meta.manifest, model);
                 let mut check = Download { name, what, model: Some(id), known, ..Download::default() };

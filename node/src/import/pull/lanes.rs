@@ -27,6 +27,7 @@ use super::spot_checks::SpotChecks;
 use super::verify::{Arrived, CHECKING, Check, CheckError, Pulled, checked_bytes};
 use super::wire::Job;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile};
+use crate::catalog::progress::{Phase, Report};
 use crate::import::turn::Turn;
 use crate::import::{ImportError, Importer};
 
@@ -376,7 +377,7 @@ impl Lanes {
         &mut self,
         files: &[WeightFile],
         extras: &[(Part, Slices)],
-        what: &str,
+        what: &Phase,
         turn: &Turn,
     ) -> Result<(Vec<Slices>, Vec<usize>), ImportError> {
         let checkpoint = &self.checkpoint.clone();
@@ -464,7 +465,7 @@ impl Lanes {
         if waited.is_none_or(|at| at.elapsed() >= SAME_WAIT) {
             let message = format!("{message}, on node {name}");
             warn!("{message}");
-            turn.set(&message, 0, 0);
+            turn.tell(Report::Retry(message));
             *waited = Some(Instant::now());
         }
     }

@@ -8,6 +8,7 @@ use coel_store::{BlobEntry, CHUNK_BYTES, Manifest};
 
 use super::error::DownloadError;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
+use crate::catalog::progress::Phase;
 use crate::import::ImportError;
 use crate::import::cut::{are_parts_of, slices_in};
 use crate::import::turn::Turn;
@@ -75,7 +76,7 @@ pub(super) async fn is_equal(
             }
         }
         done += part.data_bytes();
-        turn.set("hashing weights, bytes", done, total);
+        turn.set(&Phase::bytes("hashing weights"), done, total);
     }
     Ok(true)
 }

@@ -40,36 +40,25 @@ use super::admission::ImportContext;
 use super::cut::{are_parts_of, slices_in};
 use super::source::default_name;
 use super::turn::Turn;
-use super::{AddOptions, ImportError, ImportProgress, Importer, Until, ladder, names};
+use super::{AddOptions, ImportError, Importer, ladder, names};
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, HeaderRead};
+use crate::catalog::progress::{Phase, Report, Unit};
+use crate::catalog::work::Step;
+pub use crate::compat::reports::pull;
 use coel_api::service::ModelInfo;
 use encoders::pull_embedder;
 pub(super) use model::pull_checkpoint;
 
-const RECHECKING: &str = "pulling weights to check them, bytes";
+const RECHECKING: &Phase = &Phase::counting("pulling weights to check them", Unit::Bytes);
 
-/// Pulls and registers the model at `location`, and returns once it is sliced and calibrated. A known model keeps
-/// its name, and gets `name` as an alias. Without a `name`, a new one is named after `location`.
-///
-/// # Errors
-/// A message that gives the problem with the checkpoint, the cloud, the budget or the mesh, and the remedy. Downloaded
-/// parts are kept.
-pub async fn pull(
-    importer: &Importer,
-    location: &Location,
-    name: Option<String>,
-    progress: impl FnMut(&str, u64, u64) + Send + 'static,
-) -> Result<ModelInfo, String> {
-    pull_until(importer, location, name, Until::Complete.into(), progress).await.map_err(|error| error.to_string())
-}
-
+/// Pulls the checkpoint at `location`, and registers it.
 #[instrument(name = "pull", skip(importer, options, progress), fields(%location))]
 pub(crate) async fn pull_until(
     importer: &Importer,
     location: &Location,
     name: Option<String>,
     options: AddOptions,
-    progress: impl FnMut(&str, u64, u64) + Send + 'static,
+    progress: impl FnMut(Report) + Send + 'static,
 ) -> Result<ModelInfo, ImportError> {
     let AddOptions { until, may_page } = options;
     let turn = &Turn::begin(&importer.imports, &location.to_string(), progress).await?;
@@ -78,7 +67,7 @@ pub(crate) async fn pull_until(
     let began = Instant::now();
     let checkpoint = importer.cloud.open_any(location, HeaderRead::Ahead).await?;
     debug!(after = ?began.elapsed(), "read the headers");
-    let show = |same: &ImportProgress| turn.set(&same.what, same.done, same.total);
+    let show = |same: &Step| turn.set(&same.what, same.done, same.total);
     importer.imports.while_helping(&checkpoint.location().to_string(), show).await;
     let _tracker = importer.blobs.track();
     let called = name.clone().or_else(|| default_name(location.folder()?));

@@ -20,6 +20,7 @@ use super::{RECHECKING, known_blobs, paging, source_of};
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_notice};
 use crate::catalog::inventory::succession::own_source;
+use crate::catalog::progress::Phase;
 use crate::import::admission::{ImportContext, KnownModel};
 use crate::import::files::{self, Files, load_text, read_files};
 use crate::import::identity::{Relation, Tower};
@@ -112,16 +113,16 @@ impl Pull<'_> {
     /// Downloads the weights that a registered model lacks.
     async fn repair(self, id: ModelId) -> Result<ModelInfo, ImportError> {
         let model = self.model(id)?;
-        let mut download = self.download_of(&model, "pulling missing weights, bytes").await;
+        let mut download = self.download_of(&model, &Phase::bytes("pulling missing weights")).await;
         let outcome = download.run(self.importer, self.checkpoint.clone(), self.turn).await;
         self.compare(&model, &download, outcome).await
     }
 
     /// A download that reuses the stored weights of `model`.
-    async fn download_of(&self, model: &KnownModel, what: &str) -> Download {
+    async fn download_of(&self, model: &KnownModel, what: &Phase) -> Download {
         Download {
             name: model.name.clone(),
-            what: what.into(),
+            what: what.clone(),
             model: Some(model.meta.id),
             known: known_blobs(&model.meta.manifest, &self.checkpoint),
             guesses: Guesses::of_extras(self.importer, &self.checkpoint, &self.weight_files, model.meta.id).await,
@@ -247,18 +248,18 @@ impl Pull<'_> {
     }
 
     /// The phase that the download reports.
-    async fn phase(&self, asked: &Location) -> String {
+    async fn phase(&self, asked: &Location) -> Phase {
         let changed = self.importer.cloud.changed(&self.checkpoint).await.join(" and ");
         if !changed.is_empty() {
             warn!(files = changed, "files changed since the last pull; their weights are pulled again");
-            return format!("pulling weights of changed files again ({changed}), bytes");
+            return Phase::bytes(format!("pulling weights of changed files again ({changed})"));
         }
         let verb = if self.is_cached() { "reading cached" } else { "pulling" };
         match self.checkpoint.location().gguf().filter(|file| asked.gguf() != Some(file)) {
             Some(file) => {
-                format!("{verb} weights of {}, bytes", file.rsplit('/').next().unwrap_or(file).replace(',', " "))
+                Phase::bytes(format!("{verb} weights of {}", file.rsplit('/').next().unwrap_or(file).replace(',', " ")))
             }
-            None => format!("{verb} weights, bytes"),
+            None => Phase::bytes(format!("{verb} weights")),
         }
     }
 

@@ -20,6 +20,7 @@ use super::survey::live_blobs;
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::inventory::staging::with_weights;
+use crate::catalog::progress::Phase;
 use crate::import::admission::KnownModel;
 use crate::import::replacement::version_of;
 use crate::import::turn::Turn;
@@ -41,7 +42,7 @@ pub(in crate::import) async fn recheck_rung(
     let is_optional = known.iter().all(|blob| live.contains(&blob.id));
     let mut download = Download {
         name,
-        what: RECHECKING.into(),
+        what: RECHECKING.clone(),
         model: Some(model),
         known,
         is_optional,
@@ -73,7 +74,7 @@ pub(in crate::import) async fn pull_rung(
     turn: &Turn,
 ) -> Result<(Vec<Slices>, Downloaded), ImportError> {
     let name = checkpoint.location().model_name();
-    let what = format!("pulling weights of {rung}, bytes");
+    let what = Phase::bytes(format!("pulling weights of {rung}"));
     let files = checkpoint.weight_files().await?;
     let ladder = importer.view.mesh().record(model).details.ladder.clone();
     let earlier = ladder.as_ref().and_then(|ladder| ladder.iter().find(|(_, known)| known.name == rung));
@@ -174,7 +175,7 @@ fn hash_shards(importer: &Importer, path: &Path, turn: &Turn) -> Result<Vec<Stri
             if importer.stopping.is_cancelled() {
                 return Err(DownloadError::Interrupted.into());
             }
-            turn.set("comparing with the published SHA-256, bytes", start + buffer.len() as u64, bytes);
+            turn.set(&Phase::bytes("comparing with the published SHA-256"), start + buffer.len() as u64, bytes);
             file.read_exact(buffer).map_err(failure)
         })?;
         hashes.push(hash.finish());

@@ -22,9 +22,10 @@ use super::sha256::Sha256;
 use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile};
 use crate::catalog::cloud::ranges::Came;
+use crate::catalog::progress::{Phase, Unit};
 use crate::import::ImportError;
 
-pub(super) const CHECKING: &str = "checking the SHA-256, bytes";
+pub(super) const CHECKING: &Phase = &Phase::counting("checking the SHA-256", Unit::Bytes);
 
 /// Maximum length of a span. It bounds the memory for bytes that are read from the cloud.
 const SPAN_BYTES: u64 = 4 << 20;

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use tokio::time::sleep_until;
 
 use super::activity::PROGRESS_GAP;
+use crate::catalog::progress::Unit;
 use crate::catalog::work::{Purpose, Step, Tasks, Work};
 
 /// Enough for one import, and two tasks for each of eight models.
@@ -31,7 +32,10 @@ pub(in crate::mesh) fn shown(mut steps: Vec<Step>) -> Vec<Step> {
     steps.sort_by_key(Step::is_prefill);
     steps.truncate(STEPS_MAX);
     for step in &mut steps {
-        shorten(&mut step.what);
+        shorten(step.what.name.to_mut());
+        if let Some(Unit::Other(unit)) = &mut step.what.unit {
+            shorten(unit);
+        }
         if let Purpose::Import(source) = &mut step.purpose {
             shorten(source);
         }
@@ -67,9 +71,10 @@ mod tests {
     use coel_store::ModelId;
 
     use super::*;
+    use crate::catalog::progress::Phase;
 
     fn step(purpose: Purpose, what: &str) -> Step {
-        Step { purpose, what: what.into(), done: 1, total: 2, left: None }
+        Step { purpose, what: Phase::parse(what), done: 1, total: 2, left: None }
     }
 
     #[test]

@@ -9,7 +9,8 @@ use coel_store::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::liveness;
-use crate::catalog::work::{Purpose, Step, TRANSFERRING, phase_and_unit, time_left};
+use crate::catalog::progress::{Phase, Unit};
+use crate::catalog::work::{Purpose, Step, TRANSFERRING, time_left};
 use crate::config::Size;
 use crate::mesh::MeshView;
 use crate::mesh::advert::work::shown;
@@ -44,7 +45,7 @@ pub(crate) struct WorkStatus {
     pub model: String,
     pub model_id: Option<String>,
     pub phase: String,
-    pub unit: Option<String>,
+    pub unit: Option<Unit>,
     pub done: u64,
     /// 0 if it is not known.
     pub total: u64,
@@ -68,17 +69,16 @@ impl WorkStatus {
         all.iter().filter(|work| work.is_for(WorkKind::Load, model_id)).map(|work| work.done).fold(0, u64::wrapping_add)
     }
 
-    /// The label for a progress bar.
-    pub fn what(&self) -> String {
-        format!("{} on {}, {}", self.phase, self.name, self.unit.as_deref().unwrap_or_default())
+    /// The phase and the member, for a progress bar.
+    pub fn what(&self) -> Phase {
+        Phase { name: format!("{} on {}", self.phase, self.name).into(), unit: self.unit.clone() }
     }
 
     /// The load step that a single progress bar shows: the largest transfer, or the largest other step if nothing is
     /// being transferred.
     pub fn leading<'a>(all: &'a [Self], model_id: &str) -> Option<&'a Self> {
         let loads = all.iter().filter(|work| work.is_for(WorkKind::Load, model_id) && work.total > 0);
-        let (transfer_phase, _) = phase_and_unit(TRANSFERRING);
-        loads.max_by_key(|work| (work.phase == transfer_phase, work.total))
+        loads.max_by_key(|work| (work.phase == TRANSFERRING.name, work.total))
     }
 
     /// Formats the status with its model, as in `importing /models/a: hashing weights on desk, 45 % of 14.0 GiB, about
@@ -95,11 +95,11 @@ impl fmt::Display for WorkStatus {
         let background = if self.kind == WorkKind::Background { " in the background" } else { "" };
         write!(f, "{}{background} on {}", single_line(&self.phase), single_line(&self.name))?;
         let percent = (u128::from(done) * 100).checked_div(total.into());
-        match (percent, self.unit.as_deref()) {
+        match (percent, &self.unit) {
             (None, _) => {}
             (Some(percent), None) => write!(f, ", {percent} %")?,
-            (Some(percent), Some("bytes")) => write!(f, ", {percent} % of {}", Size(total))?,
-            (Some(_), Some(unit)) => write!(f, ", {done} of {total} {}", single_line(unit))?,
+            (Some(percent), Some(Unit::Bytes)) => write!(f, ", {percent} % of {}", Size(total))?,
+            (Some(_), Some(unit)) => write!(f, ", {done} of {total} {}", single_line(unit.name()))?,
         }
         self.seconds_left.map_or(Ok(()), |seconds| write!(f, ", {}", time_left(Duration::from_secs(seconds))))
     }
@@ -128,15 +128,14 @@ impl MeshView {
                 Purpose::Load(id) => (WorkKind::Load, state.registration(id)?.name.clone(), Some(id)),
                 Purpose::Background(id) => (background_kind, state.registration(id)?.name.clone(), Some(id)),
             };
-            let (phase, unit) = phase_and_unit(&what);
             Some(WorkStatus {
                 node,
                 name: labels.of(node),
                 kind,
                 model,
                 model_id: id.map(|id| id.to_string()),
-                phase: phase.to_owned(),
-                unit: unit.map(Into::into),
+                phase: what.name.into_owned(),
+                unit: what.unit,
                 done: done.min(total),
                 total,
                 seconds_left: left.map(|left| left.as_secs_f64().ceil() as u64),

@@ -13,8 +13,9 @@ use super::super::machine::{ExpertBudget, ExpertLoad};
 use super::super::ranges::pending;
 use super::{Driver, Hosted, HostingError, Stop};
 use crate::base::ids;
+use crate::catalog::progress::{Phase, Unit};
 
-const DOWNLOADING: &str = "downloading further precisions, bytes";
+const DOWNLOADING: &Phase = &Phase::counting("downloading further precisions", Unit::Bytes);
 /// The time that running requests get to finish after the model's rungs have changed. Any that take longer continue on
 /// the restarted engines.
 const OLD_RUNGS_MAX: Duration = Duration::from_secs(60);
