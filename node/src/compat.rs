@@ -9,6 +9,7 @@ pub(crate) mod inventory;
 mod methods;
 pub(crate) mod reports;
 pub(crate) mod requests;
+pub(crate) mod status;
 pub(crate) mod tasks;
 pub(crate) mod views;
 

@@ -18,8 +18,8 @@ use coel_testnet::node::NodeSpec;
 use serde_json::{Value, json};
 
 use crate::support::{
-    CALIBRATIONS, QUESTION, coel_at, exclusive_turn, fixture, launcher, lone_node, post, run, spec, turn, unloaded,
-    until,
+    CALIBRATIONS, QUESTION, coel_at, exclusive_turn, fixture, guarded, launcher, lone_node, post, run, spec, turn,
+    unloaded, until,
 };
 
 const REPOSITORY: &str = "coel/tiny-GGUF";
@@ -80,7 +80,7 @@ async fn gated_ladder_upgrades_with_the_pull_token_and_warns_of_nodes_without_on
     let mut mesh = Mesh::new(launcher()).unwrap();
     let a = mesh.create(NodeSpec { name: "a".into(), ..spec.clone() }).await.unwrap().data();
     let mut pull = unloaded(["model", "pull", &format!("{REPOSITORY}:Q4_0..Q8_0"), "--data"]);
-    pull.arg(a).env("HF_TOKEN", "hf_command");
+    pull.arg(&a).env("HF_TOKEN", "hf_command");
     run(pull).await.printed();
     until(&mut mesh, 0, "the higher rung serves", |status| share(status, Exact) > 0.1).await;
 
@@ -89,6 +89,15 @@ async fn gated_ladder_upgrades_with_the_pull_token_and_warns_of_nodes_without_on
     let is_advice = |it: &String| it.starts_with("b serves") && it.contains("repeat the pull with HF_TOKEN");
     until(&mut mesh, 0, "a reports why b is not upgraded", |status| status.warnings.iter().any(is_advice)).await;
     ask(&mesh).await;
+
+    let other = crate::tidy::root().join("model/tests/families/mixtral");
+    json_of(&a, &["model", "import", other.to_str().unwrap(), "--name", "other"]).await;
+    let warnings = async |model| -> Vec<String> {
+        serde_json::from_value(json_of(&a, &["status", "--model", model]).await["warnings"].take()).unwrap()
+    };
+    // The status of another model has the warning too.
+    guarded(async { while !warnings("other").await.iter().any(is_advice) {} }).await;
+
     let found = Command::new("grep").args(["-rl", "hf_command"]).arg(mesh.folder()).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&found.stdout), "", "logs and data folders");
 }

@@ -225,7 +225,7 @@ impl Merge {
         };
         let (spec, published) = match checkpoint {
             Some(model) => (open_headers(model).await?.spec().clone(), Vec::new()),
-            None => (adapters::model_spec(scope).await?, scope.status().await?.extra.adapters),
+            None => (adapters::model_spec(scope).await?, scope.status().await?.adapters),
         };
         let mesh = checkpoint.is_none().then_some(scope);
         let mut inputs = Vec::new();
@@ -295,7 +295,7 @@ impl Merge {
 /// Whether a node is running and its mesh has the scope's model. Checks `selected_model`, because a node of an older
 /// release ignores the model name.
 async fn has_model(scope: Scope<'_>) -> bool {
-    scope.status().await.is_ok_and(|status| status.extra.selected_model.is_some())
+    scope.status().await.is_ok_and(|status| status.selected_model.is_some())
 }
 
 fn warn(published: &Published) {

@@ -24,7 +24,7 @@ pub(super) async fn save_all(scope: Scope<'_>) -> Result<(), Failure> {
     // A starting node's status lacks the adapters, whereas a listing waits for them. The listing fails for a model
     // whose files are lost. The node then saves them itself.
     let _ = adapters::list(scope, None).await;
-    for adapter in scope.status().await?.extra.adapters {
+    for adapter in scope.status().await?.adapters {
         check_name(&adapter.name)?;
         for version in &adapter.versions {
             let reference = format!("{}@{}", adapter.name, version.version);

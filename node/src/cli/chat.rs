@@ -23,7 +23,7 @@ use super::print::slow_replies;
 use super::{Failure, interruptible, stdin, until_ctrl_c};
 use crate::config::Flags;
 use crate::control::{ControlError, Scope, adapters};
-use crate::monitor::status::FullStatus;
+use crate::monitor::status::StatusDocument;
 use api::{ChatApi, Delta, Finished, Node, ReplyError};
 use failover::Failover;
 use input::{Line, LineEditor};
@@ -118,7 +118,7 @@ pub async fn chat(scope: Scope<'_>, mut args: ChatArgs, api_key: Option<String>)
     let attached = std::mem::take(&mut args.attached);
     let mut conversation =
         Conversation { nodes, messages: Vec::new(), attached, omitted_images: 0, route: None, busy_nodes: Vec::new() };
-    conversation.note_busy_nodes(status.map(|status| status.extra.deployment.busy_nodes).unwrap_or_default());
+    conversation.note_busy_nodes(status.map(|status| status.deployment.busy_nodes).unwrap_or_default());
     if args.prompt.is_none() && io::stdin().is_terminal() {
         note(format_args!("Chatting with {}. /help lists commands; Ctrl-D quits.", model_name));
         let mut terminate = StopSignals::new(&[Stop::Terminate])?;
@@ -146,7 +146,7 @@ struct ChosenModel {
 /// Resolves the scope's model and `adapter`. Without the local node's `status`, a fallback node resolves the names.
 async fn choose_model(
     scope: Scope<'_>,
-    status: Option<&FullStatus>,
+    status: Option<&StatusDocument>,
     adapter: Option<&str>,
 ) -> Result<ChosenModel, Failure> {
     let Some(status) = status else {
@@ -167,7 +167,7 @@ async fn choose_model(
 }
 
 /// The model that the status describes, or why there is none.
-pub(super) fn selected_model(status: &FullStatus) -> Result<&ModelInfo, Failure> {
+pub(super) fn selected_model(status: &StatusDocument) -> Result<&ModelInfo, Failure> {
     status.selected_model().ok_or_else(|| match status.any_import() {
         Some(import) => Failure::new(format!("no model is ready yet; {}", import.with_model())),
         None if !status.models.is_empty() => {

@@ -84,8 +84,9 @@ pub async fn status(client: ScopedArgs, watch: bool, verbose: bool) -> Result<()
         period.tick().await;
         let mut status = client.scope().status().await?;
         if client.output.json {
-            status.extra.context_tokens.clear();
-            print::json(&status)?;
+            status.context_tokens.clear();
+            // A `Value` has only 64-bit floats, so 32-bit ones print with the digits that the node sent.
+            print::json(&serde_json::to_value(&status)?)?;
         } else if watch {
             print::redraw(&print::status(status, verbose)?)?;
         } else {

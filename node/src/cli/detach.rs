@@ -117,7 +117,7 @@ impl<'a> Background<'a> {
             self.check()?;
             if let Some(status) = status {
                 // A node without a leader may not have heard of the models yet, unless it runs in local mode.
-                let has_no_model = status.selected_model().is_none() && (status.leader.is_some() || status.extra.local);
+                let has_no_model = status.selected_model().is_none() && (status.leader.is_some() || status.local);
                 let watched = listening_since.get_or_insert_with(Instant::now).elapsed();
                 if status.readiness.ready || has_no_model || watched >= WATCH_PERIOD {
                     return Ok(());

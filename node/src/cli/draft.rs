@@ -110,7 +110,7 @@ pub(super) async fn load(config: NodeConfig) -> Result<NodeConfig, Failure> {
 /// Reports a draft model that is incompatible with `model`. This is an error only if the command's own `flags` include
 /// `--draft`. A remembered draft model may be meant for another model.
 pub(super) async fn check(data: &Path, model: &ModelInfo, flags: &Settings) -> Result<(), Failure> {
-    let warnings = Scope::new(data, &model.id).status().await.map(|status| status.base.warnings).unwrap_or_default();
+    let warnings = Scope::new(data, &model.id).status().await.map(|status| status.warnings).unwrap_or_default();
     if let Some(why) = warnings.iter().find(|warning| VocabularyMismatch::is_message(warning)) {
         if flags.has("draft") {
             return Err(Failure::usage(format!("{why}\n{HOW_TO_RESET}")));

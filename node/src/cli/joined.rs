@@ -10,7 +10,7 @@ use super::detach::Role;
 use crate::config::{NodeConfig, Size};
 use crate::control::{ControlRequest, Scope};
 use crate::mesh::membership::orphan;
-use crate::monitor::status::{FullStatus, ModelSummary};
+use crate::monitor::status::{ModelSummary, StatusDocument};
 use crate::runtime;
 
 pub(super) const NOT_SYNCED: &str =
@@ -82,7 +82,7 @@ pub(super) async fn announce(config: &NodeConfig, inviter: &str, former: Option<
     }
 }
 
-async fn status_with_sizes(data: &Path) -> Option<FullStatus> {
+async fn status_with_sizes(data: &Path) -> Option<StatusDocument> {
     let deadline = Instant::now() + SIZES_TIMEOUT;
     loop {
         let status = Scope::from(data).status().await.ok()?;

@@ -103,8 +103,8 @@ pub async fn list(List { client, verbose }: List) -> Result<(), Failure> {
         [] => note(format_args!("The mesh {NO_MODELS}.")),
         models => print::models::list(&mut out, models, verbose)?,
     }
-    print::models::progress(&mut out, &status.extra.progress)?;
-    Ok(print::models::removals(&mut out, &status.extra.removals)?)
+    print::models::progress(&mut out, &status.progress)?;
+    Ok(print::models::removals(&mut out, &status.removals)?)
 }
 
 /// `coel ps`.
@@ -122,7 +122,7 @@ pub async fn running(client: ClientArgs) -> Result<(), Failure> {
         [] => note("No model is loaded. `coel ls` lists those that a request can load."),
         models => print::models::brief(&mut std::io::stdout(), models, &status)?,
     }
-    Ok(print::models::progress(&mut std::io::stdout(), &status.extra.progress)?)
+    Ok(print::models::progress(&mut std::io::stdout(), &status.progress)?)
 }
 
 impl Named {

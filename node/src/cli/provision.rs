@@ -21,7 +21,7 @@ use crate::control::{ControlError, ControlRequest, Scope};
 use crate::import::ollama::OllamaModel;
 use crate::import::{ImportFailure, Until};
 use crate::mesh::view::progress::{WorkKind, WorkStatus};
-use crate::monitor::status::{FullStatus, ModelState, ModelSummary};
+use crate::monitor::status::{ModelState, ModelSummary, StatusDocument};
 use coel_api::service::ModelInfo;
 
 const SOURCES: &str =
@@ -164,15 +164,15 @@ async fn until_served(data: &Path, mut model: ModelInfo, gives_up: bool) -> Resu
 async fn find_or_add(
     data: &Path,
     wanted: &WantedModel,
-    status: &FullStatus,
+    status: &StatusDocument,
     gives_up: bool,
 ) -> Result<ModelInfo, Failure> {
     let matching = |found| status.models.iter().filter(move |model| wanted.compare(model) == found);
     let text = wanted.to_string();
-    let alias_owner = status.extra.model_details.iter().find(|model| model.aliases.contains(&text));
+    let alias_owner = status.model_details.iter().find(|model| model.aliases.contains(&text));
     let aliased = status.models.iter().find(|model| alias_owner.is_some_and(|owner| owner.id == model.id));
     // A node of an older release has one model, and would accept any name for it.
-    let is_older_release = status.extra.selected_model.is_none();
+    let is_older_release = status.selected_model.is_none();
     let until_leader = || interruptible(wait_until_ready(data.into(), gives_up, takes_imports));
     let registered = aliased.or_else(|| matching(Match::Same).next());
     // Only local files get past this match. The mesh may have them under another name.
@@ -249,23 +249,23 @@ async fn pull(data: &Path, location: &Location, gives_up: bool) -> Result<ModelI
 /// The model with this name, id or alias.
 async fn named(data: &Path, name: &str) -> Result<ModelInfo, Failure> {
     match Scope::new(data, name).status().await {
-        Ok(status) => status.extra.selected_model.ok_or_else(|| unknown_model(name)),
+        Ok(status) => status.selected_model.ok_or_else(|| unknown_model(name)),
         Err(ControlError::Refused(why)) => Err(Failure::new(format!("{why}\nTo add a model, give {SOURCES}"))),
         Err(error) => Err(error.into()),
     }
 }
 
-fn announce(model: &ModelInfo, status: &FullStatus) {
-    let context = status.extra.context_tokens.get(&model.id);
+fn announce(model: &ModelInfo, status: &StatusDocument) {
+    let context = status.context_tokens.get(&model.id);
     let context = context.map(|tokens| format!(", with a context of {tokens} tokens")).unwrap_or_default();
     note(format_args!("Serving {} at {}/v1{context}", model.name, status.api));
-    for work in status.extra.progress.iter().filter(|work| work.is_for(WorkKind::Background, &model.id)) {
+    for work in status.progress.iter().filter(|work| work.is_for(WorkKind::Background, &model.id)) {
         note(format_args!("Still {work}; see `coel status`."));
     }
     if status.selected_summary().is_some_and(|model| model.local) {
         note("The mesh has no quorum, so it runs on this node alone; see `coel status`.");
     }
-    if let Some(default) = status.extra.model_details.iter().find(|other| other.default && other.id != model.id) {
+    if let Some(default) = status.model_details.iter().find(|other| other.default && other.id != model.id) {
         note(format_args!("Requests that name no model go to {}; `coel model default` changes that.", default.name));
     }
 }
@@ -296,20 +296,20 @@ fn unknown_model(name: &str) -> Failure {
     Failure::usage(format!("unknown model '{name}': expected {SOURCES}"))
 }
 
-fn takes_imports(status: &FullStatus) -> bool {
-    status.leader.is_some() || status.extra.local
+fn takes_imports(status: &StatusDocument) -> bool {
+    status.leader.is_some() || status.local
 }
 
 /// Polls the status until the node knows which models the mesh has. If a running import may register the wanted name,
 /// also waits for that import.
-async fn settled_status(data: &Path, wanted: &WantedModel) -> Result<FullStatus, Failure> {
+async fn settled_status(data: &Path, wanted: &WantedModel) -> Result<StatusDocument, Failure> {
     let deadline = Instant::now() + LEADER_TIMEOUT;
     let mut progress = Progress::new();
     loop {
         let status = Scope::from(data).status().await?;
         let mut import = None;
         if let WantedModel::Name(name) = wanted {
-            import = status.extra.progress.iter().find(|work| work.may_register(name));
+            import = status.progress.iter().find(|work| work.may_register(name));
             if import.is_some() && !status.models.is_empty() && named(data, name).await.is_ok() {
                 return Ok(status);
             }
@@ -336,8 +336,8 @@ struct LoadProgress {
 async fn wait_until_ready(
     scope: Scope<'_>,
     gives_up: bool,
-    is_enough: impl Fn(&FullStatus) -> bool,
-) -> Result<FullStatus, Failure> {
+    is_enough: impl Fn(&StatusDocument) -> bool,
+) -> Result<StatusDocument, Failure> {
     let mut load_failure = None;
     let mut bar = Progress::new();
     let mut last_progress = None;
@@ -373,7 +373,7 @@ async fn wait_until_ready(
         if readiness.ready || is_embedder || is_enough(&status) {
             return Ok(status);
         }
-        let steps = &status.extra.progress;
+        let steps = &status.progress;
         let id = status.selected_model().map_or("", |model| model.id.as_str());
         // A failing load restarts repeatedly, which does not count as progress.
         let has_no_problem = status.selected_summary().is_some_and(|model| model.problem.is_none());
@@ -404,11 +404,11 @@ async fn wait_until_ready(
 }
 
 /// How long to wait without progress before giving up, given the node's status.
-fn timeout(status: &FullStatus) -> Duration {
+fn timeout(status: &StatusDocument) -> Duration {
     let stores_only = status.nodes.iter().any(|node| node.node_id == status.node_id && node.store_only);
     // Ignore the planner's problem until this node has loaded its trunk, since the planner may just be waiting for
     // that.
-    let has_offered = status.device.is_some() || status.extra.deployment.entry_only.contains(&status.node_id);
+    let has_offered = status.device.is_some() || status.deployment.entry_only.contains(&status.node_id);
     let has_problem = status.readiness.problem.is_some() || (status.planner.is_some() && has_offered);
     if stores_only {
         Duration::ZERO

@@ -62,7 +62,7 @@ impl Precision {
         let status = scope.status().await?;
         let current_bounds = status.precisions;
         let preference = status.preference;
-        let rungs = &status.extra.placement.rungs;
+        let rungs = &status.planning.rungs;
         let bounds =
             self.bounds.as_ref().map(|BoundsText(text)| rungs.parse(text)).transpose().map_err(Failure::usage)?;
         let sets_bounds = bounds.is_some() || self.prefer.is_some();

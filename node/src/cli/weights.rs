@@ -155,7 +155,7 @@ impl PrecisionName {
     async fn resolve(&self, scope: Scope<'_>) -> Result<Precision, Failure> {
         match self.0.parse() {
             Ok(precision) => Ok(precision),
-            Err(_) => precision_named(&scope.status().await?.extra.placement.rungs, &self.0).map_err(Failure::usage),
+            Err(_) => precision_named(&scope.status().await?.planning.rungs, &self.0).map_err(Failure::usage),
         }
     }
 }

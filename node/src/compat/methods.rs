@@ -9,7 +9,6 @@ use coel_store::{BlobEntry, NodeLabels, Precision};
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, CloudError, HeaderRead, is_model_file};
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::Quorum;
-use crate::monitor::status::{Status, StatusView};
 
 impl Quorum {
     /// Explains why the log cannot commit at the moment, and how to fix that. `None` if it can commit.
@@ -45,12 +44,5 @@ impl CloudCheckpoint {
     /// [`CloudError`].
     pub async fn open(repository: Repository, folder: &Path) -> Result<Self, CloudError> {
         Self::open_with(repository, folder, is_model_file, HeaderRead::Ahead).await
-    }
-}
-
-impl StatusView {
-    /// The node's current status.
-    pub fn now(&self) -> Status {
-        self.base_status(&self.deployment())
     }
 }

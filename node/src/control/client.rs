@@ -12,7 +12,7 @@ use super::protocol::{Reply, is_unknown_request};
 use super::request::{ControlRequest, RequestLine};
 use super::{NodeFile, Scope, data_folder};
 use crate::catalog::progress::Report;
-use crate::monitor::status::FullStatus;
+use crate::monitor::status::StatusDocument;
 
 /// A failed control request.
 #[derive(Debug, thiserror::Error)]
@@ -80,8 +80,8 @@ impl Scope<'_> {
     }
 
     /// The node's status. If the node has just joined, briefly waits until it knows the mesh.
-    pub async fn status(self) -> Result<FullStatus, ControlError> {
-        let status: FullStatus = self.ask(ControlRequest::Status).await?;
+    pub async fn status(self) -> Result<StatusDocument, ControlError> {
+        let status: StatusDocument = self.ask(ControlRequest::Status).await?;
         if status.has_joined() {
             return Ok(status);
         }

@@ -209,8 +209,8 @@ impl Target {
 
     fn status(&self) -> anyhow::Result<Value> {
         match &self.deployments {
-            Some(all) => json(&self.node.status.full_for(all, &all.find(self.asked.as_deref())?)),
-            None => json(&self.node.status.full()),
+            Some(all) => json(&self.node.status.document(all, &all.find(self.asked.as_deref())?)),
+            None => json(&self.node.status.document_of_one()),
         }
     }
 

@@ -19,7 +19,7 @@ use serde::Serialize;
 use super::reach::{Endpoint, Reply, Transport};
 use crate::base::system::Allowance;
 use crate::config::{Size, TlsFiles};
-use crate::monitor::status::{DeploymentStatus, GpuFallback, ModelSummary, NodeStatus, StageStatus, Status};
+use crate::monitor::status::{DeploymentStatus, GpuFallback, MemberStatus, ModelSummary, StageStatus, StatusDocument};
 
 /// Free disk space below which a node soon stops accepting weights.
 const DISK_BYTES_MIN: u64 = 1 << 30;
@@ -191,7 +191,7 @@ pub fn no_node(data: &Path) -> Finding {
 }
 
 /// Reports the relays through which peers reach this node, if it accepts no direct connections.
-pub fn relays(status: &Status) -> Option<Finding> {
+pub fn relays(status: &StatusDocument) -> Option<Finding> {
     let own = status.nodes.iter().find(|node| node.node_id == status.node_id)?;
     let addresses = own.addresses.iter().filter_map(|address| address.parse().ok());
     let relays: BTreeSet<_> =
@@ -203,7 +203,7 @@ pub fn relays(status: &Status) -> Option<Finding> {
 }
 
 /// Reports the node's warnings, relays and readiness. A mesh that `only_embeds` is healthy without a chat model.
-pub fn mesh(status: &Status, only_embeds: bool) -> Vec<Finding> {
+pub fn mesh(status: &StatusDocument, only_embeds: bool) -> Vec<Finding> {
     let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
     let serving = match &status.readiness.waiting_for {
         Some(why) if only_embeds || own.is_some_and(|own| own.store_only) => passed(SERVING, why),
@@ -236,7 +236,7 @@ pub fn model(model: &ModelSummary) -> Finding {
 }
 
 /// Compares this machine's clock with the clock of each peer that replied.
-pub fn clocks(nodes: &[NodeStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<Finding> {
+pub fn clocks(nodes: &[MemberStatus], offsets_ms: &BTreeMap<NodeId, i64>) -> Vec<Finding> {
     let check_offset = |(node, &offset): (&NodeId, &i64)| {
         let skew = Duration::from_secs(offset.unsigned_abs() / 1000);
         let peer = nodes.iter().find(|peer| peer.node_id == *node)?;
@@ -277,7 +277,7 @@ pub struct Idle {
 }
 
 /// Checks a peer, given the results of probing its endpoints.
-pub fn peer(peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Finding {
+pub fn peer(peer: &MemberStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Finding {
     let check = format!("peer {}", peer.name);
     match peer.liveness.as_str() {
         "down" => down_peer(check, peer, replies),
@@ -296,14 +296,14 @@ pub fn peer(peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Fi
 }
 
 /// Recognizes Local Network Privacy on a Mac: this command reaches a peer on the LAN, and the node does not.
-pub fn local_network(peer: &NodeStatus, replies: &[(Endpoint, Reply)]) -> Option<Finding> {
+pub fn local_network(peer: &MemberStatus, replies: &[(Endpoint, Reply)]) -> Option<Finding> {
     let mut on_lan = replies.iter().filter(|(endpoint, _)| local_network::contains(endpoint.address.ip()));
     let is_blocked = peer.liveness == "down" && on_lan.any(|(_, reply)| *reply == Reply::Answer);
     let found = format!("this command reaches {} and the node does not, so macOS may be blocking the node", peer.name);
     is_blocked.then(|| failed("local network", found, local_network::REMEDY))
 }
 
-fn live_peer(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Finding {
+fn live_peer(check: String, peer: &MemberStatus, replies: &[(Endpoint, Reply)], idle: &Idle) -> Finding {
     let answers = |transport| {
         let mut probes = replies.iter().filter(|(endpoint, _)| endpoint.transport == transport);
         probes.any(|(_, reply)| *reply == Reply::Answer)
@@ -369,7 +369,7 @@ fn live_peer(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)], id
     failed(check, format!("{found}, without experts: {memory}"), remedy)
 }
 
-fn down_peer(check: String, peer: &NodeStatus, replies: &[(Endpoint, Reply)]) -> Finding {
+fn down_peer(check: String, peer: &MemberStatus, replies: &[(Endpoint, Reply)]) -> Finding {
     let endpoints_with = |wanted| {
         let probes = replies.iter().filter(|(_, reply)| *reply == wanted);
         probes.map(|(endpoint, _)| endpoint.to_string()).collect::<Vec<_>>().join(", ")
@@ -430,7 +430,7 @@ mod tests {
         );
     }
 
-    fn member(liveness: &str, experts: usize) -> NodeStatus {
+    fn member(liveness: &str, experts: usize) -> MemberStatus {
         serde_json::from_value(json!({
             "node_id": 2, "name": "cellar", "peer_id": "", "liveness": liveness, "leaving": false, "voter": false,
             "experts": experts, "experts_ready": experts, "precisions": {"q4": 0, "q8": 0, "exact": experts},
@@ -440,7 +440,7 @@ mod tests {
 
     /// Checks the finding for a peer whose TCP and UDP ports gave these replies.
     #[track_caller]
-    fn check(node: &NodeStatus, replies: &[Reply], idle: &Idle, found: &str, remedy: Option<&str>) {
+    fn check(node: &MemberStatus, replies: &[Reply], idle: &Idle, found: &str, remedy: Option<&str>) {
         let endpoint = |transport| Endpoint { transport, address: "10.0.0.7:4600".parse().unwrap() };
         let endpoints = [Transport::Tcp, Transport::Quic].map(endpoint);
         let replies: Vec<_> = endpoints.into_iter().zip(replies.iter().copied()).collect();
@@ -461,7 +461,7 @@ mod tests {
         check(&down, &[Silence, Silence], &idle, "no response", Some("firewall"));
         check(&down, &[Answer, Silence], &idle, "something responds at TCP", Some("`coel status` there"));
         check(&down, &[], &idle, "no address", Some("`coel up`"));
-        let suspect = NodeStatus { heard_s: Some(4.2), ..member("suspect", 3) };
+        let suspect = MemberStatus { heard_s: Some(4.2), ..member("suspect", 3) };
         check(&suspect, &[Silence, Silence], &idle, "silent for 4 s", Some("sleeps"));
     }
 
@@ -498,11 +498,11 @@ mod tests {
         let both = [Answer, Answer];
         check(&member("up", 3), &both, &placed(), "up, 3 experts", None);
         check(&member("up", 3), &[Answer, Silence], &placed(), "by TCP only", None);
-        let relayed = NodeStatus { relay: Some("attic".into()), ..member("up", 3) };
+        let relayed = MemberStatus { relay: Some("attic".into()), ..member("up", 3) };
         check(&relayed, &[Answer, Silence], &placed(), "up through attic, since no direct path was found yet", None);
-        check(&NodeStatus { experts_ready: 1, ..member("up", 3) }, &both, &placed(), "1 of 3 experts ready", None);
-        check(&NodeStatus { leaving: true, ..member("up", 0) }, &both, &placed(), "leaving", None);
-        check(&NodeStatus { store_only: true, ..member("up", 0) }, &both, &placed(), "storage only", None);
+        check(&MemberStatus { experts_ready: 1, ..member("up", 3) }, &both, &placed(), "1 of 3 experts ready", None);
+        check(&MemberStatus { leaving: true, ..member("up", 0) }, &both, &placed(), "leaving", None);
+        check(&MemberStatus { store_only: true, ..member("up", 0) }, &both, &placed(), "storage only", None);
         check(&member("up", 0), &both, &Idle::default(), "no model", None);
         check(&member("up", 0), &both, &Idle { is_dense: true, ..placed() }, "starting", None);
         let stage = json!({"node": 2, "name": "cellar", "device": 0, "layers": [4, 8], "trunk": "q4", "trunk_wanted": "q4",
@@ -510,7 +510,7 @@ mod tests {
         let deployed = |deployment| Idle { deployment: serde_json::from_value(deployment).unwrap(), ..placed() };
         check(&member("up", 0), &both, &deployed(json!({ "stages": [stage] })), "up, layers 4-7 running", None);
         check(&member("up", 0), &both, &deployed(json!({ "entry_only": [2] })), "entry only", None);
-        let small = NodeStatus { memory_budget_bytes: Some(GIB), ..member("up", 0) };
+        let small = MemberStatus { memory_budget_bytes: Some(GIB), ..member("up", 0) };
         check(&small, &both, &placed(), "budget is 1.0 GiB", Some("more memory"));
         let slow = Idle { slow: BTreeMap::from([(NodeId(2), (0.08, 0.003))]), ..placed() };
         check(&small, &both, &slow, "80.0 ms there, and 3.0 ms on the others", Some("faster link"));

@@ -22,7 +22,7 @@ use crate::base::test_variables;
 use crate::config::{NodeConfig, StartArgs, Startup};
 use crate::control::request::Plan;
 use crate::control::{ControlError, ControlRequest, Scope};
-use crate::monitor::status::{FullStatus, ModelState};
+use crate::monitor::status::{ModelState, StatusDocument};
 use crate::placement::Proposal;
 use checks::{Finding, Idle};
 use reach::{Endpoint, Transport, endpoints, probe};
@@ -44,7 +44,7 @@ impl Doctor {
     pub async fn run(self) -> Result<(), Failure> {
         let Startup { config, exposed_secrets, .. } =
             self.node.resolve(&self.client.data.dir).map_err(Failure::usage)?;
-        let mut status = match Scope::from(&*config.data).ask::<FullStatus>(ControlRequest::Status).await {
+        let mut status = match Scope::from(&*config.data).ask::<StatusDocument>(ControlRequest::Status).await {
             Ok(status) => Some(status.labelled()),
             Err(ControlError::NotRunning(_)) => None,
             Err(error) => return Err(error.into()),
@@ -55,7 +55,7 @@ impl Doctor {
         match &mut status {
             Some(status) => {
                 // Drop the node's warnings that the machine checks have already reported.
-                status.base.warnings.retain(|warning| findings.iter().all(|finding| finding.found != *warning));
+                status.warnings.retain(|warning| findings.iter().all(|finding| finding.found != *warning));
                 findings.extend(mesh(&config, status).await);
             }
             None => findings.push(checks::no_node(&config.data)),
@@ -75,7 +75,7 @@ impl Doctor {
 }
 
 /// Checks the machine as the running node sees it, or as a newly started one would.
-fn machine(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
+fn machine(config: &NodeConfig, status: Option<&StatusDocument>) -> Vec<Finding> {
     raise_open_files();
     // A node of an older release does not report its allowance.
     let allowance = status.map(|status| status.own.allowance).filter(|allowance| *allowance != Allowance::default());
@@ -108,15 +108,15 @@ fn machine(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
 }
 
 /// Reports the devices in use, and why others are skipped.
-fn devices(config: &NodeConfig, status: Option<&FullStatus>) -> Vec<Finding> {
+fn devices(config: &NodeConfig, status: Option<&StatusDocument>) -> Vec<Finding> {
     // A kernel class, such as `cuda`, `vulkan-NAME` or `burn-cpu`.
     let running_class = status.and_then(|status| status.device.clone());
     let runs_on = |api| running_class.as_ref().is_some_and(|class| class.trim_start_matches("burn-").starts_with(api));
     // The node's own findings come first: a GPU that it has given up may pass a new probe, or hang in it.
     if let Some(status) = status
-        && !status.extra.own.gpu_fallbacks.is_empty()
+        && !status.own.gpu_fallbacks.is_empty()
     {
-        let fallbacks = &status.extra.own.gpu_fallbacks;
+        let fallbacks = &status.own.gpu_fallbacks;
         let device = running_class.map(|class| checks::device(Ok(class)));
         return device.into_iter().chain(fallbacks.iter().map(checks::fallback)).collect();
     }
@@ -171,7 +171,7 @@ fn verdicts(device: Device) -> impl Iterator<Item = Finding> {
 }
 
 /// Checks the mesh through the local node, and probes its peers.
-async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
+async fn mesh(config: &NodeConfig, status: &StatusDocument) -> Vec<Finding> {
     let (own, peers): (Vec<_>, Vec<_>) = status.nodes.iter().partition(|node| node.node_id == status.node_id);
     let own_endpoints: Vec<_> = own.iter().flat_map(|node| endpoints(&node.addresses)).collect();
     let probes = peers.iter().map(|peer| {
@@ -180,8 +180,8 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     });
     let replies = join_all(probes).await;
     let is_placed = status.model.is_some();
-    let deployment = status.extra.deployment.clone();
-    let models = &status.extra.model_details;
+    let deployment = status.deployment.clone();
+    let models = &status.model_details;
     // The status has details for only one model. They fully explain a peer's role only if that model is loaded and does
     // not share the nodes' memory with other models.
     let has_all_memory =
@@ -209,11 +209,11 @@ async fn mesh(config: &NodeConfig, status: &FullStatus) -> Vec<Finding> {
     let blocked = probed.clone().find_map(|(peer, replies)| checks::local_network(peer, replies));
     let blocked = blocked.filter(|_| coel_os::local_network::is_restricted());
     let peer_findings = probed.map(|(peer, replies)| checks::peer(peer, replies, &idle)).chain(blocked);
-    let single_copies = status.extra.single_copies.iter().filter(|single| !single.stalled);
+    let single_copies = status.single_copies.iter().filter(|single| !single.stalled);
     let single_copy_warnings = single_copies.map(|single| checks::warning(&single.message));
     let only_embeds = !models.is_empty() && models.iter().all(|model| !model.kind.generates());
     let model_findings = models.iter().map(checks::model).chain(single_copy_warnings);
-    let notes = status.extra.notes.iter().chain(&status.extra.paging).map(|note| checks::note(note));
+    let notes = status.notes.iter().chain(&status.paging).map(|note| checks::note(note));
     checks::mesh(status, only_embeds)
         .into_iter()
         .chain(notes)

@@ -97,7 +97,7 @@ impl Launch {
             api_key,
             model: model.clone(),
             context_tokens,
-            context_limit: status.extra.deployment.context_limit.map(|tokens| tokens as u64),
+            context_limit: status.deployment.context_limit.map(|tokens| tokens as u64),
             takes_images: listed.has("vision"),
             data: std::path::absolute(data)?,
         })

@@ -8,7 +8,7 @@ use comfy_table::Table;
 use super::{line, narrow, table};
 use crate::config::Size;
 use crate::mesh::view::progress::WorkStatus;
-use crate::monitor::status::{FullStatus, ModelState, ModelSummary, RemovalStatus};
+use crate::monitor::status::{ModelState, ModelSummary, RemovalStatus, StatusDocument};
 
 type Column<'a> = (&'a str, &'a dyn Fn(&ModelSummary) -> String);
 
@@ -37,16 +37,14 @@ pub fn list(out: &mut impl Write, models: &[ModelSummary], verbose: bool) -> io:
 }
 
 /// Prints a narrow table of each model's nodes and context length, and a line for each problem.
-pub fn brief(out: &mut impl Write, models: &[ModelSummary], status: &FullStatus) -> io::Result<()> {
+pub fn brief(out: &mut impl Write, models: &[ModelSummary], status: &StatusDocument) -> io::Result<()> {
     let memory = |bytes| if bytes > 0 { Size(bytes).to_string() } else { String::new() };
     let columns: [Column<'_>; 6] = [
         ("model", &name),
         ("state", &state),
         ("nodes", &|model| model.nodes.join(", ")),
         ("requests", &requests),
-        ("context", &|model| {
-            status.extra.context_tokens.get(&model.id).map(|tokens| tokens.to_string()).unwrap_or_default()
-        }),
+        ("context", &|model| status.context_tokens.get(&model.id).map(|tokens| tokens.to_string()).unwrap_or_default()),
         ("memory here", &|model| memory(model.memory_bytes)),
     ];
     writeln!(out, "{}", narrow::fit(model_table(&columns, "context", models)))?;

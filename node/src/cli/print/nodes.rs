@@ -5,32 +5,32 @@ use std::io::{self, Write};
 use super::{age, ago, line, narrow, table};
 use crate::base::rung_names::RungNames;
 use crate::config::Size;
-use crate::monitor::status::{Counts, FullStatus, ModelState, NodeStatus};
+use crate::monitor::status::{Counts, MemberStatus, ModelState, StatusDocument};
 
 /// A table of the members, with each one's part of the selected model.
-pub fn list(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
+pub fn list(out: &mut impl Write, status: &StatusDocument) -> io::Result<()> {
     let rows = status.nodes.iter().map(|node| {
         vec![node.name.clone(), state(node), part(status, node), memory(node).unwrap_or_else(|| "-".into())]
     });
     writeln!(out, "{}", narrow::fit(table(&["node", "state", "runs", "memory"], 3, rows)))
 }
 
-fn state(node: &NodeStatus) -> String {
+fn state(node: &MemberStatus) -> String {
     let liveness = if node.liveness == "self" { "this node" } else { &node.liveness };
     let relay = node.relay.as_ref().map(|relay| format!(" through {relay}")).unwrap_or_default();
     format!("{liveness}{relay}{}", if node.leaving { ", leaving" } else { "" })
 }
 
 /// The layers and experts that are assigned to `node`.
-fn part(status: &FullStatus, node: &NodeStatus) -> String {
+fn part(status: &StatusDocument, node: &MemberStatus) -> String {
     if node.store_only {
         return "storage only".into();
     }
     if status.model.is_none() || status.selected_summary().is_some_and(|model| model.state == ModelState::Unloaded) {
         return "-".into();
     }
-    let deployment = &status.extra.deployment;
-    let rungs = &status.extra.placement.rungs;
+    let deployment = &status.deployment;
+    let rungs = &status.planning.rungs;
     let stages: Vec<_> = deployment.stages_of(node.node_id).map(|stage| stage.hop.layers_text()).collect();
     let layers = match node.trunk.map(|trunk| rungs.name(trunk)) {
         _ if deployment.entry_only.contains(&node.node_id) => Some("no layers".into()),
@@ -51,14 +51,14 @@ fn part(status: &FullStatus, node: &NodeStatus) -> String {
     [layers, experts, paged].into_iter().flatten().reduce(|all, one| format!("{all}; {one}")).unwrap_or("-".into())
 }
 
-fn memory(node: &NodeStatus) -> Option<String> {
+fn memory(node: &MemberStatus) -> Option<String> {
     let all = node.memory_budget_bytes?;
     let gpu = node.vram_budget_bytes.map(|vram| format!(" (GPU {})", Size(vram.min(all))));
     Some(format!("{}{}", Size(all), gpu.unwrap_or_default()))
 }
 
 /// Prints a member's role, budgets and measurements, with the age of each.
-pub fn details(out: &mut impl Write, node: &NodeStatus, rungs: &RungNames) -> io::Result<()> {
+pub fn details(out: &mut impl Write, node: &MemberStatus, rungs: &RungNames) -> io::Result<()> {
     let aged = |fact: Option<String>, seconds: Option<f64>| match (fact, seconds) {
         (Some(fact), Some(seconds)) => Some(format!("{fact} ({} ago)", age(seconds))),
         (fact, _) => fact,

@@ -16,13 +16,13 @@ use crate::config::Size;
 use crate::deployment::generation::CacheHits;
 use crate::mesh::now_ms;
 use crate::mesh::view::progress::without_progress;
-use crate::monitor::status::{FullStatus, GossipStatus, LadderStatus, ModelState, ModelSummary, StatusDetails};
+use crate::monitor::status::{GossipStatus, LadderStatus, ModelState, ModelSummary, StatusDocument};
 
 /// A smaller excess over `--memory` is shown only with `--verbose`.
 const EXCESS_SHOWN_BYTES: u64 = 32 << 20;
 
 /// The text output of `coel status`.
-pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
+pub fn status(status: StatusDocument, verbose: bool) -> io::Result<String> {
     let status = &status.labelled();
     let mut out = Vec::new();
     let all = status.model_list();
@@ -37,7 +37,7 @@ pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
         if let Some(model) = model {
             cache_hits(out, &model.prefix_cache)?;
         }
-        let memory = &status.extra.own.memory;
+        let memory = &status.own.memory;
         if memory.excess_bytes >= EXCESS_SHOWN_BYTES || (verbose && memory.total_bytes > 0) {
             writeln!(out, "memory    {}", line(&memory.to_string()))?;
         }
@@ -49,9 +49,9 @@ pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
     }
     nodes::list(&mut out, status)?;
     if verbose {
-        let rungs = &status.extra.placement.rungs;
+        let rungs = &status.planning.rungs;
         wrapped(&mut out, |out| internals(out, status))?;
-        stages::list(&mut out, &status.extra.deployment, rungs)?;
+        stages::list(&mut out, &status.deployment, rungs)?;
         for node in &status.nodes {
             writeln!(out)?;
             wrapped(&mut out, |out| nodes::details(out, node, rungs))?;
@@ -60,7 +60,7 @@ pub fn status(status: FullStatus, verbose: bool) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&out).into_owned())
 }
 
-fn served(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary>) -> io::Result<()> {
+fn served(out: &mut impl Write, status: &StatusDocument, model: Option<&ModelSummary>) -> io::Result<()> {
     let what = match model {
         Some(model) => name_and_state(status, model),
         None if status.any_import().is_some() => "importing".to_owned(),
@@ -79,13 +79,13 @@ fn served(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary
             writeln!(out, "images    the vision tower is loaded on {}", line(&nodes))?;
         }
     }
-    let Some(tokens) = status.extra.context_tokens.get(&model.id) else { return Ok(()) };
-    let advice = status.extra.deployment.context_advice.as_ref().map_or(String::new(), |advice| format!(". {advice}"));
+    let Some(tokens) = status.context_tokens.get(&model.id) else { return Ok(()) };
+    let advice = status.deployment.context_advice.as_ref().map_or(String::new(), |advice| format!(". {advice}"));
     writeln!(out, "context   {tokens} tokens{}", line(&advice))
 }
 
 /// Describes a model, as in `NAME (WEIGHT TYPE), ready`. The type is left out if the name contains it.
-fn name_and_state(status: &FullStatus, model: &ModelSummary) -> String {
+fn name_and_state(status: &StatusDocument, model: &ModelSummary) -> String {
     let weights = model.source_type.as_ref().filter(|name| !model.name.contains(*name));
     let weights = weights.map(|name| format!(" ({name})")).unwrap_or_default();
     let state = match model.state {
@@ -97,11 +97,11 @@ fn name_and_state(status: &FullStatus, model: &ModelSummary) -> String {
 }
 
 /// An address of the API that a client on this machine can open.
-fn local_api(status: &FullStatus) -> String {
+fn local_api(status: &StatusDocument) -> String {
     status.api.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
 }
 
-fn next_step(status: &FullStatus, model: Option<&ModelSummary>) -> String {
+fn next_step(status: &StatusDocument, model: Option<&ModelSummary>) -> String {
     if status.nodes.iter().any(|node| node.node_id == status.node_id && node.store_only) {
         return "send requests to another node".into();
     }
@@ -136,13 +136,13 @@ fn next_step(status: &FullStatus, model: Option<&ModelSummary>) -> String {
     }
 }
 
-fn problem<'a>(status: &'a FullStatus, model: Option<&'a ModelSummary>) -> Option<&'a String> {
+fn problem<'a>(status: &'a StatusDocument, model: Option<&'a ModelSummary>) -> Option<&'a String> {
     status.readiness.problem.as_ref().or_else(|| model?.problem.as_ref())
 }
 
 /// Prints problems and work in progress. A cause that several sources report is shown once.
-fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSummary>) -> io::Result<()> {
-    let own = &status.extra.own;
+fn attention(out: &mut impl Write, status: &StatusDocument, model: Option<&ModelSummary>) -> io::Result<()> {
+    let own = &status.own;
     // Fall back to `importing` for a node of an older release, whose status has no `progress` list.
     let importing = match &status.importing {
         Some(import) if status.any_import().is_none() => Some(import.to_string()),
@@ -171,7 +171,7 @@ fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSumm
             }
         }
     }
-    models::progress(out, &status.extra.progress)?;
+    models::progress(out, &status.progress)?;
     if !status.awaited.is_empty() {
         let names: Vec<_> = status.awaited.iter().map(|&node| name_of(status, node)).collect();
         writeln!(out, "waiting   for {} to return, before other nodes take over", line(&names.join(", ")))?;
@@ -184,18 +184,18 @@ fn attention(out: &mut impl Write, status: &FullStatus, model: Option<&ModelSumm
         };
         writeln!(out, "disk      {} expert(s) are served from disk {why}", status.own.paged)?;
     }
-    if let Some(paging) = &status.extra.paging {
+    if let Some(paging) = &status.paging {
         writeln!(out, "disk      {}", line(paging))?;
     }
-    for single in status.extra.single_copies.iter().filter(|single| !single.stalled) {
+    for single in status.single_copies.iter().filter(|single| !single.stalled) {
         writeln!(out, "disk      {}", line(&single.message))?;
     }
-    super::measured_speeds(out, &status.extra.placement)?;
-    if let Some(slow) = super::slow_replies(&status.extra.deployment.busy_nodes) {
+    super::measured_speeds(out, &status.planning)?;
+    if let Some(slow) = super::slow_replies(&status.deployment.busy_nodes) {
         writeln!(out, "slow      {slow}")?;
     }
-    super::load(out, &status.extra.placement)?;
-    models::removals(out, &status.extra.removals)
+    super::load(out, &status.planning)?;
+    models::removals(out, &status.removals)
 }
 
 /// Prints the prefix cache's hits by tier and its last long miss, once this node has received a prompt.
@@ -210,13 +210,13 @@ fn cache_hits(out: &mut impl Write, hits: &CacheHits) -> io::Result<()> {
     writeln!(out, "last miss a prompt computed {} of {total} tokens: {why}", total.saturating_sub(miss.cached_tokens))
 }
 
-fn name_of(status: &FullStatus, id: NodeId) -> &str {
+fn name_of(status: &StatusDocument, id: NodeId) -> &str {
     status.nodes.iter().find(|node| node.node_id == id).map_or("a former member", |node| node.name.as_str())
 }
 
 /// Prints the adapters, and the settings that change the model's output.
-fn settings(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
-    let StatusDetails { own, placement, adapters, .. } = &status.extra;
+fn settings(out: &mut impl Write, status: &StatusDocument) -> io::Result<()> {
+    let StatusDocument { own, planning, adapters, .. } = status;
     for adapter in adapters {
         let loaded: u64 = adapter.versions.iter().map(|version| version.loaded_bytes).sum();
         let loaded = if loaded > 0 { format!(", {} loaded here", Size(loaded)) } else { String::new() };
@@ -228,45 +228,45 @@ fn settings(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
         let cost = measured.map(|kl| format!("KL {kl:.1e} nats on this model if every expert is remote"));
         writeln!(out, "wire      {}: {}", own.wire.mode, cost.as_deref().unwrap_or("not calibrated for this model"))?;
     }
-    if let Some(LadderStatus { experts, bits_per_weight }) = status.extra.ladder {
-        let experts = line(&experts.text(&placement.rungs));
+    if let Some(LadderStatus { experts, bits_per_weight }) = status.ladder {
+        let experts = line(&experts.text(&planning.rungs));
         writeln!(out, "ladder    experts at {bits_per_weight:.2} bits per weight: {experts}")?;
     }
     let is_default_precision = status.precisions == Bounds::AUTO && status.preference == Preference::Exact;
-    if placement.precision_frozen || !is_default_precision {
-        let set = super::precisions(status.precisions, status.preference, &placement.rungs);
-        writeln!(out, "precision {set}{}", if placement.precision_frozen { ", frozen" } else { "" })?;
+    if planning.precision_frozen || !is_default_precision {
+        let set = super::precisions(status.precisions, status.preference, &planning.rungs);
+        writeln!(out, "precision {set}{}", if planning.precision_frozen { ", frozen" } else { "" })?;
     }
     Ok(())
 }
 
 /// False for a dense model, and for any model that is not placed.
-fn has_experts(status: &FullStatus) -> bool {
+fn has_experts(status: &StatusDocument) -> bool {
     !status.placement.is_empty()
 }
 
-fn internals(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
-    let StatusDetails { placement, deployment, .. } = &status.extra;
+fn internals(out: &mut impl Write, status: &StatusDocument) -> io::Result<()> {
+    let StatusDocument { planning, deployment, .. } = status;
     writeln!(out, "mesh      {}", line(&status.mesh))?;
     let leader = status.leader.map_or("no leader".into(), |node| format!("leader {}", line(&name_of(status, node))));
     writeln!(out, "log       {leader}, term {}, entry {}, epoch {}", status.term, status.applied, status.epoch)?;
-    if let Some(GossipStatus { updates_sent, updates_suppressed }) = status.extra.own.gossip {
+    if let Some(GossipStatus { updates_sent, updates_suppressed }) = status.own.gossip {
         writeln!(out, "gossip    load updates: {updates_sent} sent, {updates_suppressed} suppressed")?;
     }
-    for device in &status.extra.own.devices {
+    for device in &status.own.devices {
         let executor = if is_batch_invariant(&device.class) { ExecutorKind::Tuned } else { ExecutorKind::Burn };
         writeln!(out, "device    {}, {executor} executor", line(&device.class))?;
     }
-    for note in &status.extra.notes {
+    for note in &status.notes {
         writeln!(out, "note      {}", line(note))?;
     }
-    super::source_type(out, placement.source_type.as_deref(), &placement.rungs)?;
+    super::source_type(out, planning.source_type.as_deref(), &planning.rungs)?;
     stages::summary(out, deployment, status.node_id, |node| name_of(status, node))?;
     let replicas = status.replicas_min;
     let flips = status.flips_last_hour;
     if has_experts(status) {
         let ready = status.coverage * 100.0;
-        let wanted = placement.replicas_wanted;
+        let wanted = planning.replicas_wanted;
         writeln!(out, "experts   {ready:.1} % ready, at least {replicas} replica(s) of each ({wanted} wanted)")?;
         if flips > 0 {
             writeln!(out, "moves     {flips} expert(s) moved back to a previous host in the last hour")?;
@@ -275,13 +275,13 @@ fn internals(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
         writeln!(out, "replicas  at least {replicas} of each layer")?;
     }
     memory(out, status)?;
-    super::moves(out, placement, now_ms())
+    super::moves(out, planning, now_ms())
 }
 
 /// Prints this node's memory use, summed over all models.
-fn memory(out: &mut impl Write, status: &FullStatus) -> io::Result<()> {
+fn memory(out: &mut impl Write, status: &StatusDocument) -> io::Result<()> {
     let Some(ledger) = &status.own.ledger else { return Ok(()) };
-    let own = &status.extra.own;
+    let own = &status.own;
     let experts = ledger.expert_bytes + ledger.disk_cache_bytes_reserved + ledger.disk_cache_bytes_promoted;
     let weights = if has_experts(status) {
         format!("trunk {}, experts {}", Size(ledger.trunk_bytes), Size(experts))

@@ -184,7 +184,7 @@ impl Page {
         }
         is_watched.then(|| {
             let readiness = status.readiness.now();
-            let warnings = status.warnings_at(&state);
+            let warnings = status.warnings_at(&view.unscoped().mesh());
             let experts = member_stats.parts(&state);
             let details = PlacementDetails::of(view);
             let node = view.node();

@@ -3,23 +3,21 @@
 
 use coel_store::NodeLabels;
 
-use super::{FullStatus, PlacementDetails, Status};
+use super::{PlacementDetails, StatusDocument};
 
-impl Status {
+impl StatusDocument {
     pub(crate) fn labels(&self) -> NodeLabels {
         NodeLabels::new(self.nodes.iter().map(|node| (node.node_id, node.name.as_str())))
     }
-}
 
-impl FullStatus {
     pub(crate) fn labelled(mut self) -> Self {
         let labels = self.labels();
-        labels.relabel(self.base.node_id, &mut self.base.name);
-        self.base.nodes.iter_mut().for_each(|node| labels.relabel(node.node_id, &mut node.name));
-        self.extra.deployment.hops_mut().for_each(|hop| labels.relabel(hop.node, &mut hop.name));
-        let shares = self.extra.model_details.iter_mut().flat_map(|model| &mut model.shares);
+        labels.relabel(self.node_id, &mut self.name);
+        self.nodes.iter_mut().for_each(|node| labels.relabel(node.node_id, &mut node.name));
+        self.deployment.hops_mut().for_each(|hop| labels.relabel(hop.node, &mut hop.name));
+        let shares = self.model_details.iter_mut().flat_map(|model| &mut model.shares);
         shares.for_each(|share| labels.relabel(share.node, &mut share.name));
-        self.extra.placement.relabel(&labels);
+        self.planning.relabel(&labels);
         self
     }
 }

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::monitor::status::OwnStatus;
+use crate::monitor::status::OwnFigures;
 
 /// A dense model that is ready on `desk` and on another node.
 fn document(model: &str, other: &str) -> Value {
@@ -12,7 +12,7 @@ fn document(model: &str, other: &str) -> Value {
                "memory_budget_bytes": 1_867_970_380})
     };
     let (info, own) =
-        (json!({"id": "ab", "name": model}), OwnStatus { ledger: Some(Default::default()), ..Default::default() });
+        (json!({"id": "ab", "name": model}), OwnFigures { ledger: Some(Default::default()), ..Default::default() });
     json!({
         "mesh": "00", "node_id": 1, "name": "desk", "peer_id": "", "api": "http://127.0.0.1:4680", "leader": 1, "term": 3,
         "applied": 9, "state_hash": "", "epoch": 2, "models": [info], "model": info, "selected_model": info,
