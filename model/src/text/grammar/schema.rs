@@ -11,7 +11,7 @@ mod numbers;
 mod pattern;
 mod strings;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::panic::AssertUnwindSafe;
 
 use llguidance::api::ParserLimits;
@@ -19,7 +19,7 @@ use llguidance::{GrammarBuilder, JsonCompileOptions, panic_utils};
 use serde_json::{Map, Value, json};
 
 use super::GrammarError;
-use crate::text::json_schema::{Document, REFERENCES};
+use crate::text::json_schema::{Document, REFERENCES, items};
 
 /// Annotation keywords, and those that hold definitions. None of them constrains a value.
 const ANNOTATIONS: [&str; 25] = [
@@ -88,13 +88,43 @@ pub(super) fn rewrite(schema: &Value) -> Result<Rewritten, GrammarError> {
             Err(_) if first_error.is_some() => continue,
             rewritten => rewritten?,
         };
-        match compile(&rewritten.schema) {
+        let mut trial = rewritten.schema.clone();
+        drop_repeated_properties(&mut trial["allOf"][0]);
+        match compile(&trial) {
             Ok(()) => return Ok(rewritten),
             Err(Failure::Unsatisfiable(cause)) => return Err(GrammarError(cause)),
             Err(Failure::Other(cause)) => _ = first_error.get_or_insert(cause),
         }
     }
     Err(GrammarError(first_error.unwrap_or_default()))
+}
+
+/// Keeps one of the properties that differ only in name, wherever no other keyword refers to them. The schema then
+/// compiles if it did before, and sooner: llguidance's time is quadratic in the properties of an object.
+fn drop_repeated_properties(schema: &mut Value) {
+    let plain = ["type", "properties", "required", "additionalProperties", "items", "minItems", "maxItems"];
+    let Some(fields) = schema.as_object_mut() else { return };
+    if fields.keys().any(|keyword| !plain.contains(&keyword.as_str())) {
+        return;
+    }
+    let required = fields.get("required").cloned().unwrap_or_default();
+    let required: HashSet<_> = items(&required).iter().filter_map(Value::as_str).collect();
+    let mut kinds = HashSet::new();
+    let mut dropped = HashSet::new();
+    if let Some(Value::Object(properties)) = fields.get_mut("properties") {
+        properties.retain(|name, property| {
+            drop_repeated_properties(property);
+            let is_first = kinds.insert((required.contains(name.as_str()), property.to_string()));
+            dropped.extend((!is_first).then(|| name.clone()));
+            is_first
+        });
+    }
+    if let Some(Value::Array(names)) = fields.get_mut("required") {
+        names.retain(|name| name.as_str().is_none_or(|name| !dropped.contains(name)));
+    }
+    if let Some(item) = fields.get_mut("items") {
+        drop_repeated_properties(item);
+    }
 }
 
 /// Why llguidance refuses a schema.

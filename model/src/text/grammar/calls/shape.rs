@@ -1,5 +1,7 @@
 //! Recognizes the simple parts of a rewritten schema, which a syntax other than JSON can enforce completely.
 
+use std::collections::HashSet;
+
 use serde_json::{Map, Value, json};
 
 use crate::text::json_schema::{Document, items};
@@ -164,13 +166,12 @@ impl<'a> Schema<'a> {
 /// The shape of an object. `None` if it requires or explicitly allows undeclared properties, since the model's own
 /// syntax is generated only for declared ones.
 fn object(schema: &Value) -> Option<Shape<'_>> {
-    let required: Vec<_> = items(&schema["required"]).iter().filter_map(Value::as_str).collect();
+    let required: HashSet<_> = items(&schema["required"]).iter().filter_map(Value::as_str).collect();
     let declared = schema["properties"].as_object().into_iter().flatten().filter(|(_, schema)| **schema != false);
-    let members: Vec<_> = declared
-        .map(|(name, schema)| Member { name, schema, is_required: required.contains(&name.as_str()) })
-        .collect();
+    let members: Vec<_> =
+        declared.map(|(name, schema)| Member { name, schema, is_required: required.contains(name.as_str()) }).collect();
     let others = &schema["additionalProperties"];
-    let is_complete = required.iter().all(|name| members.iter().any(|member| member.name == *name));
+    let is_complete = members.iter().filter(|member| member.is_required).count() == required.len();
     let is_free = members.is_empty() && *others != false;
     let allows_undeclared = others.is_object() || (*others == true && !is_free);
     (is_complete && !allows_undeclared).then_some(Shape::Object { members, is_free })

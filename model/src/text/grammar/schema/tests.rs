@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use super::drop_repeated_properties;
 use crate::text::grammar::Form;
 use crate::text::grammar::tests::{admits, grammars};
 
@@ -164,4 +165,19 @@ fn invalid_and_unsatisfiable_schemas_are_refused_with_the_cause() {
     ] {
         assert_eq!(grammars().constrain(&Form::Json(schema)).err().unwrap().to_string(), cause);
     }
+}
+
+#[test]
+fn a_trial_compile_keeps_one_property_of_each_kind() {
+    let text = json!({"type": "string"});
+    let properties = json!({"a": text, "b": text, "c": text, "d": false, "e": false});
+    let object = json!({"properties": properties, "required": ["a", "b", "e", "other"]});
+    let mut trial = json!({"items": object});
+    drop_repeated_properties(&mut trial);
+    let kept = json!({"a": text, "c": text, "d": false, "e": false});
+    assert_eq!(trial["items"], json!({"properties": kept, "required": ["a", "e", "other"]}));
+    let intersected = json!({"properties": properties, "anyOf": [{"required": ["b"]}]});
+    let mut trial = intersected.clone();
+    drop_repeated_properties(&mut trial);
+    assert_eq!(trial, intersected);
 }
