@@ -16,13 +16,14 @@
 //! - A call is emitted once it is complete, unless calls are [streamed](AnswerParser::tell_early). It may name a tool
 //!   that was not offered.
 //! - A slip in a call's markup is repaired if it has one reading. Any other malformed call is voided: its arguments are
-//!   valid JSON that no tool accepts.
+//!   valid JSON that no tool accepts. The calls after it are still read.
 //! - Anything that only resembles a call stays text, unchanged, and the parts concatenate to the reply, apart from
 //!   markers and the white space around them.
 //!
 //! The module knows neither tokens nor API formats.
 
 mod arguments;
+mod call_fields;
 mod checked;
 mod growing;
 mod json_call;
@@ -40,11 +41,13 @@ use serde_json::Value;
 pub use arguments::parse_arguments;
 pub(crate) use checked::{MALFORMED_CALL, escaped};
 pub(crate) use growing::Object as JsonObject;
-use json_call::JsonCall;
+use json_call::{JsonCall, Lead};
 use outbox::Outbox;
 use tagged_call::TaggedCall;
 pub(crate) use tags::{KEY as ARGUMENT_KEY, VALUE as ARGUMENT_VALUE};
 use tags::{Syntax, skip_all};
+
+use super::json_schema::items;
 
 /// A parsed piece of a reply.
 #[derive(Debug, Clone, PartialEq)]
@@ -75,6 +78,10 @@ pub(super) const ARGUMENT_TAGS: [&str; 4] = [ARGUMENT_KEY.0, ARGUMENT_KEY.1, ARG
 pub(super) const WRAPPER: (&str, &str) = ("<tool_call>", "</tool_call>");
 /// Mistral's and Granite's markers before a JSON list of calls.
 pub(crate) const LIST_MARKERS: [&str; 2] = ["[TOOL_CALLS]", "<|tool_call|>"];
+/// The start of a JSON call that follows prose and lacks its opening marker.
+const JSON_LINE: &str = "\n{\"name\": \"";
+/// The tool of a call whose name is missing and cannot be inferred. The client answers that it has no such tool.
+pub(super) const UNNAMED_TOOL: &str = "missing_tool_name";
 /// The texts that may begin a call.
 const OPENINGS: [(&str, Opening); 6] = [
     (WRAPPER.0, Opening::Wrapper),
@@ -182,6 +189,21 @@ impl<'a> Input<'a> {
         self.functions().find(|function| function["name"] == name).map_or(&Value::Null, |found| &found["parameters"])
     }
 
+    /// The only tool that takes exactly these `arguments`, or else [`UNNAMED_TOOL`].
+    fn tool_taking(self, arguments: &Value) -> &'a str {
+        let Some(given) = arguments.as_object().filter(|given| !given.is_empty()) else { return UNNAMED_TOOL };
+        let mut fitting = self.functions().filter(|function| {
+            let schema = &function["parameters"];
+            let mut required = items(&schema["required"]).iter().filter_map(Value::as_str);
+            given.keys().all(|key| schema["properties"].get(key).is_some())
+                && required.all(|key| given.contains_key(key))
+        });
+        match (fitting.next(), fitting.next()) {
+            (Some(function), None) => function["name"].as_str().unwrap_or(UNNAMED_TOOL),
+            _ => UNNAMED_TOOL,
+        }
+    }
+
     /// The offset after the next `tag` from offset `from` on, or of the end of a reply that has none.
     fn skip_past(self, from: usize, tag: &str) -> Result<usize, NoCall> {
         match self.text[from..].split_once(tag) {
@@ -203,6 +225,10 @@ pub struct AnswerParser {
     outbox: Outbox,
     /// Whether the last part was a call.
     follows_call: bool,
+    /// Whether that call was JSON after a marker, and its list has not ended.
+    is_in_marked_list: bool,
+    /// The character before `held`, if it was text.
+    last_released: Option<char>,
     /// Whether the reply may be structured output, in which case a JSON object with a `name` is not necessarily a call.
     has_form: bool,
     /// Whether the text is a part of the reasoning, where a call counts only if no text follows it.
@@ -232,6 +258,10 @@ enum Opening {
     List(&'static str),
     /// The first tag of a call, or of a block of calls.
     Tag(Syntax),
+    /// A line that begins like a JSON call.
+    JsonLine,
+    /// A tool's name before one of GLM's tags.
+    Name,
 }
 
 impl AnswerParser {
@@ -243,6 +273,8 @@ impl AnswerParser {
             held: String::new(),
             outbox: Outbox::default(),
             follows_call: false,
+            is_in_marked_list: false,
+            last_released: None,
             has_form: false,
             is_draft: false,
         }
@@ -260,6 +292,12 @@ impl AnswerParser {
     pub fn with_exact_arguments(mut self) -> Self {
         self.outbox.is_exact = true;
         self
+    }
+
+    /// From now on, voids a call whose arguments are not an object.
+    #[doc(hidden)]
+    pub fn require_objects(&mut self) {
+        self.outbox.needs_objects = true;
     }
 
     /// From now on, streams calls while they are generated. A streamed call with truncated arguments is still reported
@@ -358,7 +396,7 @@ impl AnswerParser {
             return false;
         }
         let may_be_call = !self.tools.is_empty() && begun.starts_with(['{', '[']) && !begun.starts_with(list_marker);
-        self.state = if may_be_call { State::Json(JsonCall::new(0, false)) } else { State::Text };
+        self.state = if may_be_call { State::Json(JsonCall::new(0, Lead::Nothing)) } else { State::Text };
         true
     }
 
@@ -366,10 +404,12 @@ impl AnswerParser {
     fn step_after_call(&mut self) -> bool {
         let next_invoke = Syntax::MiniMax.spelling().call;
         let rest = self.held.trim_start();
-        if let Some(rest) = closing_tags().chain([",", "}", "]"]).find_map(|tag| rest.strip_prefix(tag)) {
-            self.held = rest.to_owned();
+        if let Some(after) = closing_tags().chain([",", "}", "]"]).find_map(|tag| rest.strip_prefix(tag)) {
+            self.is_in_marked_list &= rest.starts_with([',', '}']);
+            self.held = after.to_owned();
         } else if rest.starts_with('{') {
-            self.state = State::Json(JsonCall::new(0, false));
+            let lead = if self.is_in_marked_list { Lead::Marker } else { Lead::Nothing };
+            self.state = State::Json(JsonCall::new(0, lead));
         } else if rest.starts_with(next_invoke) {
             self.state = State::Tagged(TaggedCall::new(Syntax::MiniMax, 0, true));
         } else if closing_tags().chain([next_invoke]).any(|tag| tag.starts_with(rest)) {
@@ -386,14 +426,38 @@ impl AnswerParser {
             self.release(self.held.len());
             return false;
         }
-        let found = OPENINGS.iter().filter_map(|(marker, opening)| Some((self.held.find(marker)?, *opening)));
-        let Some((start, opening)) = found.min_by_key(|(start, _)| *start) else {
-            self.release(certain(&self.held, &OPENINGS.map(|(marker, _)| marker)));
+        let markers = OPENINGS.iter().chain(&[(JSON_LINE, Opening::JsonLine)]);
+        let marked = markers.filter_map(|(marker, opening)| Some((self.held.find(marker)?, *opening)));
+        let name = self.unmarked_name();
+        let named = name.filter(|(_, has_tag)| *has_tag).map(|(start, _)| (start, Opening::Name));
+        let Some((start, opening)) = marked.chain(named).min_by_key(|(start, _)| *start) else {
+            let before_marker = certain(&self.held, &OPENINGS.map(|(marker, _)| marker));
+            let before_name = name.map_or(before_marker, |(start, _)| self.held[..start].trim_end().len());
+            self.release(before_marker.min(before_name).min(certain(&self.held, &[JSON_LINE])));
             return false;
         };
         self.release(self.held[..start].trim_end().len());
         self.state = State::Marked(opening);
         true
+    }
+
+    /// The offset in `held` at which a GLM call without its marker may begin, and whether its first tag has come.
+    fn unmarked_name(&self) -> Option<(usize, bool)> {
+        let mut previous = self.last_released;
+        for (start, character) in self.held.char_indices() {
+            // A call begins a line or follows punctuation, and never continues a sentence.
+            let may_begin = previous.is_none_or(|previous| !previous.is_alphanumeric() && !" _`".contains(previous));
+            previous = Some(character);
+            if !may_begin {
+                continue;
+            }
+            let names = self.tools.iter().filter_map(|tool| tool["function"]["name"].as_str());
+            let matches = names.filter_map(|name| has_tag_after(&self.held[start..], name));
+            if let Some(has_tag) = matches.max() {
+                return Some((start, has_tag));
+            }
+        }
+        None
     }
 
     /// Reads on in the call that `held` may begin with.
@@ -433,6 +497,8 @@ impl AnswerParser {
         };
         self.held.drain(..length);
         self.follows_call = true;
+        self.is_in_marked_list = matches!(&self.state, State::Json(call) if call.lead == Lead::Marker);
+        self.last_released = None;
         self.state = State::Text;
         true
     }
@@ -440,6 +506,7 @@ impl AnswerParser {
     /// Emits the first `length` bytes of `held` as text.
     fn release(&mut self, length: usize) {
         self.follows_call &= length == 0;
+        self.last_released = self.held[..length].chars().next_back().or(self.last_released);
         self.outbox.text(&self.held[..length]);
         self.held.drain(..length);
     }
@@ -450,17 +517,33 @@ impl Opening {
     fn reader(self, text: &str) -> Result<State, NoCall> {
         let marker = match self {
             Self::Tag(syntax) => return Ok(State::Tagged(TaggedCall::new(syntax, 0, syntax != Syntax::Qwen))),
+            Self::JsonLine => return Ok(State::Json(JsonCall::new(0, Lead::Prose))),
+            Self::Name => return Ok(State::Tagged(TaggedCall::new(Syntax::Glm, 0, false))),
             Self::Wrapper => WRAPPER.0,
             Self::List(marker) => marker,
         };
         let (_, body) = skip_all(text, marker)?;
         let is_json = matches!(self, Self::List(_)) || body.trim_start().starts_with(['{', '[']);
-        let syntax = if body.trim_start().starts_with('<') { Syntax::Qwen } else { Syntax::Glm };
+        let syntax = match after_tag(body, ARGUMENT_KEY.0) {
+            Err(NoCall::Yet) => return Err(NoCall::Yet),
+            Err(NoCall::Never) if body.trim_start().starts_with('<') => Syntax::Qwen,
+            _ => Syntax::Glm,
+        };
         Ok(if is_json {
-            State::Json(JsonCall::new(text.len() - body.len(), true))
+            State::Json(JsonCall::new(text.len() - body.len(), Lead::Marker))
         } else {
             State::Tagged(TaggedCall::new(syntax, 0, true))
         })
+    }
+}
+
+/// Whether `text` begins with `name` and then one of GLM's tags. `None` if more text cannot make it so.
+fn has_tag_after(text: &str, name: &str) -> Option<bool> {
+    let Some(rest) = text.strip_prefix(name) else { return name.starts_with(text).then_some(false) };
+    match [ARGUMENT_KEY.0, WRAPPER.1].map(|tag| after_tag(rest, tag)) {
+        [Ok(_), _] | [_, Ok(_)] => Some(true),
+        [Err(NoCall::Never), Err(NoCall::Never)] => None,
+        _ => Some(false),
     }
 }
 

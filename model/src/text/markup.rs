@@ -40,6 +40,8 @@ pub(crate) mod gemma {
     pub const CLOSE_TURN: &str = "<turn|>";
     /// Plain text, not a control token.
     pub const LABEL: &str = "thought\n";
+    /// The plain text before a tool's name.
+    pub const CALL: &str = "call:";
 }
 
 /// A call is `OPEN_CALL name SEPARATOR json CLOSE_CALL` since V3.1. In earlier versions, the name follows the

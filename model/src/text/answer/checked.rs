@@ -1,8 +1,7 @@
 //! Checks the JSON of a call's arguments while it is written, so that it can always be ended validly.
 //!
 //! Invariant: the output is a prefix of a valid JSON object, and its last brace comes only from [`Checked::close`] or
-//! [`Checked::void`]. Trailing commas, keys without quotes and backslashes that begin no escape have one reading, and
-//! are repaired.
+//! [`Checked::void`]. Trailing commas and keys without quotes have one reading, and are repaired.
 
 use std::mem::take;
 
@@ -194,14 +193,21 @@ impl Checked {
         self.word.push(character);
         match serde_json::from_str::<String>(&format!("\"{}\"", self.word)) {
             Ok(_) => output.push_str(&take(&mut self.word)),
-            // A backslash that begins no escape, as in the regular expression `\d`, stands for itself.
-            Err(_) if !self.word.starts_with("\\u") => output.push_str(&escaped(&take(&mut self.word))),
+            Err(_) if !self.word.starts_with("\\u") => return Err(Invalid),
             // A pair of surrogates is the longest escape.
             Err(_) if self.word.len() < 12 && (character.is_ascii_hexdigit() || "\\u".contains(character)) => {}
             Err(_) => return Err(Invalid),
         }
         Ok(())
     }
+}
+
+/// The whole of a compact object after [`Checked`]'s repairs. `None` if it is still not JSON.
+pub(super) fn repaired(json: &str) -> Option<String> {
+    let mut checked = Checked::default();
+    let mut output = String::new();
+    checked.write(json, &mut output).and_then(|()| checked.close(&mut output)).ok()?;
+    Some(output)
 }
 
 /// `text` as it is written between the quotes of a JSON string.

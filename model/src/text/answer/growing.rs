@@ -1,7 +1,10 @@
 //! Incremental scanning of the JSON in tool calls.
 //!
 //! Invariant: the emitted pieces of an object concatenate to its compact JSON. Numbers keep their digits. Python's
-//! literals and quotes, and control characters in strings, are converted to JSON.
+//! literals and quotes, and control characters in strings, are converted to JSON. A backslash that begins no escape
+//! stands for itself, unless that leaves two readings; then the JSON is invalid.
+
+use super::MALFORMED;
 
 /// Whether compact `json` is valid, or the start of valid JSON.
 pub(super) fn may_become_json(json: &str) -> bool {
@@ -30,10 +33,19 @@ pub(crate) struct Object {
     quote: Option<char>,
     /// Whether a backslash is held back.
     escaped: bool,
+    /// The meaning of the backslashes so far.
+    backslashes: Option<Backslash>,
     /// The first character and the length of the last number or literal, if only white space has followed it.
     word: Option<(char, usize)>,
     /// Whether white space was skipped since the last character that was written.
     after_space: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Backslash {
+    Escape,
+    /// It stands for itself, as in the regular expression `\d`.
+    Literal,
 }
 
 impl Object {
@@ -98,14 +110,7 @@ impl Object {
 
     fn read_in_string(&mut self, character: char, quote: char, piece: &mut String) {
         match character {
-            _ if self.escaped => {
-                self.escaped = false;
-                // JSON has no escape for `'`.
-                if character != '\'' {
-                    piece.push('\\');
-                }
-                piece.push(character);
-            }
+            _ if self.escaped => self.read_after_backslash(character, quote, piece),
             '\\' => self.escaped = true,
             _ if character == quote => {
                 self.quote = None;
@@ -115,6 +120,25 @@ impl Object {
             '\n' => piece.push_str("\\n"),
             ..' ' => piece.push_str(&format!("\\u{:04x}", u32::from(character))),
             _ => piece.push(character),
+        }
+    }
+
+    fn read_after_backslash(&mut self, character: char, quote: char, piece: &mut String) {
+        self.escaped = false;
+        let is_escape = character == quote || "\"\\/bfnrtu".contains(character);
+        let meaning = if is_escape { Backslash::Escape } else { Backslash::Literal };
+        // A model that has left one backslash unescaped may have left all, as in `C:\data\new`.
+        let is_mixed = *self.backslashes.get_or_insert(meaning) != meaning;
+        match (meaning, character) {
+            _ if is_mixed => piece.extend(['\\', MALFORMED]),
+            // This is either a needless escape or a part of quoted code.
+            (Backslash::Literal, '\'') => piece.extend(['\\', MALFORMED]),
+            (Backslash::Escape, '\'') => piece.push(character),
+            (Backslash::Escape, _) => piece.extend(['\\', character]),
+            (Backslash::Literal, _) => {
+                piece.push_str(r"\\");
+                self.read_in_string(character, quote, piece);
+            }
         }
     }
 }

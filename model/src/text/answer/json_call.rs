@@ -1,23 +1,34 @@
 //! Reads one call that is written as a JSON object with `name` and `arguments`.
 
-use std::collections::HashMap;
-
 use serde_json::Value;
-use serde_json::value::RawValue;
 
+use super::call_fields::CallFields;
+use super::checked::repaired;
 use super::growing::{Object, may_become_json, whole_json};
 use super::outbox::Outbox;
-use super::{Ending, Input, MALFORMED, NoCall, Part, WRAPPER, after_tag};
+use super::{Ending, Input, LIST_MARKERS, MALFORMED, NoCall, UNNAMED_TOOL, WRAPPER, after_tag};
 
 /// The possible prefixes of a call without a marker, apart from white space.
 const BARE: [&str; 2] = [r#"{"name":""#, r#"{"arguments":"#];
 
+/// The text before a call's object, which decides how much evidence the object needs to count as a call.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Lead {
+    /// A marker has announced the call, or its list.
+    Marker,
+    /// Nothing, or other calls. The object may be an ordinary answer.
+    Nothing,
+    /// Prose. The object is an example, unless a closing marker follows it.
+    Prose,
+}
+
 #[derive(Debug, Clone)]
 pub(super) struct JsonCall {
-    /// Whether a marker has announced the call. Otherwise the object may be an ordinary answer.
-    is_marked: bool,
+    pub lead: Lead,
     /// The offset of the unread text.
     at: usize,
+    /// The offset after the opening brace of the call's object.
+    inside: usize,
     phase: Phase,
     name: String,
 }
@@ -34,8 +45,8 @@ enum Phase {
 
 impl JsonCall {
     /// A reader for the call, or the list of calls, that begins at offset `at`.
-    pub fn new(at: usize, is_marked: bool) -> Self {
-        Self { is_marked, at, phase: Phase::Head, name: String::new() }
+    pub fn new(at: usize, lead: Lead) -> Self {
+        Self { lead, at, inside: at, phase: Phase::Head, name: String::new() }
     }
 
     /// Reads on. Returns the offset at which the call ends, once it has.
@@ -46,9 +57,14 @@ impl JsonCall {
                 Phase::Head => {
                     let text = text.trim_start();
                     let object = text.strip_prefix('[').unwrap_or(text).trim_start();
-                    let (name, arguments) = match beginning(object) {
-                        Some((name, arguments)) if self.is_marked || input.offers(name) => (name, arguments),
-                        _ => return self.read_whole(object, input, outbox),
+                    self.inside = input.offset(object.strip_prefix('{').unwrap_or(object));
+                    let is_certain = |name: &str| match self.lead {
+                        Lead::Marker => !name.is_empty(),
+                        Lead::Nothing => input.offers(name),
+                        Lead::Prose => false,
+                    };
+                    let Some((name, arguments)) = beginning(object).filter(|(name, _)| is_certain(name)) else {
+                        return self.read_whole(object, input, outbox);
                     };
                     outbox.begin(name, input.parameters(name));
                     self.name = name.to_owned();
@@ -65,15 +81,23 @@ impl JsonCall {
                 },
                 Phase::Skipping => {
                     outbox.void();
-                    return input.skip_past(self.at, WRAPPER.1);
+                    return self.end_of_malformed(input);
                 }
             };
         }
     }
 
+    /// Reads up to the next `<`, so that no closing marker after a fault is consumed, however the reply is divided.
     fn read_arguments(&mut self, mut object: Object, input: Input<'_>, outbox: &mut Outbox) -> Result<Phase, NoCall> {
         let text = &input.text[self.at..];
-        let readable = text.split(MALFORMED).next().unwrap_or_default();
+        if text.is_empty() {
+            return Err(NoCall::Yet);
+        }
+        if text.starts_with(MALFORMED) {
+            return Ok(Phase::Skipping);
+        }
+        let next_stop = text.match_indices(['<', MALFORMED]).find(|(at, _)| *at > 0);
+        let readable = next_stop.map_or(text, |(at, _)| &text[..at]);
         let (piece, rest) = object.read(readable);
         outbox.write(&piece);
         self.at += readable.len() - rest.map_or(0, str::len);
@@ -82,13 +106,8 @@ impl JsonCall {
             _ if outbox.is_malformed() => Ok(Phase::Skipping),
             Some(_) if object.is_complete() => Ok(Phase::Tail),
             // Brackets are missing, and only the closing marker shows that no argument is.
-            Some(_) => match after_tag(&input.text[self.at..], WRAPPER.1) {
-                Ok(_) => Ok(Phase::Tail),
-                Err(NoCall::Never) => Ok(Phase::Skipping),
-                Err(NoCall::Yet) => Err(NoCall::Yet),
-            },
-            None if readable.len() < text.len() => Ok(Phase::Skipping),
-            None => Err(NoCall::Yet),
+            Some(_) => Ok(if begins_with(&input.text[self.at..], WRAPPER.1)? { Phase::Tail } else { Phase::Skipping }),
+            None => Ok(self.phase),
         }
     }
 
@@ -99,72 +118,168 @@ impl JsonCall {
         if rest.is_none() && !is_broken && input.ending == Ending::NotYet {
             return Err(NoCall::Yet);
         }
+        let rest = rest.unwrap_or_default();
         let brace = if json.ends_with('}') { "" } else { "}" };
-        let fields = serde_json::from_str::<HashMap<String, Value>>(&format!("{{\"\":\"\"{json}{brace}"));
-        let is_argument = |key: &String| input.parameters(&self.name)["properties"].get(key).is_some();
-        let is_sound = fields.is_ok_and(|fields| !fields.keys().any(is_argument));
-        Ok(is_sound.then(|| rest.unwrap_or_default()))
-    }
-
-    /// Reads a call whose arguments cannot be streamed, because they precede its name or are not an object.
-    fn read_whole(&mut self, text: &str, input: Input<'_>, outbox: &mut Outbox) -> Result<usize, NoCall> {
-        let written = || text.chars().filter(|character| !character.is_whitespace());
-        let begins_with = |start: &&str| start.chars().zip(written()).all(|(expected, found)| expected == found);
-        let starts: &[&str] = if self.is_marked { &["{"] } else { &BARE };
-        if !starts.iter().any(begins_with) {
-            return Err(NoCall::Never);
+        let object = format!("{{\"\":\"\"{json}{brace}");
+        let Some(fields) = CallFields::parse(&object) else { return Ok(None) };
+        if fields.has_stray_argument(input.parameters(&self.name)) {
+            return Ok(None);
         }
-        let (json, rest) = Object::default().read(text);
-        if rest.is_none() && input.ending != Ending::Natural && may_become_json(&json) {
+        // With a brace to spare after them, the fields belong to the arguments, whatever their keys.
+        let has_fields = json.starts_with(',');
+        if has_fields && rest.trim_start().is_empty() && input.ending == Ending::NotYet {
             return Err(NoCall::Yet);
         }
-        let (Some(rest), Ok(fields)) = (rest, serde_json::from_str::<HashMap<String, &RawValue>>(&json)) else {
-            let (name, _) = named(text).filter(|_| self.is_marked).ok_or(NoCall::Never)?;
-            outbox.begin(name, input.parameters(name));
-            self.phase = Phase::Skipping;
-            return self.read(input, outbox);
+        let has_spare_brace = has_fields && rest.trim_start().starts_with('}');
+        Ok((!has_spare_brace).then_some(rest))
+    }
+
+    /// The offset after a malformed call. Its own quotes and brackets cannot be trusted, so it ends with its closing
+    /// marker or where the remaining calls of the reply begin.
+    fn end_of_malformed(&self, input: Input<'_>) -> Result<usize, NoCall> {
+        let text = input.text;
+        let braces = text[self.inside..].match_indices('{').map(|(at, _)| self.inside + at);
+        let mut starts = braces.filter(|at| looks_like_call(&text[*at..])).peekable();
+        if let Some((_, rest)) = text[self.at..].split_once(WRAPPER.1)
+            && starts.peek().is_none_or(|start| *start >= input.offset(rest))
+        {
+            return Ok(input.offset(rest));
+        }
+        match input.ending {
+            Ending::NotYet => Err(NoCall::Yet),
+            Ending::Cut => Ok(text.len()),
+            Ending::Natural => Ok(starts.find(|start| is_outside_value(&text[*start..])).unwrap_or(text.len())),
+        }
+    }
+
+    /// Reads a call whose arguments cannot be streamed, because they do not follow its name as an object.
+    fn read_whole(&self, text: &str, input: Input<'_>, outbox: &mut Outbox) -> Result<usize, NoCall> {
+        let is_marked = self.lead == Lead::Marker;
+        let written = || text.chars().filter(|character| !character.is_whitespace());
+        let may_begin_with = |start: &&str| start.chars().zip(written()).all(|(expected, found)| expected == found);
+        let starts: &[&str] = if is_marked { &["{"] } else { &BARE };
+        let is_example = self.lead == Lead::Prose && named(text).is_some_and(|(name, _)| !input.offers(name));
+        if is_example || !starts.iter().any(may_begin_with) {
+            return Err(NoCall::Never);
+        }
+        let mut object = Object::default();
+        let (json, rest) = object.read(text);
+        let may_go_on = || (is_marked && json.starts_with("{\"")) || may_become_json(&json);
+        let rest = match rest {
+            None if input.ending != Ending::Natural && may_go_on() => return Err(NoCall::Yet),
+            Some(rest) if object.is_complete() || (is_marked && begins_with(rest, WRAPPER.1)?) => rest,
+            _ => return self.void_whole(text, input, outbox),
         };
-        let name = fields.get("name").and_then(|name| serde_json::from_str::<String>(name.get()).ok());
-        let name = name.filter(|name| !name.is_empty()).ok_or(NoCall::Never)?;
-        let arguments = fields.get("arguments").or(fields.get("parameters")).map(|arguments| arguments.get());
-        if !self.is_marked {
-            let is_only_call = arguments.is_some() && fields.len() == 2;
+        let json = if is_marked { repaired(&json).unwrap_or_default() } else { json };
+        let Some(mut fields) = CallFields::parse(&json) else { return self.void_whole(text, input, outbox) };
+        let name = match (fields.take_name(), fields.usual_arguments()) {
+            (Some(name), _) => name,
+            (None, Some(arguments)) if is_marked => {
+                input.tool_taking(&serde_json::from_str(arguments).unwrap_or_default()).to_owned()
+            }
+            (None, _) => return Err(NoCall::Never),
+        };
+        let has_usual_arguments = fields.usual_arguments().is_some();
+        let has_only_arguments = fields.has_only_arguments();
+        let arguments = fields.into_arguments(input.parameters(&name));
+        if !is_marked {
             let is_call = match (input.offers(&name), input.has_form) {
-                (true, true) => arguments.is_some(),
-                (true, false) => true,
-                (false, has_form) => is_only_call && !has_form,
+                (true, true) => has_usual_arguments,
+                (true, false) => has_usual_arguments || arguments.is_some(),
+                (false, has_form) => has_only_arguments && !has_form,
             };
-            match rest.trim_start().chars().next() {
-                _ if !is_call => return Err(NoCall::Never),
-                None if input.ending == Ending::NotYet => return Err(NoCall::Yet),
-                None | Some(',' | ']' | '{' | '<') => {}
-                Some(_) => return Err(NoCall::Never),
+            if !is_call || !self.may_end_before(rest, input)? {
+                return Err(NoCall::Never);
             }
         }
-        emit_whole(name, arguments, input, outbox);
+        emit_whole(&name, arguments.as_deref(), input, outbox);
         Ok(input.offset(rest))
+    }
+
+    /// Whether a call without a marker may be followed by `rest`.
+    fn may_end_before(&self, rest: &str, input: Input<'_>) -> Result<bool, NoCall> {
+        match rest.trim_start().chars().next() {
+            _ if self.lead == Lead::Prose => begins_with(rest, WRAPPER.1),
+            None if input.ending == Ending::NotYet => Err(NoCall::Yet),
+            next => Ok(matches!(next, None | Some(',' | ']' | '{' | '<'))),
+        }
+    }
+
+    /// Voids the call in `text`, which is not JSON. Without a marker, or the shape of a call, it is text instead.
+    fn void_whole(&self, text: &str, input: Input<'_>, outbox: &mut Outbox) -> Result<usize, NoCall> {
+        let first_name = named(text).map(|(name, _)| name);
+        if self.lead != Lead::Marker || (first_name.is_none() && !looks_like_call(text)) {
+            return Err(NoCall::Never);
+        }
+        let end = self.end_of_malformed(input)?;
+        let call = &input.text[input.offset(text)..end];
+        let last_name = || call.rmatch_indices("\"name\"").find_map(|(at, _)| name_field(&call[at..]));
+        let name = first_name.or_else(|| last_name().map(|(name, _)| name).filter(|name| input.offers(name)));
+        emit_whole(name.filter(|name| !name.is_empty()).unwrap_or(UNNAMED_TOOL), None, input, outbox);
+        Ok(end)
     }
 }
 
-fn emit_whole(name: String, arguments: Option<&str>, input: Input<'_>, outbox: &mut Outbox) {
-    let arguments = arguments.filter(|arguments| *arguments != "null").unwrap_or("{}");
+/// Emits a call, which is voided if it has no `arguments`.
+fn emit_whole(name: &str, arguments: Option<&str>, input: Input<'_>, outbox: &mut Outbox) {
+    let parameters = input.parameters(name);
+    let Some(arguments) = arguments else {
+        outbox.begin(name, parameters);
+        return outbox.void();
+    };
     // Some models write the object as a JSON string.
     let unquoted = serde_json::from_str::<String>(arguments).ok().and_then(|text| whole_json(&text));
     let arguments = unquoted.as_deref().unwrap_or(arguments);
+    let arguments = if ["null", "\"\"", "[]"].contains(&arguments) { "{}" } else { arguments };
     match serde_json::from_str::<Value>(arguments) {
-        Ok(other) if !other.is_object() => outbox.parts.push(Part::Call { name, arguments: other }),
+        Ok(other) if !other.is_object() => outbox.call_without_object(name, parameters, other),
         _ => {
-            outbox.begin(&name, input.parameters(&name));
+            outbox.begin(name, parameters);
             outbox.write(arguments);
             outbox.complete();
         }
     }
 }
 
+/// Whether `text` begins with `tag`, after any white space.
+fn begins_with(text: &str, tag: &str) -> Result<bool, NoCall> {
+    match after_tag(text, tag) {
+        Ok(_) => Ok(true),
+        Err(NoCall::Never) => Ok(false),
+        Err(NoCall::Yet) => Err(NoCall::Yet),
+    }
+}
+
+fn looks_like_call(text: &str) -> bool {
+    beginning(text).is_some() || ["{", "\"arguments\"", ":", "{"].into_iter().try_fold(text, after).is_some()
+}
+
+/// Whether the calls that `text` begins with are the reply's own. If they were quoted in the value of a malformed call,
+/// that call's closing quote or brace would follow them.
+fn is_outside_value(mut text: &str) -> bool {
+    let separators = [WRAPPER.0, WRAPPER.1, LIST_MARKERS[0], LIST_MARKERS[1], ",", "[", "]"];
+    if text.contains(MALFORMED) {
+        return false;
+    }
+    loop {
+        text = text.trim_start();
+        text = match separators.iter().find_map(|separator| text.strip_prefix(separator)) {
+            Some(rest) => rest,
+            None if text.starts_with('{') => Object::default().read(text).1.unwrap_or_default(),
+            None => return !text.contains(['"', '}']),
+        };
+    }
+}
+
+/// The value of the `name` field that `text` begins with, and the text after it.
+fn name_field(text: &str) -> Option<(&str, &str)> {
+    let quoted = ["\"name\"", ":", "\""].into_iter().try_fold(text, after)?;
+    quoted.split_once('"').filter(|(name, _)| !name.contains('\\'))
+}
+
 /// The name of a call whose first key is `name`, and the text after it.
 fn named(text: &str) -> Option<(&str, &str)> {
-    let quoted = ["{", "\"name\"", ":", "\""].into_iter().try_fold(text, after)?;
-    quoted.split_once('"').filter(|(name, _)| !name.is_empty() && !name.contains('\\'))
+    name_field(after(text, "{")?)
 }
 
 /// The name of a call and its arguments so far. `None` if they have not begun as an object.

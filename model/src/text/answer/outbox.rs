@@ -18,6 +18,8 @@ pub(super) struct Outbox {
     pub streams_calls: bool,
     /// Whether to emit arguments as raw JSON when parsing them into a `Value` would change them.
     pub is_exact: bool,
+    /// Whether the client can only receive arguments that are an object.
+    pub needs_objects: bool,
     call: Option<OpenCall>,
 }
 
@@ -68,6 +70,16 @@ impl Outbox {
             arguments: String::new(),
             is_malformed: false,
         });
+    }
+
+    /// Emits a whole call whose `arguments` are not an object, or voids it if the client cannot receive them.
+    pub fn call_without_object(&mut self, name: &str, parameters: &Value, arguments: Value) {
+        if self.needs_objects {
+            self.begin(name, parameters);
+            self.void();
+        } else {
+            self.parts.push(Part::Call { name: name.to_owned(), arguments });
+        }
     }
 
     /// Adds compact JSON to the arguments of the open call.

@@ -7,7 +7,7 @@ use super::growing::Object;
 use super::outbox::Outbox;
 use super::tags::{KEY, Syntax, Tag, skip_all, until};
 use super::value_end::{Extent, Search, Surroundings};
-use super::{Ending, Input, NoCall, WRAPPER, after_tag, is_name};
+use super::{Ending, Input, NoCall, Part, UNNAMED_TOOL, WRAPPER, after_tag, is_name};
 
 #[derive(Debug, Clone)]
 pub(super) struct TaggedCall {
@@ -72,6 +72,7 @@ impl TaggedCall {
                 match self.syntax.tag(text)? {
                     (Tag::Block, rest) => text = rest,
                     (Tag::Call(name), rest) => break (name, rest),
+                    (Tag::Open { .. }, _) => break ("", text),
                     _ => return Err(NoCall::Never),
                 }
             }
@@ -80,10 +81,28 @@ impl TaggedCall {
             return Err(NoCall::Yet);
         }
         self.has_newlines = rest.starts_with('\n');
+        if name.is_empty() {
+            return self.infer_name(rest, input);
+        }
         self.name = name.to_owned();
         self.at = input.offset(rest);
         let may_be_call = input.offers(name) || (is_name(name) && (self.is_marked || self.has_newlines));
         if may_be_call { Ok(Phase::BetweenValues) } else { Err(NoCall::Never) }
+    }
+
+    /// Names a call that begins with its arguments, in `text`. Their types depend on the tool, so they are read twice.
+    fn infer_name(&mut self, text: &str, input: Input<'_>) -> Result<Phase, NoCall> {
+        let (Tag::Open { .. }, _) = self.syntax.tag(text)? else { return Err(NoCall::Never) };
+        if input.ending != Ending::Natural {
+            return Err(NoCall::Yet);
+        }
+        self.at = input.offset(text);
+        let mut trial = Self { name: UNNAMED_TOOL.to_owned(), phase: Phase::BetweenValues, ..self.clone() };
+        let mut outbox = Outbox::default();
+        trial.read(input, &mut outbox)?;
+        let Some(Part::Call { arguments, .. }) = outbox.parts.last() else { return Err(NoCall::Never) };
+        self.name = input.tool_taking(arguments).to_owned();
+        Ok(Phase::BetweenValues)
     }
 
     fn read_between_values(&mut self, input: Input<'_>, outbox: &mut Outbox) -> Result<Phase, NoCall> {
@@ -239,9 +258,10 @@ impl TaggedCall {
 
 /// The name of a GLM call, which stands between its first two tags, and the text after it.
 fn glm_name<'a>(text: &'a str, input: Input<'_>) -> Result<(&'a str, &'a str), NoCall> {
-    let (_, text) = skip_all(text, WRAPPER.0)?;
-    let text = text.trim_start();
+    let (_, untrimmed) = skip_all(text, WRAPPER.0)?;
+    let text = untrimmed.trim_start();
     match until(text, &['<', '\n']) {
+        Ok(("", _)) => Ok(("", untrimmed)),
         Ok((name, rest)) => Ok((name.trim_end(), rest)),
         Err(NoCall::Yet) if input.ending == Ending::Natural => Ok((text.trim_end(), "")),
         // Prose is released as soon as it cannot be a name.

@@ -167,7 +167,9 @@ fn a_complete_call_needs_no_closing_marker() {
 fn invalid_calls_stay_text() {
     for answer in [
         "Use it so:\n <tool_call>\nnot JSON\n</tool_call> and so on",
-        r#"<tool_call>{"arguments": {}}</tool_call>"#,
+        r#"<tool_call>{"name": <function-name>, "arguments": <object>}</tool_call>"#,
+        "Like so:\n{\"name\": \"now\", \"arguments\": {}}\nnow, or\nweather <b>, or the weather<arg_key>.\nnow",
+        r#"{"name": "weather", "degrees": 5}"#,
         "<tool_call></tool_call>",
         "Write <function=now> or <function=unknown></function>",
         "<function=now> then <parameter=a>",
@@ -239,7 +241,15 @@ fn malformed_json_is_repaired_if_it_has_one_reading_and_voided_otherwise() {
     let voided = json!({"city": error});
     for (written, expected) in [
         (r#"{"city": "a", "days": [1, 2,],}}"#, json!({"city": "a", "days": [1, 2]})),
-        (r#"{city: "\d+\u00e9\ud83d\ude00"}}}"#, json!({"city": "\\d+é😀"})),
+        (r#"{city: "\u00e9\ud83d\ude00"}}}"#, json!({"city": "é😀"})),
+        ("{\"city\": \"\\d+\n\\\n\"}}", json!({"city": "\\d+\n\\\n"})),
+        (r"{'city': 'it\'s\n'}}", json!({"city": "it's\n"})),
+        (r#"{"city": "C:\data\new"}}"#, voided.clone()),
+        (r#"{"city": "C:\new\data"}}"#, voided.clone()),
+        (r#"{"city": "print('it\'s')"}}"#, voided.clone()),
+        (r#"{"city": "C:\new", "days": "C:\data"}}"#, json!({"city": error, "days": error})),
+        (r#"{"city": "a"}, "other": 2}}"#, voided.clone()),
+        (r#"{"city": "a"}, "days": 2}"#, voided.clone()),
         (r#"{"days": [1, {"a": true"#, json!({"days": [1, {"a": true}]})),
         (r#"{"city": "say "hi" now"}}"#, voided.clone()),
         (r#"{"city": "print("}")"}}"#, voided.clone()),
@@ -254,6 +264,95 @@ fn malformed_json_is_repaired_if_it_has_one_reading_and_voided_otherwise() {
     ] {
         let answer = format!(r#"<tool_call>{{"name": "weather", "arguments": {written}</tool_call>"#);
         assert_eq!(uncut_arguments(&answer), expected, "{answer}");
+    }
+}
+
+/// The calls of a reply that was not cut off, and has no text. They must be the same however it is divided or streamed.
+#[track_caller]
+fn uncut_calls(properties: &Value, answer: &str) -> Value {
+    let read = |pieces: Vec<&str>, is_streamed: bool| {
+        let tool = json!({"function": {"name": "f", "parameters": {"properties": properties}}});
+        let mut parser = AnswerParser::new(vec![tool]);
+        if is_streamed {
+            parser.tell_early();
+        }
+        let mut parts: Vec<_> = pieces.into_iter().flat_map(|piece| parser.push(piece)).collect();
+        parts.extend(parser.finish_as(Ending::Natural));
+        let mut calls = Vec::<(String, String)>::new();
+        for part in parts {
+            match part {
+                Part::Call { name, arguments } => calls.push((name, arguments.to_string())),
+                Part::Begun(name) => calls.push((name, String::new())),
+                Part::Arguments(json) => calls.last_mut().unwrap().1.push_str(&json),
+                other => panic!("{answer} gave {other:?}"),
+            }
+        }
+        calls.iter().map(|(name, json)| json!([name, serde_json::from_str::<Value>(json).unwrap()])).collect::<Value>()
+    };
+    let whole = read(vec![answer], false);
+    assert_eq!(read(answer.split("").collect(), true), whole, "{answer}");
+    whole
+}
+
+/// The texts before, between and after the JSON calls of a reply, in each format that has a marker.
+const JSON_FORMATS: [[&str; 3]; 5] = [
+    ["<tool_call>\n", "\n</tool_call>\n<tool_call>\n", "\n</tool_call>"],
+    ["<tool_call>", "\n", "</tool_call>"],
+    ["<tool_call>[", ", ", "]"],
+    ["[TOOL_CALLS][", ", ", "]"],
+    ["<|tool_call|>[", ",", "]"],
+];
+
+#[test]
+fn no_field_that_may_be_an_argument_is_lost() {
+    let string = json!({"type": "string"});
+    let properties = json!({"id": string, "type": string, "input": string, "a": {}});
+    let voided = json!({"id": {"error": MALFORMED_CALL}});
+    for (call, expected) in [
+        (r#"{"name":"f","arguments":{"id":"7"},"id":"abc"}"#, json!({"id": "7"})),
+        (r#"{"name":"f","arguments":{"a":1},"id":"abc","type":"function"}"#, json!({"a": 1})),
+        (r#"{"id":"abc","arguments":{"id":"7",},"name":"f"}"#, json!({"id": "7"})),
+        (r#"{"type":"function","function":{"name":"f","arguments":{"a":1}}}"#, json!({"a": 1})),
+        (r#"{"name":"f","arguments":{},"type":"bug"}"#, voided.clone()),
+        (r#"{"name":"f","arguments":{},"id":"7"}}"#, voided.clone()),
+        (r#"{"name":"f","arguments":{},"args":{"a":1}}"#, voided.clone()),
+        (r#"{"a":1,"arguments":{},"name":"f"}"#, voided.clone()),
+        (r#"{"name":"f","a":1,"type":"bug"}"#, json!({"a": 1, "type": "bug"})),
+        (r#"{"name":"f","args":{"a":1}}"#, json!({"a": 1})),
+        (r#"{"type":"tool_use","id":"abc","name":"f","input":{"a":1}}"#, json!({"a": 1})),
+        (r#"{"name":"f","input":"text"}"#, json!({"input": "text"})),
+        (r#"{"name":"f","id":"7"}"#, voided.clone()),
+        (r#"{"name":"f","values":{"a":1}}"#, voided.clone()),
+        (r#"{"arguments":{"a":"\d"},"name":"f"}"#, json!({"a": "\\d"})),
+        (r#"{"arguments":{"a":"C:\data\new"},"name":"f"}"#, voided.clone()),
+        (r#"{"arguments":{"a":1}}"#, json!({"a": 1})),
+    ] {
+        for [open, _, close] in JSON_FORMATS {
+            let answer = format!("{open}{call}{close}");
+            assert_eq!(uncut_calls(&properties, &answer), json!([["f", expected]]), "{answer}");
+        }
+    }
+    assert_eq!(uncut_calls(&properties, r#"{"name": "f", "a": 1}"#), json!([["f", {"a": 1}]]));
+    let nameless = r#"<tool_call>{"arguments": {"b": 1}}</tool_call>"#;
+    assert_eq!(uncut_calls(&properties, nameless), json!([[UNNAMED_TOOL, {"b": 1}]]));
+}
+
+#[test]
+fn a_voided_call_spares_the_calls_after_it_and_runs_none_that_it_quotes() {
+    let properties = json!({"a": {}});
+    let sound = r#"{"name": "f", "arguments": {"a": "}"}, "id": "abc"}"#;
+    let quoted = r#"{"name": "f", "arguments": {"a": "quoted"}}"#;
+    let expected = json!([["f", {"a": "}"}], ["f", {"a": {"error": MALFORMED_CALL}}], ["f", {"a": "}"}]]);
+    for [open, between, close] in JSON_FORMATS.into_iter().chain([["[", ", ", "]"]]) {
+        let quoting = format!("\"{open}{quoted}{between}{quoted}{close}\"");
+        for value in [r#""say "hi" now""#, r#""print("}")""#, r#""no end"#, "1 2", r#""C:\data\new""#, &quoting] {
+            let name_first = format!(r#"{{"name": "f", "arguments": {{"a": {value}}}}}"#);
+            let name_last = format!(r#"{{"arguments": {{"a": {value}}}, "name": "f"}}"#);
+            for malformed in [name_first].into_iter().chain((open != "[").then_some(name_last)) {
+                let answer = format!("{open}{sound}{between}{malformed}{between}{sound}{close}");
+                assert_eq!(uncut_calls(&properties, &answer), expected, "{answer}");
+            }
+        }
     }
 }
 

@@ -62,6 +62,7 @@ impl AnswerParser {
             let mut parser =
                 Self { tools: self.tools.clone(), state: State::Text, is_draft: true, ..Self::new(Vec::new()) };
             parser.outbox.is_exact = self.outbox.is_exact;
+            parser.outbox.needs_objects = self.outbox.needs_objects;
             let mut calls = parser.push(&reasoning[start..]);
             if ending != Ending::NotYet {
                 calls.extend(parser.finish_as(ending));

@@ -99,6 +99,8 @@ impl GemmaArguments {
         }
         self.position = match (self.position, character) {
             (Position::Malformed, _) | (Position::Ended | Position::InJsonString { .. }, QUOTE) => Position::Malformed,
+            // Another key shows that the closing brace came too early.
+            (Position::Ended, ':') => Position::Malformed,
             (Position::Ended, _) => Position::Ended,
             (Position::InString(None) | Position::AfterTwoQuotes, QUOTE) => Position::AfterTwoQuotes,
             (Position::InString(Some(last)), QUOTE) => {
@@ -221,6 +223,8 @@ fn literal(word: &str) -> Option<&str> {
     match word.trim() {
         // The template prints null as Python's `None` in earlier calls, and the model may copy that.
         "None" => Some("null"),
+        "True" => Some("true"),
+        "False" => Some("false"),
         word => serde_json::from_str::<Value>(word).is_ok().then_some(word),
     }
 }

@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::blocks::Blocks;
 use super::gemma_arguments::GemmaArguments;
 use super::{Markup, deepseek, gemma, harmony, kimi};
-use crate::text::answer::{JsonObject, MALFORMED, RESTART, THOUGHT, WRAPPER};
+use crate::text::answer::{JsonObject, MALFORMED, RESTART, THOUGHT, WRAPPER, is_name};
 use crate::text::reasoning::Reasoning;
 use crate::text::tokenizer::{BREAK, Tokenizer};
 
@@ -15,6 +15,8 @@ use crate::text::tokenizer::{BREAK, Tokenizer};
 /// its format.
 const HEADER_BYTES_MAX: usize = 512;
 const CLOSE_CALL: &str = "}</tool_call>";
+/// The characters that occur in arguments and never before them.
+const ARGUMENT_SIGNS: [char; 5] = ['{', '"', '[', '(', '='];
 
 /// The output for one token: first the tags and calls, then the text.
 #[derive(Debug, Default)]
@@ -46,6 +48,8 @@ enum State {
     /// Text between the calls of Kimi or DeepSeek. It is the name of a call that lacks its opening marker, if the
     /// separator follows.
     BetweenCalls(String),
+    /// Text that begins like a call of Gemma. It is one that lacks its opening marker, if a marker of calls follows.
+    Unmarked(String),
     /// A call's text before its arguments.
     Name(String),
     /// The body of a Harmony call so far. The state changes to `Json` if it starts with `{`.
@@ -149,7 +153,7 @@ impl Reader {
         match &self.state {
             State::Header(_) | State::BetweenCalls(_) | State::Called { .. } => self.close(),
             State::Gemma(arguments) if arguments.has_ended() => self.close(),
-            State::Name(text) | State::Body(text) => self.output.text.push_str(text),
+            State::Unmarked(text) | State::Name(text) | State::Body(text) => self.output.text.push_str(text),
             _ => {}
         }
         self.state = State::Text;
@@ -167,6 +171,12 @@ impl Reader {
     fn read_marker(&mut self, marker: &str) {
         if self.markup.interrupting().contains(&marker) {
             self.interrupt_thinking();
+        }
+        if let (gemma::QUOTE | gemma::CLOSE_CALL, State::Unmarked(call)) = (marker, &mut self.state)
+            && call.contains('{')
+        {
+            self.state = State::Name(take(call));
+            self.read_held();
         }
         match (marker, &mut self.state) {
             (harmony::CHANNEL | harmony::CONSTRAIN, State::Header(header)) => header.extend([" ", marker, " "]),
@@ -203,6 +213,9 @@ impl Reader {
     fn read_text(&mut self, text: &str) {
         let structure = &mut self.output.structure;
         match &mut self.state {
+            State::Text if self.markup == Markup::Gemma && !text.is_empty() && may_be_gemma_call(text) => {
+                self.state = State::Unmarked(text.to_owned());
+            }
             State::Text => self.output.text.push_str(text),
             // A quote after the arguments shows that one inside a string was not escaped.
             State::Called { is_malformed } => *is_malformed |= text.contains('"'),
@@ -219,6 +232,7 @@ impl Reader {
             State::Header(held)
             | State::Label(held)
             | State::BetweenCalls(held)
+            | State::Unmarked(held)
             | State::Name(held)
             | State::Body(held) => {
                 held.push_str(text);
@@ -235,10 +249,15 @@ impl Reader {
                 self.state = State::Reasoning(String::new());
                 self.read_text(held.strip_prefix(gemma::LABEL).unwrap_or(&held));
             }
-            State::Name(held) if held.contains('{') => {
-                let (head, arguments) = held.split_at(held.find('{').unwrap_or_default());
+            State::Unmarked(held) if !may_be_gemma_call(&held) => self.output.text.push_str(&held),
+            State::Name(held) if held.contains(ARGUMENT_SIGNS) => {
+                let (head, arguments) = held.split_at(held.find(ARGUMENT_SIGNS).unwrap_or_default());
                 self.open_call(call_name(head, self.markup));
                 self.state = match self.markup {
+                    _ if !arguments.starts_with('{') => {
+                        self.output.structure.push('{');
+                        State::Called { is_malformed: true }
+                    }
                     Markup::Gemma => State::Gemma(GemmaArguments::default()),
                     _ => State::Json(JsonObject::default()),
                 };
@@ -309,6 +328,11 @@ impl Reader {
             State::Text => {}
             State::BetweenCalls(text) | State::Name(text) if text.trim().is_empty() => {}
             State::BetweenCalls(text) => self.output.text.push_str(&text),
+            // As structure, it stays ahead of the tags that the marker adds.
+            State::Unmarked(text) => {
+                self.output.structure.push_str(&text);
+                self.has_output = true;
+            }
             State::Header(header) => self.abandon_header(&header),
             State::Reasoning(_) | State::Label(_) => self.output.structure.push_str(THOUGHT.1),
             State::Name(head) => {
@@ -358,7 +382,17 @@ fn call_name(head: &str, markup: Markup) -> &str {
     let is_fenced = markup == Markup::DeepSeek && head.contains('`');
     let head = head.trim_start().strip_prefix("function").filter(|_| is_fenced).unwrap_or(head);
     let name = head.split('`').next().unwrap_or_default().split_whitespace().last().unwrap_or_default();
-    name.strip_prefix("call:").unwrap_or(name)
+    name.strip_prefix(gemma::CALL).unwrap_or(name)
+}
+
+/// Whether `text` may be the start of `call:NAME{`, or begins with it and is short enough to hold back.
+fn may_be_gemma_call(text: &str) -> bool {
+    let Some(rest) = text.strip_prefix(gemma::CALL) else { return gemma::CALL.starts_with(text) };
+    let is_named = match rest.split_once('{') {
+        Some((name, _)) => is_name(name),
+        None => !rest.contains(char::is_whitespace),
+    };
+    is_named && text.len() <= HEADER_BYTES_MAX
 }
 
 /// Copies reasoning to `output`, and inserts a [`BREAK`] into each `</think>` that it mentions, so that the mention

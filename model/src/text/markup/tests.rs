@@ -466,7 +466,14 @@ fn stop_strings_apply_to_text_and_not_to_headers_or_calls() {
 fn gemma_arguments_may_be_loosely_written() {
     let reply = r#"<|tool_call>call:now{ a b: [None, true, -1e3,], "c\"":{<|"|>d<|"|>:x y},e:{},}<tool_call|>"#;
     let expected = json!([["now", {"a b": [null, true, -1e3], "c\"": {"d": "x y"}, "e": {}}]]);
-    Prompt::new(&GEMMA, None).check(reply, &expected);
+    let prompt = Prompt::new(&GEMMA, None);
+    prompt.check(reply, &expected);
+    prompt.check("<|tool_call>call:now{a:True}<tool_call|>", &json!([["now", {"a": true}]]));
+    let voided = json!([["now", {"a": {"error": crate::text::answer::MALFORMED_CALL}}]]);
+    prompt.check("<|tool_call>call:now{a:1},b:2}<tool_call|>", &voided);
+    for text in ["call", "call: me", "call:now{a:1} is a call"] {
+        prompt.check(text, &json!([["text", text]]));
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@
 use rand_chacha::ChaCha8Rng;
 
 use super::*;
-use crate::text::answer::{Ending, MALFORMED_CALL};
+use crate::text::answer::{Ending, MALFORMED_CALL, UNNAMED_TOOL};
 
 /// Stands for the text of the first argument.
 const CITY: &str = "CITY";
@@ -168,7 +168,6 @@ fn a_dropped_or_repeated_tag_gives_the_intended_call_or_a_clear_failure() {
                 };
                 let is_sound = match &calls[..] {
                     _ if calls == intended(city) => text.trim().is_empty(),
-                    [] => !text.trim().is_empty(),
                     [(name, _)] if schemas().iter().all(|(offered, _)| offered != name) => true,
                     [(_, arguments)] => is_voided(arguments) || (is_still_valid && is_as_written(arguments)),
                     _ => false,
@@ -194,6 +193,48 @@ fn the_slips_that_models_are_known_for_are_repaired() {
                 let reply = format.reply(&call, "Basel, by train");
                 assert_eq!(format.read(&reply, &mut random).0, intended("Basel, by train"), "{reply}");
             }
+        }
+    }
+}
+
+#[test]
+fn a_call_after_text_needs_no_opening_marker() {
+    let mut random = random();
+    // Harmony has no text before a call, and a list has no closing marker that would tell it from an example.
+    for format in
+        formats().into_iter().filter(|format| !matches!(format.format, CallFormat::Harmony | CallFormat::List(_)))
+    {
+        let (_, _, call) = format.slips().remove(0);
+        let reply = format.reply(&format!("I call it.\n{call}"), "Oslo");
+        let (calls, text) = format.read(&reply, &mut random);
+        assert_eq!((calls, text.trim()), (intended("Oslo"), "I call it."), "{reply}");
+    }
+}
+
+#[test]
+fn a_missing_name_is_inferred_only_if_one_tool_takes_the_arguments() {
+    let mut random = random();
+    for format in formats().into_iter().filter(|format| format.format != CallFormat::Harmony) {
+        let slips = format.slips();
+        let without_tag = slips.iter().find(|(tag, is_dropped, _)| *is_dropped && tag.contains("weather"));
+        let call = without_tag.map_or_else(|| format.call.replace("weather", ""), |(_, _, call)| call.clone());
+        let reply = format.reply(&call, "75001");
+        assert_eq!(format.read(&reply, &mut random), (intended("75001"), String::new()), "{reply}");
+        let (calls, _) = format.read(&reply.replace("days", "hours"), &mut random);
+        assert!(matches!(&calls[..], [(name, _)] if name == UNNAMED_TOOL), "{reply}: {calls:?}");
+    }
+}
+
+#[test]
+fn a_slip_in_the_json_of_arguments_gives_no_wrong_value() {
+    let mut random = random();
+    for format in formats().into_iter().filter(|format| format.has_json_strings) {
+        let read = |call: &str, random: &mut ChaCha8Rng| format.read(&format.reply(call, "Oslo"), random).0;
+        assert_eq!(read(&format.call.replace(CITY, r"\d+"), &mut random), intended(r"\d+"), "{:?}", format.format);
+        for (right, wrong) in [(CITY, r"C:\data\new"), (CITY, r"it\'s"), ("{\"city\"", "\"city\""), ("3,", "3},")] {
+            let calls = read(&format.call.replace(right, wrong), &mut random);
+            let is_refused = matches!(&calls[..], [(_, arguments)] if !arguments.is_object() || is_voided(arguments));
+            assert!(is_refused, "{:?} with {wrong}: {calls:?}", format.format);
         }
     }
 }
