@@ -27,7 +27,7 @@ use super::request::{ParsedRequest, Submission};
 use super::responses::Keeper;
 use super::routes::{App, unix_seconds};
 use super::stream::{self, Events, Framing, Source};
-use super::thinking::set_history_switches;
+use super::thinking::{asks_to_keep_reasoning, probe, set_history_switches};
 use super::truncation::truncate;
 use crate::service::callable::partition_tools;
 use crate::service::{
@@ -173,7 +173,6 @@ pub(super) async fn check(
 ) -> Result<Target, ApiError> {
     check_ignored(app, &asked.ignored)?;
     check_history(prompt_field, asked)?;
-    keep_reasoning(app, asked);
     let (callable, _) = offered(&asked.prompts);
     tools::list_unenforced(asked.form.as_ref(), &callable, &mut asked.ignored).await;
     abridge(&mut asked.ignored);
@@ -182,12 +181,25 @@ pub(super) async fn check(
     if !asked.prompts.is_empty() {
         check_kind(app, &target, ModelKind::Text)?;
     }
+    keep_reasoning(app, &target, asked).await;
     Ok(target)
 }
 
-fn keep_reasoning(app: &App, asked: &mut ParsedRequest) {
-    if let Some(Prompt::Chat(chat)) = asked.prompts.first_mut() {
-        set_history_switches(chat, app.service.keeps_reasoning());
+/// Sets the chat's switches for earlier reasoning, and lists a request to keep it that the model's template ignores.
+async fn keep_reasoning(app: &App, target: &Target, asked: &mut ParsedRequest) {
+    let Some(Prompt::Chat(chat)) = asked.prompts.first_mut() else { return };
+    let is_requested = asks_to_keep_reasoning(chat);
+    set_history_switches(chat, app.service.keeps_reasoning());
+    if !is_requested {
+        return;
+    }
+    let [short, long] =
+        ["So.", "So, I will think about it first."].map(|reasoning| Prompt::Chat(probe(chat, reasoning)));
+    let count = |prompt| until_closing(app, app.service.count_pinned(&target.id, &target.pinned_id, prompt));
+    if let Ok(short_tokens) = count(short).await
+        && count(long).await.is_ok_and(|long_tokens| long_tokens == short_tokens)
+    {
+        asked.ignored.push(Entry::dropped_reasoning());
     }
 }
 
@@ -348,9 +360,9 @@ pub(super) async fn count(
 ) -> Result<Value, ApiError> {
     let Submission { mut asked, mut images, truncates, .. } = submission;
     check_history(dialect.prompt_field(), &asked)?;
-    keep_reasoning(app, &mut asked);
     let target = Target::find(app, asked.model.as_deref(), dialect.prompt_field()).await?;
     check_kind(app, &target, ModelKind::Text)?;
+    keep_reasoning(app, &target, &mut asked).await;
     images.limit(app, None, &mut asked, &mut turn).await;
     if truncates {
         truncate(app, &target, &mut asked, &images.files, &mut turn).await?;

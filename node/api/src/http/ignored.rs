@@ -69,6 +69,16 @@ impl Entry {
         Self::known(format!("the oldest {count} messages (they do not fit the context)"))
     }
 
+    /// A request to keep the reasoning of earlier turns, which the model's template cannot follow.
+    pub fn dropped_reasoning() -> Self {
+        Self::known("keeping earlier reasoning (the model's template has no switch for it)".into())
+    }
+
+    /// The model's call of the tool `name`, which the request does not allow for this `reason`.
+    pub fn dropped_call(name: &str, reason: &str) -> Self {
+        Self::known(format!("a call of `{}` ({reason})", shorten(name)))
+    }
+
     fn known(text: String) -> Self {
         Self { kind: Kind::Known, text }
     }

@@ -3,8 +3,8 @@
 //! Invariant: each setting is applied or listed in `coel.ignored`. If two disagree, the one that is read first applies,
 //! and `chat_template_kwargs` overrides all others.
 
-use coel_model::text::chat::{Conversation, Message};
-use serde_json::{Map, Value};
+use coel_model::text::chat::{Conversation, Message, ToolCall};
+use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::fields::{Fields, mistyped, whole};
@@ -177,12 +177,51 @@ fn keeps_history(variables: &Map<String, Value>) -> Option<bool> {
     HISTORY_SWITCHES.into_iter().find_map(|(name, keeping)| Some(variables.get(name)?.as_bool()? == keeping))
 }
 
+/// The number of messages before the user's last one.
+fn earlier_count(messages: &[Message]) -> usize {
+    messages.iter().rposition(|message| message.role == "user").unwrap_or(0)
+}
+
+/// Whether the request itself asks to keep the reasoning of earlier turns, and has any.
+pub(super) fn asks_to_keep_reasoning(chat: &Conversation) -> bool {
+    keeps_history(&chat.variables) == Some(true)
+        && chat.messages[..earlier_count(&chat.messages)].iter().any(|message| message.reasoning.is_some())
+}
+
+/// A short chat with the settings of `chat`, whose first turn has this `reasoning`. If that does not change the length
+/// of its prompt, the template drops it.
+pub(super) fn probe(chat: &Conversation, reasoning: &str) -> Conversation {
+    let reply = |text| Message { reasoning: Some(reasoning.into()), ..Message::new("assistant", text) };
+    let mut messages = vec![Message::user("Hi")];
+    let mut tools = Vec::new();
+    // Some templates keep reasoning only in turns that call tools.
+    if !chat.tools.is_empty() {
+        let parameters = json!({ "type": "object", "properties": {} });
+        tools.push(json!({ "type": "function", "function": { "name": "now", "parameters": parameters } }));
+        let call = ToolCall { id: "call00000".into(), name: "now".into(), arguments: json!({}) };
+        let result = Message { call_id: Some(call.id.clone()), ..Message::new("tool", "Noon") };
+        messages.extend([Message { calls: vec![call], ..reply("") }, result]);
+    }
+    messages.extend([reply("Hello"), Message::user("Go on")]);
+    let is_setting = |name: &str| {
+        [EFFORT, "chat_template"].contains(&name)
+            || SWITCHES.contains(&name)
+            || HISTORY_SWITCHES.iter().any(|(switch, _)| *switch == name)
+    };
+    let settings = chat.variables.iter().filter(|(name, _)| is_setting(name));
+    Conversation { messages, tools, variables: settings.map(|(name, value)| (name.clone(), value.clone())).collect() }
+}
+
 /// Sets every template's switch for earlier reasoning as the request asks. If it does not say, a chat with tools keeps
 /// its reasoning on a node that `keeps_by_default`: otherwise each message of the user would change the prompt from the
-/// start of the last task on.
+/// start of the last task on. Reasoning that is to be dropped is removed here, since a template may lack the switch.
 pub fn set_history_switches(chat: &mut Conversation, keeps_by_default: bool) {
     let by_default = (keeps_by_default && !chat.tools.is_empty()).then_some(true);
     let Some(keeps) = keeps_history(&chat.variables).or(by_default) else { return };
+    if !keeps {
+        let earlier = earlier_count(&chat.messages);
+        chat.messages[..earlier].iter_mut().for_each(|message| message.reasoning = None);
+    }
     for (name, keeping) in HISTORY_SWITCHES {
         if chat.variables.get(name).is_none_or(Value::is_null) {
             chat.variables.insert(name.into(), (keeps == keeping).into());

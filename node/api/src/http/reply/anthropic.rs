@@ -31,7 +31,7 @@ pub struct Message {
 impl Message {
     /// `entropy` makes ids unique.
     pub fn new(model: &str, entropy: u128, callable: Callable, ignored: Vec<String>) -> Self {
-        let answer = Answer::new(Some(callable), entropy as u64);
+        let answer = Answer::new(Some(callable), entropy as u64).with_object_arguments();
         Self {
             id: format!("msg_{entropy:032x}"),
             model: model.to_owned(),
@@ -99,8 +99,9 @@ impl Message {
             "stop_sequence": self.stop_sequence,
             "usage": self.usage(),
         });
-        if !self.ignored.is_empty() {
-            message["coel"] = json!({ "ignored": self.ignored });
+        let ignored = self.answer.ignored(&self.ignored);
+        if !ignored.is_empty() {
+            message["coel"] = json!({ "ignored": ignored });
         }
         message
     }
@@ -206,8 +207,11 @@ impl Reply for Message {
 
     fn closing(&mut self) -> Vec<Chunk> {
         let delta = json!({ "stop_reason": self.stop_reason(), "stop_sequence": self.stop_sequence });
-        let end = event("message_delta", json!({ "delta": delta, "usage": self.usage() }));
-        vec![end, event("message_stop", json!({}))]
+        let mut end = json!({ "delta": delta, "usage": self.usage() });
+        if !self.answer.dropped.is_empty() {
+            end["coel"] = json!({ "ignored": self.answer.ignored(&self.ignored) });
+        }
+        vec![event("message_delta", end), event("message_stop", json!({}))]
     }
 
     fn fault(&self, error: &ApiError) -> Chunk {

@@ -26,6 +26,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::error::ApiError;
+use super::ignored::Entry;
 use crate::service::{AdapterUsage, PromptUsage, RouteUsage, ScoredToken, Usage};
 use reasoning::ReasoningCount;
 
@@ -33,6 +34,9 @@ pub(super) use anthropic::Message;
 pub(super) use ollama::{Clock, Ollama, OllamaShape};
 pub(super) use openai::{Choices, Completion, ReplyOptions, Shape, TokenBytes};
 pub(super) use responses::Response;
+
+/// Maximum number of a completion's dropped calls that `coel.ignored` lists.
+const DROPPED_LISTED_MAX: usize = 16;
 
 /// One server-sent event, or one line of a stream of JSON lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -177,6 +181,8 @@ struct Answer {
     withheld: HashSet<String>,
     /// Whether the latest call was dropped for either reason, so that its arguments are dropped too.
     has_dropped_call: bool,
+    /// The entries of `coel.ignored` for the dropped calls.
+    dropped: Vec<String>,
     reasoning: ReasoningCount,
 }
 
@@ -205,8 +211,22 @@ impl Answer {
             calls_max,
             withheld,
             has_dropped_call: false,
+            dropped: Vec::new(),
             reasoning,
         }
+    }
+
+    /// For a dialect in which the arguments of a call can only be an object.
+    fn with_object_arguments(mut self) -> Self {
+        if let Some(parser) = &mut self.parser {
+            parser.require_objects();
+        }
+        self
+    }
+
+    /// The request's entries of `coel.ignored`, followed by the completion's.
+    fn ignored(&self, of_request: &[String]) -> Vec<String> {
+        [of_request, &self.dropped].concat()
     }
 
     /// From now on, streams calls while they are generated.
@@ -247,7 +267,7 @@ impl Answer {
     /// The content that a parsed part adds; `None` if it is dropped.
     fn delta_for(&mut self, part: Part) -> Option<Block> {
         if let Part::Call { name, .. } | Part::Begun(name) = &part {
-            self.has_dropped_call = self.withheld.contains(name) || self.calls().count() >= self.calls_max;
+            self.has_dropped_call = self.drops_call(name);
         }
         match part {
             Part::Call { .. } | Part::Begun(_) | Part::Arguments(_) if self.has_dropped_call => None,
@@ -260,6 +280,21 @@ impl Answer {
                 Some(Block::Call(Call { id: call.id.clone(), name: call.name.clone(), arguments }))
             }
         }
+    }
+
+    /// Whether the request forbids the next call, which is of the tool `name`. If so, lists it.
+    fn drops_call(&mut self, name: &str) -> bool {
+        let reason = if self.calls_max == 0 || self.withheld.contains(name) {
+            "`tool_choice` does not allow it"
+        } else if self.calls().count() >= self.calls_max {
+            "only one call is allowed"
+        } else {
+            return false;
+        };
+        if self.dropped.len() < DROPPED_LISTED_MAX {
+            self.dropped.push(Entry::dropped_call(name, reason).text().to_owned());
+        }
+        true
     }
 
     /// Extends the last block if `delta` continues it, and otherwise begins a new block.

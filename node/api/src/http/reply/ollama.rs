@@ -124,7 +124,7 @@ impl Ollama {
         Self {
             shape,
             model: model.to_owned(),
-            answer: Answer::new(callable, entropy),
+            answer: Answer::new(callable, entropy).with_object_arguments(),
             spell,
             logprobs: Vec::new(),
             usage: Usage::default(),

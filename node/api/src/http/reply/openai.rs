@@ -131,7 +131,8 @@ impl Completion {
     }
 
     fn remarks(&self) -> Option<Remarks> {
-        let ignored = self.reply_options.ignored.clone();
+        let dropped = self.answers.iter().flat_map(|answer| &answer.dropped);
+        let ignored: Vec<_> = self.reply_options.ignored.iter().chain(dropped).cloned().collect();
         (!ignored.is_empty()).then_some(Remarks { ignored, prefill: None })
     }
 
@@ -308,7 +309,8 @@ impl Reply for Completion {
                 Shape::Chat => Content::Delta(Delta::default()),
                 Shape::Text => Content::Text(String::new()),
             };
-            chunks.push(self.chunk(index, content, None, finish_reason));
+            let coel = if self.answers[index].dropped.is_empty() { None } else { self.remarks() };
+            chunks.push(Envelope { coel, ..self.chunk(index, content, None, finish_reason) });
         }
         chunks.iter().map(|chunk| Chunk::new(None, chunk)).collect()
     }

@@ -109,8 +109,9 @@ impl Response {
         });
         if let Value::Object(fields) = &mut response {
             fields.extend(self.repeated.clone());
-            if !self.ignored.is_empty() {
-                fields.insert("coel".into(), json!({ "ignored": self.ignored }));
+            let ignored = self.answer.ignored(&self.ignored);
+            if !ignored.is_empty() {
+                fields.insert("coel".into(), json!({ "ignored": ignored }));
             }
         }
         response

@@ -40,7 +40,7 @@ use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use coel_model::internal::ChatImages;
 use coel_model::nn::rounding::{WireMode, WirePrecision};
-use coel_model::text::chat::Conversation;
+use coel_model::text::chat::{ChatTemplate, Conversation};
 use coel_model::text::grammar::Form;
 use coel_model::text::sampling::Logprobs;
 use coel_model::text::sequence::{Emitted, FinishReason};
@@ -100,6 +100,8 @@ struct Script {
     details: Option<ModelDetails>,
     max_model_len: Option<usize>,
     keeps_reasoning: bool,
+    /// With a template, each byte of a chat's prompt counts as a token. Otherwise each message does.
+    template: Option<ChatTemplate>,
     /// Counting a chat with more messages fails, as rendering it would.
     messages_max: usize,
     /// The number of messages in the longest chat that it was asked to count.
@@ -143,6 +145,7 @@ impl Default for Script {
             details: None,
             max_model_len: None,
             keeps_reasoning: true,
+            template: None,
             messages_max: usize::MAX,
             counted_max: AtomicUsize::new(0),
             unloaded: watch::Sender::default(),
@@ -304,6 +307,9 @@ impl Service for Script {
 
     fn count(&self, _: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {
         let Prompt::Chat(chat) = prompt else { panic!("{prompt:?}") };
+        if let Some(template) = &self.template {
+            return std::future::ready(Ok(template.render(&chat, true).unwrap().len())).boxed();
+        }
         let messages = chat.messages.len();
         self.counted_max.fetch_max(messages, Ordering::Relaxed);
         let failure = ServiceError::Invalid { param: Some("messages"), message: "the template ran out of fuel".into() };

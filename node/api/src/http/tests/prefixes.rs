@@ -1,6 +1,5 @@
 //! A conversation that only grows keeps its prefix: in every API, with every kind of template, and when it is truncated.
 
-use coel_model::text::chat::ChatTemplate;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -127,7 +126,8 @@ async fn the_request_overrides_the_nodes_default_for_earlier_reasoning() {
         |keep: Value| json!({"context_management": {"edits": [{"type": "clear_thinking_20251015", "keep": keep}]}});
     let template = templates().remove(0);
     for keeps_reasoning in [true, false] {
-        let direct = Direct::strict(Script { keeps_reasoning, ..Script::default() });
+        let direct =
+            Direct::strict(Script { keeps_reasoning, template: Some(templates().remove(0)), ..Script::default() });
         let by_default = if keeps_reasoning { 4 } else { 0 };
         let mut cases = vec![
             (CHAT, json!({"thinking": {"type": "enabled", "clear_thinking": true}}), 0),
@@ -154,6 +154,44 @@ async fn the_request_overrides_the_nodes_default_for_earlier_reasoning() {
 }
 
 #[tokio::test]
+async fn a_template_without_a_switch_drops_reasoning_on_request_and_reports_that_it_cannot_keep_it() {
+    let template = |condition: &str| {
+        let source = format!(
+            "{{{{ tools }}}}{{% for m in messages %}}{{{{ m.reasoning_content if {condition} }}}}{{{{ m.content }}}}\
+             {{{{ m.tool_calls }}}}{{% endfor %}}"
+        );
+        ChatTemplate::from_files(Some(source.as_bytes()), None).unwrap()
+    };
+    let entry = json!(["keeping earlier reasoning (the model's template has no switch for it)"]);
+    for path in APIS {
+        let body = |keeps| merge(request(path, &[Step::Turn, Step::Call]), json!({"preserve_thinking": keeps}));
+        for (condition, when_kept) in [("true", &Value::Null), ("false", &entry)] {
+            let direct = Direct::strict(Script { template: Some(template(condition)), ..Script::default() });
+            for (keeps, ignored) in [(Some(true), when_kept), (Some(false), &Value::Null), (None, &Value::Null)] {
+                assert_eq!(&direct.reply(path, &body(keeps)).await["coel"]["ignored"], ignored, "{path} {keeps:?}");
+                let prompt = template("true").render(&direct.conversation(), true).unwrap();
+                assert_eq!(prompt.contains("Thought 0"), keeps != Some(false), "{path}: {prompt}");
+                assert!(prompt.contains("Thought 1"), "{path}: {prompt}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn arguments_that_a_dialect_cannot_carry_void_the_call() {
+    let end = Event::Finished { reason: FinishReason::Stop, usage: usage() };
+    let call = r#"<tool_call>{"name": "read", "arguments": "a.txt"}</tool_call>"#;
+    let direct = Direct::new(Script::saying(vec![step(0, call, None), end]));
+    for path in APIS {
+        for stream in [false, true] {
+            let (_, reply) = direct.post(path, merge(request(path, &[]), json!({"stream": stream}))).await;
+            let expected = if [MESSAGES, OLLAMA].contains(&path) { "call was malformed" } else { "a.txt" };
+            assert!(reply.contains(expected), "{reply}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_call_that_tool_choice_forbids_does_not_reach_the_client() {
     let call = |name| format!(r#"<tool_call>{{"name": "{name}", "arguments": {{"of": "{name}"}}}}</tool_call>"#);
     let text = ["So.", &call("write"), &call("read")].concat();
@@ -169,6 +207,9 @@ async fn a_call_that_tool_choice_forbids_does_not_reach_the_client() {
                 let body = merge(request(path, &[]), json!({"tool_choice": choice, "stream": stream}));
                 let reply = direct.post(path, body).await.1.replace('\\', "");
                 let calls = ["read", "write"].map(|name| reply.contains(&format!(r#""of":"{name}""#)));
+                let listed =
+                    ["read", "write"].map(|name| reply.contains(&format!("a call of `{name}` (`tool_choice`")));
+                assert_eq!(listed, [!may_read, true], "{reply}");
                 assert!(
                     calls == [may_read, false] && reply.contains("So.") && !reply.contains("<tool_call>"),
                     "{reply}"

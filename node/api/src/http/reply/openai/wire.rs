@@ -64,7 +64,8 @@ pub struct Envelope {
     pub coel: Option<Remarks>,
 }
 
-/// The `coel` field, in the reply, in the first chunk of a stream, or in a heartbeat.
+/// The `coel` field, in the reply, in a stream's first chunk, in a heartbeat, or at the end of a completion that had a
+/// call dropped.
 #[derive(Debug, Clone, Serialize)]
 pub struct Remarks {
     /// Fields of the request that were not applied.
