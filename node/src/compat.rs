@@ -2,13 +2,19 @@
 
 #![allow(deprecated)]
 
+pub(crate) mod caller;
 pub(crate) mod generator;
+pub(crate) mod hosting;
 pub(crate) mod in_config;
 pub(crate) mod in_weights;
 pub(crate) mod inventory;
+mod limited;
+pub(crate) mod measurements;
 mod methods;
+pub(crate) mod readiness;
 pub(crate) mod reports;
 pub(crate) mod requests;
+mod served;
 pub(crate) mod status;
 pub(crate) mod tasks;
 pub(crate) mod views;

@@ -21,20 +21,27 @@ pub use crate::state::attachments::Provenance;
 pub use crate::state::encoders::EncoderEntry;
 pub use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings, REPLICAS_MAX};
 pub use crate::state::mirrors::Mirror;
+pub use crate::state::model_snapshot::ModelSnapshot;
 pub use crate::state::tombstones::Tombstone;
 
+use crate::ids::ModelId;
 use crate::log::{Log, Shown};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The replicated state, or one model's part of it if `log` is scoped to a model. Parts are published before the whole.
+/// The replicated state.
 pub fn mesh_state(log: &Log) -> watch::Receiver<Arc<MeshState>> {
-    log.published().part(log.model())
+    log.published().watch()
 }
 
 /// Like [`mesh_state`], but yields the local fork instead while one is set with [`show_fork`].
 pub fn shown_state(log: &Log) -> watch::Receiver<Arc<MeshState>> {
-    log.published().view::<Shown>(None).part(log.model())
+    log.published().view::<Shown>(None).subscribe().watch()
+}
+
+/// Like [`shown_state`], but the reader is woken only by changes to `model`, the members or the mesh's settings.
+pub fn shown_state_for(log: &Log, model: ModelId) -> watch::Receiver<Arc<MeshState>> {
+    log.published().view::<Shown>(None).subscribe().watch_model(model)
 }
 
 /// Makes [`shown_state`] yield `fork`, a local copy of the state, or the replicated state again if `fork` is `None`.

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coel_store::internal::gather;
-use coel_store::{ExpertId, Extensions, NodeId, Precision, State};
+use coel_store::{ExpertId, NodeId, Precision, State};
 
 use crate::dispatch::LayerReplicas;
 
@@ -18,7 +17,7 @@ impl LayerReplicas {
         held: &BTreeMap<ExpertId, Precision>,
         live: BTreeMap<NodeId, Option<Duration>>,
     ) -> Self {
-        Self::from_state(home, layer, experts, &gather(state, &Extensions::default()), held, live)
+        Self::from_placement(home, layer, experts, state.placement.as_ref(), held, live)
     }
 }
 

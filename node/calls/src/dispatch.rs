@@ -20,8 +20,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use coel_store::internal::MeshState;
-use coel_store::{ExpertId, NodeId, NodeLabels, Precision};
+use coel_store::{ExpertId, NodeId, NodeLabels, Placement, Precision};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
@@ -63,11 +62,11 @@ pub struct LayerReplicas {
 
 impl LayerReplicas {
     /// The replicas of `experts`: from the committed placement for peers, and from `held` for this node.
-    pub(crate) fn from_state(
+    pub(crate) fn from_placement(
         home: NodeId,
         layer: u16,
         experts: impl IntoIterator<Item = u16>,
-        state: &MeshState,
+        placement: Option<&Placement>,
         held: &BTreeMap<ExpertId, Precision>,
         live: BTreeMap<NodeId, Option<Duration>>,
     ) -> Self {
@@ -75,8 +74,7 @@ impl LayerReplicas {
         let mut loading = BTreeMap::new();
         for index in experts {
             let expert = ExpertId { layer, index };
-            let placed =
-                || state.placement().into_iter().filter_map(|placement| placement.replicas.get(&expert)).flatten();
+            let placed = || placement.into_iter().filter_map(|placement| placement.replicas.get(&expert)).flatten();
             let mut ready: BTreeMap<_, _> = placed()
                 .filter(|(node, _)| **node != home)
                 .filter_map(|(&node, replica)| Some((node, replica.ready?)))

@@ -14,7 +14,7 @@ pub use crate::budget::trunk_sources::best_trunk;
 pub use crate::cost::device::gpu_share;
 pub use crate::cost::timed::{RecentTimes, pass_rows};
 pub use crate::experts::loss::LossShares;
-pub use crate::facts::inputs::PlanFacts;
+pub use crate::facts::inputs::{MembershipFacts, PlanFacts};
 pub use crate::facts::sources::Sources;
 pub use crate::facts::trunks::trunk_fits;
 pub use crate::leader::SLOWED_BELOW;
@@ -37,7 +37,7 @@ pub mod encoders {
 }
 
 use coel_common::trace::RouteTrace;
-use coel_store::internal::MeshState;
+use coel_store::internal::ModelSnapshot;
 
 use crate::RoutingBase;
 use crate::budget::{Limits, ModelSizes};
@@ -66,6 +66,6 @@ pub fn context_target(sizes: &ModelSizes, limits: &Limits, floor: usize) -> usiz
     sizes.context_in(limits.fixed_budget().1, limits.kv, floor).max(limits.kv_tokens)
 }
 
-pub fn routing_base(state: &MeshState) -> Option<RoutingBase> {
-    Some(RoutingBase::of(state.default?, state.default_record()))
+pub fn routing_base(state: &ModelSnapshot) -> Option<RoutingBase> {
+    Some(RoutingBase::of(state.registered_id()?, state.record()))
 }

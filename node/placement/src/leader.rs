@@ -33,7 +33,7 @@ use self::steady_disks::SteadyDisks;
 use self::target::Target;
 use self::unavailable::{Unavailable, unavailable};
 use crate::cost::report::HomeReport;
-use crate::facts::inputs::PlanFacts;
+use crate::facts::inputs::{MembershipFacts, PlanFacts};
 use crate::facts::since::Since;
 
 /// A voter that is down this long is replaced by a learner, if there is one.
@@ -146,7 +146,7 @@ struct Idle {
 impl Idle {
     /// Whether `facts` have the same log state, offers and reporting homes. The reports' contents are not compared.
     fn is_for(&self, facts: &PlanFacts) -> bool {
-        Arc::ptr_eq(&self.facts.state, &facts.state)
+        Arc::ptr_eq(&self.facts.state.whole, &facts.state.whole)
             && self.facts.has_same_offers(facts)
             && self.facts.reports.keys().eq(facts.reports.keys())
     }
@@ -169,7 +169,7 @@ impl Leader {
     pub fn decide(&mut self, facts: &PlanFacts, now: Instant) -> Decisions {
         let steady = self.disks.apply(facts, now);
         let facts: &PlanFacts = &steady;
-        let membership = self.decide_membership(facts, now);
+        let membership = self.decide_membership(&facts.membership(), now);
         self.mute_since.update(&facts.mute(), now);
         let mut decisions = Decisions::default();
         let mut report = LeaderReport::default();
@@ -237,7 +237,7 @@ impl Leader {
         if decisions.effects.is_empty() && decisions.update.is_none() {
             decisions.update = considered;
         }
-        let has_deadline = facts.state.default_record().deployment.pending.is_some() || self.staging.has_deadline();
+        let has_deadline = facts.state.record().deployment.pending.is_some() || self.staging.has_deadline();
         let is_idle = decisions.effects.is_empty() && decisions.update.is_none() && !has_deadline;
         self.idle = is_idle.then_some(inputs);
         decisions
@@ -257,7 +257,7 @@ impl Leader {
         if !self.idle.as_ref().is_some_and(|idle| idle.is_for(facts)) {
             return false;
         }
-        self.decide_membership(facts, now);
+        self.decide_membership(&facts.membership(), now);
         self.mute_since.update(&facts.mute(), now);
         let (_, inputs) = self.observe(facts, now);
         self.idle == Some(inputs)
@@ -296,19 +296,19 @@ impl Leader {
     /// Returns only the model-independent effects: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With several
     /// models, one `Leader` handles these, and each loaded model has another for its placement.
     #[doc(hidden)]
-    pub fn decide_membership(&mut self, facts: &PlanFacts, now: Instant) -> Vec<Effect> {
+    pub fn decide_membership(&mut self, facts: &MembershipFacts, now: Instant) -> Vec<Effect> {
         let incompatible = &facts.incompatible;
-        self.up_since.update(&facts.up(), now);
-        self.down_since.update(&(&facts.down() - incompatible), now);
+        self.up_since.update(&facts.up, now);
+        self.down_since.update(&(&facts.down - incompatible), now);
         let unconfirmed: BTreeSet<NodeId> =
             facts.state.members.iter().filter(|(_, member)| member.awaited).map(|(&node, _)| node).collect();
-        let not_seen = &unconfirmed - &facts.up();
+        let not_seen = &unconfirmed - &facts.up;
         self.unseen_since.update(&(&not_seen - incompatible), now);
-        if !facts.leads() {
+        if !facts.leads {
             return Vec::new();
         }
         let voters = Effect::ReconcileVoters(Presence {
-            up: facts.up(),
+            up: facts.up.clone(),
             // A member that has not confirmed its join may be admitted again under the same id, so it gets no vote yet.
             steady: &self.up_since.longer_than(STEADY_AFTER, now) - &unconfirmed,
             lost: self.down_since.longer_than(DEMOTE_AFTER, now),

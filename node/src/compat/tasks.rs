@@ -2,12 +2,11 @@
 //! released names.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use crate::config::{Flags, Priority};
 use coel_gossip::Incoming;
 use coel_transfer::uploads::Uploads;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
@@ -16,20 +15,20 @@ use crate::control::commands::CommandHandles;
 use crate::control::dispatch::converse_with;
 use crate::control::weights::pushing;
 use crate::deployment::experts::host::{self, Hosts};
-use crate::deployment::hosting::broker::Broker;
-use crate::deployment::hosting::budget::Request;
-use crate::deployment::hosting::{HostingHandles, Loaded, Settings, keep, run_until};
+use crate::deployment::experts::wait::{ExpertWait, for_hosts};
+use crate::deployment::hosting::{Loaded, claims};
 use crate::mesh::MeshView;
 use crate::mesh::membership::exclusion;
 use crate::mesh::planning::leader;
-use crate::mesh::planning::reports::{self, OwnMeasurements};
 use crate::monitor::dashboard::stats::{self, OwnStats};
 use crate::placement::LeaderReport;
 
 /// Runs the leader's tasks for a single-model mesh whenever this node leads, until the node stops. The leader's reports
 /// are published on `report`.
 pub async fn lead(view: MeshView, report: Arc<watch::Sender<LeaderReport>>) {
-    tokio::join!(leader::run_membership(view.clone()), leader::run_model(&view, &report));
+    let report = &report;
+    let place = view.follow_served(|view| async move { leader::run_model(&view, report).await });
+    tokio::join!(leader::run_membership(view.clone()), place);
 }
 
 /// Handles one control connection.
@@ -59,38 +58,6 @@ pub async fn serve_experts(incoming: Incoming, handles: HostHandles) {
     host::serve_models(incoming, Hosts { find: Arc::new(move |_| Some(loaded.clone())), metrics, uploads }).await;
 }
 
-/// Loads and unloads weights to follow the placement, until the node stops.
-pub async fn host_model(node: HostingHandles) {
-    let limits = node.limits;
-    let device = node.device;
-    let priority = if node.low_priority { Priority::Low } else { Priority::Normal };
-    let engine = Flags { priority: Some(priority), ..Flags::default() }.engine();
-    let executor = engine.executor;
-    let request =
-        Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: false, devices: 1 };
-    let source = node.remote_experts.clone();
-    let settings = Settings {
-        request,
-        engine,
-        devices: vec![device],
-        split: None,
-        source_for: Box::new(move |_| source.clone()),
-        loads_mtp: false,
-        broker: Broker::new(vec![limits]),
-        caches: None,
-    };
-    tokio::select! {
-        biased;
-        () = keep(node.clone(), request, vec![device], settings.broker.clone()) => {}
-        () = run_until(node, settings, CancellationToken::new()) => {}
-    }
-}
-
-/// Serves this home's measurements to members, until the swarm stops.
-pub async fn serve_reports(incoming: Incoming, own: OwnMeasurements) {
-    reports::serve_models(incoming, move |_| own.clone()).await;
-}
-
 /// Periodically checks whether this node has been excluded from the mesh, until the node stops.
 pub async fn follow_exclusion(view: MeshView, lifecycle: Lifecycle) {
     exclusion::follow_and_mark(view, lifecycle, None).await;
@@ -99,4 +66,23 @@ pub async fn follow_exclusion(view: MeshView, lifecycle: Lifecycle) {
 /// Serves this node's stats to members, until the swarm stops.
 pub async fn serve_stats(incoming: Incoming, own: OwnStats) {
     stats::serve_from(incoming, move |_| own.clone()).await;
+}
+
+/// Reports the loaded weights to the log until the node stops.
+pub async fn follow_claims(view: MeshView, loaded: Loaded) {
+    view.follow_served(|view| claims::report(view, loaded.clone())).await;
+}
+
+/// Waits until a call to these experts of a layer can be retried.
+///
+/// # Errors
+/// The request's total waiting time, once it reaches [`WAIT_MAX`](coel_calls::wait::WAIT_MAX).
+pub async fn wait_for_hosts(
+    waits: &mut ExpertWait,
+    view: &MeshView,
+    loaded: &Loaded,
+    layer: u16,
+    experts: Vec<u16>,
+) -> Result<(), Duration> {
+    for_hosts(waits, &view.served(), loaded, layer, experts).await
 }

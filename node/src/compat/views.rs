@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coel_placement::internal::PlanFacts;
-use coel_store::internal::{MeshState, gather};
+use coel_store::internal::{MeshState, ModelSnapshot, gather};
 use coel_store::{Command, ExpertId, Extensions, MeshId, ModelId, NodeId, Peer, Slice, State};
 use coel_transfer::sources::BlobSource;
 
@@ -21,6 +21,16 @@ pub(crate) fn convert(state: &State) -> MeshState {
     gather(state, &Extensions::default())
 }
 
+/// The state for the model that its placement belongs to.
+fn of_placed_model(state: &State) -> ModelSnapshot {
+    let mut whole = convert(state);
+    let model = state.placement.as_ref().map(|placement| placement.model).unwrap_or_default();
+    // A released state may have a placement without a registration.
+    let record = whole.default_record().clone();
+    whole.models.entry(model).or_insert_with(|| Arc::new(record));
+    ModelSnapshot::new(model, Arc::new(whole))
+}
+
 impl MeshView {
     /// The replicated state as this node has applied it.
     pub fn state(&self) -> Arc<State> {
@@ -34,7 +44,7 @@ impl MeshView {
 
     /// This node's current view of the mesh, as planner input.
     pub fn facts(&self) -> MeshFacts {
-        let PlanFacts { node, leader, members, model, reports, .. } = self.plan_facts();
+        let PlanFacts { node, leader, members, model, reports, .. } = self.served().plan_facts();
         MeshFacts { node, leader, state: self.state(), members, model, reports }
     }
 
@@ -115,5 +125,5 @@ pub fn assigned(state: &State, model: ModelId, node: NodeId) -> Option<HeldExper
 /// The log command that corrects the record of which experts `node` holds, if that differs from `held`. Experts that
 /// are no longer held are withdrawn first, so that no calls are sent for them.
 pub fn correction(state: &State, node: NodeId, held: &HeldExperts, serving: Option<ModelId>) -> Option<Command> {
-    correction_with(&convert(state), node, held, serving, true)
+    correction_with(&of_placed_model(state), node, held, serving, true)
 }

@@ -73,10 +73,9 @@ impl CommandHandles {
     /// The same handles for one model.
     pub(crate) fn scoped(&self, deployment: &Deployment) -> Self {
         Self {
-            view: deployment.view.clone(),
-            measurements: deployment.measurements(),
+            view: deployment.limited_view(),
+            measurements: deployment.limited_measurements(),
             status: self.status.scoped(deployment),
-            importer: Importer { offer: deployment.offer.clone(), ..self.importer.clone() },
             ..self.clone()
         }
     }
@@ -351,7 +350,7 @@ pub(super) async fn precision(view: &MeshView, bounds: Bounds, preference: Prefe
     check_quorum(view)?;
     settings::check_has_experts(view, settings::DENSE_PRECISION)?;
     settings::check_not_frozen(view, bounds, preference)?;
-    if let Some(model) = view.plan_facts().model {
+    if let Some(model) = view.served().plan_facts().model {
         model.sizes.check_expert_bounds(bounds)?;
     }
     // An unloaded model has no memory share, and the share of one among several can change. In both cases, check
@@ -360,7 +359,7 @@ pub(super) async fn precision(view: &MeshView, bounds: Bounds, preference: Prefe
         Some(model) if resident(view).is_none_or(|resident| resident.shares.is_some()) => {
             once_known(view, || view.model_inputs().can_hold(model, bounds).map_err(unplaceable)).await?
         }
-        _ => once_known(view, || view.plan_facts().can_hold(bounds)).await?,
+        _ => once_known(view, || view.served().plan_facts().can_hold(bounds)).await?,
     }
     propose(view, Command::Precisions { bounds, preference }).await
 }

@@ -47,7 +47,7 @@ pub(crate) struct Holder {
 
 impl Description {
     pub(super) fn of(id: ModelId, deployment: &Deployment) -> Self {
-        let state = deployment.view.unscoped().mesh();
+        let state = deployment.view.mesh();
         let summary = deployment.summary();
         let meta = deployment.view.model_meta(id);
         let of_embedder = deployment.encoders.details(id);
@@ -63,7 +63,7 @@ impl Description {
             family: details.as_ref().map(|details| details.family.clone()),
             parameters: details.as_ref().map(|details| details.parameters),
             weight_type: summary.source_type.clone().or_else(|| Some(details.as_ref()?.weight_type.clone())),
-            context_tokens: embedder_tokens.or_else(|| deployment.requests.max_model_len(&summary.id)),
+            context_tokens: embedder_tokens.or_else(|| deployment.requests.max_model_len()),
             context_limit: details.as_ref().map(|details| details.context_tokens),
             capabilities: abilities.into_iter().map(Into::into).collect(),
             custom_template: state.record(id).details.files.get(USER_TEMPLATE).is_some_and(|text| !text.is_empty()),

@@ -110,7 +110,7 @@ impl Target {
             self.node.view.until_joined().await;
         }
         // Another member may just have registered the model.
-        if self.deployments.as_ref().is_some_and(|all| all.find(self.asked.as_deref()).is_err()) {
+        if self.deployments.as_ref().is_some_and(|all| all.find_or_default(self.asked.as_deref()).is_err()) {
             self.node.view.until_level_with_peers().await;
         }
     }
@@ -209,7 +209,7 @@ impl Target {
 
     fn status(&self) -> anyhow::Result<Value> {
         match &self.deployments {
-            Some(all) => json(&self.node.status.document(all, &all.find(self.asked.as_deref())?)),
+            Some(all) => json(&self.node.status.document(all, all.find_or_default(self.asked.as_deref())?.as_ref())),
             None => json(&self.node.status.document_of_one()),
         }
     }
@@ -227,10 +227,10 @@ impl Target {
     /// The handles for the chat model that the request names.
     fn chat_model(&self) -> anyhow::Result<CommandHandles> {
         let Some(deployments) = &self.deployments else { return Ok(self.node.clone()) };
-        let deployment = deployments.find(self.asked.as_deref())?;
-        if let Some(id) = deployment.model {
-            self.node.view.mesh().check_chat_model(id)?;
-        }
+        let Some(deployment) = deployments.find_or_default(self.asked.as_deref())? else {
+            return Ok(self.node.clone());
+        };
+        self.node.view.mesh().check_chat_model(deployment.model)?;
         Ok(self.node.scoped(&deployment))
     }
 

@@ -53,7 +53,7 @@ fn check_not_upgrading(view: &MeshView) -> anyhow::Result<()> {
 
 /// Refuses to leave while an offline member has missed a membership change and could reconnect only through this node.
 fn check_nobody_stranded(view: &MeshView) -> anyhow::Result<()> {
-    let stranded = stranded_by_leaving(view.log(), &view.plan_facts().up());
+    let stranded = stranded_by_leaving(view.log(), &view.served().plan_facts().up());
     if stranded.is_empty() {
         return Ok(());
     }
@@ -108,7 +108,7 @@ async fn check_can_be_spared(view: &MeshView, models: &[CommandHandles]) -> anyh
     for CommandHandles { view, .. } in models {
         check_not_upgrading(view)?;
         if resident(view).is_some_and(|resident| resident.shares.is_none()) {
-            once_known(view, || view.plan_facts().can_spare(node)).await?;
+            once_known(view, || view.served().plan_facts().can_spare(node)).await?;
         }
     }
     if models.iter().any(|model| resident(&model.view).is_some_and(|resident| resident.shares.is_some())) {

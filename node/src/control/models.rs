@@ -66,10 +66,8 @@ pub(super) struct ModelCommands<'a> {
 impl ModelCommands<'_> {
     fn find(&self) -> anyhow::Result<(ModelId, Deployment)> {
         let name = self.asked.context("the request names no model")?;
-        let deployment = self.deployments.find(Some(name))?;
-        let id = deployment
-            .model
-            .context("the mesh has no models; add one with `coel model pull` or `coel model import`")?;
+        let deployment = self.deployments.find(name)?;
+        let id = deployment.model;
         Ok((id, deployment))
     }
 
@@ -187,7 +185,7 @@ impl ModelCommands<'_> {
             run_blocking(move || blobs.purge(&manifests)).await?;
         }
         let labels = view.mesh().labels();
-        let new_default = Some(deployments.default()).filter(|next| was_default && next.model.is_some());
+        let new_default = deployments.default().filter(|_| was_default);
         Ok(Removed {
             id: id.to_string(),
             name,
@@ -250,7 +248,7 @@ async fn with_progress<T>(
             _ = period.tick() => {}
         }
         let model = deployment.summary();
-        let is_registered = deployment.model.is_some_and(|id| deployment.view.mesh().models.contains_key(&id));
+        let is_registered = deployment.view.snapshot().registered().is_some();
         let steps = deployment.view.work();
         let progress = Some((is_registered, model.state, model.bytes_held, WorkStatus::advance(&steps, &model.id)));
         if last_progress != progress {

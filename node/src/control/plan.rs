@@ -29,9 +29,10 @@ pub(super) async fn plan(node: &CommandHandles, Plan { trace, answers, split }: 
         if is_unloaded {
             return if_loaded_alone(&view, trace.as_ref(), answers, split);
         }
-        let facts = PlanFacts { reports, ..view.plan_facts() };
+        let facts = PlanFacts { reports, ..view.served().plan_facts() };
         let (proposal, mut pipeline) =
-            Proposal::plan(&view.for_planning(facts), trace.as_ref(), answers, split).map_err(anyhow::Error::msg)?;
+            Proposal::plan(&view.served().for_planning(facts), trace.as_ref(), answers, split)
+                .map_err(anyhow::Error::msg)?;
         let forecast = view.model().and_then(|model| view.model_inputs().paging_forecast_of(model));
         pipeline.missing_bytes = forecast.filter(|_| proposal.problem.is_none()).map(|it| it.missing_bytes);
         Ok((proposal, pipeline))
@@ -49,7 +50,7 @@ fn if_loaded_alone(
     split: Option<Split>,
 ) -> anyhow::Result<(Proposal, PipelinePlan)> {
     let inputs = view.model_inputs();
-    let facts = view.plan_facts();
+    let facts = view.served().plan_facts();
     let round_trips_us = view.round_trips_us();
     let model =
         facts.model.as_ref().context("this node does not have the model's manifest yet; try again in a moment")?;

@@ -66,7 +66,7 @@ pub(super) async fn set_context(view: &MeshView, tokens: u32) -> anyhow::Result<
 }
 
 fn current(view: &MeshView) -> MeshSettings {
-    let facts = view.plan_facts();
+    let facts = view.served().plan_facts();
     let state = view.mesh();
     let stores_only =
         |node| facts.members.get(node).and_then(|member| member.offer.as_ref()).is_some_and(|offer| offer.store_only);
@@ -91,7 +91,7 @@ async fn commit(view: &MeshView, update: Update, is_applied: impl Fn(&MeshState)
 
 /// Refuses an expert setting for a dense model, with `instead` as a hint.
 pub(super) fn check_has_experts(view: &MeshView, instead: &str) -> anyhow::Result<()> {
-    if view.plan_facts().model.is_some_and(|model| model.sizes.is_dense()) {
+    if view.served().plan_facts().model.is_some_and(|model| model.sizes.is_dense()) {
         bail!("this setting is for experts, and the model is dense: {instead}");
     }
     Ok(())

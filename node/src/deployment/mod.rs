@@ -1,6 +1,6 @@
 //! This node's part in serving models: the weights it hosts, its stages, its expert calls and its requests.
 //!
-//! Each registered model has a [`Deployment`], whose view of the mesh shows only that model. [`Deployments`] holds all
+//! Each registered model has a [`Deployment`], which reads the mesh through a [`ModelView`]. [`Deployments`] holds all
 //! of them. All state of the serving path is reached through these handles, and none of it is global. Status and the
 //! dashboard read that state, but this module does not depend on them.
 
@@ -30,17 +30,17 @@ use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::ModelRegistry;
 use crate::config::{Limits, NodeConfig};
-use crate::mesh::planning::reports::{OwnMeasurements, OwnTraffic};
-use crate::mesh::{MeshView, OwnOffer};
+use crate::mesh::planning::reports::{ModelMeasurements, OwnTraffic};
+use crate::mesh::{MeshView, ModelOffer, ModelView};
 use encoders::Encoders;
-use experts::caller::{Caller, CallerHandles};
+use experts::caller::{ModelCaller, ModelCallerHandles};
 use gate::OwnGate;
 use generation::{AnswerGate, RequestHandles, Requests};
 pub(crate) use hosting::adapters;
-use hosting::{Broker, HostingHandles, Loaded, PartStore};
+use hosting::{Broker, Loaded, ModelHosting, PartStore};
 pub(crate) use models::{Admitter, Deployments, Hold, Supervisor};
 pub use models::{ModelShare, ModelState, ModelSummary};
-use readiness::ReadinessView;
+use readiness::ModelReadiness;
 use stages::{StageHandles, Stages};
 
 /// The parts of a node that a deployment uses but does not own.
@@ -51,7 +51,6 @@ pub(crate) struct DeploymentHandles {
     /// Divides the node's memory among the models.
     pub broker: Broker,
     pub encoders: Encoders,
-    /// Not scoped to a model.
     pub view: MeshView,
     pub registry: ModelRegistry,
     pub blobs: Arc<Blobs>,
@@ -70,14 +69,12 @@ pub(crate) struct DeploymentHandles {
 /// The serving path of one model on this node, whether or not it is loaded. Cloning is cheap.
 #[derive(Clone)]
 pub(crate) struct Deployment {
-    /// `None` for the placeholder of a mesh without models.
-    pub model: Option<ModelId>,
-    /// Shows only this model.
-    pub view: MeshView,
-    pub offer: OwnOffer,
+    pub model: ModelId,
+    pub view: ModelView,
+    pub offer: ModelOffer,
     /// The engines, and the experts that they hold.
     pub loaded: Loaded,
-    pub readiness: ReadinessView,
+    pub readiness: ModelReadiness,
     /// The experts that recent tokens were routed to.
     pub traffic: OwnTraffic,
     pub requests: Arc<Requests>,
@@ -91,21 +88,21 @@ pub(crate) struct Deployment {
 /// The configuration and handles for starting a deployment's tasks.
 struct Wiring {
     config: NodeConfig,
-    caller: Arc<Caller>,
-    hosting: HostingHandles,
+    caller: Arc<ModelCaller>,
+    hosting: ModelHosting,
     broker: Broker,
 }
 
 impl Deployment {
     /// Nothing is loaded or served until the tasks run.
-    fn new(node: &DeploymentHandles, model: Option<ModelId>) -> Self {
+    fn new(node: &DeploymentHandles, model: ModelId) -> Self {
         let DeploymentHandles { config, limits, imports, metrics, lifecycle, .. } = node;
-        let view = model.map_or_else(|| node.view.clone(), |model| node.view.for_model(model));
+        let view = node.view.model_view(model);
         let offer = view.offer().clone();
         let loaded = Loaded::new(config.quality, config.is_gate_biased());
         let traffic = OwnTraffic::default();
         let encoders = node.encoders.clone();
-        let caller = Arc::new(Caller::new(CallerHandles {
+        let caller = Arc::new(ModelCaller::new(ModelCallerHandles {
             loaded: loaded.downgrade(),
             view: view.clone(),
             metrics: metrics.clone(),
@@ -120,7 +117,7 @@ impl Deployment {
             loans: node.broker.loans().clone(),
             keeps_standby: config.keeps_standby(),
         });
-        let hosting = HostingHandles {
+        let hosting = ModelHosting {
             limits: *limits,
             device: config.device,
             low_priority: config.engine.yields != Yields::Never,
@@ -140,13 +137,13 @@ impl Deployment {
             remote_experts: caller.clone(),
             rows_max: experts::wire::rows_max,
         };
-        let readiness = ReadinessView {
+        let readiness = ModelReadiness {
             view: view.clone(),
             loaded: loaded.clone(),
             imports: imports.clone(),
             leader_report: Arc::default(),
         };
-        let admitter = Admitter::new(model, readiness.clone(), lifecycle.clone());
+        let admitter = Admitter::new(readiness.clone(), lifecycle.clone());
         let requests = Arc::new(Requests::new(RequestHandles {
             view: view.clone(),
             loaded: loaded.clone(),
@@ -172,19 +169,19 @@ impl Deployment {
 
     /// The model's id if it is an embedding model or a reranker. Those run on [`Encoders`], not on engines.
     pub fn embedder(&self) -> Option<ModelId> {
-        self.model.filter(|id| self.view.mesh().is_embedder(*id))
+        self.view.mesh().is_embedder(self.model).then_some(self.model)
     }
 
     /// The handles through which weights reach this node's disk.
-    pub fn hosting(&self) -> HostingHandles {
+    pub fn hosting(&self) -> ModelHosting {
         self.wiring.hosting.clone()
     }
 
     /// This node's measurements from serving the model.
-    pub fn measurements(&self) -> OwnMeasurements {
+    pub fn measurements(&self) -> ModelMeasurements {
         let caller = self.wiring.caller.clone();
         let loaded = self.loaded.downgrade();
-        OwnMeasurements {
+        ModelMeasurements {
             view: self.view.clone(),
             traffic: self.traffic.clone(),
             wire: self.wiring.config.quality,
@@ -196,7 +193,7 @@ impl Deployment {
     /// The reason that the node's draft model cannot be used with this model, if any.
     pub fn draft_mismatch(&self) -> Option<VocabularyMismatch> {
         let draft = self.wiring.config.draft.as_ref()?;
-        draft.check(&self.view.model_meta(self.model?)?.text.tokenizer).err()
+        draft.check(&self.view.model_meta(self.model)?.text.tokenizer).err()
     }
 
     /// Loads the model if necessary, and keeps it loaded until the hold is dropped.

@@ -160,7 +160,7 @@ impl PurgeHandles {
             self.parts.until_sliced().await;
         };
         timeout(RETRY_MAX, stopped).await.map_err(|_| PurgeError::TasksRunning)?;
-        let disk = Disk::new(view.unscoped(), self.registry.clone(), self.blobs.clone(), self.fetcher.clone());
+        let disk = Disk::new(view.clone(), self.registry.clone(), self.blobs.clone(), self.fetcher.clone());
         if !disk.may_delete(fate).await {
             return Err(PurgeError::SuccessorMissing);
         }
@@ -275,7 +275,7 @@ impl PurgeHandles {
     async fn keep_records(&self) {
         let node = self.clone();
         run_blocking(move || unrecorded::skip_if_empty(&node.data, &node.blobs)).await;
-        let view = self.deployments.view().unscoped();
+        let view = self.deployments.view();
         // A log that is being replayed shows models that are long gone.
         view.until_joined().await;
         let mut state = mesh_state(view.log());

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use coel_api::service::Readiness;
 use coel_store::ModelId;
-use coel_store::internal::MeshState;
+use coel_store::internal::ModelSnapshot;
 use tokio::sync::watch;
 
 use self::conditions::{Conditions, Layers, Unready};
@@ -19,14 +19,15 @@ use super::hosting::{LoadProgress, Loaded};
 use super::stages;
 use crate::catalog::imports::Imports;
 use crate::config::Size;
-use crate::mesh::MeshView;
+use crate::mesh::{MeshView, ModelView};
 use crate::placement::LeaderReport;
 
-/// The handles from which readiness is derived. Cloning is cheap.
+const CATCHING_UP: &str = "catching up with the placement log";
+
+/// The handles from which a model's readiness is derived. Cloning is cheap.
 #[derive(Clone)]
-pub struct ReadinessView {
-    /// The mesh.
-    pub view: MeshView,
+pub(crate) struct ModelReadiness {
+    pub view: ModelView,
     /// The model's engines and experts on this node.
     pub loaded: Loaded,
     /// The running import.
@@ -35,19 +36,18 @@ pub struct ReadinessView {
     pub leader_report: Arc<watch::Sender<LeaderReport>>,
 }
 
-impl ReadinessView {
+impl ModelReadiness {
     /// Whether a request would be served now.
     pub fn now(&self) -> Readiness {
-        let state = self.view.mesh();
-        let unloaded = state.default.filter(|id| state.resident(*id).is_none() && !state.is_embedder(*id));
-        let Some(model) = unloaded else { return self.of_loaded() };
-        if !self.view.is_member(&state) || self.is_store_only() {
+        let state = self.view.snapshot();
+        let is_unloaded = state.is_chat_model() && state.record().resident.is_none();
+        if !is_unloaded || !self.view.is_member(&state) || self.is_store_only() {
             return self.of_loaded();
         }
-        let problem = self.view.why_not_loadable(model);
+        let problem = self.view.why_not_loadable();
         let waiting_for = if self.lacks_planner() {
-            Some(self.why_leaderless())
-        } else if self.view.model_meta(model).is_none() {
+            Some(why_leaderless(&self.view))
+        } else if self.view.meta().is_none() {
             Some("fetching the model's files".to_owned())
         } else {
             problem.clone()
@@ -64,15 +64,15 @@ impl ReadinessView {
 
     /// Whether what is in memory now would serve a request.
     pub(crate) fn of_loaded(&self) -> Readiness {
-        let state = self.view.mesh();
+        let state = self.view.snapshot();
         let progress = self.loaded.progress();
         let covered = self.loaded.coverage(&self.view, &state);
         let experts = state.placement().map_or(0, |placement| placement.replicas.len());
-        let model = state.default;
+        let model = state.registered_id();
         let layers = self.layers(model);
         let waiting_for =
             self.waiting_for(&state, &progress, &layers, &covered).map(|why| self.view.with_progress(why));
-        let is_dense = || model.and_then(|id| self.view.model_meta(id)).is_some_and(|meta| meta.sizes.is_dense());
+        let is_dense = || self.view.meta().is_some_and(|meta| meta.sizes.is_dense());
         let coverage = match experts {
             0 if matches!(layers, Layers::Running) && is_dense() => 1.0,
             0 => 0.0,
@@ -95,9 +95,9 @@ impl ReadinessView {
 
     /// Whether some node is still waiting for its memory share, because requests of other models use that memory.
     pub(super) fn waits_for_memory(&self) -> bool {
-        let state = self.view.unscoped().mesh();
+        let state = self.view.snapshot();
         let mut others = state.residency();
-        let Some(model) = self.view.model() else { return false };
+        let model = self.view.id();
         let Some(resident) = others.remove(&model) else { return false };
         let is_busy = |other: &ModelId| self.view.members_of(*other).values().any(|it| it.requests_running > 0);
         if !others.keys().any(is_busy) {
@@ -110,15 +110,7 @@ impl ReadinessView {
     /// Whether there is no leader, and this node cannot load the model without one.
     fn lacks_planner(&self) -> bool {
         let can_load = |model| self.view.fork(|fork| fork.can_load(model));
-        self.view.leader().is_none() && !self.view.mesh().default.is_some_and(can_load)
-    }
-
-    fn why_leaderless(&self) -> String {
-        let view = &self.view;
-        view.exclusion()
-            .or_else(|| view.upgrade_blocks_quorum())
-            .or_else(|| view.quorum().why_missing(&view.mesh().labels()))
-            .unwrap_or_else(|| "the nodes are electing a leader".into())
+        self.view.leader().is_none() && !self.view.snapshot().registered_id().is_some_and(can_load)
     }
 
     fn is_store_only(&self) -> bool {
@@ -146,19 +138,19 @@ impl ReadinessView {
     /// A description of what keeps this node from serving.
     fn waiting_for(
         &self,
-        state: &MeshState,
+        state: &ModelSnapshot,
         progress: &LoadProgress,
         layers: &Layers,
         covered: &Coverage,
     ) -> Option<String> {
         let is_member = self.view.is_member(state);
         // An embedding model is loaded on its first use, with or without a leader.
-        if let Some(id) = state.default.filter(|id| is_member && state.is_embedder(*id)) {
+        if let Some(id) = state.registered_id().filter(|id| is_member && state.is_embedder(*id)) {
             return self.view.why_encoder_is_lost(id);
         }
         let conditions = Conditions {
             is_member,
-            has_chat_model: state.chat_models().next().is_some(),
+            has_chat_model: state.is_chat_model(),
             is_store_only: self.is_store_only(),
             layers,
             has_failed_trunk: progress.problem.is_some()
@@ -173,22 +165,23 @@ impl ReadinessView {
         let here = if has_assignment { format!(" ({held} of {assigned} is here)") } else { String::new() };
         // The two arms with a wildcard name a cause that takes precedence over the cases below them.
         Some(match unready {
-            Unready::NotMember => "catching up with the placement log".into(),
+            Unready::NotMember => CATCHING_UP.into(),
             _ if conditions.needs_planner() && self.lacks_planner() => {
-                let why = self.why_leaderless();
+                let why = why_leaderless(&self.view);
                 match layers {
                     Layers::Missing(gaps) if self.view.exclusion().is_none() => format!("{gaps}; {why}"),
                     _ => why,
                 }
             }
-            Unready::NoModel => self.why_no_model(state),
+            Unready::NoModel if state.chat_models().next().is_some() => "the model has been removed".into(),
+            Unready::NoModel => why_no_model(&self.view, &self.imports),
             Unready::StoreOnly => format!("this node only stores weights{here}; ask another one"),
             _ if *layers != Layers::Running && self.waits_for_memory() => {
                 "waiting for running requests of other models to free memory".into()
             }
             Unready::Loading => {
                 let problem = self.leader_report().problem.filter(|_| !conditions.is_placed && !has_assignment);
-                let has_files = state.default.is_some_and(|id| self.view.model_meta(id).is_some());
+                let has_files = self.view.meta().is_some();
                 problem.unwrap_or_else(|| match progress.bytes_assigned {
                     0 if has_files => "waiting for this node's assignment".into(),
                     0 => "fetching the model's files".into(),
@@ -212,16 +205,36 @@ impl ReadinessView {
             Unready::MissingExperts => MissingExperts { experts: covered.lost.clone() }.describe(&state.labels()),
         })
     }
+}
 
-    fn why_no_model(&self, state: &MeshState) -> String {
-        // A node that helps with an import may be queried before it has received the import's progress by gossip.
-        let helping = || self.imports.progress().map(|importing| format!("importing {importing}"));
-        let cause = if state.models.is_empty() {
-            "no model is registered"
-        } else {
-            "no chat model is registered, so only embeddings are served"
-        };
-        let none = || format!("{cause}; import one with `coel model import DIR`");
-        self.view.import_progress(None).or_else(helping).unwrap_or_else(none)
-    }
+/// The readiness of a node that knows no chat model.
+pub(crate) fn without_model(view: &MeshView, imports: &Imports) -> Readiness {
+    let why = if !view.is_member(&view.mesh()) {
+        CATCHING_UP.into()
+    } else if view.leader().is_none() {
+        why_leaderless(view)
+    } else {
+        why_no_model(view, imports)
+    };
+    Readiness { ready: false, waiting_for: Some(why), problem: None, coverage: 0.0, bytes_assigned: 0, bytes_held: 0 }
+}
+
+fn why_leaderless(view: &MeshView) -> String {
+    view.exclusion()
+        .or_else(|| view.upgrade_blocks_quorum())
+        .or_else(|| view.quorum().why_missing(&view.mesh().labels()))
+        .unwrap_or_else(|| "the nodes are electing a leader".into())
+}
+
+fn why_no_model(view: &MeshView, imports: &Imports) -> String {
+    let state = view.mesh();
+    // A node that helps with an import may be queried before it has received the import's progress by gossip.
+    let helping = || imports.progress().map(|importing| format!("importing {importing}"));
+    let cause = if state.models.is_empty() {
+        "no model is registered"
+    } else {
+        "no chat model is registered, so only embeddings are served"
+    };
+    let none = || format!("{cause}; import one with `coel model import DIR`");
+    view.import_progress(None).or_else(helping).unwrap_or_else(none)
 }

@@ -9,8 +9,8 @@ use coel_transfer::uploads::Uploads;
 
 use super::experts::host::{self, Hosts};
 use super::experts::wire::{self, model_tag};
-use super::hosting::LoadProgress;
-use super::{Deployment, Deployments, encoders, stages};
+use super::hosting::{LoadProgress, watch_space};
+use super::{Deployment, DeploymentHandles, Deployments, encoders, stages};
 use crate::base::metrics::Metrics;
 use crate::mesh::advert::{self, direct};
 use crate::mesh::planning::{leader, reports, residency, routing};
@@ -45,16 +45,14 @@ pub(crate) fn start(
     spawn("stages", calls.serve(stages::PROTOCOL, Access::Members, |calls| stages::accept(calls, find_stages)));
 
     let all = deployments.clone();
-    // The leader may ask about a model that this node does not know yet. The placeholder deployment then replies,
-    // because the leader still needs this node's round-trip times.
     let find_measurements = move |id: Option<ModelId>| {
-        let known = id.map_or_else(|| Some(all.default()), |id| all.get(id));
-        known.as_ref().unwrap_or(all.placeholder()).measurements()
+        id.map_or_else(|| all.default(), |id| all.get(id)).map(|deployment| deployment.measurements())
     };
-    spawn(
-        "reports",
-        calls.serve(reports::PROTOCOL, Access::Members, |calls| reports::serve_models(calls, find_measurements)),
-    );
+    let DeploymentHandles { config, blobs, limits, .. } = deployments.shared();
+    let mesh = view.clone();
+    let wire = config.quality;
+    let serve = move |calls| reports::serve_models(calls, mesh, wire, find_measurements);
+    spawn("reports", calls.serve(reports::PROTOCOL, Access::Members, serve));
 
     let all = deployments.clone();
     let find_traffic = move |id| all.get(id).map(|deployment| deployment.traffic);
@@ -66,7 +64,7 @@ pub(crate) fn start(
 
     spawn("voters", Box::pin(leader::run_membership(view.clone())));
     spawn("local mode", Box::pin(deployments.clone().follow_quorum()));
-    spawn("disk space", Box::pin(deployments.placeholder().hosting().watch_space()));
+    spawn("disk space", Box::pin(watch_space(view.offer().clone(), blobs.clone(), *limits)));
     spawn("residency", Box::pin(residency::run(view.clone())));
     let gossip = view.gossip().clone();
     let offer = view.offer().clone();
@@ -95,7 +93,7 @@ pub(crate) async fn run(deployment: Deployment, uploads: Uploads) {
                 biased;
                 () = view.until_unloaded(load) => {}
                 () = view.until_outdated() => {}
-                () = reports::follow(own.clone()) => return,
+                () = reports::follow_for(own.clone()) => return,
                 () = routing::follow(&own) => return,
                 () = leader::run_model(view, &deployment.readiness.leader_report) => return,
             }

@@ -35,9 +35,9 @@ impl Deployment {
                 Box::pin(gate.follow(loaded.clone(), caller.clone(), metrics, view.serving_signal().clone())),
             );
         }
-        let predictor = hosting::predictor::follow(loaded.clone(), config.data.clone(), view.clone());
+        let predictor = hosting::predictor::follow(loaded.clone(), config.data.clone(), view.whole().clone());
         spawn("predictor", Box::pin(predictor));
-        spawn("claims", Box::pin(hosting::claims::follow(view.clone(), loaded.clone())));
+        spawn("claims", Box::pin(hosting::claims::report(view.clone(), loaded.clone())));
     }
 
     /// A task that makes background work yield to this model's requests, and to its computing for peers.
@@ -67,7 +67,7 @@ impl Deployment {
             loads_mtp: config.speculates,
             source_for: Box::new(move |engine| Arc::new(caller.for_engine(engine))),
             broker: self.wiring.broker.clone(),
-            caches: Some(Caches { view: self.view.unscoped(), data: config.data.clone() }),
+            caches: Some(Caches { view: self.view.whole().clone(), data: config.data.clone() }),
         };
         Box::pin(hosting::run_until(self.hosting(), settings, stop))
     }

@@ -111,7 +111,7 @@ impl ImportContext {
         let mut known = Vec::new();
         let mut lost = Vec::new();
         for (id, model) in importer.view.mesh().registrations() {
-            let view = importer.view.for_model(id);
+            let view = &importer.view;
             match importer.registry.obtain(id, model, &view.blob_sources(&view.mesh(), id, None)).await {
                 Ok(meta) => known.push(KnownModel {
                     meta: importer.registry.registered(id).unwrap_or(meta),
@@ -240,7 +240,7 @@ impl ImportContext {
         self.check_replacement(importer, &sizes)?;
         let state = importer.view.mesh();
         // Only the first model inherits the setting of `coel model precision`.
-        let wanted = if state.default.is_none() { state.precision().bounds } else { Bounds::AUTO };
+        let wanted = if state.default.is_none() { state.template.precision.bounds } else { Bounds::AUTO };
         match (sizes.check_precisions(&importer.limits), sizes.check_expert_bounds(wanted)) {
             // A ladder's higher rungs have the precisions that this file lacks.
             _ if self.ladder.is_some() => {}

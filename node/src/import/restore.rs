@@ -59,7 +59,7 @@ pub(crate) enum RestoreError {
 
 async fn set_variants_aside(importer: &Importer) {
     let node = importer.clone();
-    let saved = run_blocking(move || variants::set_aside(&node.data, &node.blobs, &node.view.unscoped().mesh()));
+    let saved = run_blocking(move || variants::set_aside(&node.data, &node.blobs, &node.view.mesh()));
     if let Err(error) = saved.await {
         warn!(%error, "cannot save a model whose id the mesh has given to another");
     }
@@ -70,12 +70,12 @@ pub(crate) async fn brought(importer: &Importer) -> Vec<String> {
     set_variants_aside(importer).await;
     let node = importer.clone();
     run_blocking(move || {
-        let mut models = records::unlisted(&node.data, &node.view.unscoped().mesh(), node.view.node());
+        let mut models = records::unlisted(&node.data, &node.view.mesh(), node.view.node());
         models.retain(|(id, record, fate)| {
             let manifest = manifest_of(*id, record.attached, &node.blobs, None);
             *fate == Fate::Kept && manifest.is_some_and(|manifest| has_weights(&manifest, &node.blobs))
         });
-        let aliases = records::brought_names(&node.data, &node.view.unscoped().mesh());
+        let aliases = records::brought_names(&node.data, &node.view.mesh());
         let model_names = models.into_iter().map(|(_, record, _)| record.name);
         model_names.chain(aliases.into_iter().map(|(_, name)| name)).collect()
     })
@@ -131,7 +131,7 @@ pub(crate) async fn restore_with_notes(
 /// Makes aliases of the names that listed models had in another mesh, and returns one of them.
 async fn restore_names(importer: &Importer, notes: &mut Vec<String>) -> Option<ModelInfo> {
     let node = importer.clone();
-    let names = run_blocking(move || records::brought_names(&node.data, &node.view.unscoped().mesh())).await;
+    let names = run_blocking(move || records::brought_names(&node.data, &node.view.mesh())).await;
     let mut restored = None;
     for (id, name) in names {
         match importer.view.update_or_local(Update::Alias { name: name.clone(), model: Some(id) }).await {

@@ -7,7 +7,7 @@
 //! | `consensus` | Raft over gossip, the quorum, and proposals |
 //! | `local` | loads and imports models without a quorum |
 //! | [`advert`] | the offers that nodes gossip |
-//! | [`view`] | the mesh as this node sees it |
+//! | [`view`] | the mesh as this node sees it, and one model in it |
 //! | `planning` | the drivers of the planners in [`crate::placement`], and their inputs |
 //! | `weights` | the contents of members' disks, blob sources, and this node's disk quota |
 //! | `prompt_cache` | lists and clears the prompt caches on members' disks |
@@ -35,9 +35,11 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use coel_store::{NodeLabels, ProposeError, Refusal};
 
 pub use crate::compat::in_mesh::*;
+pub(crate) use advert::ModelOffer;
 pub use advert::OwnOffer;
 pub use consensus::quorum::Quorum;
 pub use view::MeshView;
+pub(crate) use view::model::ModelView;
 pub(crate) use view::models::ModelMember;
 
 // The released public paths of modules that are in private folders. Code in this crate uses the folder paths.

@@ -42,13 +42,14 @@ struct Cost {
 impl Q8Gain {
     /// Predicts the speedup. `None` if it is small or unknown, if some weights are not exact, if the user has chosen a
     /// precision, or if the model is a ladder.
-    pub fn of(Deployment { view, loaded, model, .. }: &Deployment) -> Option<Self> {
-        let id = (*model)?;
+    pub fn of(deployment: &Deployment) -> Option<Self> {
+        let Deployment { view, loaded, model, .. } = deployment;
+        let id = *model;
         let facts = view.plan_facts();
         let round_trips_us = view.round_trips_us();
         let meta = view.model_meta(id)?;
-        let state = view.mesh();
-        let status = DeploymentStatus::of(view, loaded);
+        let state = view.snapshot();
+        let status = DeploymentStatus::of(&deployment.limited_view(), loaded);
         if !meta.sizes.rungs().is_empty() {
             return None;
         }

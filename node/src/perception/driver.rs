@@ -129,7 +129,7 @@ pub(crate) async fn run(handles: PerceptionHandles) {
         }
         if sheds {
             let allowance = governor.observe(budget_bytes, status.memory, status.compute, critical, Instant::now());
-            if deployments.view().offer().set_allowance(allowance) {
+            if deployments.view().offer().base().set_allowance(allowance) {
                 log(allowance, budget_bytes);
             }
             let all_bytes = budgets.iter().flatten().fold(0, |all: u64, bytes| all.saturating_add(*bytes));

@@ -9,8 +9,7 @@ use coel_api::service::{
     AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull,
     PullRefusal, Readiness, Selected, Service, ServiceError, SubmitOptions, TracedAnswer,
 };
-use coel_base::internal::MemoryLedger;
-use coel_base::internal::shell_operand;
+use coel_base::internal::{MemoryLedger, shell_operand};
 use coel_model::internal::ChatImages;
 use coel_model::serve::device::Device;
 use futures::future::BoxFuture;
@@ -19,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::api_pull::ApiPuller;
 use crate::config::NodeConfig;
-use crate::deployment::generation::{Requests, Resubmit};
+use crate::deployment::generation::{Requests, Resubmit, node_is_leaving, registered_models, unknown_model};
 use crate::deployment::{self, Deployment, Deployments};
 use crate::mesh::advert::api_address;
 use crate::mesh::foreground::Need;
@@ -29,9 +28,6 @@ use crate::monitor::status::update_node_metrics;
 /// A node's [`Service`].
 #[derive(Clone)]
 pub(super) struct NodeService {
-    /// The placeholder deployment's request handler, which refuses requests that match no model. It also gives access
-    /// to the node's shared handles.
-    placeholder: Arc<Requests>,
     deployments: Deployments,
     dashboard: Dashboard,
     /// Present with `--api-pull`.
@@ -47,14 +43,13 @@ impl NodeService {
         puller: Option<ApiPuller>,
         config: &NodeConfig,
     ) -> Self {
-        let placeholder = deployments.placeholder().requests.clone();
         let NodeConfig { checks_token_ids, keeps_reasoning, .. } = *config;
-        Self { placeholder, deployments, dashboard, puller: puller.map(Arc::new), checks_token_ids, keeps_reasoning }
+        Self { deployments, dashboard, puller: puller.map(Arc::new), checks_token_ids, keeps_reasoning }
     }
 
     /// The deployment of a model or an adapter.
     fn deployment(&self, asked: &str) -> Option<Deployment> {
-        let state = self.placeholder.node().view.mesh();
+        let state = self.deployments.view().mesh();
         let of_adapter = || {
             let models = self.models();
             let adapters = self.adapters();
@@ -63,8 +58,13 @@ impl NodeService {
         self.deployments.get(state.find(asked).or_else(of_adapter)?)
     }
 
-    fn requests(&self, asked: &str) -> Arc<Requests> {
-        self.deployment(asked).map_or_else(|| self.placeholder.clone(), |deployment| deployment.requests)
+    /// The request handler of a model or an adapter. Until this node has caught up with the log, no name is unknown.
+    fn requests(&self, asked: &str) -> Result<Arc<Requests>, RequestError> {
+        let view = self.deployments.view();
+        match self.registered(asked) {
+            Err(_) if !view.is_member(&view.mesh()) => Err(RequestError::NotReady(self.deployments.readiness())),
+            found => Ok(found?.requests),
+        }
     }
 
     /// Rewrites `ID[:ADAPTER]` to the id of the model's new version. `None` if the model has not been replaced.
@@ -105,20 +105,17 @@ impl NodeService {
     }
 
     fn registered(&self, asked: &str) -> Result<Deployment, ServiceError> {
-        self.deployment(asked).ok_or_else(|| ServiceError::UnknownModel {
-            asked: asked.to_owned(),
-            known: self.models().into_iter().map(|model| model.name).collect(),
-        })
+        self.deployment(asked).ok_or_else(|| unknown_model(&self.deployments.view().mesh(), asked))
     }
 }
 
 impl Service for NodeService {
     fn models(&self) -> Vec<ModelInfo> {
-        self.placeholder.models()
+        registered_models(&self.deployments.view().mesh())
     }
 
     fn refresh_models(&self) -> BoxFuture<'_, ()> {
-        self.placeholder.node().view.until_level_with_peers().boxed()
+        self.deployments.view().until_level_with_peers().boxed()
     }
 
     fn import_progress(&self, model: Option<&str>) -> Option<String> {
@@ -131,26 +128,25 @@ impl Service for NodeService {
     }
 
     fn default_model(&self) -> Option<String> {
-        Some(self.deployments.default().model?.to_string())
+        Some(self.deployments.default()?.model.to_string())
     }
 
     fn aliases(&self) -> BTreeMap<String, String> {
-        let state = self.placeholder.node().view.mesh();
+        let state = self.deployments.view().mesh();
         state.aliases.iter().map(|(alias, id)| (alias.clone(), id.to_string())).collect()
     }
 
     fn other_ids(&self) -> BTreeMap<String, String> {
-        let state = self.placeholder.node().view.mesh();
+        let state = self.deployments.view().mesh();
         state.ids().filter(|(id, model)| id != model).map(|(id, model)| (id.to_string(), model.to_string())).collect()
     }
 
     fn readiness(&self) -> Readiness {
         // A mesh that has only embedding models, and is importing no other, is ready to serve those.
-        let default = self.deployments.default();
-        let lacks_chat_model = default.model.is_none() && self.import_progress(None).is_none();
+        let lacks_chat_model = self.deployments.default().is_none() && self.import_progress(None).is_none();
         let embedders = if lacks_chat_model { self.deployments.all() } else { Vec::new() };
         let best = embedders.iter().map(|model| model.readiness.now()).max_by_key(|readiness| readiness.ready);
-        best.unwrap_or_else(|| default.readiness.now())
+        best.unwrap_or_else(|| self.deployments.readiness())
     }
 
     fn model_kind(&self, model: &str) -> ModelKind {
@@ -172,12 +168,12 @@ impl Service for NodeService {
         if let Some(id) = deployment.embedder() {
             return deployment.encoders.details(id);
         }
-        let meta = deployment.requests.adapted(model).or_else(|| deployment.view.model_meta(deployment.model?))?;
+        let meta = deployment.requests.adapted(model).or_else(|| deployment.view.meta())?;
         let mut details = ModelDetails::new(meta.sizes.spec(), &meta.text);
         details.weight_type = crate::base::rung_names::source_type(&meta.sizes).unwrap_or(details.weight_type);
         details.size_bytes = deployment.size_bytes()?;
         details.memory_bytes = deployment.loaded.ledger_bytes();
-        details.memory_bytes += deployment.encoders.memory_bytes(deployment.model?);
+        details.memory_bytes += deployment.encoders.memory_bytes(deployment.model);
         for model in deployment.loaded.engines() {
             if matches!(model.engine.device(), Device::Cuda(_) | Device::Vulkan(_)) {
                 let ledger = model.engine.memory();
@@ -207,7 +203,7 @@ impl Service for NodeService {
         async move {
             let invalid = |message| ServiceError::Invalid { param: Some("model"), message };
             let deployment = deployment?;
-            let Some(id) = deployment.model else { return Ok(()) };
+            let id = deployment.model;
             if deployment.view.mesh().record(id).pinned {
                 let name = deployment.name();
                 return Err(invalid(format!(
@@ -226,18 +222,19 @@ impl Service for NodeService {
     }
 
     fn max_model_len(&self, model: &str) -> Option<usize> {
-        match self.deployment(model).and_then(|deployment| deployment.embedder()) {
+        let deployment = self.deployment(model)?;
+        match deployment.embedder() {
             Some(id) => Some(self.deployments.encoders().details(id)?.context_tokens),
-            None => self.requests(model).max_model_len(model),
+            None => deployment.requests.max_model_len(),
         }
     }
 
     fn rungs(&self, model: &str) -> BTreeMap<coel_store::Precision, String> {
-        self.requests(model).rungs(model)
+        self.deployment(model).map(|deployment| deployment.requests.rungs()).unwrap_or_default()
     }
 
     fn source_type(&self, model: &str) -> Option<String> {
-        self.requests(model).source_type(model)
+        self.deployment(model)?.requests.source_type()
     }
 
     fn submit(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<mpsc::Receiver<Event>>, ServiceError>> {
@@ -251,10 +248,11 @@ impl Service for NodeService {
             submitted.request.model = model;
             let resubmit = self.resubmitter(submitted.clone());
             async move {
-                let requests = self.requests(&submitted.request.model);
-                if let Some(id) = requests.node().view.model() {
-                    self.deployments.encoders().prepare_tower(id, &submitted.images).await;
+                if self.deployments.is_leaving() {
+                    return Err(node_is_leaving().into());
                 }
+                let requests = self.requests(&submitted.request.model)?;
+                self.deployments.encoders().prepare_tower(requests.node().view.id(), &submitted.images).await;
                 requests.submit(submitted, Some(resubmit)).await
             }
         })
@@ -262,12 +260,12 @@ impl Service for NodeService {
     }
 
     fn memory_ledger(&self) -> MemoryLedger {
-        self.placeholder.node().metrics.ledger.clone()
+        self.deployments.metrics().ledger.clone()
     }
 
     fn refuses_image(&self, model: &str, decode_bytes: u64) -> BoxFuture<'_, bool> {
-        match self.requests(model).node().view.model() {
-            Some(id) => self.deployments.encoders().refuses_image(id, decode_bytes).boxed(),
+        match self.deployment(model) {
+            Some(deployment) => self.deployments.encoders().refuses_image(deployment.model, decode_bytes).boxed(),
             None => std::future::ready(false).boxed(),
         }
     }
@@ -277,7 +275,7 @@ impl Service for NodeService {
         self.call_current(request.model.clone(), move |model| {
             let request = request.clone();
             async move {
-                let id = self.registered(&model)?.model.expect("only the placeholder has no model");
+                let id = self.registered(&model)?.model;
                 let embedded = self.deployments.encoders().embed(id, request, self.checks_token_ids).await;
                 // Report a removal instead of the failure that it has caused.
                 embedded.map_err(|error| self.registered(&model).err().unwrap_or(error))
@@ -304,7 +302,7 @@ impl Service for NodeService {
         self.call_current(pinned_id.to_owned(), move |model| {
             let prompt = prompt.clone();
             let images = images.clone();
-            async move { self.requests(&model).count(&model, prompt, images).await }
+            async move { self.requests(&model)?.count(&model, prompt, images).await }
         })
         .boxed()
     }
@@ -325,7 +323,7 @@ impl Service for NodeService {
     fn tokenize(&self, model: &str, text: Tokenizing) -> BoxFuture<'_, Result<Vec<u32>, ServiceError>> {
         self.call_current(model.to_owned(), move |model| {
             let text = text.clone();
-            async move { self.requests(&model).tokenize(&model, text).await }
+            async move { self.requests(&model)?.tokenize(&model, text).await }
         })
         .boxed()
     }
@@ -333,7 +331,7 @@ impl Service for NodeService {
     fn detokenize(&self, model: &str, tokens: Vec<u32>) -> BoxFuture<'_, Result<String, ServiceError>> {
         self.call_current(model.to_owned(), move |model| {
             let tokens = tokens.clone();
-            async move { self.requests(&model).detokenize(&model, &tokens).await }
+            async move { self.requests(&model)?.detokenize(&model, &tokens).await }
         })
         .boxed()
     }
@@ -343,15 +341,15 @@ impl Service for NodeService {
         // that deployment is gone.
         let successor = self.redirected(model).filter(|_| self.deployment(model).is_none());
         let model = successor.as_deref().unwrap_or(model);
-        self.requests(model).token_bytes(model, token)
+        self.deployment(model).map(|deployment| deployment.requests.token_bytes(token)).unwrap_or_default()
     }
 
     fn other_nodes(&self) -> Vec<NodeApi> {
-        api_address::of_members(&self.placeholder.node().view)
+        api_address::of_members(self.deployments.view())
     }
 
     fn metrics(&self) -> String {
-        let metrics = &self.placeholder.node().metrics;
+        let metrics = self.deployments.metrics();
         update_node_metrics(&self.deployments, metrics);
         metrics.text()
     }
@@ -361,7 +359,7 @@ impl Service for NodeService {
     }
 
     fn overview_of(&self, model: &str) -> watch::Receiver<Arc<Overview>> {
-        let model = self.deployments.find(Some(model)).ok().and_then(|deployment| deployment.model);
+        let model = self.deployments.find(model).ok().map(|deployment| deployment.model);
         model.map_or_else(|| self.dashboard.watch(), |model| self.dashboard.watch_model(model))
     }
 }

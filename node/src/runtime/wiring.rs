@@ -22,22 +22,23 @@ use crate::control::commands::CommandHandles;
 use crate::deployment::encoders::Encoders;
 use crate::deployment::generation::AnswerGate;
 use crate::deployment::hosting::repair::RepairHandles;
-use crate::deployment::hosting::{Broker, PartStore};
+use crate::deployment::hosting::{Broker, Loaded, PartStore};
 use crate::deployment::purge::PurgeHandles;
-use crate::deployment::{Deployment, DeploymentHandles, Deployments, Supervisor};
+use crate::deployment::{DeploymentHandles, Deployments, Supervisor};
 use crate::import::pull::helper::HelperHandles;
 use crate::import::pull::part::PartPuller;
 use crate::import::{Importer, Imports};
 use crate::mesh::advert::api_address::ApiAddress;
 use crate::mesh::keys::KeyUses;
 use crate::mesh::membership::members::Departure;
+use crate::mesh::planning::reports::OwnMeasurements;
 use crate::mesh::prompt_cache::last_clears;
 use crate::mesh::weights::encoders::EncoderStore;
 use crate::mesh::weights::quota::Disk;
 use crate::mesh::{MeshView, OwnOffer};
 use crate::monitor::dashboard::Dashboard;
 use crate::monitor::dashboard::stats::OwnStats;
-use crate::monitor::status::{StatusView, data_bytes_at_start};
+use crate::monitor::status::{ReadinessView, StatusView, data_bytes_at_start};
 use coel_transfer::derive::Derived;
 use coel_transfer::downloads::Downloads;
 use coel_transfer::fetch::Fetcher;
@@ -99,21 +100,26 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     connect_draft_model(node, &shared);
     let repairs = shared.repair_handles();
     let (deployments, supervisor) = Deployments::new(shared.deployment_handles(node));
-    let placeholder = deployments.placeholder();
     let purge = shared.purge_handles(node, &deployments);
     let importer = shared.importer(node);
     let helper = shared.helper_handles(&importer);
     // The first call takes the measurement that the status reports later.
     data_bytes_at_start();
-    let status = shared.status_view(node, api, placeholder);
-    let stats = shared.own_stats(placeholder);
+    let status = shared.status_view(node, api);
+    let stats = shared.own_stats(node);
     let dashboard = Dashboard::default();
     let puller = node.config.api_pull.then(|| ApiPuller { importer: importer.clone() });
     let generator = NodeService::new(deployments.clone(), dashboard.clone(), puller, &node.config);
     let (complain, damaged) = mpsc::channel(DAMAGE_REPORTS_MAX);
     let commands = CommandHandles {
         complain,
-        measurements: placeholder.measurements(),
+        measurements: OwnMeasurements {
+            view: shared.view.clone(),
+            traffic: Default::default(),
+            wire: node.config.quality,
+            ways: Arc::new(Default::default),
+            speed: Arc::new(|| None),
+        },
         view: shared.view.clone(),
         status,
         importer,
@@ -232,16 +238,22 @@ impl Shared {
         HelperHandles { cloud: self.cloud.clone(), parts: importer.pulled.clone(), imports: self.imports.clone() }
     }
 
-    fn status_view(&self, node: &Node, api: SocketAddr, placeholder: &Deployment) -> StatusView {
+    fn status_view(&self, node: &Node, api: SocketAddr) -> StatusView {
+        let loaded = Loaded::new(node.config.quality, node.config.is_gate_biased());
         StatusView {
             name: node.config.name.clone(),
             data: node.config.data.clone(),
             api: api_url(api, node.config.tls.is_some()),
             view: self.view.clone(),
             registry: self.registry.clone(),
-            loaded: placeholder.loaded.clone(),
+            loaded: loaded.clone(),
             blobs: node.blobs.clone(),
-            readiness: placeholder.readiness.clone(),
+            readiness: ReadinessView {
+                view: self.view.clone(),
+                loaded,
+                imports: self.imports.clone(),
+                leader_report: Arc::default(),
+            },
             fetcher: self.fetcher.clone(),
             metrics: self.metrics.clone(),
             limits: node.limits,
@@ -249,11 +261,11 @@ impl Shared {
         }
     }
 
-    fn own_stats(&self, placeholder: &Deployment) -> OwnStats {
+    fn own_stats(&self, node: &Node) -> OwnStats {
         OwnStats {
             view: self.view.clone(),
-            loaded: placeholder.loaded.clone(),
-            traffic: placeholder.traffic.clone(),
+            loaded: Loaded::new(node.config.quality, node.config.is_gate_biased()),
+            traffic: Default::default(),
             metrics: self.metrics.clone(),
         }
     }

@@ -81,7 +81,7 @@ impl Training {
             let served = self.answer(&mut link).await;
             link.finish(served).await;
         };
-        self.node().lifecycle.stopping().run_until_cancelled(serve).await;
+        self.deployments.lifecycle().stopping().run_until_cancelled(serve).await;
     }
 
     async fn answer(&self, link: &mut Link) -> Result<(), Fault> {
@@ -103,8 +103,8 @@ impl Training {
     async fn send_and_hold_model(&self, link: &mut Link, name: Option<&str>) -> Result<(), Fault> {
         let no_model =
             "the mesh has no model; add one with `coel model pull` or `coel model import`, or pass --model and --out";
-        let id = self.deployments.find(name).map_err(|error| Fault::Failed(error.to_string()))?.model;
-        let model = self.of(id.ok_or_else(|| Fault::Failed(no_model.into()))?)?;
+        let found = self.deployments.find_or_default(name).map_err(|error| Fault::Failed(error.to_string()))?;
+        let model = self.of(found.ok_or_else(|| Fault::Failed(no_model.into()))?.model)?;
         let files = link.during(model.model_files(), || Packet::Alive).await?;
         link.send_message(wire::encode(&files)).await?;
         tokio::select! {
@@ -119,7 +119,7 @@ impl Training {
         let peer = peer.ok_or_else(|| Fault::Lost("it has left the mesh".into()))?;
         let stream = view.gossip().open(peer, PROTOCOL).await;
         let stream = stream.map_err(|error| Fault::Lost(format!("it cannot be reached: {error}")))?;
-        Ok(Link::opened(stream, self.node().metrics))
+        Ok(Link::opened(stream, self.deployments.metrics().clone()))
     }
 }
 
@@ -247,7 +247,7 @@ impl ModelTraining<'_> {
             ModelState::Removing => Err(Fault::Failed("the model is being removed".into())),
             ModelState::Loaded => Ok(()),
             _ if !view.mesh().models.contains_key(&model) => Err(Fault::Failed("the model has been removed".into())),
-            _ => match run_blocking(move || view.why_not_loadable(model)).await {
+            _ => match run_blocking(move || view.why_not_loadable()).await {
                 Some(why) if self.node.view.down().is_empty() => Err(Fault::Failed(why)),
                 // Retryable, so that a run survives the restart of a node.
                 Some(why) => Err(Fault::Lost(why)),

@@ -28,7 +28,7 @@ use crate::base::ids;
 use crate::base::training::TrainingLoad;
 use crate::catalog::registry::ModelMeta;
 use crate::config::NodeConfig;
-use crate::deployment::hosting::HostingHandles;
+use crate::deployment::hosting::ModelHosting;
 use crate::deployment::{Deployment, Deployments};
 use crate::mesh::foreground::{Need, Waiters};
 use admission::Runs;
@@ -54,7 +54,7 @@ struct ModelTraining<'a> {
     all: &'a Training,
     model: ModelId,
     deployment: Deployment,
-    node: HostingHandles,
+    node: ModelHosting,
 }
 
 impl Training {
@@ -89,16 +89,11 @@ impl Training {
             let training = self.clone();
             let client = state.labels().of(node);
             sessions.spawn(async move {
-                let mut link = Link::accepted(stream, training.node().metrics);
+                let mut link = Link::accepted(stream, training.deployments.metrics().clone());
                 let served = training.host(&mut link, &client).await;
                 link.finish(served).await;
             });
         }
-    }
-
-    /// Handles for the services that all models share.
-    fn node(&self) -> HostingHandles {
-        self.deployments.default().hosting()
     }
 
     fn of(&self, model: ModelId) -> Result<ModelTraining<'_>, Fault> {

@@ -75,7 +75,7 @@ impl ModelTraining<'_> {
         let stages = loaded.stages();
         let registered = state.record(meta.id).details.ladder.as_ref().map_or(Precision::Exact, |it| it.registered());
         let best_live_precision = |expert: ExpertId| {
-            let replicas = state.placement()?.replicas.get(&expert)?;
+            let replicas = state.placement_of(meta.id)?.replicas.get(&expert)?;
             replicas.iter().filter(|(node, _)| !down.contains(node)).filter_map(|(_, replica)| replica.ready).max()
         };
         let of_layer = |layer: u16| {

@@ -424,8 +424,28 @@ impl Log {
     /// [`ProposeError`]. A refusal is an outcome, not an error. After an error the command may still be committed, and
     /// repeating it is safe.
     pub fn propose(&self, command: Command, deadline: Duration) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
+        self.propose_naming(self.model(), command, deadline)
+    }
+
+    /// Like [`Self::propose`], but a command that names no model applies to `model` instead of the default one.
+    #[doc(hidden)]
+    pub fn propose_for(
+        &self,
+        model: ModelId,
+        command: Command,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
+        self.propose_naming(Some(model), command, deadline)
+    }
+
+    fn propose_naming(
+        &self,
+        model: Option<ModelId>,
+        command: Command,
+        deadline: Duration,
+    ) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
         async move {
-            let operation = self.operation_for(command);
+            let operation = self.operation_for(model, command);
             let decision = propose::propose(&self.0, operation, deadline).await?;
             let outcome = decision.or_else(UpdateRefusal::into_outcome);
             outcome.map_err(|refusal| ProposeError::Fatal(format!("a command was refused as an update: {refusal}")))
@@ -434,12 +454,12 @@ impl Log {
     }
 
     /// Wraps a per-model command in an update that names its model.
-    fn operation_for(&self, command: Command) -> Operation {
+    fn operation_for(&self, asked: Option<ModelId>, command: Command) -> Operation {
         let model = match command {
-            // `Place` names its model itself. On an unscoped handle it stays a plain command.
-            Command::Place { model, .. } if self.model().is_some() => Some(model),
+            // `Place` names its model itself. Unless a model is asked for, it stays a plain command.
+            Command::Place { model, .. } if asked.is_some() => Some(model),
             Command::Place { .. } => None,
-            _ if command.is_per_model() => self.model_to_name(),
+            _ if command.is_per_model() => asked.or_else(|| self.model_to_name()),
             _ => None,
         };
         match model {

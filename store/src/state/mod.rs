@@ -25,6 +25,7 @@ pub(crate) mod labels;
 pub(crate) mod legacy;
 pub(crate) mod mesh;
 pub(crate) mod mirrors;
+pub(crate) mod model_snapshot;
 mod queries;
 pub(crate) mod tombstones;
 

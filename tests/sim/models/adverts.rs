@@ -10,7 +10,7 @@ use coel_node::internal::inventory::{Contents, DiskFacts, MemberDisk, Stored};
 use coel_node::placement::internal::{AUTO_DISK_BYTES, PlanFacts, ResidencyFacts};
 use coel_node::placement::models::{Demand, NodeBudget, NodeFacts};
 use coel_node::placement::{Allowance, Liveness};
-use coel_store::internal::mesh_state;
+use coel_store::internal::ModelSnapshot;
 use coel_store::{Bounds, ModelId, NodeId};
 
 use super::drivers::{Deployment, Driver};
@@ -217,7 +217,7 @@ impl Driver {
     /// The input for one model's hosting or planners. Planners ignore a live member's offering if it was made for a
     /// different load or share.
     pub fn inputs(&self, id: ModelId, is_for_planning: bool) -> PlanFacts {
-        let state = mesh_state(&self.log.for_model(id)).borrow().clone();
+        let state = ModelSnapshot::new(id, self.whole());
         let resident = state.resident(id);
         let model = state.models.contains_key(&id).then(|| catalog::facts(id).clone());
         let mut facts = PlanFacts { state, model, expects_stage_offers: is_for_planning, ..self.members() };

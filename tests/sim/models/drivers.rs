@@ -1,4 +1,4 @@
-//! One process of a multi-model mesh. It runs the real planners, admission and reports, with a scoped log per model.
+//! One process of a multi-model mesh. It runs the real planners, admission and reports for each model.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,7 @@ use coel_node::internal::hosting::{Broker, EngineState, Holding, LastTrunk, Offe
 use coel_node::placement::internal::{PlanFacts, SpaceOffer};
 use coel_node::placement::models::ModelPlanner;
 use coel_node::placement::{Admission, Duty, Effect, HomeReport, Leader, Liveness, MemberFacts, Residence, Ticket};
-use coel_store::internal::{MeshState, mesh_state};
+use coel_store::internal::{MeshState, ModelSnapshot, mesh_state, shown_state_for};
 use coel_store::{Log, ModelId, RunningStage, Update, UpdateRefusal};
 
 use super::Bug;
@@ -209,7 +209,7 @@ impl Driver {
             (id, MemberFacts { liveness, offer: None })
         });
         let (members, leader) = (members.collect(), *self.log.leader().borrow());
-        PlanFacts { node, leader, members, state, ..PlanFacts::default() }
+        PlanFacts { node, leader, members, state: ModelSnapshot::new(MODELS[0], state), ..PlanFacts::default() }
     }
 
     /// The other members' machines that would answer a call now.
@@ -220,16 +220,17 @@ impl Driver {
         others.map(|node| machine_of(&facts.state.members[&node])).filter(runs).collect()
     }
 
-    /// Checks every state of the log, and that the scoped handles agree with it.
+    /// Checks every state of the log, and that the models' channels agree with it.
     async fn observe(self) {
-        let scoped = MODELS.into_iter().filter(|_| !self.has_disks).map(|id| (id, mesh_state(&self.log.for_model(id))));
-        let (mut whole, scoped) = (mesh_state(&self.log), Vec::from_iter(scoped));
+        let channels = MODELS.into_iter().filter(|_| !self.has_disks).map(|id| (id, shown_state_for(&self.log, id)));
+        let channels = Vec::from_iter(channels);
+        let mut whole = mesh_state(&self.log);
         loop {
             let now = whole.borrow_and_update().clone();
             let checked = self.scene.truth().applied(&now);
             self.check(checked);
-            if let Some((id, _)) = scoped.iter().find(|(id, scoped)| **scoped.borrow() != now.only(Some(*id))) {
-                self.setup.checker.violated(format!("the scoped log of {} is not the projection", name(*id)));
+            if let Some((id, _)) = channels.iter().find(|(_, channel)| *channel.borrow() != now) {
+                self.setup.checker.violated(format!("the channel of {} has another state", name(*id)));
             }
             if whole.changed().await.is_err() {
                 return;
@@ -263,7 +264,7 @@ impl Driver {
         let (node, nothing) = (self.log.node_id(), BTreeMap::new());
         loop {
             for &model in self.whole().models.keys() {
-                let state = mesh_state(&self.log.for_model(model)).borrow().clone();
+                let state = ModelSnapshot::new(model, self.whole());
                 let reports = self.with(model, |it| match (it.admission.duty(), it.admission.residence()) {
                     (Some(Duty::ReportDrained { drain }), _) => vec![Update::Drained { model, node, drain }],
                     (_, Residence::Draining { drain, is_reported: false, .. })
@@ -359,7 +360,7 @@ impl Driver {
         let (mut membership, mut leaders) = (Leader::default(), BTreeMap::<(ModelId, u64), Leader>::new());
         let reports = Arc::new(BTreeMap::from([(self.log.node_id(), HomeReport::default())]));
         loop {
-            for effect in membership.decide_membership(&self.members(), self.now()) {
+            for effect in membership.decide_membership(&self.members().membership(), self.now()) {
                 if let Effect::ReconcileVoters(presence) = effect {
                     let _ = self.log.reconcile(presence).await;
                 }
@@ -387,10 +388,7 @@ impl Driver {
                 for effect in decisions.effects {
                     match effect {
                         Effect::Propose { command, .. } => {
-                            note(format!(
-                                "place {:?}",
-                                self.log.for_model(id).propose(command, PROPOSE_DEADLINE).await
-                            ));
+                            note(format!("place {:?}", self.log.propose_for(id, command, PROPOSE_DEADLINE).await));
                         }
                         Effect::Report(report) => {
                             note(format!("{report:?}"));

@@ -19,7 +19,7 @@ use coel_model::serve::engine::{Engine, EngineError};
 use coel_model::serve::expert_source::{ExpertRequest, SourceError};
 use coel_os::sync::lock;
 use coel_placement::WayReport;
-use coel_store::internal::{MeshState, Nesting};
+use coel_store::internal::{ModelSnapshot, Nesting};
 use coel_store::{ExpertId, ModelId, NodeId, NodeLabels};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -56,7 +56,7 @@ pub trait HomeNode: Send + Sync {
     fn begin(&self, layer: u16, experts: Vec<u16>) -> Option<CallSetup>;
 
     /// Notes that a call chooses its hosts from this state and these live nodes.
-    fn observe(&self, state: &Arc<MeshState>, live: Vec<NodeId>);
+    fn observe(&self, state: &ModelSnapshot, live: Vec<NodeId>);
 
     /// The names of nodes in error messages.
     fn labels(&self) -> NodeLabels;
@@ -124,7 +124,7 @@ impl Home {
     pub fn faster_than_disk(
         &self,
         home: NodeId,
-        state: &MeshState,
+        state: &ModelSnapshot,
         live: &LiveHosts,
         layer: u16,
         misses: &[(u16, usize)],
@@ -139,7 +139,7 @@ impl Home {
             Some((expert, state.placement()?.replicas.get(&expert)?.get(&home)?.ready?))
         };
         let held: BTreeMap<_, _> = indices().filter_map(ready_here).collect();
-        let replicas = LayerReplicas::from_state(home, layer, indices(), state, &held, live.clone());
+        let replicas = LayerReplicas::from_placement(home, layer, indices(), state.placement(), &held, live.clone());
         let now = Instant::now();
         hosts.age(now);
         let faster =

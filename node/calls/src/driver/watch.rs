@@ -7,14 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::{Liveness, PeerId, PeerView, Peers};
-use coel_store::internal::MeshState;
-use coel_store::{ExpertId, Member, NodeId, Precision};
+use coel_store::internal::{MeshState, ModelSnapshot};
+use coel_store::{ExpertId, Member, ModelId, NodeId, Precision};
 use tokio::sync::watch;
 
 use crate::dispatch::LayerReplicas;
 
 /// The changing state of a node that decides where experts can be computed.
 pub struct MeshFeeds {
+    pub model: ModelId,
     /// The experts that the node's own engines hold.
     pub held: watch::Receiver<Arc<BTreeMap<ExpertId, Precision>>>,
     pub state: watch::Receiver<Arc<MeshState>>,
@@ -47,9 +48,9 @@ impl ReplicaWatch {
     }
 
     /// Like [`Self::replicas`], together with the state that they come from.
-    pub(super) fn snapshot(&mut self) -> (Arc<MeshState>, LayerReplicas) {
+    pub(super) fn snapshot(&mut self) -> (ModelSnapshot, LayerReplicas) {
         let held = self.feeds.held.borrow_and_update().clone();
-        let state = self.feeds.state.borrow_and_update().clone();
+        let state = ModelSnapshot::new(self.feeds.model, self.feeds.state.borrow_and_update().clone());
         let peers = self.feeds.peers.borrow_and_update().clone();
         let peers = (self.feeds.usable)(peers);
         let mut live = LiveHosts::new();
@@ -58,8 +59,8 @@ impl ReplicaWatch {
             live.insert(node, round_trip(view));
             self.compute.extend(view.status.map(|status| (node, status.compute)));
         }
-        let replicas =
-            LayerReplicas::from_state(self.home, self.layer, self.experts.iter().copied(), &state, &held, live);
+        let experts = self.experts.iter().copied();
+        let replicas = LayerReplicas::from_placement(self.home, self.layer, experts, state.placement(), &held, live);
         (state, replicas)
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use coel_common::trace::RouteTrace;
-use coel_store::internal::{ModelRecord, gather};
+use coel_store::internal::{ModelRecord, ModelSnapshot, gather};
 use coel_store::{Bounds, Extensions, Model, ModelId, NodeId, Precision, Split, State, Update};
 
 use crate::budget::{Limits, StageOffer};
@@ -64,7 +64,8 @@ impl MeshFacts {
     pub(crate) fn with(&self, context: &MeshContext) -> PlanFacts {
         let Self { node, leader, state, members, model, reports } = self.clone();
         let context = context.clone();
-        let mut mesh = gather(&state, &context.extensions).only(model_to_serve(&state).map(|(id, _)| id));
+        let served = model_to_serve(&state).map(|(id, _)| id);
+        let mut mesh = gather(&state, &context.extensions).only(served);
         // `state` holds the default model's settings. Apply them to the served model, which may be a different one
         // before the first placement.
         for settings in mesh.models.values_mut().map(|record| &mut Arc::make_mut(record).precision) {
@@ -77,7 +78,8 @@ impl MeshFacts {
             members,
             model,
             reports,
-            state: Arc::new(mesh),
+            // Without a model, the facts are those of an id that is not registered.
+            state: ModelSnapshot::new(served.unwrap_or_default(), Arc::new(mesh)),
             incompatible: context.incompatible,
             stopped: context.stopped,
             cannot_raise: context.cannot_raise,
@@ -202,7 +204,7 @@ impl Leader {
     /// Returns only the model-independent effects: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With several
     /// models, one `Leader` handles these, and each loaded model has another for its placement.
     pub fn step_membership(&mut self, facts: &MeshFacts, context: &MeshContext, now: Instant) -> Vec<Effect> {
-        self.decide_membership(&facts.with(context), now)
+        self.decide_membership(&facts.with(context).membership(), now)
     }
 }
 

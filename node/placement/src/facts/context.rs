@@ -17,7 +17,7 @@ use crate::search::shed::Loads;
 impl PlanFacts {
     /// The residency of the model to serve, if it is loaded.
     pub(crate) fn resident(&self) -> Option<Resident> {
-        self.state.resident(self.state.default?)
+        self.state.record().resident.clone()
     }
 
     /// Members whose memory is all assigned to other models. Plans neither use them nor wait for them.
@@ -65,7 +65,7 @@ impl PlanFacts {
 
     /// The loss by which the model's experts are compared, following live routing counts if there are any.
     pub(crate) fn expected_loss(&self) -> ExpectedLoss {
-        let loss = ExpectedLoss::of_record(self.state.default_record());
+        let loss = ExpectedLoss::of_record(self.state.record());
         loss.with_downloads(Sources::of(self).downloads()).with_disks(self.disk_rates())
     }
 
@@ -87,12 +87,12 @@ impl PlanFacts {
     pub(crate) fn explain(&self, model: &ModelFacts, why: String) -> String {
         let disks = self.small_disks().map(|disks| format!("; {disks}")).unwrap_or_default();
         let why = why + &disks + &model.sizes.quantized_remedy();
-        if self.state.record(model.id).precision.frozen.is_some() { why + frozen::REMEDY } else { why }
+        if self.state.precision().frozen.is_some() { why + frozen::REMEDY } else { why }
     }
 
     /// A warning if the plan departs from a frozen assignment, which happens when no member can provide those weights.
     pub(crate) fn frozen_problem(&self, id: ModelId, plan: &Plan) -> Option<String> {
-        let frozen = self.state.record(id).precision.frozen.as_ref()?;
+        let frozen = self.state.whole.record(id).precision.frozen.as_ref()?;
         let differs = |(expert, nodes): &(&ExpertId, &BTreeMap<NodeId, Precision>)| {
             frozen.get(expert).is_some_and(|wanted| !nodes.values().any(|held| held == wanted))
         };

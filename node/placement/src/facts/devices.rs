@@ -121,7 +121,7 @@ impl PlanFacts {
 
     /// Members that are up but have made no offer, although there is a model to serve.
     pub(crate) fn mute(&self) -> BTreeSet<NodeId> {
-        if self.state.chat_models().next().is_none() {
+        if !self.state.is_chat_model() {
             return BTreeSet::new();
         }
         let offered = self.stage_offers.keys().copied().chain(self.without_share()).collect();

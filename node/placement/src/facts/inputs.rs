@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::internal::{MeshState, Nesting};
+use coel_store::internal::{MeshState, ModelSnapshot, Nesting};
 use coel_store::{Bounds, Deployment, Manifest, Model, ModelId, NodeId, Placement, Precision, Split};
 
 use super::governor::Allowance;
@@ -67,15 +67,29 @@ impl ModelFacts {
     }
 }
 
-/// One node's snapshot of the mesh for planning one model, which is the default model of `state`.
+/// One node's snapshot of the mesh for choosing the voters and removing members.
+#[derive(Debug, Clone)]
+pub struct MembershipFacts {
+    /// Whether this node is the leader.
+    pub leads: bool,
+    /// The committed state of the log.
+    pub state: Arc<MeshState>,
+    /// Members that are up, including this node.
+    pub up: BTreeSet<NodeId>,
+    pub down: BTreeSet<NodeId>,
+    /// See [`PlanFacts::incompatible`].
+    pub incompatible: BTreeSet<NodeId>,
+}
+
+/// One node's snapshot of the mesh for planning one model.
 #[derive(Debug, Clone, Default)]
 pub struct PlanFacts {
     /// This node.
     pub node: NodeId,
     /// The leader, if one is known.
     pub leader: Option<NodeId>,
-    /// The committed state of the log.
-    pub state: Arc<MeshState>,
+    /// The model, and the committed state of the log.
+    pub state: ModelSnapshot,
     /// The members that gossip knows, this node included. A member that is missing here is down.
     pub members: BTreeMap<NodeId, MemberFacts>,
     /// The model to serve, once this node has its manifest.
@@ -136,6 +150,17 @@ impl PlanFacts {
         self.state.members.keys().copied().filter(is_up).collect()
     }
 
+    /// The part of these facts that is the same for every model.
+    pub fn membership(&self) -> MembershipFacts {
+        MembershipFacts {
+            leads: self.leads(),
+            state: self.state.whole.clone(),
+            up: self.up(),
+            down: self.down(),
+            incompatible: self.incompatible.clone(),
+        }
+    }
+
     /// Members that are down.
     pub fn down(&self) -> BTreeSet<NodeId> {
         let is_down = |node: &NodeId| self.members.get(node).is_none_or(|facts| facts.liveness == Liveness::Down);
@@ -144,8 +169,7 @@ impl PlanFacts {
 
     /// The registration and the local facts of the model to serve; `None` until both are available.
     pub(crate) fn served(&self) -> Option<(&Model, &ModelFacts)> {
-        let (id, registered) = self.state.default_model()?;
-        Some((registered, self.model.as_ref().filter(|model| model.id == id)?))
+        self.state.registered().zip(self.model.as_ref().filter(|model| model.id == self.state.model))
     }
 
     /// The nodes that may hold experts now, with their capacities. `None` while a live member's offer is pending, since
@@ -254,7 +278,7 @@ impl PlanFacts {
     pub fn can_hold(&self, precisions: Bounds) -> Result<(), Unplaceable> {
         let lowered = self.without_new_paging().with_trunks_down_to(precisions.lowest());
         let placed = lowered.could_place(&self.down(), precisions);
-        let rungs = self.state.default_record().details.rungs();
+        let rungs = self.state.record().details.rungs();
         let lowest = rungs.name(precisions.lowest());
         let highest = rungs.name(precisions.highest());
         let named = if rungs.is_empty() {
@@ -268,7 +292,7 @@ impl PlanFacts {
     }
 
     fn could_place(&self, gone: &BTreeSet<NodeId>, precisions: Bounds) -> Result<(), Unplaceable> {
-        if self.state.default.is_none() {
+        if self.state.registered().is_none() {
             return Ok(());
         }
         let (_, model) =

@@ -15,7 +15,7 @@ use crate::stages::{Device, StageInput};
 impl PlanFacts {
     /// The minimum context in tokens that was set with `coel model context`, or 0.
     pub fn context_floor(&self) -> usize {
-        self.state.default_record().deployment.context_floor as usize
+        self.state.record().deployment.context_floor as usize
     }
 
     /// The KV pool that this node reserves, in tokens. It is at least `limits.kv_tokens`.

@@ -48,7 +48,7 @@ impl Leader {
         report: &mut LeaderReport,
         now: Instant,
     ) -> Option<(Effect, Vec<Move>)> {
-        if facts.state.default.is_none() {
+        if facts.state.registered().is_none() {
             *report = LeaderReport::default();
             return None;
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, ModelSnapshot};
 use coel_store::{Cause, ExpertId, ModelId, Move, NodeId, Precision, Preference};
 
 use super::causes::{Reason, holders};
@@ -41,13 +41,13 @@ pub(super) struct Settings {
 }
 
 impl Settings {
-    pub fn of(state: &MeshState) -> Self {
+    pub fn of(state: &ModelSnapshot) -> Self {
         Self {
             preferred: state.precision().preferred.clone(),
             preference: state.precision().preference,
             precisions: state.precision().bounds,
             replicas: state.settings.replicas(),
-            context_floor: state.default_record().deployment.context_floor,
+            context_floor: state.record().deployment.context_floor,
             frozen: state.precision().frozen.clone(),
         }
     }

@@ -14,8 +14,7 @@ use coel_weights::config::ModelConfig;
 use super::*;
 use crate::Traffic;
 use crate::budget::{ModelSizes, Offer};
-use crate::{Liveness, MemberFacts, ModelFacts, Unplaceable, can_hold, can_spare};
-use crate::{MeshContext, MeshFacts};
+use crate::{Liveness, MemberFacts, MeshContext, MeshFacts, ModelFacts, Unplaceable, can_hold, can_spare};
 
 const MODEL: ModelId = ModelId([7; 32]);
 const EXPERTS: u16 = 4;
@@ -417,7 +416,7 @@ fn skipping_idle_steps_delays_no_decision() {
             let mut decisions = world.leader.decide(&facts, now);
             decisions.effects.retain(|effect| !matches!(effect, Effect::ReconcileVoters(_)));
             if let Some(Update::Considered { offers, .. }) = decisions.update.clone() {
-                let record = Arc::make_mut(&mut facts.state).models.get_mut(&MODEL).unwrap();
+                let record = Arc::make_mut(&mut facts.state.whole).models.get_mut(&MODEL).unwrap();
                 Arc::make_mut(record).deployment.considered = offers;
             }
             if decisions != Decisions::default() {

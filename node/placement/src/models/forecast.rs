@@ -16,7 +16,7 @@ impl ResidencyFacts {
     /// model can serve. Empty if another model is loaded, since the new one then waits for a request.
     pub fn expected_layers(&self, sizes: &ModelSizes) -> Vec<(NodeId, Range<usize>)> {
         let mut devices = Vec::new();
-        let settings = self.state.precision();
+        let settings = &self.state.default_record().precision;
         for (node, host) in self.hosts(None, &self.rooms()) {
             let limits = host.budget.limits(u64::MAX);
             let grows_kv = host.budget.grows_kv;

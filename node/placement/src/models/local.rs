@@ -281,7 +281,7 @@ impl PlanFacts {
     #[must_use]
     pub fn alone(mut self) -> Self {
         let own = self.node;
-        keep_only(&mut self.state, own);
+        keep_only(&mut self.state.whole, own);
         self.members.retain(|node, _| *node == own);
         self.stage_offers.retain(|node, _| *node == own);
         self.allowances.retain(|node, _| *node == own);

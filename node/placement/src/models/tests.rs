@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, ModelSnapshot};
 use coel_store::{
     Bounds, Command, Member, Model, ModelDetails, ModelId, NodeId, Peer, Precision, Resident, RunningStage, Slot,
     Split, Update, Wish,
@@ -214,13 +214,14 @@ impl Mesh {
     /// The leader's facts for `model` once every node has made an offer for its share. Each node has chosen its trunk
     /// before receiving the others' offers, as a node with a GPU or a disk quota does.
     fn scoped(&self, model: ModelId) -> PlanFacts {
-        let (state, sizes) = (self.facts.state.only(Some(model)), &self.models[&model].sizes);
+        let state = ModelSnapshot::new(model, self.facts.state.clone());
+        let sizes = &self.models[&model].sizes;
         let member =
             |(&node, facts): (&NodeId, &NodeFacts)| (node, MemberFacts { liveness: facts.liveness, offer: None });
         let mut facts = PlanFacts {
             node: NodeId(1),
             leader: Some(NodeId(1)),
-            state: Arc::new(state),
+            state,
             members: self.facts.nodes.iter().map(member).collect(),
             model: Some(self.models[&model].clone()),
             expects_stage_offers: true,

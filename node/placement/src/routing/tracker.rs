@@ -64,7 +64,7 @@ impl RoutingTracker {
             Some((node, model.sizes.expert_bounds(own, facts.state.precision().bounds).unwrap_or(own)))
         });
         let inputs = Inputs {
-            record: facts.state.default_record(),
+            record: facts.state.record(),
             experts: model.sizes.experts(),
             placement: facts.state.placement_of(model.id)?,
             accepts: accepts.collect(),

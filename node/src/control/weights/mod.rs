@@ -338,12 +338,12 @@ async fn run_here(
     }
     let mut stocks = Vec::new();
     let chosen = match asked {
-        Some(_) => vec![deployments.find(asked)?],
+        Some(asked) => vec![deployments.find(asked)?],
         None if task.covers_disk() => deployments.all(),
         None if node.view.mesh().default.is_none() => deployments.all().into_iter().take(1).collect(),
-        None => vec![deployments.default()],
+        None => Vec::from_iter(deployments.default()),
     };
-    let awaited = chosen.iter().filter_map(|deployment| deployment.model.map(Need::Model));
+    let awaited = chosen.iter().map(|deployment| Need::Model(deployment.model));
     // Give the model foreground priority, since a fetch may wait for slices that another node on this machine makes.
     let awaited = awaited.filter(|_| matches!(task, Task::Fetch { .. }));
     let _waiters: Vec<_> = awaited.map(|need| node.view.waiters().wait_for(need)).collect();

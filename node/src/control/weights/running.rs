@@ -20,8 +20,8 @@ use crate::catalog::cloud::{BorrowedCloud, CloudModels};
 use crate::catalog::imports::Imports;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
-use crate::deployment::hosting::{HostingHandles, Loaded, PartStore, WantedPart};
-use crate::mesh::{MeshView, OwnOffer};
+use crate::deployment::hosting::{Loaded, ModelHosting, PartStore, WantedPart};
+use crate::mesh::{MeshView, ModelOffer};
 use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source, SourceFault};
 
@@ -104,14 +104,14 @@ pub struct Running {
     pub fetcher: Fetcher,
     pub parts: PartStore,
     pub loaded: Loaded,
-    pub offer: OwnOffer,
+    pub(crate) offer: ModelOffer,
     pub imports: Imports,
     pub cloud: CloudModels,
     /// Queues a damaged blob for repair.
     pub complain: mpsc::Sender<BlobId>,
     pub(super) registry: ModelRegistry,
     /// Downloads the ranges of a ladder that have no hash yet. `None` for pushes, which never read the cloud.
-    pub(super) hosting: Option<HostingHandles>,
+    pub(super) hosting: Option<ModelHosting>,
 }
 
 impl Running {

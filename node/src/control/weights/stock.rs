@@ -89,7 +89,7 @@ impl Stock {
             fetcher: importer.fetcher.clone(),
             parts: node.parts.clone(),
             loaded: node.status.loaded.clone(),
-            offer: view.offer().clone(),
+            offer: view.offer().for_model(model),
             imports: importer.imports.clone(),
             cloud: importer.cloud.clone(),
             complain: node.complain.clone(),
@@ -268,7 +268,7 @@ impl Stock {
                 running.view.census().holders(entry).into_iter().map(|node| (node, Some(complete.clone()))).collect()
             }
             (Some(running), None) => {
-                let members = running.view.plan_facts().members.into_iter();
+                let members = running.view.served().plan_facts().members.into_iter();
                 let not_down = members.filter(|(_, facts)| facts.liveness != Liveness::Down);
                 not_down.map(|(node, facts)| (node, facts.offer)).collect()
             }

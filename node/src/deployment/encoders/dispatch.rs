@@ -97,7 +97,7 @@ impl Encoders {
         let peer = state.members.get(&node).and_then(|member| peers.get(&ids::peer_id(&member.peer)?));
         let loaded = state.chat_models().filter(|model| state.resident(*model).is_some());
         let each = loaded.filter_map(|model| view.model_meta(model)).map(|meta| {
-            let offer = view.for_model(meta.id).offer_of(node, peer).unwrap_or_default();
+            let offer = view.offer_for(Some(meta.id), node, peer).unwrap_or_default();
             let floor = state.deployment(meta.id).context_floor as usize;
             // An offer comes from a peer, so its size is bounded before it is multiplied.
             let offered = offer.kv_tokens.min(u32::MAX.into()) as usize;

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use super::job::{Config, Job};
 use super::{Encoders, Record};
 use crate::base::system::run_blocking;
-use crate::mesh::OwnOffer;
+use crate::mesh::ModelOffer;
 
 /// Bounds the memory of token ids. A reranking repeats its query for each document, so a small body can have many.
 const TOKENS_MAX: usize = 1 << 23;
@@ -24,7 +24,7 @@ const QUOTED_IDS_MAX: usize = 16;
 /// Counts a request as running, here and in the node's advert, until it is dropped.
 struct Running {
     record: Arc<Record>,
-    offer: OwnOffer,
+    offer: ModelOffer,
 }
 
 impl Running {

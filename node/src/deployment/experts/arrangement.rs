@@ -15,7 +15,7 @@ use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_model::serve::expert_source::Arrangement;
 use coel_os::sync::lock;
 use coel_placement::internal::LossShares;
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, ModelSnapshot};
 use coel_store::{Bounds, NodeId, Precision, Replica};
 
 use crate::base::ids;
@@ -53,7 +53,7 @@ struct Known {
 }
 
 impl KnownArrangement {
-    pub fn new(home: NodeId, layers: Range<usize>, state: &MeshState) -> Self {
+    pub fn new(home: NodeId, layers: Range<usize>, state: &ModelSnapshot) -> Self {
         Self { home, layers, rungs: rung_names(state), known: Mutex::default(), tolerance: Memo::default() }
     }
 
@@ -70,9 +70,9 @@ impl KnownArrangement {
     }
 
     /// The arrangement for this state and these live hosts. Its id has a meaning only within this process.
-    pub fn observe(&self, state: &Arc<MeshState>, live: Vec<NodeId>) -> Arrangement {
+    pub fn observe(&self, state: &ModelSnapshot, live: Vec<NodeId>) -> Arrangement {
         let mut known = lock(&self.known);
-        let from = (Version::of(state), live);
+        let from = (Version::of(&state.whole), live);
         if known.from.as_ref() == Some(&from) {
             return known.arrangement;
         }
@@ -114,16 +114,16 @@ impl KnownArrangement {
     }
 
     /// The conditions under which a node with these `limits` may reuse pages from earlier precision plans.
-    pub fn tolerance(&self, state: &Arc<MeshState>, sizes: &ModelSizes, limits: &Limits) -> Option<Arc<Tolerance>> {
-        let tolerance = self.tolerance.get(Version::of(state), |_| {
+    pub fn tolerance(&self, state: &ModelSnapshot, sizes: &ModelSizes, limits: &Limits) -> Option<Arc<Tolerance>> {
+        let tolerance = self.tolerance.get(Version::of(&state.whole), |_| {
             (rung_names(state) == self.rungs).then(|| Arc::new(tolerance(&self.layers, state, sizes, limits)))
         });
         Option::clone(&tolerance)
     }
 }
 
-fn rung_names(state: &MeshState) -> String {
-    let rungs = state.default_record().details.rungs();
+fn rung_names(state: &ModelSnapshot) -> String {
+    let rungs = state.record().details.rungs();
     rungs.iter().map(|(_, rung)| rung.name.as_str()).collect::<Vec<_>>().join(" ")
 }
 
@@ -147,8 +147,8 @@ fn computed_by(replicas: impl Iterator<Item = (NodeId, Precision)> + Clone, kern
     Some(RemoteExpert { precision: ids::to_model_precision(best), kernels, unnamed_hosts })
 }
 
-fn tolerance(layers: &Range<usize>, state: &MeshState, sizes: &ModelSizes, limits: &Limits) -> Tolerance {
-    let record = state.default_record();
+fn tolerance(layers: &Range<usize>, state: &ModelSnapshot, sizes: &ModelSizes, limits: &Limits) -> Tolerance {
+    let record = state.record();
     let settings = state.precision();
     let shares = LossShares::new(record, sizes);
     let placed = state.placement().into_iter().flat_map(|placement| &placement.replicas);
@@ -189,7 +189,7 @@ mod tests {
     /// A fixture whose home is node 1. Nodes 2 and 3 have the same kernels as the home, node 4 has different ones, and
     /// node 5 advertises none.
     fn known(layers: Range<usize>) -> KnownArrangement {
-        let known = KnownArrangement::new(NodeId(1), layers, &MeshState::default());
+        let known = KnownArrangement::new(NodeId(1), layers, &ModelSnapshot::default());
         let kernels =
             (1..).zip(["cpu", "cpu", "cpu", "cuda"]).map(|(node, name)| (NodeId(node), [(0, name.into())].into()));
         known.describe(kernels.collect(), WireMode::EXACT);
@@ -201,9 +201,10 @@ mod tests {
         let replica = |&(node, ready)| (NodeId(node), Replica { precision: Precision::Exact, ready });
         let replicas = [(ExpertId::new(2, 0), replicas.iter().map(replica).collect())].into();
         let placement = Placement { epoch: Epoch(4), model: ModelId([1; 32]), replicas, trunk_ready: BTreeSet::new() };
-        let template = ModelRecord { placement: Some(placement), ..ModelRecord::default() }.into();
+        let model = placement.model;
+        let models = [(model, ModelRecord { placement: Some(placement), ..ModelRecord::default() }.into())].into();
         known.observe(
-            &Arc::new(MeshState { template, ..MeshState::default() }),
+            &ModelSnapshot::new(model, Arc::new(MeshState { models, ..MeshState::default() })),
             live.iter().copied().map(NodeId).collect(),
         )
     }

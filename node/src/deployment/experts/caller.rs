@@ -1,6 +1,6 @@
 //! An engine's source of remote experts.
 //!
-//! [`Caller`] passes the engine's requests to a [`Home`], and keeps that informed about the mesh's members.
+//! A caller passes the engine's requests to a [`Home`], and keeps that informed about the mesh's members.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,7 +17,7 @@ use coel_model::serve::engine::Engine;
 use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource};
 use coel_model::weights::config::{LayerSpec, ModelSpec};
 use coel_placement::internal::DISK_BYTES_S;
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, ModelSnapshot};
 use coel_store::{ExpertId, NodeId, NodeLabels};
 
 use super::arrangement::KnownArrangement;
@@ -27,19 +27,20 @@ use super::watch::watch_replicas;
 use crate::base::ids;
 use crate::base::memo::{Memo, Version};
 use crate::base::metrics::Metrics;
+pub use crate::compat::caller::{Caller, CallerHandles};
 use crate::deployment::hosting::{Loaded, WeakLoaded};
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 use crate::mesh::advert::ModelAdvert;
 use crate::placement::WayReport;
 
 type PeersVersion = Version<BTreeMap<PeerId, PeerView>>;
 
-/// The node handles that a [`Caller`] uses.
-pub struct CallerHandles {
+/// The node handles that a [`ModelCaller`] uses.
+pub(crate) struct ModelCallerHandles {
     /// The loaded model and its engine. Weak, because the engine owns the caller.
     pub loaded: WeakLoaded,
     /// The replicated state, peer liveness, and the transport to the hosts.
-    pub view: MeshView,
+    pub view: ModelView,
     /// Counts failed calls and transferred bytes.
     pub metrics: Arc<Metrics>,
     /// The wire precision of rows and sums.
@@ -47,7 +48,7 @@ pub struct CallerHandles {
 }
 
 /// Sends a home's expert calls to other nodes.
-pub struct Caller {
+pub(crate) struct ModelCaller {
     home: Home,
     node: Arc<CallerNode>,
     /// Caches the live hosts. The members' adverts are read only when this cache is refreshed, not for every token.
@@ -56,18 +57,23 @@ pub struct Caller {
 
 /// The node as the calls of one engine see it.
 struct CallerNode {
-    handles: Arc<CallerHandles>,
+    handles: Arc<ModelCallerHandles>,
     arrangement: KnownArrangement,
     lossy: LossySettings,
 }
 
-impl Caller {
+impl ModelCaller {
     /// Creates a caller whose calls run on the current tokio runtime.
     ///
     /// # Panics
     /// Outside of a tokio runtime.
-    pub fn new(handles: CallerHandles) -> Self {
+    pub fn new(handles: ModelCallerHandles) -> Self {
         let home = Home::new(handles.view.gossip().clone(), handles.metrics.clone());
+        Self::at(home, handles)
+    }
+
+    /// A caller that sends its calls through an existing `home`.
+    pub fn at(home: Home, handles: ModelCallerHandles) -> Self {
         Self::with_home(home, Arc::new(handles), 0..usize::MAX, LossySettings::default())
     }
 
@@ -77,12 +83,12 @@ impl Caller {
         Self::with_home(self.home.clone(), self.node.handles.clone(), engine.layers(), engine.settings().lossy)
     }
 
-    fn with_home(home: Home, handles: Arc<CallerHandles>, layers: Range<usize>, lossy: LossySettings) -> Self {
-        let arrangement = KnownArrangement::new(handles.view.node(), layers, &handles.view.mesh());
+    fn with_home(home: Home, handles: Arc<ModelCallerHandles>, layers: Range<usize>, lossy: LossySettings) -> Self {
+        let arrangement = KnownArrangement::new(handles.view.node(), layers, &handles.view.snapshot());
         Self { home, node: Arc::new(CallerNode { handles, arrangement, lossy }), live: Memo::default() }
     }
 
-    fn view(&self) -> &MeshView {
+    fn view(&self) -> &ModelView {
         &self.node.handles.view
     }
 
@@ -105,10 +111,10 @@ impl Caller {
     }
 
     /// The live hosts. If the mesh has changed, first notes the members' kernels and paging.
-    fn follow_members(&self, state: &Arc<MeshState>) -> Arc<LiveHosts> {
+    fn follow_members(&self, state: &ModelSnapshot) -> Arc<LiveHosts> {
         let view = self.view();
         let gossiped = view.gossip().peers().borrow().clone();
-        self.live.get((Version::of(state), Version::of(&gossiped)), |_| {
+        self.live.get((Version::of(&state.whole), Version::of(&gossiped)), |_| {
             let peers = view.peers();
             let mut adverts = BTreeMap::new();
             for (&node, member) in &state.members {
@@ -127,9 +133,9 @@ impl Caller {
 
     /// The time that each paging member takes to read one expert, and the peers that may compute in place of this
     /// node's reads. Such a substitute does not page, and must give the same output bit for bit.
-    fn paging(&self, state: &MeshState, adverts: &BTreeMap<NodeId, ModelAdvert>) -> Option<Paging> {
+    fn paging(&self, state: &ModelSnapshot, adverts: &BTreeMap<NodeId, ModelAdvert>) -> Option<Paging> {
         let view = self.view();
-        let meta = view.model_meta(state.default?)?;
+        let meta = view.meta()?;
         let own_kernels = &adverts.get(&view.node())?.kernels;
         let is_exact = self.wire().coarsest() == WirePrecision::Exact && self.reductions() == [Reduction::OFF; 2];
         let matches_all_own = |name: &String| own_kernels.values().all(|own| own == name);
@@ -156,18 +162,18 @@ impl Caller {
     }
 }
 
-impl ExpertSource for Caller {
+impl ExpertSource for ModelCaller {
     fn ask(&self, request: ExpertRequest) {
         self.home.ask(self.node.clone(), request);
     }
 
     fn arrangement(&self) -> Arrangement {
-        let state = self.view().mesh();
+        let state = self.view().snapshot();
         self.node.arrangement.observe(&state, self.follow_members(&state).keys().copied().collect())
     }
 
     fn faster_than_disk(&self, layer: u16, misses: &[(u16, usize)]) -> Vec<u16> {
-        let state = self.view().mesh();
+        let state = self.view().snapshot();
         let live = self.follow_members(&state);
         self.home.faster_than_disk(self.view().node(), &state, &live, layer, misses)
     }
@@ -178,8 +184,8 @@ impl ExpertSource for Caller {
 
     fn tolerance(&self) -> Option<Arc<Tolerance>> {
         let view = self.view();
-        let state = view.mesh();
-        let meta = view.model_meta(state.default?)?;
+        let state = view.snapshot();
+        let meta = view.meta()?;
         self.node.arrangement.tolerance(&state, &meta.sizes, &view.offer().limits())
     }
 
@@ -200,7 +206,7 @@ impl ExpertSource for Caller {
 
 impl HomeNode for CallerNode {
     fn begin(&self, layer: u16, experts: Vec<u16>) -> Option<CallSetup> {
-        let CallerHandles { loaded, view, wire, .. } = &*self.handles;
+        let ModelCallerHandles { loaded, view, wire, .. } = &*self.handles;
         let loaded = loaded.upgrade()?;
         let model = loaded.engine_for(ExpertId { layer, index: 0 })?;
         Some(CallSetup {
@@ -214,7 +220,7 @@ impl HomeNode for CallerNode {
         })
     }
 
-    fn observe(&self, state: &Arc<MeshState>, live: Vec<NodeId>) {
+    fn observe(&self, state: &ModelSnapshot, live: Vec<NodeId>) {
         self.arrangement.observe(state, live);
     }
 
@@ -225,6 +231,6 @@ impl HomeNode for CallerNode {
     /// This is so while the node enters or leaves local mode.
     fn is_replanning(&self) -> bool {
         let view = &self.handles.view;
-        view.places_alone() || (view.model().is_some() && view.mesh().placement().is_none())
+        view.places_alone() || view.snapshot().placement().is_none()
     }
 }

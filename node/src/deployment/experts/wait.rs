@@ -8,16 +8,17 @@ pub use coel_calls::wait::{ExpertWait, WAIT_MAX, WaitStep};
 use tokio::time::timeout;
 
 use super::watch::watch_replicas;
+pub use crate::compat::tasks::wait_for_hosts as wait;
 use crate::deployment::hosting::Loaded;
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 
 /// Waits until a call to these experts of a layer can be retried.
 ///
 /// # Errors
 /// The request's total waiting time, once it reaches [`WAIT_MAX`].
-pub async fn wait(
+pub(crate) async fn for_hosts(
     waits: &mut ExpertWait,
-    view: &MeshView,
+    view: &ModelView,
     loaded: &Loaded,
     layer: u16,
     experts: Vec<u16>,

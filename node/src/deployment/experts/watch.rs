@@ -3,14 +3,15 @@
 use coel_calls::internal::{MeshFeeds, ReplicaWatch};
 
 use crate::deployment::hosting::Loaded;
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 
 /// Watches the replicas of some experts of one layer.
-pub(super) fn watch_replicas(view: &MeshView, loaded: &Loaded, layer: u16, experts: Vec<u16>) -> ReplicaWatch {
+pub(super) fn watch_replicas(view: &ModelView, loaded: &Loaded, layer: u16, experts: Vec<u16>) -> ReplicaWatch {
     let releases = view.releases().clone();
     let feeds = MeshFeeds {
+        model: view.id(),
         held: loaded.held_changes(),
-        state: view.watch_mesh(),
+        state: view.watch_model(),
         peers: view.gossip().peers(),
         usable: Box::new(move |peers| releases.split(peers).usable),
     };

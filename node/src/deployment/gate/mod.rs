@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use tracing::{info, warn};
 
 use self::samples::Samples;
-use super::experts::caller::Caller;
+use super::experts::caller::ModelCaller;
 use super::hosting::Loaded;
 use crate::base::metrics::Metrics;
 use crate::base::{beat, scale};
@@ -70,7 +70,7 @@ impl OwnGate {
     }
 
     /// Fits the gate whenever that is due, until the node stops.
-    pub async fn follow(self, loaded: Loaded, caller: Arc<Caller>, metrics: Arc<Metrics>, serving: ServingSignal) {
+    pub async fn follow(self, loaded: Loaded, caller: Arc<ModelCaller>, metrics: Arc<Metrics>, serving: ServingSignal) {
         let Some(shared) = self.0 else { return };
         let mut fitted_costs: Option<ExpertCosts> = None;
         loop {

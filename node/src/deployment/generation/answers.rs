@@ -33,6 +33,10 @@ impl AnswerGate {
         is_admitted.then(|| Answering(self.clone()))
     }
 
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.borrow().closed
+    }
+
     /// Stops admitting requests.
     pub fn close(&self) {
         self.0.send_modify(|gate| gate.closed = true);

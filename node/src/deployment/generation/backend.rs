@@ -26,7 +26,7 @@ use super::reload::ReloadWatch;
 use super::{Counted, internal};
 use crate::base::system::run_blocking;
 use crate::deployment::experts::unreadable::as_unavailable;
-use crate::deployment::experts::wait::{ExpertWait, wait};
+use crate::deployment::experts::wait::{self, ExpertWait};
 use crate::deployment::hosting::{KvNeed, LoadedModel};
 use crate::deployment::stages::prefixes::Prompt;
 use crate::deployment::stages::{self, RouteHints, StageClient, StageFailure, StageReply};
@@ -395,7 +395,7 @@ impl Completion {
         info!(why, "waiting for experts");
         self.stopwatch.pause();
         let _waiting = Counted::new(&self.node.metrics.answers_waiting);
-        let waiting = wait(&mut self.waits, &self.node.view, &self.node.loaded, layer, experts);
+        let waiting = wait::for_hosts(&mut self.waits, &self.node.view, &self.node.loaded, layer, experts);
         let mut reload = ReloadWatch::new(&self.node.view, self.meta.id);
         let outcome = self.node.admitter.unless_gone(reload.during(waiting)).await?;
         if reload.check() {

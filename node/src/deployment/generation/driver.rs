@@ -120,7 +120,7 @@ impl Driver for NodeDriver<'_> {
         self.completion.has_emitted = true;
         self.completion.resubmit = None;
         self.completion.node.metrics.tokens.inc();
-        let epoch = self.completion.node.view.mesh().epoch();
+        let epoch = self.completion.node.view.snapshot().epoch();
         self.completion.stopwatch.note_token(epoch, Instant::now());
         self.completion.events.send(Event::Token(emitted)).await.map_err(|_| End::Cancelled)
     }

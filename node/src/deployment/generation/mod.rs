@@ -39,6 +39,7 @@ use coel_api::service::{AdapterInfo, ModelInfo, Prompt, Selected, ServiceError, 
 use coel_model::internal::{ChatImages, DraftModel};
 use coel_model::nn::rounding::WireMode;
 use coel_store::Precision;
+use coel_store::internal::MeshState;
 use futures::future::BoxFuture;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::Semaphore;
@@ -54,9 +55,9 @@ pub use crate::budget::RUNNING_MAX;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::adapters::Adapted;
 use crate::deployment::hosting::Loaded;
-use crate::deployment::readiness::ReadinessView;
+use crate::deployment::readiness::ModelReadiness;
 use crate::deployment::stages::Stages;
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 use crate::mesh::planning::reports::OwnTraffic;
 use adapter::RequestAdapter;
 pub use answers::{AnswerGate, Answering};
@@ -84,8 +85,7 @@ pub(crate) struct Requests {
 /// The parts of a deployment that requests use.
 #[derive(Clone)]
 pub(crate) struct RequestHandles {
-    /// The mesh.
-    pub view: MeshView,
+    pub view: ModelView,
     /// The layers and experts that are loaded on this node.
     pub loaded: Loaded,
     /// The router for staged requests. Without it, only a node that runs all layers serves.
@@ -93,7 +93,7 @@ pub(crate) struct RequestHandles {
     /// Encodes images. Without it, only text is served.
     pub encoders: Option<Encoders>,
     /// Whether a request would be served.
-    pub readiness: ReadinessView,
+    pub readiness: ModelReadiness,
     /// Keeps the model loaded for its requests.
     pub admitter: Admitter,
     /// Refuses new requests while the node is leaving.
@@ -167,37 +167,31 @@ impl Requests {
         &self.node
     }
 
-    /// All models that are registered.
-    pub fn models(&self) -> Vec<ModelInfo> {
-        let state = self.node.view.unscoped().mesh();
-        state.registrations().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() }).collect()
-    }
-
-    /// The adapters of the model that is served.
+    /// The model's adapters.
     pub fn adapters(&self) -> Vec<AdapterInfo> {
-        let Some(model) = self.node.view.mesh().default else { return Vec::new() };
-        let adapters = self.node.view.mesh().deployment(model).adapters.clone();
+        let model = self.node.view.id();
+        let adapters = self.node.view.snapshot().record().deployment.adapters.clone();
         adapters.into_iter().map(|(name, versions)| AdapterInfo::new(model.to_string(), name, versions)).collect()
     }
 
     /// The context length, for prompt and completion together. `None` until this node has the model's metadata.
-    pub fn max_model_len(&self, model: &str) -> Option<usize> {
-        let meta = self.node.view.model_meta(self.node.view.mesh().find(model)?)?;
+    pub fn max_model_len(&self) -> Option<usize> {
+        let meta = self.node.view.meta()?;
         // Clients read this value only once, so it must not depend on whether the model is loaded.
         let pool = self.node.context(&meta).or_else(|| self.node.expected_context(&meta));
         let pool = pool.unwrap_or_else(|| meta.sizes.kv_tokens(self.node.kv_tokens));
         Some(pool.min(meta.spec().max_position_embeddings()))
     }
 
-    /// The type of a model's source, if that is quantized.
-    pub fn source_type(&self, model: &str) -> Option<String> {
-        let meta = self.node.view.model_meta(self.node.view.mesh().find(model)?)?;
+    /// The type of the model's source, if that is quantized.
+    pub fn source_type(&self) -> Option<String> {
+        let meta = self.node.view.meta()?;
         source_type(&meta.sizes)
     }
 
     /// The rung name for each precision, if the model is a precision ladder.
-    pub fn rungs(&self, model: &str) -> BTreeMap<Precision, String> {
-        let meta = self.node.view.mesh().find(model).and_then(|id| self.node.view.model_meta(id));
+    pub fn rungs(&self) -> BTreeMap<Precision, String> {
+        let meta = self.node.view.meta();
         meta.map(|meta| RungNames::of(meta.sizes.rungs()).0).unwrap_or_default()
     }
 
@@ -230,16 +224,16 @@ impl Requests {
         prompt::detokenize(&*self.model(model)?, tokens)
     }
 
-    /// The bytes of a token. Empty for an unknown model or token.
-    pub fn token_bytes(&self, model: &str, token: u32) -> Vec<u8> {
-        let meta = self.node.view.mesh().find(model).and_then(|id| self.node.view.model_meta(id));
+    /// The bytes of a token. Empty for an unknown token, and until this node has the tokenizer.
+    pub fn token_bytes(&self, token: u32) -> Vec<u8> {
+        let meta = self.node.view.meta();
         meta.map(|meta| meta.text.tokenizer.token_bytes(token).to_vec()).unwrap_or_default()
     }
 
     /// Waits for the model's tokenizer and its current chat template, unless no live source has them.
     async fn wait_for_tokenizer(&self) {
         let view = &self.node.view;
-        let Some(model) = view.model() else { return };
+        let model = view.id();
         // An adapter may bring the template, so wait for the adapters' task. A new version of a model gets requests
         // before that task has started.
         if !view.mesh().deployment(model).adapters.is_empty() {
@@ -249,34 +243,29 @@ impl Requests {
             return view.refresh_model_meta(model).await;
         }
         let mut changes = view.changes();
-        let is_coming = || view.model_meta(model).is_none() && view.why_not_loadable(model).is_none();
+        let is_coming = || view.model_meta(model).is_none() && view.why_not_loadable().is_none();
         let until_settled = async { while is_coming() && changes.changed().await {} };
         let waiting = self.node.lifecycle.stopping().run_until_cancelled(self.node.admitter.unless_gone(until_settled));
         // If the files have not arrived, the caller refuses the request.
         let _ = tokio::time::timeout(FILES_WAIT_MAX, waiting).await;
     }
 
-    /// The model of this id or name, if it is the one that is served.
+    /// The model's metadata, if `asked` is its id, its name or an alias.
     fn model(&self, asked: &str) -> Result<Arc<ModelMeta>, RequestError> {
-        let state = self.node.view.mesh();
-        if !self.node.view.is_member(&state) {
+        let view = &self.node.view;
+        let state = view.snapshot();
+        if !view.is_member(&state) {
             return Err(self.not_ready());
         }
-        let named = state.find(asked).ok_or_else(|| ServiceError::UnknownModel {
-            asked: asked.to_owned(),
-            known: self.models().into_iter().map(|model| model.name).collect(),
-        })?;
-        let loaded = self.node.loaded.model().map(|model| model.meta.id);
-        if let Some(served) = loaded.or(state.default).filter(|served| *served != named) {
-            let served = state.registration(served).map_or("another model", |model| model.name.as_str());
-            return Err(ServiceError::NotReady(format!("the mesh serves '{served}' only")).into());
+        if !state.is_called(asked) {
+            return Err(unknown_model(&state, asked).into());
         }
-        self.node.view.model_meta(named).ok_or_else(|| self.not_ready())
+        view.model_meta(view.id()).ok_or_else(|| self.not_ready())
     }
 
     /// The model that `asked` names, and the version of its adapter if it names one.
     fn select(&self, asked: &str) -> Result<(Arc<ModelMeta>, Option<Arc<RequestAdapter>>), RequestError> {
-        let models = self.models();
+        let models = registered_models(&self.node.view.mesh());
         let adapters = self.adapters();
         let Some(Selected { model, adapter: Some((name, version)), .. }) =
             Selected::find(&models, &adapters, Some(asked))
@@ -295,8 +284,7 @@ impl Requests {
     }
 
     fn not_ready(&self) -> RequestError {
-        let obstacle = self.node.view.model().and_then(|model| self.node.view.why_not_loadable(model));
-        match obstacle {
+        match self.node.view.why_not_loadable() {
             Some(obstacle) => ServiceError::NotReady(obstacle).into(),
             None => RequestError::NotReady(self.node.readiness.now()),
         }
@@ -321,6 +309,21 @@ impl Requests {
     pub fn cache_hits(&self) -> CacheHits {
         self.hits.lock().hits()
     }
+}
+
+/// All models that are registered.
+pub(crate) fn registered_models(state: &MeshState) -> Vec<ModelInfo> {
+    state.registrations().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() }).collect()
+}
+
+pub(crate) fn unknown_model(state: &MeshState, asked: &str) -> ServiceError {
+    let known = state.registrations().map(|(_, model)| model.name.clone()).collect();
+    ServiceError::UnknownModel { asked: asked.to_owned(), known }
+}
+
+/// The refusal of a node whose [`AnswerGate`] is closed.
+pub(crate) fn node_is_leaving() -> ServiceError {
+    ServiceError::NotReady("this node is leaving the mesh; ask another one".into())
 }
 
 fn internal(error: &dyn std::fmt::Display) -> ServiceError {

@@ -28,7 +28,7 @@ use super::overflow::Limit;
 use super::prefill::Prefill;
 use super::prompt::{self, Encoded};
 use super::stopwatch::Stopwatch;
-use super::{Answering, RequestHandles, Requests, Resubmit, SharedHitLog};
+use super::{Answering, RequestHandles, Requests, Resubmit, SharedHitLog, node_is_leaving};
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::Hold;
@@ -96,8 +96,7 @@ impl Requests {
         resubmit: Option<Resubmit>,
     ) -> Result<Vec<TracedAnswer>, RequestError> {
         let SubmittedRequest { mut request, options, images } = submitted;
-        let retiring = || ServiceError::NotReady("this node is leaving the mesh; ask another one".into());
-        let answering = self.node.answers.begin().ok_or_else(retiring)?;
+        let answering = self.node.answers.begin().ok_or_else(node_is_leaving)?;
         self.wait_for_tokenizer().await;
         let (mut meta, adapter) = self.select(&request.model)?;
         if let Some(adapter) = &adapter {

@@ -11,24 +11,24 @@ use crate::mesh::local::tests::new_mesh;
 
 const MODEL: ModelId = ModelId([1; 32]);
 
-async fn view_of_model(folder: &Path) -> MeshView {
+async fn view_of_model(folder: &Path) -> ModelView {
     let (view, model) = (new_mesh(folder).await, Model { name: "tiny".into(), ..Model::default() });
     view.update(Update::RegisterModel { id: MODEL, model, details: ModelDetails::default() }).await.unwrap();
     view.watch_mesh().wait_for(|state| state.models.contains_key(&MODEL)).await.map(drop).unwrap();
-    view.for_model(MODEL)
+    view.model_view(MODEL)
 }
 
-fn requests(view: &MeshView) -> Requests {
+fn requests(view: &ModelView) -> Requests {
     let (loaded, lifecycle) = (Loaded::default(), Lifecycle::default());
     let (imports, leader_report) = Default::default();
-    let readiness = ReadinessView { view: view.clone(), loaded: loaded.clone(), imports, leader_report };
+    let readiness = ModelReadiness { view: view.clone(), loaded: loaded.clone(), imports, leader_report };
     Requests::new(RequestHandles {
         view: view.clone(),
         quality: loaded.wire(),
         loaded,
         stages: None,
         encoders: None,
-        admitter: Admitter::new(None, readiness.clone(), lifecycle.clone()),
+        admitter: Admitter::unsupervised(readiness.clone(), lifecycle.clone()),
         readiness,
         answers: AnswerGate::default(),
         traffic: OwnTraffic::default(),

@@ -25,7 +25,7 @@ use tracing::{debug, info, warn};
 use super::corruption::{CorruptBlobs, is_corrupt};
 use super::roles::Role;
 use super::slicing::make;
-use super::{Hosted, HostingError, HostingHandles};
+use super::{Hosted, HostingError, ModelHosting};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
@@ -103,7 +103,7 @@ pub(super) fn trunk_parts<'a>(meta: &'a ModelMeta, role: &Role, precision: Preci
     needed.map(|part| WantedPart::trunk(part, precision).in_model(&meta.manifest)).collect()
 }
 
-impl HostingHandles {
+impl ModelHosting {
     /// The tensors of a part that [`Self::hold`] has just brought to disk, verified and labelled with its precision. A
     /// shard of an n-gram table is memory-mapped instead of read.
     pub(super) async fn get(
@@ -240,7 +240,7 @@ impl HostingHandles {
     fn priority(&self, wanted: &WantedPart<'_>, state: &MeshState) -> Priority {
         let Some(expert) = wanted.expert else { return Priority::Unserved };
         let is_up = |(host, _)| !self.view.down().contains(&host);
-        let is_served = state.placement().is_some_and(|placement| placement.hosts(expert).any(is_up));
+        let is_served = state.placement_of(self.view.id()).is_some_and(|placement| placement.hosts(expert).any(is_up));
         match self.loaded.held().get(&expert) {
             Some(held) if wanted.precision > *held => Priority::Finer,
             // A downgrade frees memory that something waits for, so it is not paced.

@@ -1,12 +1,13 @@
 //! Reports this node's ready replicas and stages, with their precisions, to the log.
 //!
-//! [`follow`] is a separate task, so that loading never waits for the log: without a leader nothing can be reported,
+//! Reporting is a separate task, so that loading never waits for the log: without a leader nothing can be reported,
 //! but loaded weights still serve. The decisions are in `Holding::reports`, which is pure. Anything reported as ready
 //! was loaded at the time of the report.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coel_store::internal::ModelSnapshot;
 use coel_store::{ExpertId, NodeId};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
@@ -14,8 +15,9 @@ use tracing::debug;
 use super::Loaded;
 use super::machine::reports::Holding;
 use crate::base::scale;
+pub use crate::compat::tasks::follow_claims as follow;
 pub use crate::compat::views::correction;
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 
 /// The time for which changes are coalesced into one log entry.
 const GATHER: Duration = Duration::from_millis(200);
@@ -26,8 +28,8 @@ const GATHER_MAX: Duration = Duration::from_secs(1);
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Reports to the log until the node stops.
-pub async fn follow(view: MeshView, loaded: Loaded) {
-    let mut log = view.watch_mesh();
+pub(crate) async fn report(view: ModelView, loaded: Loaded) {
+    let mut log = view.watch_model();
     let mut held = loaded.held_changes();
     let mut model = loaded.model_changes();
     let mut offer = view.offer().subscribe();
@@ -38,7 +40,7 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
         batches.mark_unchanged();
         // Read the stages before the experts, so that a stage is never reported before its loaded experts.
         let stages = running.borrow_and_update().clone();
-        let state = log.borrow_and_update().clone();
+        let state = ModelSnapshot::new(view.id(), log.borrow_and_update().clone());
         let holding = Holding {
             node: view.node(),
             stages,
@@ -79,7 +81,7 @@ pub async fn follow(view: MeshView, loaded: Loaded) {
 /// Waits to coalesce more changes, because every log entry makes each member scan every expert. Since requests may be
 /// waiting for the report, it returns early once the node holds all of its assigned experts, or at least those that no
 /// peer serves.
-async fn gather(view: &MeshView, loaded: &Loaded) {
+async fn gather(view: &ModelView, loaded: &Loaded) {
     let began = Instant::now();
     let longest = scale::period(GATHER_MAX, view.expert_count());
     let mut batches = loaded.batches();
@@ -112,8 +114,8 @@ async fn gather(view: &MeshView, loaded: &Loaded) {
 }
 
 /// The experts assigned to this node that no live member has reported as ready.
-fn unserved(view: &MeshView, down: &BTreeSet<NodeId>) -> Vec<ExpertId> {
-    let state = view.mesh();
+fn unserved(view: &ModelView, down: &BTreeSet<NodeId>) -> Vec<ExpertId> {
+    let state = view.snapshot();
     let own = view.node();
     let unserved = state.placement().into_iter().flat_map(|placed| &placed.replicas).filter(|(_, nodes)| {
         nodes.contains_key(&own) && nodes.iter().all(|(node, replica)| replica.ready.is_none() || down.contains(node))
@@ -122,7 +124,7 @@ fn unserved(view: &MeshView, down: &BTreeSet<NodeId>) -> Vec<ExpertId> {
 }
 
 /// Whether the node holds exactly its assigned experts, so that no more changes are expected.
-fn is_complete(view: &MeshView, loaded: &Loaded) -> bool {
+fn is_complete(view: &ModelView, loaded: &Loaded) -> bool {
     let state = view.mesh();
     let held = loaded.held();
     loaded.model().and_then(|model| state.placement_of(model.meta.id)).is_some_and(|placed| {
@@ -143,7 +145,7 @@ mod tests {
     use super::correction;
     use crate::deployment::hosting::HeldExperts;
     use crate::deployment::hosting::machine::reports::correction_with;
-    use coel_store::internal::gather;
+    use coel_store::internal::{ModelSnapshot, gather};
     use coel_store::{Command, ModelId, NodeId, State};
 
     const NODE: NodeId = NodeId(2);
@@ -185,8 +187,11 @@ mod tests {
     fn a_node_without_the_whole_trunk_reports_only_its_experts() {
         let (state, now) = (placed(&[(0, None)], false), held(&[(0, Precision::Q8)]));
         let ready = Command::Ready { node: NODE, epoch: Epoch(3), experts: now.clone(), trunk: false };
-        assert_eq!(correction_with(&gather(&state, &Default::default()), NODE, &now, Some(MODEL), false), Some(ready));
-        assert_eq!(correction_with(&gather(&state, &Default::default()), NODE, &held(&[]), Some(MODEL), false), None);
+        let mut whole = gather(&state, &Default::default());
+        whole.models.insert(MODEL, whole.default_record().clone().into());
+        let state = ModelSnapshot::new(MODEL, whole.into());
+        assert_eq!(correction_with(&state, NODE, &now, Some(MODEL), false), Some(ready));
+        assert_eq!(correction_with(&state, NODE, &held(&[]), Some(MODEL), false), None);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use futures::future::join_all;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
-use super::HostingHandles;
+use super::ModelHosting;
 use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::registry::ModelMeta;
@@ -45,7 +45,7 @@ fn share(census: &Census, model: ModelId) -> &[(usize, Slice)] {
     census.plan.models.get(&model).map(|plan| plan.fetch.as_slice()).unwrap_or_default()
 }
 
-impl HostingHandles {
+impl ModelHosting {
     /// Copies this node's share for as long as the model is registered. A store-only node skips this, because it
     /// fetches everything anyway.
     pub(super) async fn keep_copies(&self, model: ModelId) {
@@ -75,7 +75,7 @@ impl HostingHandles {
 
     /// A number that changes while any member loads any model.
     fn load_marker(&self) -> u64 {
-        let state = self.view.unscoped().mesh();
+        let state = self.view.mesh();
         let members = state.models.keys().flat_map(|model| self.view.members_of(*model).into_values());
         members.flat_map(|member| [member.bytes_assigned, member.bytes_held]).fold(state.loads, u64::wrapping_add)
     }
@@ -83,7 +83,7 @@ impl HostingHandles {
     /// Whether a model that no node serves yet is being loaded. [`Self::load_marker`] can miss this, because one large
     /// part may take longer than [`SETTLE`].
     fn is_loading(&self) -> bool {
-        let state = self.view.unscoped().mesh();
+        let state = self.view.mesh();
         state.models.keys().map(|model| self.view.members_of(*model)).any(|members| {
             members.values().all(|member| !member.is_ready && member.problem.is_none())
                 && members.values().any(|member| member.bytes_held < member.bytes_assigned)

@@ -4,11 +4,11 @@ use coel_placement::internal::AUTO_DISK_BYTES;
 use coel_store::ModelId;
 use tracing::warn;
 
-use super::HostingHandles;
+use super::ModelHosting;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 
-impl HostingHandles {
+impl ModelHosting {
     /// Offers the disk for paging the model's experts, if the node allows that without `--disk`.
     pub(super) fn offer_paging(&self, meta: &ModelMeta) {
         if self.offer.has_auto_paging() && !meta.sizes.is_dense() {

@@ -9,7 +9,7 @@ use coel_placement::internal::can_measure_disk;
 use coel_store::{Blobs, ExpertId, Precision, Segment};
 use tracing::debug;
 
-use super::{HeldExperts, HostingHandles, WantedPart};
+use super::{HeldExperts, ModelHosting, WantedPart};
 use crate::base::system::{resident_bytes, run_blocking};
 use crate::catalog::registry::ModelMeta;
 
@@ -17,7 +17,7 @@ use crate::catalog::registry::ModelMeta;
 /// that has waited for the load begins.
 const PROBE_DELAY: Duration = Duration::from_millis(300);
 
-impl HostingHandles {
+impl ModelHosting {
     /// Updates the advertised rate. A probe runs in the background, so that no start waits for it.
     pub(super) fn measure_disk(&self, meta: &Arc<ModelMeta>) {
         if self.offer.get().disk_bytes.is_none() || !can_measure_disk(&meta.sizes) {

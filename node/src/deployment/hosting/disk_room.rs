@@ -9,7 +9,7 @@ use coel_store::internal::Nesting;
 use coel_store::{BlobError, ModelId, NodeId, Precision};
 use tracing::{info, warn};
 
-use super::HostingHandles;
+use super::ModelHosting;
 use super::adapters::AdapterBlobs;
 use super::machine::short_members;
 use crate::base::scale::FEW_EXPERTS;
@@ -29,7 +29,7 @@ use coel_transfer::fetch::FETCHES_MAX;
 /// Concurrent part downloads under a disk budget. Each needs its own space.
 const FETCHES_UNDER_QUOTA_MAX: usize = 16;
 
-impl HostingHandles {
+impl ModelHosting {
     /// The maximum number of concurrent part downloads.
     pub(super) fn fetches_max(&self) -> usize {
         if self.blobs.usage().budget_bytes.is_some() { FETCHES_UNDER_QUOTA_MAX } else { FETCHES_MAX }
@@ -55,7 +55,7 @@ impl HostingHandles {
 
     /// This node's disk, which all models share.
     pub(crate) fn disk(&self) -> Disk {
-        Disk::new(self.view.clone(), self.registry.clone(), self.blobs.clone(), self.fetcher.clone())
+        Disk::new(self.view.whole().clone(), self.registry.clone(), self.blobs.clone(), self.fetcher.clone())
     }
 
     /// Like [`Self::make_disk_room`], but never deletes adapters. With `spares_last_copies`, it also keeps this model's

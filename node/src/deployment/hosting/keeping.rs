@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use super::inventory::Found;
-use super::{HostingError, HostingHandles};
+use super::{HostingError, ModelHosting};
 use crate::base::system::run_blocking;
 use crate::base::{beat, scale};
 use crate::catalog::registry::{ModelMeta, RegistryError};
@@ -27,23 +27,22 @@ const REHASH_MAX: Duration = Duration::from_secs(10);
 /// The first pause after the model's files could not be fetched.
 const RETRY: Duration = Duration::from_millis(100);
 
-impl HostingHandles {
-    /// Runs for as long as the view's model is registered.
+impl ModelHosting {
+    /// Runs for as long as the model is registered.
     pub(crate) async fn keep(self) {
-        if let Some(model) = self.view.model() {
-            tokio::join!(
-                self.keep_files(model),
-                self.keep_inventory(model),
-                self.keep_disk_offer(model),
-                self.keep_copies(model)
-            );
-        }
+        let model = self.view.id();
+        tokio::join!(
+            self.keep_files(model),
+            self.keep_inventory(model),
+            self.keep_disk_offer(model),
+            self.keep_copies(model)
+        );
         std::future::pending().await
     }
 
     /// Fetches the model's files, and does so again whenever the log describes them differently.
     async fn keep_files(&self, model: ModelId) {
-        let mut log = self.view.watch_mesh();
+        let mut log = self.view.watch_model();
         let mut pause = RETRY;
         let described = |log: &MeshState| {
             let source = log.registration(model).map(|registered| registered.source.clone());
@@ -170,7 +169,7 @@ impl HostingHandles {
             return;
         }
         let disk = self.disk();
-        let mut state = self.view.unscoped().watch_mesh();
+        let mut state = self.view.watch_mesh();
         let mut census = self.view.watch_census();
         let mut blobs = blob_changes(&self.blobs);
         loop {

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use coel_model::nn::rounding::WireMode;
 use coel_model::serve::engine::Engine;
 use coel_placement::internal::PagingForecast;
-use coel_store::internal::{MeshState, Rungs};
+use coel_store::internal::{MeshState, ModelSnapshot, Rungs};
 use coel_store::{ExpertId, NodeId, Precision, RunningStage};
 use tokio::sync::watch;
 
@@ -28,7 +28,7 @@ use crate::base::memo::{Memo, Version};
 use crate::budget::{DeviceOffer, ModelSizes};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Limits;
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 use crate::placement::SpeedReport;
 use crate::placement::models::NodeBudget;
 
@@ -433,11 +433,11 @@ impl Loaded {
         self.0.batches.send_if_modified(|batches| batches.set_moving(experts));
     }
 
-    /// The coverage of the view's model, as of the latest [batch](Self::batches).
-    pub(crate) fn coverage(&self, view: &MeshView, state: &Arc<MeshState>) -> Arc<Coverage> {
+    /// The model's coverage, as of the latest [batch](Self::batches).
+    pub(crate) fn coverage(&self, view: &ModelView, state: &ModelSnapshot) -> Arc<Coverage> {
         let batch = self.0.batches.borrow().number;
-        let meta = state.default.and_then(|id| view.model_meta(id));
-        let inputs = (batch, Version::of(state), meta.as_ref().map(Version::of), [view.down(), view.unheard()]);
+        let meta = state.registered_id().and_then(|id| view.model_meta(id));
+        let inputs = (batch, Version::of(&state.whole), meta.as_ref().map(Version::of), [view.down(), view.unheard()]);
         self.0.coverage.get(inputs, |(.., [down, unheard])| {
             let hosts = Hosts { own: view.node(), held: &self.held(), paged: &self.paged(), down, unheard };
             hosts.coverage(state.placement(), meta.as_ref().map(|meta| meta.sizes.experts()))
@@ -445,11 +445,11 @@ impl Loaded {
     }
 
     /// The expected speed and the missing memory, if the model can be served only by paging.
-    pub(crate) fn paging_forecast(&self, view: &MeshView) -> Option<PagingForecast> {
-        let model = view.mesh().default?;
+    pub(crate) fn paging_forecast(&self, view: &ModelView) -> Option<PagingForecast> {
+        let model = view.snapshot().registered_id()?;
         let facts = view.model_inputs();
         let budgets = facts.nodes.values().map(|node| node.budget).collect();
-        *self.0.paging_forecast.get((view.mesh().epoch().0, budgets), |_| facts.paging_forecast_of(model))
+        *self.0.paging_forecast.get((view.snapshot().epoch().0, budgets), |_| facts.paging_forecast_of(model))
     }
 
     pub(super) fn inventory(&self) -> &Inventory {

@@ -62,6 +62,7 @@ pub(crate) use kv_growth::KvNeed;
 pub(crate) use kv_holds::KvHold;
 pub use loaded::{HeldExperts, LoadProgress, Loaded, LoadedModel, Released, WeakLoaded};
 pub use slicing::make as make_slices;
+pub(crate) use space::watch_space;
 pub(crate) use tasks::keep;
 
 use self::budget::Request;
@@ -74,12 +75,12 @@ pub use crate::base::system::trim_heap;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::{ModelMeta, ModelRegistry, RegistryError};
+pub use crate::compat::hosting::{HostingHandles, run};
 pub use crate::compat::in_hosting::*;
-pub use crate::compat::tasks::host_model as run;
 use crate::config::Limits;
 use crate::mesh::planning::reports::OwnTraffic;
 use crate::mesh::prompt_cache::Caches;
-use crate::mesh::{MeshView, OwnOffer, ProposalError};
+use crate::mesh::{ModelOffer, ModelView, ProposalError};
 use coel_transfer::fetch::{FetchError, Fetcher};
 
 /// The interval at which download progress is counted.
@@ -88,17 +89,16 @@ const COUNT_PERIOD: Duration = Duration::from_millis(500);
 /// Sent one at a time, each job would wait for a whole layer, which is slow during prefill.
 const ENGINE_JOBS: usize = 16;
 
-/// The node handles that hosting uses.
+/// The handles for hosting one model.
 #[derive(Clone)]
-pub struct HostingHandles {
+pub(crate) struct ModelHosting {
     /// The node's resource limits.
     pub limits: Limits,
     /// The device to compute on.
     pub device: Device,
     /// Whether compute threads run at low CPU priority.
     pub low_priority: bool,
-    /// The mesh.
-    pub view: MeshView,
+    pub view: ModelView,
     /// The metadata of known models.
     pub registry: ModelRegistry,
     /// The blob store on disk.
@@ -107,8 +107,8 @@ pub struct HostingHandles {
     pub fetcher: Fetcher,
     /// Slices or fetches the model's parts.
     pub parts: PartStore,
-    /// This node's offer to the mesh.
-    pub offer: OwnOffer,
+    /// This node's offer to the model.
+    pub offer: ModelOffer,
     /// The loaded state, which only hosting changes.
     pub loaded: Loaded,
     /// The running imports, which write blobs that no manifest lists yet.
@@ -132,7 +132,7 @@ pub struct HostingHandles {
 /// The source of remote experts for an engine.
 pub(crate) type SourceFor = Box<dyn Fn(&Engine) -> Arc<dyn ExpertSource> + Send + Sync>;
 
-/// Hosting's configuration besides its [`HostingHandles`].
+/// Hosting's configuration besides its [`ModelHosting`].
 pub(crate) struct Settings {
     /// For the node as a whole.
     pub request: Request,
@@ -188,17 +188,12 @@ impl HostingError {
     }
 }
 
-impl HostingHandles {
-    /// Fetches the view's model without its tensors, and records its cloud origins. `None` if it is not registered.
+impl ModelHosting {
+    /// Fetches the model without its tensors, and records its cloud origins. `None` if it is not registered.
     async fn obtain(&self) -> Result<Option<Arc<ModelMeta>>, HostingError> {
-        let state = self.view.mesh();
-        let Some((id, registered)) = state.default_model() else { return Ok(None) };
-        if self.loaded.model().is_some_and(|model| model.meta.id != id) {
-            return Err(HostingError::load(
-                format!("the model {id}"),
-                "this node has loaded another model; restart it",
-            ));
-        }
+        let state = self.view.snapshot();
+        let id = state.model;
+        let Some(registered) = state.registered() else { return Ok(None) };
         let meta = self.registry.obtain(id, registered, &self.view.blob_sources(&state, id, None)).await?;
         if let Some(file) = self.registry.registered(id) {
             let source = registered.source.as_ref().and_then(|source| source.parse().ok());
@@ -207,10 +202,9 @@ impl HostingHandles {
         Ok(Some(meta))
     }
 
-    /// The view's model as the registry has it now.
+    /// The model as the registry has it now.
     fn meta(&self) -> Result<Arc<ModelMeta>, HostingError> {
-        let known = self.view.mesh().default.and_then(|id| self.registry.get(id));
-        known.ok_or_else(|| HostingError::load("the model", "it has been removed"))
+        self.view.meta().ok_or_else(|| HostingError::load("the model", "it has been removed"))
     }
 
     /// The number of bytes of a blob that have been received and verified.

@@ -9,7 +9,7 @@ use coel_transfer::exact::verify_if_changed;
 use coel_transfer::sources::Priority;
 use futures::{StreamExt, TryStreamExt, stream};
 
-use super::{HostingError, HostingHandles, WantedPart};
+use super::{HostingError, ModelHosting, WantedPart};
 use crate::catalog::registry::ModelMeta;
 
 /// The bytes verified so far, and the total.
@@ -19,7 +19,7 @@ pub(crate) struct DiskProgress {
     pub total: AtomicU64,
 }
 
-impl HostingHandles {
+impl ModelHosting {
     /// Fetches the missing blobs of `parts` within the quota, and verifies all of them. They stay pinned on disk until
     /// the result is dropped.
     pub(crate) async fn keep_on_disk(

@@ -95,16 +95,11 @@ pub(crate) fn files_of(data: &Path, model: ModelId) -> Vec<PathBuf> {
     entries.filter(|entry| entry.file_name().to_str().is_some_and(is_own)).map(|entry| entry.path()).collect()
 }
 
-fn default_model(view: &MeshView) -> Option<ModelId> {
-    let mesh = view.unscoped().mesh();
-    mesh.default
-}
-
 /// Runs until the node stops.
 pub(crate) async fn follow(loaded: Loaded, data: PathBuf, view: MeshView) {
     let mut models = loaded.model_changes();
     let mut files = BTreeMap::<u8, Stored>::new();
-    if let Some(default) = default_model(&view)
+    if let Some(default) = view.mesh().default
         && data.join(FILE_NAME).exists()
     {
         // A file from an earlier release has no owner. Claim it for the default model now, before the default can
@@ -127,7 +122,7 @@ pub(crate) async fn follow(loaded: Loaded, data: PathBuf, view: MeshView) {
             let Some(action) = stored.action(tokens, now) else { continue };
             let data = data.clone();
             let id = model.meta.id;
-            let is_default = default_model(&view) == Some(id);
+            let is_default = view.mesh().default == Some(id);
             let file = run_blocking(move || file_of(&data, id, is_default, device)).await;
             match action {
                 Action::Load => stored.tokens = Some(run_blocking(move || load(&model.engine, &file)).await),

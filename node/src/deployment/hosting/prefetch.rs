@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use coel_placement::internal::Sources;
+use coel_store::internal::ModelSnapshot;
 use coel_store::{Layout, ModelId, Pending, Precision, Update};
 use coel_transfer::sources::Priority;
 use futures::{StreamExt, stream};
@@ -16,7 +17,7 @@ use tracing::{debug, info, warn};
 use super::blobs::{WantedPart, trunk_parts};
 use super::machine::short_members;
 use super::roles::Role;
-use super::{HostingError, HostingHandles, RETRY};
+use super::{HostingError, ModelHosting, RETRY};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 
@@ -27,7 +28,7 @@ pub(super) const OFFER_PERIOD: Duration = Duration::from_millis(100);
 const PACED_MAX: Duration = Duration::from_secs(300);
 const URGENCY_PERIOD: Duration = Duration::from_secs(1);
 
-impl HostingHandles {
+impl ModelHosting {
     /// Follows the pending layouts until the node stops.
     pub(super) async fn prefetch(&self) -> Infallible {
         loop {
@@ -61,7 +62,7 @@ impl HostingHandles {
     /// Whether the next layout is urgent: a member is leaving or short of memory, or a request is waiting for any model
     /// to load. That model may need memory that the new layout frees.
     fn is_layout_awaited(&self) -> bool {
-        let state = self.view.unscoped().mesh();
+        let state = self.view.mesh();
         let mut members = state.models.keys().flat_map(|model| self.view.members_of(*model).into_values());
         members.any(|member| member.requests_waiting > 0)
             || state.members.values().any(|member| member.leaving)
@@ -71,10 +72,10 @@ impl HostingHandles {
     /// Waits until `is_met` accepts the pending layout, and returns that layout. A layout that this node has already
     /// reported as fetched counts as `None`.
     async fn until_pending(&self, is_met: impl Fn(Option<&Pending>) -> bool) -> Option<(ModelId, Pending)> {
-        let mut states = self.view.watch_mesh();
+        let mut states = self.view.watch_model();
         loop {
-            let state = states.borrow_and_update().clone();
-            let due = state.default.and_then(|id| Some((id, state.deployment(id).pending.as_ref()?)));
+            let state = ModelSnapshot::new(self.view.id(), states.borrow_and_update().clone());
+            let due = state.record().deployment.pending.as_ref().map(|pending| (state.model, pending));
             let due = due.filter(|(_, pending)| !pending.fetched.contains(&self.view.node()));
             if is_met(due.map(|(_, pending)| pending)) {
                 return due.map(|(id, pending)| (id, pending.clone()));

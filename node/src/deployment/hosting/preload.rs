@@ -11,7 +11,7 @@ use super::blobs::{WantedPart, trunk_parts};
 use super::loans::Loans;
 use super::machine::{Action, Role};
 use super::reclaim::displaced_preload_bytes;
-use super::{Hosted, HostingHandles, RETRY};
+use super::{Hosted, ModelHosting, RETRY};
 use crate::base::ids;
 use crate::base::system::run_blocking;
 use crate::mesh::MeshView;
@@ -66,7 +66,7 @@ fn blob_ids<'a>(parts: impl IntoIterator<Item = WantedPart<'a>>) -> BTreeSet<Blo
     parts.into_iter().flat_map(|part| part.blobs()).flatten().map(|(_, blob)| blob.id).collect()
 }
 
-impl HostingHandles {
+impl ModelHosting {
     /// Claims the preloaded blobs that `action` loads. Call it before the action's memory is accounted for, which would
     /// otherwise displace them.
     pub(super) async fn claim_preloaded(&self, action: &Action, engine: impl Fn(u8) -> Hosted) {

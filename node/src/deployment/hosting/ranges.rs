@@ -19,7 +19,7 @@ use coel_transfer::watch::CloudClaim;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep};
 
-use super::{HostingError, HostingHandles, RETRY};
+use super::{HostingError, ModelHosting, RETRY};
 use crate::base::system::run_blocking;
 use crate::base::{ids, scale};
 use crate::catalog::cloud::OriginError;
@@ -125,7 +125,7 @@ fn groups(meta: &ModelMeta, parts: &[(PartKind, Precision)]) -> Vec<Group> {
     groups
 }
 
-impl HostingHandles {
+impl ModelHosting {
     /// Downloads those of `parts` that are [`pending`], and returns the model with their hashes.
     pub(crate) async fn record_ranges(&self, parts: &[(PartKind, Precision)]) -> Result<Arc<ModelMeta>, HostingError> {
         loop {

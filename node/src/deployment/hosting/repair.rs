@@ -138,7 +138,7 @@ impl RepairHandles {
                 return false;
             }
         }
-        let view = self.view.for_model(meta.id);
+        let view = &self.view;
         let state = view.mesh();
         let ladder = state.record(meta.id).details.ladder.as_deref();
         if ladder.is_some() && disposable(&meta.manifest, ladder, &view.assigned_share(&state, meta)).contains(&blob) {

@@ -7,16 +7,18 @@ use std::time::Duration;
 
 use coel_placement::internal::{SpaceReading, ample_space_bytes};
 use coel_store::internal::partial_bytes;
-use coel_store::{BlobId, Slices};
+use coel_store::{BlobId, Blobs, Slices};
 use coel_transfer::fetch::FetchError;
 
 use super::blobs::{WantedPart, trunk_parts};
 use super::inventory::Found;
 use super::roles::Role;
-use super::{HostingError, HostingHandles, steps};
+use super::{HostingError, ModelHosting, steps};
 use crate::base::beat;
 use crate::base::system::run_blocking;
 use crate::catalog::registry::{ModelMeta, RegistryError};
+use crate::config::Limits;
+use crate::mesh::OwnOffer;
 
 /// The interval between two readings of the free space, each of which is one system call.
 const PERIOD: Duration = Duration::from_secs(5);
@@ -27,23 +29,27 @@ struct DeployedBlob {
     is_loaded: bool,
 }
 
-impl HostingHandles {
-    /// Bytes that the file system has free for the blob store; `u64::MAX` if the quota is the tighter limit.
-    fn free_bytes(&self) -> u64 {
-        // Compare the quota with the store's total capacity: its used bytes plus the free space.
-        let used_bytes = self.blobs.usage().used_bytes;
-        match self.blobs.space_bytes(used_bytes) {
-            bytes if Some(bytes) == self.limits.disk_bytes => u64::MAX,
-            bytes => bytes.saturating_sub(used_bytes),
-        }
+/// Bytes that the file system has free for the blob store; `u64::MAX` if the quota is the tighter limit.
+fn free_bytes(blobs: &Blobs, limits: &Limits) -> u64 {
+    // Compare the quota with the store's total capacity: its used bytes plus the free space.
+    let used_bytes = blobs.usage().used_bytes;
+    match blobs.space_bytes(used_bytes) {
+        bytes if Some(bytes) == limits.disk_bytes => u64::MAX,
+        bytes => bytes.saturating_sub(used_bytes),
     }
+}
 
-    /// Advertises the space for all models until the node stops.
-    pub(crate) async fn watch_space(self) {
-        loop {
-            self.offer.set_node_space(self.free_bytes().saturating_add(self.blobs.usage().used_bytes));
-            beat::sleep(PERIOD).await;
-        }
+/// Advertises the space for all models until the node stops.
+pub(crate) async fn watch_space(offer: OwnOffer, blobs: Arc<Blobs>, limits: Limits) {
+    loop {
+        offer.set_node_space(free_bytes(&blobs, &limits).saturating_add(blobs.usage().used_bytes));
+        beat::sleep(PERIOD).await;
+    }
+}
+
+impl ModelHosting {
+    fn free_bytes(&self) -> u64 {
+        free_bytes(&self.blobs, &self.limits)
     }
 
     /// Offers zero disk space if `error` shows that the disk cannot even store the model's manifest and tokenizer.

@@ -5,7 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, ModelSnapshot};
 use coel_store::{ExpertId, ModelId, NodeId, Precision};
 
 use super::HeldExperts;
@@ -40,7 +40,7 @@ pub fn to_load(
 
 /// Whether a live node other than `node` serves the expert and will keep it loaded. If two nodes must both reload the
 /// expert, only the one with the lower id counts as keeping it. This tie-break prevents both from dropping it at once.
-pub(super) fn stays_elsewhere(state: &MeshState, expert: ExpertId, node: NodeId, down: &BTreeSet<NodeId>) -> bool {
+pub(super) fn stays_elsewhere(state: &ModelSnapshot, expert: ExpertId, node: NodeId, down: &BTreeSet<NodeId>) -> bool {
     let replicas = state.placement().into_iter().filter_map(|placement| placement.replicas.get(&expert)).flatten();
     let mut others =
         replicas.filter(|(host, replica)| **host != node && !down.contains(host) && replica.ready.is_some());

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use tracing::debug;
 
 use super::blobs::WantedPart;
-use super::{COUNT_PERIOD, HostingError, HostingHandles};
+use super::{COUNT_PERIOD, HostingError, ModelHosting};
 use crate::catalog::inventory::parts::{slice_of, stored_precision};
 use crate::catalog::registry::ModelMeta;
 use crate::catalog::work::TRANSFERRING;
@@ -28,7 +28,7 @@ struct Missing<'a> {
     holders: usize,
 }
 
-impl HostingHandles {
+impl ModelHosting {
     /// Runs one pass that fetches the missing parts that fit.
     pub(super) async fn store(&self) -> Result<(), HostingError> {
         let meta = self.obtain().await?;

@@ -7,12 +7,12 @@ use coel_model::serve::device::Device;
 use coel_model::serve::scratch::{executor_bytes, gpu_memory};
 
 use super::budget::Request;
-use super::{Broker, HostingHandles, prefetch};
+use super::{Broker, ModelHosting, prefetch};
 use crate::base::system::run_blocking;
 
 /// Maintains a registered model's adapters and advertises its scratch memory, whether or not the model is loaded. Never
 /// returns.
-pub(crate) async fn keep(node: HostingHandles, request: Request, devices: Vec<Device>, broker: Broker) {
+pub(crate) async fn keep(node: ModelHosting, request: Request, devices: Vec<Device>, broker: Broker) {
     let node = Arc::new(node);
     let adapters = node.loaded.adapters();
     adapters.connect(&node);
@@ -22,12 +22,12 @@ pub(crate) async fn keep(node: HostingHandles, request: Request, devices: Vec<De
 
 /// Once the model is known, advertises the scratch memory that the model needs on a device. The engine's ledger does
 /// not count that memory.
-async fn offer_scratch(node: &HostingHandles, request: Request, devices: Vec<Device>, broker: Broker) {
+async fn offer_scratch(node: &ModelHosting, request: Request, devices: Vec<Device>, broker: Broker) {
     if node.offer.get().store_only {
         return;
     }
     let meta = loop {
-        match node.view.mesh().default.and_then(|id| node.registry.get(id)) {
+        match node.view.meta() {
             Some(meta) => break meta,
             None => tokio::time::sleep(prefetch::OFFER_PERIOD).await,
         }

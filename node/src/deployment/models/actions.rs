@@ -65,7 +65,7 @@ impl Deployments {
                 view.until_inventoried(id).await;
                 view.review_local().await;
             }
-            if let Some(why) = run_blocking(move || view.why_not_loadable(id)).await {
+            if let Some(why) = run_blocking(move || view.obstacle_to_loading(id)).await {
                 return Err(ActionError::NotLoadable { why });
             }
             // In local mode, do not request the load of a model that only peers can serve. The wait below creates the

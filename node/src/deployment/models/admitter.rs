@@ -15,10 +15,10 @@ use tokio::time::sleep;
 use super::waiting::{Cause, Observed, WaitTimers};
 use crate::base::lifecycle::Lifecycle;
 use crate::base::system::run_blocking;
-use crate::deployment::readiness::ReadinessView;
+use crate::deployment::readiness::ModelReadiness;
 use crate::mesh::local::LOCAL_NUMBERS;
 use crate::mesh::view::progress::WorkStatus;
-use crate::mesh::{MeshView, ModelMember};
+use crate::mesh::{ModelMember, ModelView};
 use crate::placement::{Admission, Duty, Residence, Ticket, Turn};
 
 /// The interval at which a waiting request polls conditions that have no notification.
@@ -31,14 +31,19 @@ const VERDICT_AGE_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct Admitter(Arc<Inner>);
 
 struct Inner {
-    /// `None` for a deployment without a supervisor. Its requests fail instead of waiting for a load.
-    model: Option<ModelId>,
-    readiness: ReadinessView,
-    whole_mesh: MeshView,
+    /// Whether a supervisor loads the model on demand. Otherwise its requests fail instead of waiting for a load.
+    is_supervised: bool,
+    readiness: ModelReadiness,
     lifecycle: Lifecycle,
     /// Subscribers are notified when [`State::watched`] changes.
     state: watch::Sender<State>,
     verdict: Mutex<Option<Verdict>>,
+}
+
+impl Inner {
+    fn new(readiness: ModelReadiness, lifecycle: Lifecycle) -> Self {
+        Self { is_supervised: true, readiness, lifecycle, state: watch::Sender::default(), verdict: Mutex::default() }
+    }
 }
 
 /// The planner's cached verdict on whether the model can be loaded.
@@ -127,15 +132,16 @@ impl Drop for Hold {
 }
 
 impl Admitter {
-    /// `readiness` is scoped to `model`.
-    pub fn new(model: Option<ModelId>, readiness: ReadinessView, lifecycle: Lifecycle) -> Self {
-        let whole_mesh = readiness.view.unscoped();
-        let state = watch::Sender::default();
-        let verdict = Mutex::default();
-        Self(Arc::new(Inner { model, readiness, whole_mesh, lifecycle, state, verdict }))
+    pub fn new(readiness: ModelReadiness, lifecycle: Lifecycle) -> Self {
+        Self(Arc::new(Inner::new(readiness, lifecycle)))
     }
 
-    fn view(&self) -> &MeshView {
+    /// An admitter for a model whose hosting is not started and stopped by a supervisor.
+    pub fn unsupervised(readiness: ModelReadiness, lifecycle: Lifecycle) -> Self {
+        Self(Arc::new(Inner { is_supervised: false, ..Inner::new(readiness, lifecycle) }))
+    }
+
+    fn view(&self) -> &ModelView {
         &self.0.readiness.view
     }
 
@@ -162,7 +168,10 @@ impl Admitter {
     }
 
     fn follow_log(&self, state: &mut State) {
-        let Some(model) = self.0.model else { return };
+        if !self.0.is_supervised {
+            return;
+        }
+        let model = self.view().id();
         let agreed = self.view().mesh();
         let resident = agreed.resident(model).filter(|_| !state.is_retired);
         state.admission.follow(Residence::of(resident.as_ref(), self.view().node()));
@@ -199,9 +208,12 @@ impl Admitter {
     /// member.
     pub(super) fn check_ready(&self) -> bool {
         let load = self.with(|state| state.admission.residence().load().filter(|_| state.admission.is_hosting()));
-        let serves = || match self.0.model {
-            Some(model) if self.is_store_only() => self.view().members_of(model).values().any(|it| it.is_ready),
-            _ => self.0.readiness.of_loaded().ready,
+        let serves = || {
+            if self.is_store_only() {
+                self.view().members_of(self.view().id()).values().any(|it| it.is_ready)
+            } else {
+                self.0.readiness.of_loaded().ready
+            }
         };
         let ready_load = if load.is_some() && serves() { load } else { None };
         self.with(|state| {
@@ -212,7 +224,7 @@ impl Admitter {
 
     /// Holds the model, unless a request would have to wait for it.
     pub fn try_hold(&self) -> Option<Hold> {
-        if self.0.model.is_none() {
+        if !self.0.is_supervised {
             return self.0.readiness.of_loaded().ready.then(|| Hold { admitter: self.clone(), ticket: None });
         }
         if self.is_store_only() || !self.check_ready() {
@@ -232,15 +244,16 @@ impl Admitter {
 
     /// Waits until the model is ready, and holds it. The wait counts as demand, which makes the planner load the model.
     pub async fn wait(&self) -> Result<Hold, RequestError> {
-        let Some(model) = self.0.model else {
+        if !self.0.is_supervised {
             return Err(RequestError::NotReady(self.0.readiness.now()));
-        };
+        }
+        let model = self.view().id();
         if self.view().mesh().is_embedder(model) {
             let name = self.view().mesh().record(model).registration.name.clone();
             let message = format!("'{name}' is an embedding model or a reranker, and does not generate text");
             return Err(ServiceError::Invalid { param: Some("model"), message }.into());
         }
-        let gone_error = self.gone_error(model).into();
+        let gone_error = self.gone_error().into();
         let arrived = self.with(|state| if state.is_removing { None } else { Some(state.admission.arrive()) });
         let Some(ticket) = arrived else { return Err(gone_error) };
         let hold = Hold { admitter: self.clone(), ticket: Some(ticket) };
@@ -267,7 +280,7 @@ impl Admitter {
                     self.with(|state| requeue(&mut state.admission));
                 }
             }
-            let observed = Observed { unloadable: self.why_not_loadable(model).await, ..self.observe(turn) };
+            let observed = Observed { unloadable: self.why_not_loadable().await, ..self.observe(turn) };
             timers.check(observed, Instant::now())?;
             tokio::select! {
                 _ = changes.changed() => {}
@@ -281,19 +294,19 @@ impl Admitter {
 
     /// Awaits `waiting`, but fails as soon as the model is removed or replaced and this node can no longer serve it.
     pub async fn unless_gone<T>(&self, waiting: impl Future<Output = T>) -> Result<T, ServiceError> {
-        let Some(model) = self.0.model else { return Ok(waiting.await) };
         let mut changes = self.changes();
         let gone = async { changes.wait_for(|state| state.is_removing && !state.is_ready()).await.is_ok() };
         tokio::select! {
             biased;
             done = waiting => Ok(done),
-            true = gone => Err(self.gone_error(model)),
+            true = gone => Err(self.gone_error()),
         }
     }
 
     /// The error for a request whose model is removed or replaced.
-    fn gone_error(&self, model: ModelId) -> ServiceError {
-        let state = self.0.whole_mesh.mesh();
+    fn gone_error(&self) -> ServiceError {
+        let model = self.view().id();
+        let state = self.view().mesh();
         if let Some(new) = state.successor(model) {
             let name = &state.record(new).registration.name;
             return ServiceError::NotReady(format!("the model '{name}' has been replaced by a new version; try again"));
@@ -307,12 +320,12 @@ impl Admitter {
     fn observe(&self, turn: Turn) -> Observed {
         let view = self.view();
         let readiness = self.0.readiness.of_loaded();
-        let members = self.0.model.map(|model| view.members_of(model)).unwrap_or_default();
-        let needs_quorum = self.0.model.is_none_or(|model| !view.fork(|fork| fork.can_load(model)));
+        let members = view.members_of(view.id());
+        let needs_quorum = !view.fork(|fork| fork.can_load(view.id()));
         let no_quorum = view.quorum_lost().filter(|_| needs_quorum);
         let is_member_down = !view.down().is_empty();
         if turn == Turn::Queued {
-            let state = self.0.whole_mesh.mesh();
+            let state = self.view().mesh();
             // Count a drain as progress only while its members still have requests. A member that cannot write to the
             // log never reports that it has drained, so the wait could otherwise last forever.
             let has_requests = |(model, resident): (&ModelId, &Resident)| {
@@ -348,10 +361,8 @@ impl Admitter {
         let leader_problem = || self.0.readiness.leader_report().problem.filter(|_| !waits_for_memory);
         let problem = readiness.problem.clone().or(peer_problem).or_else(leader_problem);
         // A load that keeps failing restarts repeatedly, which must not count as progress.
-        let work_progress = match self.0.model {
-            Some(model) if problem.is_none() => WorkStatus::advance(&view.work(), &model.to_string()),
-            _ => 0,
-        };
+        let work_progress =
+            if problem.is_none() { WorkStatus::advance(&view.work(), &view.id().to_string()) } else { 0 };
         let bytes_held = members.values().map(|member| member.bytes_held).fold(readiness.bytes_held, u64::wrapping_add);
         Observed {
             is_behind_requests: problem.is_none() && waits_for_memory,
@@ -366,12 +377,12 @@ impl Admitter {
         }
     }
 
-    async fn why_not_loadable(&self, model: ModelId) -> Option<String> {
+    async fn why_not_loadable(&self) -> Option<String> {
         let mut verdict = self.0.verdict.lock().await;
         if !verdict.as_ref().is_some_and(Verdict::is_fresh) {
             let view = self.view().clone();
             let at = Instant::now();
-            let refusal = run_blocking(move || view.why_not_loadable(model)).await;
+            let refusal = run_blocking(move || view.why_not_loadable()).await;
             *verdict = Some(Verdict { at, refusal });
         }
         verdict.as_ref().and_then(|verdict| verdict.refusal.clone())

@@ -81,7 +81,7 @@ impl Deployments {
     fn hold_local_loads(&self) -> Vec<(Deployment, Hold)> {
         let facts = self.view().model_inputs();
         let hold = |deployment: Deployment| {
-            let model = deployment.model?;
+            let model = deployment.model;
             let is_local_load = facts.state.resident(model)?.load >= LOCAL_NUMBERS;
             if !is_local_load {
                 return None;

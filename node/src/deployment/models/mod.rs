@@ -19,13 +19,16 @@ mod waiting;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coel_api::service::ModelInfo;
+use coel_api::service::{ModelInfo, Readiness};
 use coel_model::internal::DraftModel;
 use coel_store::internal::MeshState;
 use coel_store::{ModelId, Wish};
 use tokio::sync::{mpsc, watch};
 
-use super::{Broker, Deployment, DeploymentHandles, Encoders};
+use super::generation::registered_models;
+use super::{Broker, Deployment, DeploymentHandles, Encoders, readiness};
+use crate::base::lifecycle::Lifecycle;
+use crate::base::metrics::Metrics;
 use crate::catalog::inventory::succession::successor;
 use crate::config::Limits;
 use crate::mesh::MeshView;
@@ -58,8 +61,6 @@ pub(crate) struct Deployments(Arc<Inner>);
 
 struct Inner {
     node: DeploymentHandles,
-    /// Used while no model is registered. It hosts nothing.
-    placeholder: Deployment,
     registered: watch::Sender<BTreeMap<ModelId, Deployment>>,
     /// Deployments of removed models whose tasks have not ended yet.
     retired: watch::Sender<Vec<Deployment>>,
@@ -73,9 +74,8 @@ impl Deployments {
     /// Nothing is loaded or served until the supervisor runs.
     pub fn new(node: DeploymentHandles) -> (Self, Supervisor) {
         let (created, unsupervised) = mpsc::unbounded_channel();
-        let placeholder = Deployment::new(&node, None);
         let (registered, retired, names) = Default::default();
-        let deployments = Self(Arc::new(Inner { node, placeholder, registered, retired, names, created }));
+        let deployments = Self(Arc::new(Inner { node, registered, retired, names, created }));
         deployments.follow_log();
         (deployments.clone(), Supervisor::new(deployments, unsupervised))
     }
@@ -98,9 +98,30 @@ impl Deployments {
         self.0.node.config.draft.as_ref()
     }
 
-    /// The deployment that is used while no model is registered.
-    pub fn placeholder(&self) -> &Deployment {
-        &self.0.placeholder
+    pub fn metrics(&self) -> &Arc<Metrics> {
+        &self.0.node.metrics
+    }
+
+    pub fn lifecycle(&self) -> &Lifecycle {
+        &self.0.node.lifecycle
+    }
+
+    /// The parts of the node that all deployments share.
+    pub(super) fn shared(&self) -> &DeploymentHandles {
+        &self.0.node
+    }
+
+    /// Whether a request for the default model would be served now.
+    pub fn readiness(&self) -> Readiness {
+        match self.default() {
+            Some(default) => default.readiness.now(),
+            None => readiness::without_model(self.view(), &self.0.node.imports),
+        }
+    }
+
+    /// Whether the node is leaving the mesh, and refuses new requests.
+    pub fn is_leaving(&self) -> bool {
+        self.0.node.answers.is_closed()
     }
 
     pub fn get(&self, id: ModelId) -> Option<Deployment> {
@@ -108,11 +129,15 @@ impl Deployments {
         self.0.registered.borrow().get(&id).cloned()
     }
 
-    /// The model with this name, alias, id or id prefix, or the default model if `asked` is `None`.
-    pub fn find(&self, asked: Option<&str>) -> Result<Deployment, UnknownModel> {
-        let Some(asked) = asked else { return Ok(self.default()) };
+    /// The model with this name, alias, id or id prefix.
+    pub fn find(&self, asked: &str) -> Result<Deployment, UnknownModel> {
         let log = self.view().mesh();
         resolve(&log, asked).and_then(|id| self.get(id)).ok_or_else(|| self.why_unknown(&log, asked))
+    }
+
+    /// The model that is [asked for](Self::find), or else the default model if there is one.
+    pub fn find_or_default(&self, asked: Option<&str>) -> Result<Option<Deployment>, UnknownModel> {
+        asked.map_or_else(|| Ok(self.default()), |asked| self.find(asked).map(Some))
     }
 
     fn why_unknown(&self, log: &MeshState, asked: &str) -> UnknownModel {
@@ -144,10 +169,9 @@ impl Deployments {
         is_gone.then(|| format!("the model '{name}' has been {fate}"))
     }
 
-    /// The default model, or the placeholder.
-    pub fn default(&self) -> Deployment {
-        let state = self.view().mesh();
-        state.default.and_then(|id| self.get(id)).unwrap_or_else(|| self.placeholder().clone())
+    /// The mesh's default model. There is one whenever a chat model is registered.
+    pub fn default(&self) -> Option<Deployment> {
+        self.get(self.view().mesh().default?)
     }
 
     /// The registered models.
@@ -188,7 +212,7 @@ impl Deployments {
     /// Resolves once no task of a removed model runs any more.
     pub async fn until_stopped(&self, id: ModelId) {
         self.follow_log();
-        let is_stopped = |retired: &Vec<Deployment>| retired.iter().all(|deployment| deployment.model != Some(id));
+        let is_stopped = |retired: &Vec<Deployment>| retired.iter().all(|deployment| deployment.model != id);
         // This cannot fail, because `self` holds the sender.
         let _ = self.0.retired.subscribe().wait_for(is_stopped).await;
     }
@@ -213,7 +237,7 @@ impl Deployments {
                     self.0.names.send_modify(|names| drop(names.insert(id, record.registration.name.clone())));
                 }
                 registered.entry(id).or_insert_with(|| {
-                    let deployment = Deployment::new(&self.0.node, Some(id));
+                    let deployment = Deployment::new(&self.0.node, id);
                     // The supervisor is gone only when the node stops.
                     let _ = self.0.created.send(deployment.clone());
                     deployment
@@ -227,8 +251,7 @@ impl Deployments {
 fn resolve(state: &MeshState, asked: &str) -> Option<ModelId> {
     let default = || state.default.filter(|_| DEFAULT_NAMES.contains(&asked));
     let by_api_name = || {
-        let each = state.registrations().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() });
-        let models: Vec<_> = each.collect();
+        let models = registered_models(state);
         let found = ModelInfo::find(&models, Some(asked))?;
         state.find(&found.id)
     };

@@ -141,10 +141,9 @@ impl Deployments {
 }
 
 impl Deployment {
-    /// The model's name; empty for the placeholder and after a removal.
+    /// The model's name; empty after a removal.
     pub(crate) fn name(&self) -> String {
-        let state = self.view.mesh();
-        self.model.and_then(|id| state.registration(id)).map(|model| model.name.clone()).unwrap_or_default()
+        self.view.snapshot().registered().map(|model| model.name.clone()).unwrap_or_default()
     }
 
     pub(crate) fn state(&self) -> ModelState {
@@ -177,10 +176,10 @@ impl Deployment {
     }
 
     pub(crate) fn summary(&self) -> ModelSummary {
-        let Some(id) = self.model else { return ModelSummary::default() };
+        let id = self.model;
         let view = &self.view;
         let own = self.view.node();
-        let agreed = view.unscoped().mesh();
+        let agreed = view.mesh();
         let labels = agreed.labels();
         let resident = agreed.resident(id);
         let meta = view.model_meta(id);
@@ -213,9 +212,9 @@ impl Deployment {
         let no_quorum = || view.quorum_lost().filter(|_| !view.fork(|fork| fork.can_load(id)));
         let problem = match state {
             _ if embedder.is_some() => view.why_encoder_is_lost(id),
-            ModelState::Unloaded => view.why_not_loadable(id).or_else(|| view.why_encoder_is_lost(id)),
+            ModelState::Unloaded => view.why_not_loadable().or_else(|| view.why_encoder_is_lost(id)),
             ModelState::Loading => {
-                view.why_not_loadable(id).or(progress.problem).or_else(peer_problem).or_else(no_quorum)
+                view.why_not_loadable().or(progress.problem).or_else(peer_problem).or_else(no_quorum)
             }
             _ => progress.problem.or_else(peer_problem).or_else(|| view.why_encoder_is_lost(id)),
         };
@@ -257,10 +256,10 @@ impl Deployment {
 
     /// The size of the weights as imported, or of a ladder's highest rung.
     pub(crate) fn size_bytes(&self) -> Option<u64> {
-        if let Some(embedder) = &self.view.mesh().record(self.model?).details.embedder {
+        if let Some(embedder) = &self.view.mesh().record(self.model).details.embedder {
             return Some(embedder.weights.bytes);
         }
-        let sizes = self.view.model_meta(self.model?)?.sizes.clone();
+        let sizes = self.view.model_meta(self.model)?.sizes.clone();
         Some(sizes.stored_trunk_bytes(Precision::Exact) + sizes.experts_bytes(Precision::Exact))
     }
 }

@@ -78,12 +78,12 @@ impl Supervisor {
 
 /// Runs one deployment until its model has been removed and its memory is free.
 async fn supervise(deployments: Deployments, deployment: Deployment, uploads: Uploads) -> Result<(), TaskError> {
-    let model = deployment.model.expect("the placeholder is not supervised");
+    let model = deployment.model;
     let is_this = |other: &Deployment| other.admitter.is_same(&deployment.admitter);
     // If the model was removed and registered again, wait for its earlier deployments to end, because they use the same
     // offer and files as this one.
     let has_no_predecessor =
-        |retired: &Vec<Deployment>| retired.iter().find(|it| it.model == Some(model)).is_none_or(is_this);
+        |retired: &Vec<Deployment>| retired.iter().find(|it| it.model == model).is_none_or(is_this);
     let _ = deployments.0.retired.subscribe().wait_for(has_no_predecessor).await;
 
     let mut tasks = JoinSet::new();
@@ -111,7 +111,7 @@ async fn supervise(deployments: Deployments, deployment: Deployment, uploads: Up
 async fn host(deployment: &Deployment) -> Result<(), TaskError> {
     let admitter = &deployment.admitter;
     let mut changes = admitter.changes();
-    let mut log = deployment.view.watch_mesh();
+    let mut log = deployment.view.watch_model();
     // Holds the hosting task while that runs, and is empty otherwise.
     let mut task = JoinSet::new();
     let mut stop = CancellationToken::new();

@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 use super::Stages;
 use super::link::{HEADER_TIMEOUT, LinkError, peer_of};
 use crate::deployment::hosting::loans::Charge;
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 use crate::mesh::rpc::fan_out::{model_header, model_of};
 pub(crate) use store::{ImageStore, Offer};
 
@@ -92,7 +92,7 @@ impl Stages {
 /// The source of one stage session's rows.
 #[derive(Clone)]
 struct FromEntry {
-    view: MeshView,
+    view: ModelView,
     own: ImageStore,
     entry: NodeId,
     may_encode: bool,
@@ -138,7 +138,7 @@ impl FromEntry {
         let view = &self.view;
         let peer = peer_of(view, self.entry).ok_or(LinkError::NotMember)?;
         let mut stream = view.gossip().open(peer, PROTOCOL).await?;
-        let question = Frame::new(model_header(view.model()), [&[u8::from(self.may_encode)][..], &key].concat());
+        let question = Frame::new(model_header(view.id()), [&[u8::from(self.may_encode)][..], &key].concat());
         stream.send(&question).await?;
         let mut rows = Vec::new();
         while rows.len() <= VALUES_MAX {

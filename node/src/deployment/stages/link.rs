@@ -22,7 +22,7 @@ use tracing::debug;
 use super::outbox::Outbox;
 use super::{PROTOCOL, Stages};
 use crate::base::ids;
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 use crate::mesh::rpc::fan_out::{model_header, model_of};
 
 /// The timeout for a new stream's first frame, which names its model.
@@ -50,7 +50,7 @@ pub(super) enum LinkError {
 }
 
 /// The peer id of a member.
-pub(super) fn peer_of(view: &MeshView, node: NodeId) -> Option<PeerId> {
+pub(super) fn peer_of(view: &ModelView, node: NodeId) -> Option<PeerId> {
     view.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer))
 }
 
@@ -109,7 +109,7 @@ async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<Infallibl
     let view = &stages.0.node.view;
     let peer = peer_of(view, node).ok_or(LinkError::NotMember)?;
     let mut stream = view.gossip().open(peer, PROTOCOL).await?;
-    stream.send(&Frame::new(model_header(view.model()), Bytes::new())).await?;
+    stream.send(&Frame::new(model_header(view.id()), Bytes::new())).await?;
     let error = loop {
         let messages = queue.outbox().take();
         if messages.is_empty() {

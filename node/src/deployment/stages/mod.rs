@@ -32,7 +32,7 @@ use super::hosting::{LoadProgress, Loaded};
 use crate::base::metrics::Metrics;
 use crate::mesh::admission::formats::STAGE_PROTOCOL;
 use crate::mesh::planning::reports::OwnTraffic;
-use crate::mesh::{MeshView, OwnOffer};
+use crate::mesh::{ModelOffer, ModelView};
 pub(crate) use client::{RouteHints, StageClient, StageReply};
 pub(crate) use link::accept;
 use switchboard::Switchboard;
@@ -46,10 +46,10 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// The node handles that stages use.
 pub(crate) struct StageHandles {
-    pub view: MeshView,
+    pub view: ModelView,
     pub loaded: Loaded,
     /// Tells other entry nodes how busy this node's stages are.
-    pub offer: OwnOffer,
+    pub offer: ModelOffer,
     pub traffic: OwnTraffic,
     pub metrics: Arc<Metrics>,
     pub loans: Loans,

@@ -150,7 +150,7 @@ pub(crate) async fn serve(
 impl Stages {
     fn cache(&self) -> ModelCache {
         let view = &self.0.node.view;
-        view.prompt_cache().model(view.model().map(|id| id.0).unwrap_or_default())
+        view.prompt_cache().model(view.id().0)
     }
 
     fn tags(&self, prompt: Prompt<'_>) -> Vec<u64> {
@@ -223,7 +223,7 @@ impl Stages {
     /// Repeats the question while the peer is still starting.
     async fn ask(&self, node: NodeId, question: &Question, deadline: Duration) -> Result<Bytes, PrefixError> {
         let view = &self.0.node.view;
-        let frame = Frame::new(model_header(view.model()), cbor::to_vec(question).expect("questions are plain data"));
+        let frame = Frame::new(model_header(view.id()), cbor::to_vec(question).expect("questions are plain data"));
         let (id, _) = self.live_peer(node).ok_or(PrefixError::NotResponding)?;
         let reply = starting::request(view.gossip(), id, PROTOCOL, frame, deadline).await;
         reply.map(|frame| frame.payload).map_err(|error| PrefixError::Request(Box::new(error)))

@@ -11,7 +11,7 @@ use coel_store::{NodeId, Precision};
 use crate::base::ids;
 use crate::budget::{DeviceOffer, ModelSizes};
 use crate::deployment::hosting::{Loaded, LoadedModel};
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 use crate::mesh::advert::StageLoad;
 use crate::placement::SpeedReport;
 
@@ -36,8 +36,8 @@ struct Experts {
 }
 
 impl Experts {
-    fn of(view: &MeshView, loaded: &Loaded, model: &LoadedModel) -> Self {
-        let coverage = loaded.coverage(view, &view.mesh());
+    fn of(view: &ModelView, loaded: &Loaded, model: &LoadedModel) -> Self {
+        let coverage = loaded.coverage(view, &view.snapshot());
         let round_trips = view.round_trips_us();
         let layers = model.engine.layers();
         let mut all = Self::default();
@@ -116,7 +116,7 @@ fn rates_at(speed: SpeedReport, prefill_percent: Option<[u32; 2]>, precision: Pr
 }
 
 /// The fraction of this node's experts of a stage that fit the GPU. `None` without CPU offload.
-fn experts_on_gpu(view: &MeshView, device: u8, model: &LoadedModel, experts: &Experts) -> Option<f64> {
+fn experts_on_gpu(view: &ModelView, device: u8, model: &LoadedModel, experts: &Experts) -> Option<f64> {
     let stages = view.offer().stage_offer()?;
     let gpu = stages.devices.get(usize::from(device)).filter(|device| device.offload.is_some())?;
     let sizes = model.meta.sizes.of_range(model.engine.layers());
@@ -128,7 +128,7 @@ fn experts_on_gpu(view: &MeshView, device: u8, model: &LoadedModel, experts: &Ex
 }
 
 /// The profile of the stage on `device`, without its request load.
-pub(super) fn of(view: &MeshView, loaded: &Loaded, device: u8, model: &LoadedModel) -> StageLoad {
+pub(super) fn of(view: &ModelView, loaded: &Loaded, device: u8, model: &LoadedModel) -> StageLoad {
     let sizes = &*model.meta.sizes;
     let spec = model.meta.spec();
     let experts = Experts::of(view, loaded, model);

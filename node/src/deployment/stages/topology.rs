@@ -16,7 +16,7 @@ use crate::base::ids;
 use crate::budget::StageOffer;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::{Loaded, LoadedModel};
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 use crate::mesh::advert::StageLoad;
 
 /// A single residual stream counts as at most this wide, so that its size shortens only long chunks.
@@ -35,13 +35,13 @@ pub(super) fn layers_of(model: &LoadedModel) -> Range<u16> {
 
 /// Whether this node prefers its own copy of the model for any request that fits it. Such a request leaves the node
 /// only if a peer has cached more of its prompt.
-pub(crate) fn stays_home(view: &MeshView) -> bool {
+pub(crate) fn stays_home(view: &ModelView) -> bool {
     let state = view.mesh();
     state.members.len() == 1 || state.settings.split == Split::Experts
 }
 
 /// The route that an idle node would give a short request for `model`.
-pub(crate) fn route(view: &MeshView, loaded: &Loaded, model: ModelId) -> Result<Route, NoRoute> {
+pub(crate) fn route(view: &ModelView, loaded: &Loaded, model: ModelId) -> Result<Route, NoRoute> {
     let mut entry = Entry::new(view.node(), Settings::default());
     let now = Instant::now();
     let mut topology = of_model(view, loaded, model);
@@ -53,18 +53,18 @@ pub(crate) fn route(view: &MeshView, loaded: &Loaded, model: ModelId) -> Result<
 }
 
 /// The current KV capacity of the largest route, in tokens.
-pub(crate) fn kv_tokens_max(view: &MeshView, loaded: &Loaded, model: ModelId) -> Option<usize> {
+pub(crate) fn kv_tokens_max(view: &ModelView, loaded: &Loaded, model: ModelId) -> Option<usize> {
     of_model(view, loaded, model).context()
 }
 
-pub(super) fn of_served_model(view: &MeshView, loaded: &Loaded) -> Topology {
-    view.mesh().default.map(|model| of_model(view, loaded, model)).unwrap_or_default()
+pub(super) fn of_served_model(view: &ModelView, loaded: &Loaded) -> Topology {
+    view.snapshot().registered_id().map(|model| of_model(view, loaded, model)).unwrap_or_default()
 }
 
 /// The stages of `model`, or the nodes that run all of its layers.
-pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topology {
+pub(crate) fn of_model(view: &ModelView, loaded: &Loaded, model: ModelId) -> Topology {
     let Some(meta) = view.model_meta(model) else { return Topology::default() };
-    let state = view.mesh();
+    let state = view.snapshot();
     let peers = view.peers();
     let peer = |node: NodeId| peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?);
     let deployment = state.deployment(model);
@@ -110,7 +110,7 @@ pub(crate) fn of_model(view: &MeshView, loaded: &Loaded, model: ModelId) -> Topo
 
 /// The candidate for a node that runs all layers, which is a route of one stage.
 fn whole_node(
-    view: &MeshView,
+    view: &ModelView,
     state: &MeshState,
     meta: &ModelMeta,
     node: NodeId,
@@ -125,7 +125,7 @@ fn whole_node(
     Some(candidate)
 }
 
-fn describe_own(stage: &mut Candidate, view: &MeshView, loaded: &Loaded, model: ModelId) {
+fn describe_own(stage: &mut Candidate, view: &ModelView, loaded: &Loaded, model: ModelId) {
     let device = stage.hop.slot.device;
     let Some(own) = loaded.stage(device).filter(|own| own.meta.id == model && layers_of(own) == stage.hop.layers)
     else {
@@ -139,7 +139,7 @@ fn describe_own(stage: &mut Candidate, view: &MeshView, loaded: &Loaded, model: 
     describe(stage, load, view.gossip().status());
 }
 
-fn describe_peer(stage: &mut Candidate, view: &MeshView, meta: &ModelMeta, peer: Option<&PeerView>, is_staged: bool) {
+fn describe_peer(stage: &mut Candidate, view: &ModelView, meta: &ModelMeta, peer: Option<&PeerView>, is_staged: bool) {
     let Some(peer) = peer.filter(|peer| peer.liveness != Liveness::Down) else {
         stage.is_usable = false;
         return;
@@ -184,7 +184,7 @@ fn describe(stage: &mut Candidate, load: StageLoad, status: Option<Status>) {
 
 /// This node's round trips to its peers. After a recent download from a peer, the round trip is capped at twice its
 /// minimum. Downloads add queueing delay, but they yield to requests, so a request would not see that delay.
-fn own_round_trips_us(view: &MeshView) -> BTreeMap<NodeId, u32> {
+fn own_round_trips_us(view: &ModelView) -> BTreeMap<NodeId, u32> {
     /// A download counts as recent for this long.
     const DRAINS_WITHIN: Duration = Duration::from_secs(5);
     let state = view.mesh();
@@ -202,7 +202,7 @@ fn own_round_trips_us(view: &MeshView) -> BTreeMap<NodeId, u32> {
 /// The round trips between this node and its peers, and between consecutive stages. Only the leader has reports on the
 /// links between other nodes. Without a report, a link is estimated as the difference between this node's round trips
 /// to its two ends. That is accurate if both ends are at the same site.
-fn round_trips(view: &MeshView, stages: &[Candidate]) -> BTreeMap<(NodeId, NodeId), Duration> {
+fn round_trips(view: &ModelView, stages: &[Candidate]) -> BTreeMap<(NodeId, NodeId), Duration> {
     let own = own_round_trips_us(view);
     let reports = view.reports();
     let mut round_trips: BTreeMap<_, _> = own.iter().map(|(&node, &us)| ((view.node(), node), us)).collect();

@@ -153,7 +153,7 @@ impl Background {
     fn due(&self) -> Vec<Job> {
         let Importer { view, offer, stopping, .. } = &self.importer;
         let is_due = |(job, preparation): &(Job, Preparation)| {
-            let members = view.for_model(job.model).plan_facts().members.into_iter();
+            let members = view.members(&view.mesh(), job.model).into_iter();
             let live = members.filter(|(_, member)| member.liveness != Liveness::Down).map(|(node, member)| {
                 let has_all = member.offer.is_some_and(|offer| offer.has_all_of(job.model));
                 (node, (has_all, view.budget_of(node).unwrap_or(0)))

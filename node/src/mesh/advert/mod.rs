@@ -36,6 +36,7 @@ use clears::Clears;
 pub(crate) use measured::Decoded;
 use models::ModelAdverts;
 pub(crate) use models::{Basis, EncoderAdvert, ModelAdvert};
+pub(crate) use own::ModelOffer;
 pub use own::OwnOffer;
 pub use publisher::publish;
 

@@ -14,6 +14,7 @@ use tokio::sync::watch::error::RecvError;
 use tokio::time::sleep_until;
 use tracing::warn;
 
+use super::ModelOffer;
 use super::activity::Activity;
 use super::models::ModelAdverts;
 use super::{Advert, OwnOffer, encode, work};
@@ -88,7 +89,7 @@ impl Drop for Latest<'_> {
 }
 
 /// The offer and activity of each model. Models without an offer of their own are skipped.
-fn parts(own: &OwnOffer, models: &[ModelId]) -> Vec<(ModelId, OwnOffer, Activity)> {
+fn parts(own: &OwnOffer, models: &[ModelId]) -> Vec<(ModelId, ModelOffer, Activity)> {
     let part = |&id: &ModelId| {
         let offer = own.of_model(id)?;
         let activity = offer.activity();
@@ -136,7 +137,7 @@ impl Published {
     async fn until_due(&self, own: &OwnOffer, models: &[ModelId], may_evict: bool) {
         let mut changes = own.activity_changes();
         loop {
-            let due_time = |(id, _, activity): (ModelId, OwnOffer, Activity)| {
+            let due_time = |(id, _, activity): (ModelId, ModelOffer, Activity)| {
                 activity.due(self.activities.get(&id)?, self.at, may_evict)
             };
             let due = parts(own, models).into_iter().filter_map(due_time).min();
@@ -172,8 +173,8 @@ fn facts(own: &OwnOffer, models: ModelAdverts) -> Advert {
         about: own.about(),
         allowance: Some(*own.allowance().borrow()).filter(|allowance| *allowance != Allowance::default()),
         trunk_accepts: own.trunk_accepts(),
-        stage_offer: own.stage_offer().as_deref().cloned(),
-        stage_loads: own.stage_loads(),
+        stage_offer: own.base().stage_offer().as_deref().cloned(),
+        stage_loads: own.base().stage_loads(),
         api: own.api(),
         cache_clear: Some(clears.all).filter(|number| *number > 0),
         model_clears: clears.models,
@@ -186,7 +187,7 @@ fn facts(own: &OwnOffer, models: ModelAdverts) -> Advert {
 
 /// Publishes this node's offers, its demand for each model and its log progress whenever they change.
 pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Multiaddr>) {
-    let mut publisher = Publisher::new(&gossip, own.whole(), log.unscoped(), announced);
+    let mut publisher = Publisher::new(&gossip, own, log, announced);
     loop {
         publisher.follow_log();
         let is_news = publisher.capture_offers();

@@ -19,7 +19,7 @@ use tracing::info;
 
 pub(crate) use self::fork::{Fork, LOCAL_NUMBERS};
 use super::consensus::updates::UpdateError;
-use super::{MeshView, PROPOSE_DEADLINE, ProposalError};
+use super::{MeshView, ModelView, PROPOSE_DEADLINE, ProposalError};
 use crate::base::system::run_blocking;
 use crate::catalog::unregistered::UnregisteredError;
 
@@ -78,7 +78,7 @@ fn is_planning(update: &Update) -> bool {
 impl MeshView {
     /// The log's committed state, even if the view shows a fork.
     pub(crate) fn agreed(&self) -> Arc<MeshState> {
-        mesh_state(self.log()).borrow().clone()
+        self.limit(mesh_state(self.log()).borrow().clone())
     }
 
     /// Reads the state of local mode.
@@ -121,24 +121,6 @@ impl MeshView {
     /// Resolves once a [planner's view](Self::for_planner) is outdated.
     pub(crate) async fn until_outdated(&self) {
         self.until_fork(|fork| Some(fork.era) != self.era).await;
-    }
-
-    /// Whether this node places the view's model.
-    pub(super) fn places(&self) -> bool {
-        self.places_alone() || (!self.is_forked() && self.leader() == Some(self.node()))
-    }
-
-    pub(crate) fn places_alone(&self) -> bool {
-        self.model().is_some_and(|model| self.fork(|fork| fork.places(model)))
-    }
-
-    /// Adapts the planning inputs of the view's model to local mode.
-    pub(crate) fn localized(&self, facts: PlanFacts) -> PlanFacts {
-        match self.model().filter(|_| self.is_forked()) {
-            Some(_) if self.places_alone() => facts.alone(),
-            Some(_) => PlanFacts { leader: None, ..facts },
-            None => facts,
-        }
     }
 
     /// The residency planner's inputs, adapted to local mode.
@@ -214,16 +196,6 @@ impl MeshView {
     fn apply_to(&self, fork: &mut Fork, update: &Update) -> Result<Outcome, UpdateError> {
         let state = fork.state.as_mut().filter(|_| fork.is_alone).ok_or_else(|| self.no_quorum())?;
         fork::apply(state, self.node(), update).map_err(UpdateError::Refused)
-    }
-
-    /// Proposes a placement to the log or to the fork.
-    pub(super) async fn place(&self, command: Command) -> Result<Outcome, UpdateError> {
-        let update = self.model().map(|model| Update::Command { model, command: command.clone() });
-        match update.and_then(|update| self.plan_locally(&update)) {
-            Some(Err(UpdateError::Refused(UpdateRefusal::General(refusal)))) => Ok(Outcome::Refused(refusal)),
-            Some(outcome) => outcome,
-            None => Ok(self.log().propose(command, PROPOSE_DEADLINE).await.map_err(ProposalError::Failed)?),
-        }
     }
 
     pub(super) fn no_quorum(&self) -> UpdateError {
@@ -355,5 +327,39 @@ impl MeshView {
             self.forget_pending(model).await?;
         }
         self.change_fork(|fork| self.apply_to(fork, &update)).map(drop).map_err(|error| ChangeError::of(error, self))
+    }
+}
+
+impl ModelView {
+    /// Whether this node places the model.
+    pub(super) fn places(&self) -> bool {
+        self.places_alone() || (!self.is_forked() && self.leader() == Some(self.node()))
+    }
+
+    pub(crate) fn places_alone(&self) -> bool {
+        self.fork(|fork| fork.places(self.id()))
+    }
+
+    /// Adapts the model's planning inputs to local mode.
+    pub(crate) fn localized(&self, facts: PlanFacts) -> PlanFacts {
+        if !self.is_forked() {
+            facts
+        } else if self.places_alone() {
+            facts.alone()
+        } else {
+            PlanFacts { leader: None, ..facts }
+        }
+    }
+
+    /// Proposes a placement to the log or to the fork.
+    pub(super) async fn place(&self, command: Command) -> Result<Outcome, UpdateError> {
+        match self.plan_locally(&Update::Command { model: self.id(), command: command.clone() }) {
+            Some(Err(UpdateError::Refused(UpdateRefusal::General(refusal)))) => Ok(Outcome::Refused(refusal)),
+            Some(outcome) => outcome,
+            None => {
+                let proposal = self.log().propose_for(self.id(), command, PROPOSE_DEADLINE);
+                Ok(proposal.await.map_err(ProposalError::Failed)?)
+            }
+        }
     }
 }

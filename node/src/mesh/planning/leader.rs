@@ -23,43 +23,41 @@ use crate::base::scale::FEW_EXPERTS;
 use crate::base::system::{run_blocking, trim_heap};
 pub use crate::compat::tasks::lead as run;
 use crate::config::Size;
-use crate::mesh::{MeshView, PROPOSE_DEADLINE, now_ms};
+use crate::mesh::view::polling::Pace;
+use crate::mesh::{MeshView, ModelView, PROPOSE_DEADLINE, now_ms};
 #[doc(hidden)]
 pub use crate::placement::Unplaceable;
 use crate::placement::{Decisions, Effect, Leader, LeaderReport};
 
-/// Which of a [`Leader`]'s duties a driver carries out.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Duties {
-    Members,
-    Placement,
-}
-
 /// Keeps the voters and the members up to date while this node leads.
 pub(crate) async fn run_membership(view: MeshView) {
-    drive(&view, Duties::Members, &watch::Sender::default()).await;
+    let mut leader = Leader::default();
+    let mut pace = Pace::new(&view);
+    let mut changes = view.changes();
+    loop {
+        let facts = view.membership_facts();
+        for effect in leader.decide_membership(&facts, Instant::now()) {
+            change_members(&view, effect).await;
+        }
+        pace.sleep(wakeups::PERIOD, || !facts.leads).await;
+        if !facts.leads && !changes.changed_ignoring_measurements().await {
+            return;
+        }
+    }
 }
 
-/// Places the model of a scoped view while this node leads. Call it again each time the model is loaded.
-pub(crate) async fn run_model(view: &MeshView, report: &watch::Sender<LeaderReport>) {
-    drive(view, Duties::Placement, report).await;
-}
-
-async fn drive(view: &MeshView, duties: Duties, report: &watch::Sender<LeaderReport>) {
-    let places = duties == Duties::Placement;
+/// Places the model while this node leads. Call it again each time the model is loaded.
+pub(crate) async fn run_model(view: &ModelView, report: &watch::Sender<LeaderReport>) {
     let mut planner = Planner::default();
     let mut wakeups = Wakeups::new(view);
     loop {
         wakeups.mark_seen();
         let facts = view.planning_inputs();
         let leads = facts.leads();
-        let decisions = match duties {
-            Duties::Members => planner.decide_members(&facts),
-            Duties::Placement => planner.decide_placement(view, facts).await,
-        };
-        let has_work = !leads || (places && decisions != Decisions::default());
+        let decisions = planner.decide_placement(view, facts).await;
+        let has_work = !leads || decisions != Decisions::default();
         apply(view, decisions, report).await;
-        wakeups.pause(has_work, leads && places).await;
+        wakeups.pause(has_work, leads).await;
         if !leads && !wakeups.until_mesh_changes().await {
             return;
         }
@@ -74,14 +72,8 @@ struct Planner {
 }
 
 impl Planner {
-    fn decide_members(&mut self, facts: &PlanFacts) -> Decisions {
-        let mut decisions = Decisions::default();
-        decisions.effects = self.leader.decide_membership(facts, Instant::now());
-        decisions
-    }
-
     /// Plans the model if a step is due. Effects on the membership are left to that driver.
-    async fn decide_placement(&mut self, view: &MeshView, facts: PlanFacts) -> Decisions {
+    async fn decide_placement(&mut self, view: &ModelView, facts: PlanFacts) -> Decisions {
         if !self.backoff.is_due(&facts, Instant::now()) || self.leader.stays_idle(&facts, Instant::now()) {
             return Decisions::default();
         }
@@ -111,19 +103,26 @@ impl Planner {
 }
 
 /// Whether planning would delay running requests. A large model takes longer to plan than a token takes to decode.
-fn competes_with_requests(view: &MeshView) -> bool {
+fn competes_with_requests(view: &ModelView) -> bool {
     let has_requests = |model| view.members_of(model).values().any(|member| member.requests_running > 0);
-    view.expert_count() > FEW_EXPERTS && view.unscoped().mesh().models.keys().copied().any(has_requests)
+    view.expert_count() > FEW_EXPERTS && view.mesh().models.keys().copied().any(has_requests)
 }
 
 /// Carries out the decisions of one step, the change of stages first.
-async fn apply(view: &MeshView, decisions: Decisions, report: &watch::Sender<LeaderReport>) {
+async fn apply(view: &ModelView, decisions: Decisions, report: &watch::Sender<LeaderReport>) {
     let Decisions { update, effects, moves, .. } = decisions;
     if let Some(update) = update.filter(|_| !view.is_placement_held()) {
         change_stages(view, update, &moves).await;
     }
     for effect in effects {
-        execute(view, effect, &moves, report).await;
+        match effect {
+            Effect::Propose { .. } if view.is_placement_held() => {}
+            Effect::Propose { command, nodes, paged_bytes } => {
+                propose(view, command, nodes, &paged_bytes, &moves).await
+            }
+            Effect::Report(latest) => publish(view, latest, report),
+            Effect::ReconcileVoters(_) | Effect::Forget(_) => {}
+        }
     }
     if !moves.is_empty() && view.expert_count() > FEW_EXPERTS {
         run_blocking(trim_heap).await;
@@ -132,7 +131,7 @@ async fn apply(view: &MeshView, decisions: Decisions, report: &watch::Sender<Lea
 
 /// Prepares, withdraws or deploys a layout. A refusal means that the inputs were stale, and the layout is planned
 /// again.
-async fn change_stages(view: &MeshView, update: Update, moves: &[Move]) {
+async fn change_stages(view: &ModelView, update: Update, moves: &[Move]) {
     let (what, stages, epoch) = match &update {
         Update::Deploy { expect, layout, .. } => ("deployed", describe(view, &layout.stages), Some(expect.next())),
         Update::Prepare { layout: Some(layout), .. } => ("preparing", describe(view, &layout.stages), None),
@@ -161,9 +160,8 @@ fn describe(view: &MeshView, stages: &Stages) -> String {
 }
 
 /// Puts the causes of the placement change at `epoch` into the log.
-async fn record(view: &MeshView, moves: &[Move], epoch: Epoch) {
-    // In a scoped view, the default model is the view's own.
-    let Some(model) = view.mesh().default.filter(|_| !moves.is_empty()) else { return };
+async fn record(view: &ModelView, moves: &[Move], epoch: Epoch) {
+    let Some(model) = view.snapshot().registered_id().filter(|_| !moves.is_empty()) else { return };
     let mut moves = moves.to_vec();
     let at_ms = now_ms();
     for change in &mut moves {
@@ -175,24 +173,14 @@ async fn record(view: &MeshView, moves: &[Move], epoch: Epoch) {
     }
 }
 
-async fn execute(view: &MeshView, effect: Effect, moves: &[Move], report: &watch::Sender<LeaderReport>) {
-    match effect {
-        Effect::ReconcileVoters(presence) => {
-            if let Err(error) = view.log().reconcile(presence).await {
-                warn!(%error, "cannot update the voters; retrying");
-            }
-        }
-        Effect::Propose { .. } if view.is_placement_held() => {}
-        Effect::Propose { command, nodes, paged_bytes } => propose(view, command, nodes, &paged_bytes, moves).await,
-        // The member may have connected while the earlier effects ran.
-        Effect::Forget(node) if !view.is_awaited(node) => {}
-        Effect::Forget(node) => forget(view, node).await,
-        Effect::Report(latest) => publish(view, latest, report),
-    }
-}
-
 /// Proposes a placement that was planned for this many `nodes`, and records its `moves` if the log accepts it.
-async fn propose(view: &MeshView, command: Command, nodes: usize, paged_bytes: &BTreeMap<NodeId, u64>, moves: &[Move]) {
+async fn propose(
+    view: &ModelView,
+    command: Command,
+    nodes: usize,
+    paged_bytes: &BTreeMap<NodeId, u64>,
+    moves: &[Move],
+) {
     let paged = describe_paging(view, paged_bytes);
     match view.place(command).await {
         Ok(Outcome::Epoch(epoch)) => {
@@ -212,6 +200,19 @@ fn describe_paging(view: &MeshView, paged_bytes: &BTreeMap<NodeId, u64>) -> Stri
     let labels = view.mesh().labels();
     let each = paged_bytes.iter().map(|(node, bytes)| format!("{} {}", labels.of(*node), Size(*bytes)));
     each.collect::<Vec<_>>().join(", ")
+}
+
+async fn change_members(view: &MeshView, effect: Effect) {
+    match effect {
+        Effect::ReconcileVoters(presence) => {
+            if let Err(error) = view.log().reconcile(presence).await {
+                warn!(%error, "cannot update the voters; retrying");
+            }
+        }
+        // The member may have connected while the earlier effects ran.
+        Effect::Forget(node) if view.is_awaited(node) => forget(view, node).await,
+        Effect::Forget(_) | Effect::Propose { .. } | Effect::Report(_) => {}
+    }
 }
 
 /// Removes a member that was admitted but never connected.

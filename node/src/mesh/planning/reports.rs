@@ -16,9 +16,9 @@ use coel_store::{Deployment, ExpertId, ModelId, NodeId, Split, cbor};
 
 use crate::base::beat::sleep;
 use crate::base::ids;
-pub use crate::compat::tasks::serve_reports as serve;
-use crate::mesh::MeshView;
+pub use crate::compat::measurements::{OwnMeasurements, follow, gather, serve};
 use crate::mesh::rpc::fan_out;
+use crate::mesh::{MeshView, ModelView};
 use crate::placement::{HomeReport, RecentTraffic, RoutingWindow, SpeedReport, WayReport, Written};
 
 /// Maximum reply size: 256 tokens of 8 experts in a thousand layers.
@@ -107,11 +107,11 @@ impl OwnTraffic {
     }
 }
 
-/// The sources of this node's report. Cloning is cheap.
+/// The sources of this node's report on one model. Cloning is cheap.
 #[derive(Clone)]
-pub struct OwnMeasurements {
+pub(crate) struct ModelMeasurements {
     /// Provides liveness and round-trip times.
-    pub view: MeshView,
+    pub view: ModelView,
     /// The expert usage of this home's tokens.
     pub traffic: OwnTraffic,
     /// The wire precision of its expert calls.
@@ -122,7 +122,7 @@ pub struct OwnMeasurements {
     pub speed: Arc<dyn Fn() -> Option<SpeedReport> + Send + Sync>,
 }
 
-impl OwnMeasurements {
+impl ModelMeasurements {
     /// This node's report. The traffic is omitted if the caller already has version `known`.
     fn report(&self, known: Option<u64>) -> HomeReport {
         let own = self.traffic.lock();
@@ -139,46 +139,67 @@ impl OwnMeasurements {
         }
     }
 
-    /// Per-link measurements from expert calls. If any model is split into stages, a link without such calls reports
-    /// its throughput for large frames instead.
+    /// Per-link measurements from expert calls. If the model is split into stages, a link without such calls reports its
+    /// throughput instead.
     fn ways(&self) -> BTreeMap<NodeId, WayReport> {
-        let mut ways = (self.ways)();
-        let state = self.view.mesh();
-        if self.view.mesh().deployments().any(Deployment::is_staged) {
-            for (peer, link) in self.view.peers().iter() {
-                let Some((node, rate)) = state.node_of(&ids::peer_key(*peer)).zip(link.throughput_bytes_s) else {
-                    continue;
-                };
-                ways.entry(node).or_insert(WayReport::of_throughput(rate as u64));
-            }
-        }
+        let is_staged = self.view.snapshot().record().deployment.is_staged();
+        let mut ways = if is_staged { throughputs(&self.view) } else { BTreeMap::new() };
+        ways.extend((self.ways)());
         ways
+    }
+}
+
+/// Each link's throughput for large frames.
+fn throughputs(view: &MeshView) -> BTreeMap<NodeId, WayReport> {
+    let state = view.mesh();
+    let mut ways = BTreeMap::new();
+    for (peer, link) in view.peers().iter() {
+        if let Some((node, rate)) = state.node_of(&ids::peer_key(*peer)).zip(link.throughput_bytes_s) {
+            ways.insert(node, WayReport::of_throughput(rate as u64));
+        }
+    }
+    ways
+}
+
+/// The report on a model that this node does not know yet. The leader needs the round-trip times all the same.
+fn report_of_links(view: &MeshView, wire: WireMode) -> HomeReport {
+    let has_stages = view.mesh().deployments().any(Deployment::is_staged);
+    HomeReport {
+        round_trip_us: view.round_trips_us(),
+        wire: view.wire_at(|| None, wire),
+        ways: if has_stages { throughputs(view) } else { BTreeMap::new() },
+        ..HomeReport::default()
     }
 }
 
 /// Serves this home's report for the model in the request's header, or for the default model.
 pub(crate) async fn serve_models(
     incoming: Incoming,
-    find: impl Fn(Option<ModelId>) -> OwnMeasurements + Clone + Send + Sync + 'static,
+    view: MeshView,
+    wire: WireMode,
+    find: impl Fn(Option<ModelId>) -> Option<ModelMeasurements> + Clone + Send + Sync + 'static,
 ) {
     let answer = move |_, question: Frame| {
         let known = cbor::from_slice(&question.payload, REQUEST_BYTES_MAX).ok();
-        let report = find(fan_out::model_of(&question)).report(known);
+        let report = match find(fan_out::model_of(&question)) {
+            Some(own) => own.report(known),
+            None => report_of_links(&view, wire),
+        };
         ready(cbor::to_vec(&report).expect("numbers are plain data"))
     };
     fan_out::serve_frames(incoming, answer).await;
 }
 
 /// Collects reports from this node and every member that replies in time. Unchanged traffic is not resent.
-pub async fn gather(own: &OwnMeasurements) -> BTreeMap<NodeId, HomeReport> {
+pub(crate) async fn gather_for(own: &ModelMeasurements) -> BTreeMap<NodeId, HomeReport> {
     let view = &own.view;
     let known = own.view.reports();
     let question = |node| {
         let known = known.get(&node).filter(|known| known.traffic.is_some());
         let version = known.map(|known| cbor::to_vec(&known.traffic_version).expect("a number is plain data"));
-        version.unwrap_or_default().into()
+        Frame::new(fan_out::model_header(view.id()), version.unwrap_or_default())
     };
-    let answers = fan_out::ask(view, PROTOCOL, question, DEADLINE).await;
+    let answers = fan_out::ask_frames(view, PROTOCOL, question, DEADLINE).await;
     let state = view.mesh();
     let said = answers.into_iter().filter_map(|(node, answer)| {
         let mut report: HomeReport = cbor::from_slice(&answer, BYTES_MAX).ok()?;
@@ -197,14 +218,14 @@ pub async fn gather(own: &OwnMeasurements) -> BTreeMap<NodeId, HomeReport> {
 }
 
 /// Refreshes the reports while this node leads, starting as soon as it is elected. Runs until the node stops.
-pub async fn follow(own: OwnMeasurements) {
+pub(crate) async fn follow_for(own: ModelMeasurements) {
     let view = &own.view;
     let mut leader = view.log().leader();
     loop {
         let leads = view.places();
         let pinged = view.round_trips_us();
         // A follower drops its reports, which would be stale by the time it leads again.
-        view.set_reports(if leads { gather(&own).await } else { BTreeMap::new() });
+        view.set_reports(if leads { gather_for(&own).await } else { BTreeMap::new() });
         tokio::select! {
             () = sleep(PERIOD) => {}
             () = until_new_member(view, &pinged), if leads => {}

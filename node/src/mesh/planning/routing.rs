@@ -15,11 +15,11 @@ use coel_placement::internal::routing_base;
 use coel_store::{ModelId, NodeId, cbor};
 use tracing::{info, warn};
 
-use super::reports::{OwnMeasurements, OwnTraffic};
+use super::reports::{ModelMeasurements, OwnTraffic};
 use crate::base::beat::sleep;
 use crate::base::ids;
 use crate::base::system::run_blocking;
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 use crate::mesh::rpc::fan_out;
 use crate::placement::{RoutingBase, RoutingTracker, RoutingWindow};
 
@@ -50,13 +50,13 @@ pub(crate) async fn receive(
 }
 
 /// Sends and commits the routing counts of one model, until the future is dropped.
-pub(crate) async fn follow(own: &OwnMeasurements) {
+pub(crate) async fn follow(own: &ModelMeasurements) {
     tokio::join!(send(own), commit(own));
 }
 
 /// Adds the routing counts of `engine` to this node's window. Call it once per request, since the weight of each call
 /// is capped.
-pub(crate) fn record_request(view: &MeshView, traffic: &OwnTraffic, engine: &Engine) {
+pub(crate) fn record_request(view: &ModelView, traffic: &OwnTraffic, engine: &Engine) {
     let routed = engine.take_routed_rows();
     if let Some(base) = base(view) {
         traffic.with_routing(|window| window.record(&base, &routed, engine.spec().num_experts_per_tok()));
@@ -65,19 +65,23 @@ pub(crate) fn record_request(view: &MeshView, traffic: &OwnTraffic, engine: &Eng
 
 /// Adds the routing counts from the training data of an adapter that this node has published. `tokens` has each
 /// expert's token count, by layer.
-pub(crate) fn record_training(view: &MeshView, traffic: &OwnTraffic, tokens: &BTreeMap<usize, Vec<u64>>, top_k: usize) {
+pub(crate) fn record_training(
+    view: &ModelView,
+    traffic: &OwnTraffic,
+    tokens: &BTreeMap<usize, Vec<u64>>,
+    top_k: usize,
+) {
     if let Some(base) = base(view) {
         traffic.with_routing(|window| window.record_training(&base, tokens, top_k));
     }
 }
 
-fn base(view: &MeshView) -> Option<RoutingBase> {
-    let state = view.mesh();
-    routing_base(&state)
+fn base(view: &ModelView) -> Option<RoutingBase> {
+    routing_base(&view.snapshot())
 }
 
 /// Keeps the leader's copy of this node's window current.
-async fn send(own: &OwnMeasurements) {
+async fn send(own: &ModelMeasurements) {
     let view = &own.view;
     let mut delivered = None;
     loop {
@@ -97,15 +101,15 @@ async fn send(own: &OwnMeasurements) {
     }
 }
 
-async fn deliver(view: &MeshView, leader: NodeId, window: &RoutingWindow) -> Option<Frame> {
+async fn deliver(view: &ModelView, leader: NodeId, window: &RoutingWindow) -> Option<Frame> {
     let peer = ids::peer_id(&view.mesh().members.get(&leader)?.peer)?;
     let payload = cbor::to_vec(window).expect("numbers are plain data").into();
-    let header = fan_out::model_header(view.model());
+    let header = fan_out::model_header(view.id());
     view.gossip().request(peer, PROTOCOL, Frame { header, payload }, DEADLINE).await.ok()
 }
 
 /// Proposes what the tracker decides, while this node leads.
-async fn commit(own: &OwnMeasurements) {
+async fn commit(own: &ModelMeasurements) {
     let view = &own.view;
     let mut tracker = RoutingTracker::default();
     let mut last_inputs = None;

@@ -22,12 +22,21 @@ const CONCURRENT_MAX: usize = 8;
 /// Timeout for sending a reply.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Queries every other member that is not down. `deadline` includes the wait for a member that is still starting. For a
-/// scoped view, the frame header carries the model id.
+/// Queries every other member that is not down. `deadline` includes the wait for a member that is still starting.
 pub async fn ask(
     view: &MeshView,
     protocol: Protocol,
     question: impl Fn(NodeId) -> Bytes,
+    deadline: Duration,
+) -> BTreeMap<NodeId, Bytes> {
+    ask_frames(view, protocol, move |node| Frame::new(Bytes::new(), question(node)), deadline).await
+}
+
+/// Like [`ask`], with the whole frame of each question.
+pub(crate) async fn ask_frames(
+    view: &MeshView,
+    protocol: Protocol,
+    question: impl Fn(NodeId) -> Frame,
     deadline: Duration,
 ) -> BTreeMap<NodeId, Bytes> {
     let state = view.mesh();
@@ -35,7 +44,7 @@ pub async fn ask(
     let others = state.members.iter().filter(|(node, _)| **node != view.node() && !down.contains(node));
     let peers = others.filter_map(|(&node, member)| Some((node, ids::peer_id(&member.peer)?)));
     let requests = peers.map(|(node, peer)| {
-        let question = Frame { header: model_header(view.model()), payload: question(node) };
+        let question = question(node);
         async move {
             let request = starting::request(view.gossip(), peer, protocol, question, deadline);
             let reply = timeout(deadline, request).await.ok()?.ok()?;
@@ -54,8 +63,8 @@ pub async fn serve<A: Future<Output = Vec<u8>> + Send>(
 }
 
 /// The header of a frame that concerns `model`.
-pub(crate) fn model_header(model: Option<ModelId>) -> Bytes {
-    model.map(|id| Bytes::copy_from_slice(&id.0)).unwrap_or_default()
+pub(crate) fn model_header(model: ModelId) -> Bytes {
+    Bytes::copy_from_slice(&model.0)
 }
 
 /// The model that a [header](model_header) names.

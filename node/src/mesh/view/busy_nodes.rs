@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 
 use coel_store::NodeId;
 
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 use crate::mesh::foreground::Waiters;
 
 /// A node is busy if its gossiped free compute (0 to 255) is at most this.
 const BUSY_HEADROOM_MAX: u8 = 160;
 
-impl MeshView {
+impl ModelView {
     /// The labels of the busy nodes on other machines that a request on `route` cannot avoid.
     pub(crate) fn busy_nodes(&self, route: &[NodeId]) -> Vec<String> {
-        let state = self.mesh();
+        let state = self.snapshot();
         let busy = self.each_member(|node, peer| {
             let is_busy = peer?.status?.compute <= BUSY_HEADROOM_MAX;
             if !is_busy {

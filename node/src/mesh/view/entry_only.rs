@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use coel_placement::internal::PlanFacts;
 use coel_store::NodeId;
 
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 
-impl MeshView {
+impl ModelView {
     /// The members that have made an offer but cannot hold the whole trunk, excluding store-only nodes. Unless such a
     /// member is assigned a stage, it is *entry-only*: it accepts requests, but runs no layers.
     pub(crate) fn too_small_for_trunk(&self) -> BTreeSet<NodeId> {

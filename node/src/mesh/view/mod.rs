@@ -3,7 +3,8 @@
 //! [`MeshView`] bundles the handles to gossip and the log. It turns their state into plain values, and proposes this
 //! node's commands. The submodules derive more from it:
 //!
-//! - `models`: per-model views and member state.
+//! - `model`: `ModelView`, for the code that serves one model.
+//! - `models`: each member's state for a model, and the inputs for deciding which models are loaded.
 //! - `progress`: the imports, loads and background work of all members.
 //! - `busy_nodes`: the machines whose other programs slow this node's requests.
 //! - `entry_only`: the members that cannot hold the whole trunk.
@@ -12,6 +13,7 @@
 
 mod busy_nodes;
 mod entry_only;
+pub(super) mod model;
 pub(super) mod models;
 pub(crate) mod polling;
 pub(crate) mod progress;
@@ -19,23 +21,23 @@ pub(crate) mod serving;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coel_gossip::{Handle, PeerId, PeerView};
 use coel_model::internal::disk::PromptCache;
-use coel_model::lossy::{LossyCosts, LossySettings, Reduction};
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::{KlBudget, WireCosts};
-use coel_placement::internal::{PlanFacts, mesh_context};
+use coel_placement::internal::MembershipFacts;
 use coel_store::internal::{MeshState, shown_state};
-use coel_store::{Command, ExpertId, Log, ModelId, NodeId, Outcome, Placement, Precision};
+use coel_store::{Command, ExpertId, Log, ModelId, NodeId, Outcome, Placement, Precision, ProposeError};
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use self::models::Adverts;
 use self::serving::ServingSignal;
 use super::advert::heard::Heard;
-use super::advert::{self, OwnOffer};
+use super::advert::{self, ModelAdvert, ModelOffer, OwnOffer};
 use super::consensus::divergence::{explain, parted_from_voter};
 use super::consensus::quorum::Quorum;
 use super::foreground::Waiters;
@@ -47,7 +49,7 @@ use super::{PROPOSE_DEADLINE, ProposalError};
 use crate::base::ids;
 use crate::budget::Offer;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
-use crate::placement::{HomeReport, Liveness, MemberFacts, ModelFacts};
+use crate::placement::{HomeReport, Liveness, MemberFacts};
 
 /// A commit normally takes less than this, unless the leader or the quorum is lost.
 const TYPICAL_COMMIT_TIME: Duration = Duration::from_millis(250);
@@ -57,20 +59,17 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 
 type Reports = Arc<BTreeMap<NodeId, HomeReport>>;
 
-/// Handles to this node's knowledge of the mesh. Cloning is cheap.
-///
-/// A view may be scoped to one model, and then shows the mesh as if that were its only model. An unscoped view shows
-/// all models, with the placement and the offers of the default one.
+/// Handles to this node's knowledge of the whole mesh. Cloning is cheap.
 #[derive(Clone)]
 pub struct MeshView {
-    log: Log,
+    pub(crate) log: Log,
     gossip: Handle,
     offer: OwnOffer,
     registry: ModelRegistry,
     releases: Releases,
     exclusion: Arc<watch::Sender<Option<ExclusionReason>>>,
     heard: Heard,
-    reports: Arc<Mutex<BTreeMap<Option<ModelId>, Reports>>>,
+    reports: Arc<Mutex<BTreeMap<ModelId, Reports>>>,
     is_placement_held: Arc<AtomicBool>,
     kl_budget: Option<KlBudget>,
     waiters: Waiters,
@@ -83,7 +82,7 @@ pub struct MeshView {
 }
 
 impl MeshView {
-    /// Creates an unscoped view.
+    /// Creates a view.
     pub fn new(log: Log, gossip: Handle, offer: OwnOffer, registry: ModelRegistry) -> Self {
         registry.follow(shown_state(&log));
         let (exclusion, heard, reports, is_placement_held) = Default::default();
@@ -131,7 +130,7 @@ impl MeshView {
 
     /// Tracks the work that a local user is waiting for, so that it can run at foreground priority.
     pub(crate) fn with_waiters(self) -> Self {
-        Self { waiters: Waiters::new(ids::peer_key(self.gossip.local_peer_id()), self.unscoped().watch_mesh()), ..self }
+        Self { waiters: Waiters::new(ids::peer_key(self.gossip.local_peer_id()), self.watch_mesh()), ..self }
     }
 
     pub(crate) fn serving_signal(&self) -> &ServingSignal {
@@ -142,17 +141,7 @@ impl MeshView {
         &self.waiters
     }
 
-    /// The view of a mesh in which `id` is the only model.
-    pub(crate) fn for_model(&self, id: ModelId) -> Self {
-        Self { log: self.log.for_model(id), offer: self.offer.for_model(id), ..self.clone() }
-    }
-
-    /// The view of all models.
-    pub(crate) fn unscoped(&self) -> Self {
-        Self { log: self.log.unscoped(), offer: self.offer.whole(), ..self.clone() }
-    }
-
-    /// This node's offer to the view's model, or its node-wide offer if the view is unscoped.
+    /// The offer of this node as a whole.
     pub(crate) fn offer(&self) -> &OwnOffer {
         &self.offer
     }
@@ -182,7 +171,7 @@ impl MeshView {
 
     /// The agreed state as this node has applied it, or its fork in local mode.
     pub(crate) fn mesh(&self) -> Arc<MeshState> {
-        self.watch_mesh().borrow().clone()
+        self.limit(self.watch_mesh().borrow().clone())
     }
 
     pub(crate) fn watch_mesh(&self) -> watch::Receiver<Arc<MeshState>> {
@@ -326,11 +315,19 @@ impl MeshView {
     /// # Errors
     /// [`ProposalError`]; at once if the quorum is lost, or as soon as it is.
     pub async fn propose(&self, command: Command) -> Result<Outcome, ProposalError> {
+        self.with_quorum(self.log.propose(command, PROPOSE_DEADLINE)).await
+    }
+
+    /// Awaits a proposal for as long as there is a quorum, and turns a refusal into an error.
+    async fn with_quorum(
+        &self,
+        proposal: BoxFuture<'_, Result<Outcome, ProposeError>>,
+    ) -> Result<Outcome, ProposalError> {
         if let Some(why) = self.quorum_lost() {
             return Err(ProposalError::NoQuorum { why });
         }
         let outcome = tokio::select! {
-            outcome = self.log.propose(command, PROPOSE_DEADLINE) => outcome?,
+            outcome = proposal => outcome?,
             why = self.until_quorum_lost() => return Err(ProposalError::QuorumLost { why }),
         };
         match outcome {
@@ -410,41 +407,31 @@ impl MeshView {
         })
     }
 
-    /// The planner's current inputs.
-    pub(crate) fn plan_facts(&self) -> PlanFacts {
-        self.facts_from(self.mesh(), self.adverts(self.subject()))
+    /// The inputs for choosing the voters and removing members.
+    pub(crate) fn membership_facts(&self) -> MembershipFacts {
+        let state = self.mesh();
+        let liveness = self.each_member(|_, peer| Some(peer.map_or(Liveness::Up, liveness)));
+        let members_that_are = |wanted: Liveness| {
+            let is_wanted = |node: &NodeId| liveness.get(node).copied().unwrap_or(Liveness::Down) == wanted;
+            state.members.keys().copied().filter(is_wanted).collect()
+        };
+        MembershipFacts {
+            leads: self.leader() == Some(self.node()),
+            up: members_that_are(Liveness::Up),
+            down: members_that_are(Liveness::Down),
+            incompatible: self.other_releases().into_keys().collect(),
+            state,
+        }
     }
 
-    pub(super) fn facts_from(&self, state: Arc<MeshState>, adverts: Adverts) -> PlanFacts {
-        let peers = self.peers();
-        let mut facts = PlanFacts {
-            node: self.node(),
-            leader: self.leader(),
-            members: member_facts(&state, &adverts),
-            model: state.default.and_then(|id| self.registry.get(id)).map(|meta| model_facts(&meta)),
-            reports: self.reports(),
-            incompatible: self.other_releases().into_keys().collect(),
-            stopped: self.stopped(),
-            state: state.clone(),
-            ..PlanFacts::default()
-        };
-        let mut demands = Vec::new();
-        for (node, (node_liveness, advert)) in adverts {
-            let of_peer = || peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?)?.status;
-            let status = if node == self.node() { self.gossip.status() } else { of_peer() };
-            let advert = advert.unwrap_or_default();
-            let is_live = node_liveness != Liveness::Down;
-            facts.cannot_raise |= is_live && advert.progress.stall.is_some();
-            facts.stage_offers.extend(advert.stage_offer.map(|offer| (node, Arc::new(offer))));
-            facts.compute.extend(status.map(|status| (node, status.compute)));
-            facts.allowances.insert(node, advert.allowance);
-            facts.trunk_accepts.extend(advert.trunk_accepts.map(|bounds| (node, bounds)));
-            if is_live {
-                demands.push(advert.demand);
-            }
-        }
-        facts.recent_context = mesh_context(&demands);
-        facts
+    /// The number of experts in all models, as far as they are known here.
+    pub(crate) fn total_experts(&self) -> usize {
+        self.mesh().models.keys().filter_map(|id| self.registry.get(*id)).map(|meta| meta.manifest.experts.len()).sum()
+    }
+
+    /// The wire mode to use: the one that the KL budget allows at these `costs`, or `mode` if there is no budget.
+    pub(super) fn wire_at(&self, costs: impl FnOnce() -> Option<WireCosts>, mode: WireMode) -> WireMode {
+        self.kl_budget.map_or(mode, |budget| costs().unwrap_or_else(WireCosts::assumed).resolve(budget))
     }
 
     /// The model's metadata, if this node has it.
@@ -452,55 +439,9 @@ impl MeshView {
         self.registry.get(id)
     }
 
-    /// The number of experts in the view's models, as far as they are known here.
-    pub(crate) fn expert_count(&self) -> usize {
-        self.mesh().models.keys().filter_map(|id| self.registry.get(*id)).map(|meta| meta.manifest.experts.len()).sum()
-    }
-
     /// Waits until [`Self::model_meta`] reflects the chat template in the log.
     pub(crate) async fn refresh_model_meta(&self, id: ModelId) {
         self.registry.refresh(id).await;
-    }
-
-    /// The served model's KL divergence at each wire precision, if it was calibrated.
-    pub(crate) fn wire_costs(&self) -> Option<WireCosts> {
-        let id = self.mesh().default?;
-        WireCosts::from_map(&self.mesh().record(id).details.wire_kl)
-    }
-
-    /// The wire mode to use: the one that the KL budget allows for the served model, or `mode` if there is no budget.
-    pub(crate) fn resolve_wire(&self, mode: WireMode) -> WireMode {
-        self.kl_budget.map_or(mode, |budget| self.wire_costs().unwrap_or_else(WireCosts::assumed).resolve(budget))
-    }
-
-    /// The fusion and pruning settings, as `[on any link, on a slow link]`.
-    pub(crate) fn resolve_lossy(&self, lossy: LossySettings, mode: WireMode) -> [Reduction; 2] {
-        let wire = self.kl_budget.map_or(mode.into(), Into::into);
-        let calibration = || {
-            let id = self.mesh().default?;
-            self.wire_costs().zip(LossyCosts::from_map(&self.mesh().record(id).details.wire_kl))
-        };
-        let costs = lossy.is_auto(wire).then(calibration).flatten();
-        [lossy.fixed(), lossy.resolve(wire, costs.as_ref().map(|(wire, costs)| (wire, costs)))]
-    }
-
-    /// The homes' reports that this node has collected for the view's model.
-    pub fn reports(&self) -> Arc<BTreeMap<NodeId, HomeReport>> {
-        let model = self.subject();
-        self.reports_by_model().get(&model).cloned().unwrap_or_default()
-    }
-
-    /// Stores the homes' reports for the view's model.
-    pub fn set_reports(&self, reports: BTreeMap<NodeId, HomeReport>) {
-        let model = self.subject();
-        let all = self.unscoped().mesh();
-        let mut by_model = self.reports_by_model();
-        by_model.retain(|model, _| model.is_some_and(|id| all.models.contains_key(&id)));
-        by_model.insert(model, Arc::new(reports));
-    }
-
-    fn reports_by_model(&self) -> MutexGuard<'_, BTreeMap<Option<ModelId>, Reports>> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Measured round-trip times to the other members that are not down, in microseconds.
@@ -525,22 +466,49 @@ impl MeshView {
     }
 
     /// The liveness of every member that gossip knows, this node included, and its offer to `model`.
-    pub(super) fn members(&self, state: &MeshState, model: ModelId) -> BTreeMap<NodeId, MemberFacts> {
+    pub(crate) fn members(&self, state: &MeshState, model: ModelId) -> BTreeMap<NodeId, MemberFacts> {
         member_facts(state, &self.adverts(Some(model)))
     }
 
-    /// A member's offer to this view's model, as far as this node knows.
-    pub fn offer_of(&self, node: NodeId, view: Option<&PeerView>) -> Option<Arc<Offer>> {
-        if node == self.node() {
-            return Some(self.own_offer_to(self.subject()).get());
+    /// A member's advert for `model`, or its node-wide one.
+    pub(crate) fn advert_for(
+        &self,
+        model: Option<ModelId>,
+        node: NodeId,
+        peer: Option<&PeerView>,
+    ) -> Option<ModelAdvert> {
+        if node != self.node() {
+            return self.heard.advert(node, peer?, model);
         }
-        self.advert_of(node, view).map(|advert| advert.offer)
+        Some(self.own_offer_to(model).advert())
     }
 
-    /// A member's informational details.
-    pub fn about(&self, node: NodeId, view: Option<&PeerView>) -> Option<advert::About> {
-        let release = if node == self.node() { self.offer.about().release } else { advert::release_of(view?)? };
-        let advert = self.advert_of(node, view)?;
+    fn own_offer_to(&self, model: Option<ModelId>) -> ModelOffer {
+        model.and_then(|id| self.offer.of_model(id)).unwrap_or_else(|| self.offer.base())
+    }
+
+    /// A member's offer to `model`, or its node-wide one, as far as this node knows.
+    pub(crate) fn offer_for(
+        &self,
+        model: Option<ModelId>,
+        node: NodeId,
+        peer: Option<&PeerView>,
+    ) -> Option<Arc<Offer>> {
+        if node == self.node() {
+            return Some(self.own_offer_to(model).get());
+        }
+        self.advert_for(model, node, peer).map(|advert| advert.offer)
+    }
+
+    /// A member's informational details, from its advert for `model` or its node-wide one.
+    pub(crate) fn about_for(
+        &self,
+        model: Option<ModelId>,
+        node: NodeId,
+        peer: Option<&PeerView>,
+    ) -> Option<advert::About> {
+        let release = if node == self.node() { self.offer.about().release } else { advert::release_of(peer?)? };
+        let advert = self.advert_for(model, node, peer)?;
         Some(advert::About { vram_bytes: advert.vram_bytes, speed_age_s: advert.speed_age_s, release })
     }
 
@@ -714,8 +682,4 @@ pub(super) fn liveness(view: &PeerView) -> Liveness {
         coel_gossip::Liveness::Suspect => Liveness::Suspect,
         coel_gossip::Liveness::Down => Liveness::Down,
     }
-}
-
-fn model_facts(meta: &ModelMeta) -> ModelFacts {
-    ModelFacts { id: meta.id, manifest: meta.manifest.clone(), sizes: meta.sizes.clone() }
 }

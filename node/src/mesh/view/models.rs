@@ -1,18 +1,16 @@
-//! Per-model views of the mesh, and each member's state for a model.
+//! Each member's state for a model, and the inputs for deciding which models are loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use coel_gossip::PeerView;
-use coel_placement::internal::PlanFacts;
 use coel_placement::internal::ResidencyFacts;
 use coel_placement::internal::encoders::EncoderNode;
-use coel_store::{ModelId, NodeId, Resident};
+use coel_store::{ModelId, NodeId};
 
 use super::liveness;
 use crate::base::ids;
-use crate::mesh::advert::{Basis, EncoderAdvert, ModelAdvert, activity, printable_problem};
-use crate::mesh::{MeshView, OwnOffer};
+use crate::mesh::MeshView;
+use crate::mesh::advert::{EncoderAdvert, ModelAdvert, activity, printable_problem};
 use crate::placement::Liveness;
 use crate::placement::models::{NodeBudget, NodeFacts};
 
@@ -44,45 +42,6 @@ pub(crate) struct ModelMember {
 }
 
 impl MeshView {
-    /// The model that this view is scoped to.
-    pub(crate) fn model(&self) -> Option<ModelId> {
-        self.log().model()
-    }
-
-    /// The residency of a scoped view's model; `None` if it is not loaded.
-    pub(crate) fn resident(&self) -> Option<Resident> {
-        let state = self.mesh();
-        state.resident(self.model()?)
-    }
-
-    /// Resolves once the model of a scoped view is loaded, with the number of that load.
-    pub(crate) async fn until_loaded(&self) -> u64 {
-        self.until(|resident| resident.map(|resident| resident.load)).await
-    }
-
-    /// Resolves once this `load` of the model has ended.
-    pub(crate) async fn until_unloaded(&self, load: u64) {
-        self.until(|resident| resident.is_none_or(|resident| resident.load != load).then_some(())).await;
-    }
-
-    async fn until<T>(&self, look: impl Fn(Option<Resident>) -> Option<T>) -> T {
-        let mut changes = self.watch_mesh();
-        loop {
-            if let Some(found) = look(self.resident()) {
-                return found;
-            }
-            if changes.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-        }
-    }
-
-    /// The members that offer their whole budget to this view's model.
-    pub(crate) fn offering_all(&self) -> BTreeSet<NodeId> {
-        let offers_all = |advert: ModelAdvert| advert.basis.filter(|basis| basis.share_bytes.is_none());
-        self.each_member(|node, peer| offers_all(self.advert_of(node, peer)?)).into_keys().collect()
-    }
-
     /// Calls `read` with each member that gossip knows, and with this node, which has no [`PeerView`]. The
     /// result omits the members for which `read` returns `None`.
     pub(in crate::mesh) fn each_member<T>(
@@ -103,28 +62,6 @@ impl MeshView {
         let has_stopped =
             |node, peer: &PeerView| liveness(peer) == Liveness::Down && self.heard().is_stopping(node, peer);
         self.each_member(|node, peer| has_stopped(node, peer?).then_some(())).into_keys().collect()
-    }
-
-    /// The model whose offers this view reads: its own, or else the default one.
-    pub(in crate::mesh) fn subject(&self) -> Option<ModelId> {
-        self.model().or_else(|| self.mesh().default)
-    }
-
-    /// A member's advert for this view's model.
-    pub(crate) fn advert_of(&self, node: NodeId, peer: Option<&PeerView>) -> Option<ModelAdvert> {
-        self.advert_for(self.subject(), node, peer)
-    }
-
-    fn advert_for(&self, model: Option<ModelId>, node: NodeId, peer: Option<&PeerView>) -> Option<ModelAdvert> {
-        if node == self.node() {
-            Some(self.own_offer_to(model).advert())
-        } else {
-            self.heard().advert(node, peer?, model)
-        }
-    }
-
-    pub(in crate::mesh) fn own_offer_to(&self, model: Option<ModelId>) -> OwnOffer {
-        model.and_then(|id| self.offer().of_model(id)).unwrap_or_else(|| self.offer().whole())
     }
 
     pub(in crate::mesh) fn adverts(&self, model: Option<ModelId>) -> Adverts {
@@ -235,43 +172,10 @@ impl MeshView {
 
     /// Why the live members cannot serve a model alongside the pinned ones. `None` if they can, or if that is not known
     /// yet.
-    pub(crate) fn why_not_loadable(&self, id: ModelId) -> Option<String> {
+    pub(crate) fn obstacle_to_loading(&self, id: ModelId) -> Option<String> {
         if self.registry().is_unread(id) || self.unscoped().mesh().is_embedder(id) {
             return None;
         }
-        if let Some(obstacle) = coel_placement::internal::obstacle(&self.inputs_for(id), id) {
-            return Some(obstacle);
-        }
-        if self.model() == Some(id) { self.lack_of_space() } else { None }
-    }
-
-    /// Why the model that is being loaded has no placement, if the cause is free disk space.
-    pub(crate) fn lack_of_space(&self) -> Option<String> {
-        let is_unplaced = self.resident().is_some() && self.mesh().placement().is_none();
-        if is_unplaced { self.planning_inputs().lack_of_space() } else { None }
-    }
-
-    /// The inputs of a model's planner. If a live member's offer was made for another model load or memory share, it is
-    /// treated as not made yet.
-    pub(in crate::mesh) fn planning_inputs(&self) -> PlanFacts {
-        let state = self.mesh();
-        let mut adverts = self.adverts(self.subject());
-        let resident = self.model().and_then(|id| state.resident(id));
-        for (&node, (liveness, advert)) in &mut adverts {
-            let Some((advert, resident)) = advert.as_mut().zip(resident.as_ref()) else { continue };
-            let wanted = Basis { load: resident.load, share_bytes: resident.share(node) };
-            if *liveness != Liveness::Down && !advert.is_for(wanted) {
-                Arc::make_mut(&mut advert.offer).trunk = None;
-                advert.stage_offer = None;
-            }
-        }
-        self.localized(self.for_planning(self.facts_from(state, adverts)))
-    }
-
-    /// Adds the inputs that only a planner uses.
-    pub(crate) fn for_planning(&self, facts: PlanFacts) -> PlanFacts {
-        let round_trips_us = self.round_trips_us();
-        let has_waiting_command = self.waiters().has_command();
-        PlanFacts { expects_stage_offers: true, round_trips_us, has_waiting_command, ..facts }
+        coel_placement::internal::obstacle(&self.inputs_for(id), id)
     }
 }

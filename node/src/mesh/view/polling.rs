@@ -6,7 +6,7 @@ use coel_gossip::Liveness;
 use tokio::sync::watch::Receiver;
 
 use crate::base::beat;
-use crate::mesh::MeshView;
+use crate::mesh::{MeshView, ModelView};
 
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
@@ -24,6 +24,15 @@ pub(crate) struct Pace {
 
 impl Pace {
     pub fn new(view: &MeshView) -> Self {
+        Self::with(view, probe(view.watch_mesh()), probe(view.offer().allowance()))
+    }
+
+    /// Like [`Self::new`], but entries for other models are no change.
+    pub fn for_model(view: &ModelView) -> Self {
+        Self::with(view, probe(view.watch_model()), probe(view.offer().allowance()))
+    }
+
+    fn with(view: &MeshView, state: Probe, allowance: Probe) -> Self {
         let peers = view.gossip().peers();
         let mut seen = Vec::new();
         let gossip: Probe = Box::new(move || {
@@ -34,11 +43,11 @@ impl Pace {
         });
         let probes = vec![
             gossip,
-            probe(view.watch_mesh()),
+            state,
             probe(view.log().leader()),
             probe(view.log().voters()),
             probe(view.offer().any_changes()),
-            probe(view.offer().allowance()),
+            allowance,
             probe(view.heard().changes()),
             probe(view.registry().subscribe()),
         ];

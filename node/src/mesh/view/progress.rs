@@ -12,8 +12,8 @@ use super::liveness;
 use crate::catalog::progress::{Phase, Unit};
 use crate::catalog::work::{Purpose, Step, TRANSFERRING, time_left};
 use crate::config::Size;
-use crate::mesh::MeshView;
 use crate::mesh::advert::work::shown;
+use crate::mesh::{MeshView, ModelView};
 use crate::placement::Liveness;
 
 /// Separates a reason for waiting from the steps in progress.
@@ -105,7 +105,7 @@ impl fmt::Display for WorkStatus {
     }
 }
 
-/// Strips the progress that [`MeshView::with_progress`] added to a reason.
+/// Strips the progress that [`ModelView::with_progress`] added to a reason.
 pub(crate) fn without_progress(reason: &str) -> &str {
     reason.split(PROGRESS_SEPARATOR).next().unwrap_or(reason)
 }
@@ -155,11 +155,13 @@ impl MeshView {
         };
         self.work().into_iter().find(is_meant).map(|work| work.with_model())
     }
+}
 
-    /// Appends the members' load progress for this view's model to a reason for waiting, slowest first.
+impl ModelView {
+    /// Appends the members' load progress for the model to a reason for waiting, slowest first.
     pub(crate) fn with_progress(&self, reason: String) -> String {
         let mut loads = self.work();
-        let model = self.subject().map(|id| id.to_string()).unwrap_or_default();
+        let model = self.id().to_string();
         loads.retain(|work| work.is_for(WorkKind::Load, &model));
         loads.sort_by_key(|work| std::cmp::Reverse(work.seconds_left));
         let listed: Vec<_> = loads.iter().take(LISTED_MAX).map(ToString::to_string).collect();

@@ -109,7 +109,7 @@ impl MeshView {
     pub(crate) async fn take_census(&self) -> Arc<Census> {
         let (latest, updated) = self.census_changes();
         let view = self.unscoped();
-        if updated.is_some() { scale::run(view.expert_count(), move || view.census()).await } else { latest }
+        if updated.is_some() { scale::run(view.total_experts(), move || view.census()).await } else { latest }
     }
 
     /// Returns the latest census. If its inputs have changed, also returns an updated census, whose plan has yet to be
@@ -221,10 +221,10 @@ pub(crate) async fn follow(view: MeshView, data: PathBuf) {
                 }
             }
             drop(before);
-            if view.expert_count() > scale::FEW_EXPERTS {
+            if view.total_experts() > scale::FEW_EXPERTS {
                 run_blocking(trim_heap).await;
             }
-            sleep(scale::period(REPLAN_INTERVAL, view.expert_count())).await;
+            sleep(scale::period(REPLAN_INTERVAL, view.total_experts())).await;
         }
         if !changes.changed_ignoring_measurements().await {
             return std::future::pending().await;

@@ -129,7 +129,7 @@ impl MeshView {
 
     /// The members that may load the model's trunk.
     fn wanting_trunk(&self, state: &MeshState, model: ModelId) -> BTreeSet<NodeId> {
-        let measured = self.facts_from(self.mesh(), self.adverts(Some(model))).stage_offers;
+        let measured = self.each_member(|node, peer| self.advert_for(Some(model), node, peer)?.stage_offer);
         let may_load = |(node, facts): &(NodeId, MemberFacts)| {
             !measured.contains_key(node) || facts.offer.as_ref().is_some_and(|offer| offer.trunk.is_some())
         };

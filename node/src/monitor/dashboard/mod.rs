@@ -24,7 +24,7 @@ use tokio::sync::{Notify, watch};
 
 pub use self::compat::follow;
 use crate::base::ids;
-use crate::deployment::Deployments;
+use crate::deployment::{Deployment, Deployments};
 use crate::mesh::view::polling::Pace;
 use crate::mesh::{MeshView, now_ms};
 use crate::monitor::status::{PlacementDetails, StatusView, budget_bytes};
@@ -200,25 +200,27 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own:
     let mut pages: BTreeMap<Option<ModelId>, Page> = BTreeMap::new();
     let mut pace = Pace::new(&status.view.unscoped());
     loop {
-        // The default deployment comes first. Its `model` is `None` while the mesh has no default model.
+        // The default deployment comes first. It is `None` while the mesh has no default model.
         let default = deployments.default();
-        let mut all = deployments.all();
-        all.retain(|deployment| deployment.model != default.model);
+        let id_of = |deployment: &Option<Deployment>| deployment.as_ref().map(|it| it.model);
+        let mut all = Vec::from_iter(deployments.all().into_iter().map(Some));
+        all.retain(|deployment| id_of(deployment) != id_of(&default));
         all.insert(0, default);
         // Events from before the first model was registered carry over to its page.
         if let Some(before) = pages.remove(&None) {
-            pages.entry(all[0].model).or_insert(before);
+            pages.entry(id_of(&all[0])).or_insert(before);
         }
-        pages.retain(|model, _| all.iter().any(|deployment| deployment.model == *model));
+        pages.retain(|model, _| all.iter().any(|deployment| id_of(deployment) == *model));
         dashboard.picked().retain(|model, channel| is_watched(channel) && deployments.get(*model).is_some());
         for (index, deployment) in all.iter().enumerate() {
-            let picked = deployment.model.and_then(|model| dashboard.picked().get(&model).cloned());
+            let picked = id_of(deployment).and_then(|model| dashboard.picked().get(&model).cloned());
             let is_default = index == 0;
             let channels: Vec<_> = picked.iter().chain(is_default.then_some(&dashboard.0.overview)).collect();
-            let page = pages.entry(deployment.model).or_default();
-            let status = status.scoped(deployment);
+            let page = pages.entry(id_of(deployment)).or_default();
+            let status = deployment.as_ref().map_or_else(|| status.clone(), |one| status.scoped(one));
+            let own = deployment.as_ref().map_or_else(|| own.clone(), |one| own.scoped(one));
             let has_viewers = channels.iter().copied().any(is_watched);
-            let mut overview = page.update(&status, &own.scoped(deployment), has_viewers).await;
+            let mut overview = page.update(&status, &own, has_viewers).await;
             if let Some(overview) = &mut overview {
                 let importing = status.readiness.imports.progress();
                 parts::put_models(overview, &deployments.summaries(), importing.as_ref(), &status.view.work());
@@ -231,7 +233,7 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own:
 
 fn machines(view: &MeshView, state: &MeshState, member_stats: &MemberStats) -> BTreeMap<NodeId, Machine> {
     let peers = view.peers();
-    let devices = view.plan_facts().stage_offers;
+    let devices = view.served().plan_facts().stage_offers;
     let each = state.members.iter().map(|(&node, member)| {
         let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
         let offer = view.offer_of(node, peer);

@@ -114,7 +114,8 @@ pub struct OwnStats {
 impl OwnStats {
     /// The same sources, scoped to one model.
     pub(super) fn scoped(&self, deployment: &Deployment) -> Self {
-        let Deployment { view, loaded, traffic, .. } = deployment.clone();
+        let Deployment { loaded, traffic, .. } = deployment.clone();
+        let view = deployment.limited_view();
         Self { view, loaded, traffic, metrics: self.metrics.clone() }
     }
 
@@ -152,11 +153,9 @@ impl OwnStats {
 
 /// Serves this node's statistics for the requested model, or else the default one, until the swarm stops.
 pub(crate) async fn serve_models(incoming: Incoming, own: OwnStats, deployments: Deployments) {
-    serve_from(incoming, move |model| {
-        match model.map_or_else(|| Some(deployments.default()), |id| deployments.get(id)) {
-            Some(deployment) => own.scoped(&deployment),
-            None => own.clone(),
-        }
+    serve_from(incoming, move |model| match model.map_or_else(|| deployments.default(), |id| deployments.get(id)) {
+        Some(deployment) => own.scoped(&deployment),
+        None => own.clone(),
     })
     .await;
 }

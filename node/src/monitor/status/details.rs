@@ -4,8 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::internal::MeshState;
-use coel_store::internal::ModelRecord;
+use coel_store::internal::{MeshState, ModelRecord};
 use coel_store::{Cause, NodeId, Slot};
 use serde::{Deserialize, Serialize};
 
@@ -114,7 +113,7 @@ impl PlacementDetails {
     /// The details as this node sees them now.
     pub(crate) fn of(view: &MeshView) -> Self {
         let state = view.mesh();
-        let facts = view.plan_facts();
+        let facts = view.served().plan_facts();
         let peers = view.peers();
         let down = view.down();
 
@@ -124,7 +123,7 @@ impl PlacementDetails {
         let members = state.members.iter().filter(|(node, _)| !down.contains(node));
         let measured_speeds = members.clone().filter_map(|(&node, member)| {
             let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
-            let decode = view.advert_of(node, peer)?.decode.filter(|decode| decode.epoch == state.epoch())?;
+            let decode = view.served().advert_of(node, peer)?.decode.filter(|decode| decode.epoch == state.epoch())?;
             Some(MeasuredSpeed { node, name: member.name.clone(), tokens_s: 1e6 / decode.token_us.get() as f64 })
         });
         let allowances = members.filter_map(|(&node, member)| {

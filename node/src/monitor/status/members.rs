@@ -138,7 +138,7 @@ impl StatusView {
         let placement = state.placement();
         let meta = placement.and_then(|placement| self.registry.get(placement.model));
         let other_releases = self.view.other_releases();
-        let facts = self.view.plan_facts();
+        let facts = self.view.served().plan_facts();
         let inputs =
             MemberInputs { deployment, placement, meta: meta.as_deref(), voters, other_releases, facts, budgets };
         let statuses = state.members.iter().map(|(&node_id, member)| {

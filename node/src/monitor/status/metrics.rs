@@ -13,12 +13,12 @@ use crate::mesh::MeshView;
 pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics) {
     let default = deployments.default();
     let all = deployments.all();
-    let view = &default.view;
-    let state = default.view.mesh();
+    let view = &default.as_ref().map_or_else(|| deployments.view().clone(), Deployment::limited_view);
+    let state = view.mesh();
     let budget_bytes = deployments.granted().memory_bytes;
     metrics.epoch.set(view.agreed().epoch().0 as i64);
     metrics.nodes_up.set(state.members.len() as i64 - view.down().len() as i64);
-    metrics.coverage.set(default.readiness.now().coverage);
+    metrics.coverage.set(deployments.readiness().coverage);
     metrics.memory_bytes.set(deployments.ledger_bytes() as i64);
     metrics.encoder_bytes.set(deployments.encoders().held_bytes() as i64);
     metrics.memory_budget_bytes.set(budget_bytes as i64);
@@ -29,7 +29,7 @@ pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics) 
     metrics.note_offload(&meter::offload(&engines));
     metrics.sessions_waiting.set(all.iter().map(|one| one.requests.waiting() as i64).sum());
     update_placement(view, metrics);
-    if default.loaded.granted().is_none_or(|limits| limits.memory_bytes != budget_bytes) {
+    if default.and_then(|default| default.loaded.granted()).is_none_or(|limits| limits.memory_bytes != budget_bytes) {
         let allowed = deployments.view().offer().allowance().borrow().memory_bytes;
         metrics.load.allowance_bytes.set(allowed.map_or(budget_bytes, |bytes| bytes.min(budget_bytes)) as i64);
     }

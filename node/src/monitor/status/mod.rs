@@ -30,9 +30,9 @@ use coel_store::{ExpertId, NodeId, Precision};
 use serde::{Deserialize, Serialize};
 
 pub use crate::compat::in_status::*;
+pub use crate::compat::readiness::ReadinessView;
 pub use crate::compat::status::{FullStatus, NodeStatus, OwnDetails, OwnStatus, Status, StatusDetails};
 pub use crate::deployment::adapters::{AdapterStatus, VersionStatus};
-pub use crate::deployment::readiness::ReadinessView;
 pub use crate::deployment::{ModelShare, ModelState, ModelSummary};
 pub use deployment::{DeploymentStatus, HopStatus, PendingStatus, StageState, StageStatus};
 pub use details::{NodeAllowance, PlacementDetails};

@@ -61,18 +61,19 @@ pub(super) struct AllModels {
 }
 
 impl AllModels {
-    pub fn of(deployments: &Deployments, selected: &Deployment, metrics: &Metrics) -> Self {
+    pub fn of(deployments: &Deployments, selected: Option<&Deployment>, metrics: &Metrics) -> Self {
         let view = deployments.view();
         let state = view.mesh();
         let all = deployments.all();
         let limits = deployments.granted();
         let gpu_fallbacks = GpuFallback::all(deployments);
-        let mut warnings = Vec::from_iter(selected.draft_mismatch().map(|mismatch| mismatch.to_string()));
+        let mut warnings =
+            Vec::from_iter(selected.and_then(Deployment::draft_mismatch).map(|mismatch| mismatch.to_string()));
         warnings.extend(gpu_fallbacks.iter().map(ToString::to_string));
-        let offering_all = selected.view.offering_all();
+        let offering_all = selected.map(|one| one.view.offering_all()).unwrap_or_default();
         let sharing = state.members.keys().filter(|node| !offering_all.contains(node));
         Self {
-            selected: selected.model.and_then(|id| model_info(&state, id)),
+            selected: selected.and_then(|one| model_info(&state, one.model)),
             summaries: deployments.summaries(),
             removals: RemovalStatus::all(&state),
             context_tokens: all.iter().filter_map(context_tokens).collect(),
@@ -106,10 +107,10 @@ impl AllModels {
 
 /// The model's id, and its context length if that is known.
 fn context_tokens(deployment: &Deployment) -> Option<(String, usize)> {
-    let model = deployment.model?;
+    let model = deployment.model;
     let id = model.to_string();
     let of_embedder = deployment.encoders.details(model).map(|details| details.context_tokens);
-    let tokens = of_embedder.or_else(|| deployment.requests.max_model_len(&id))?;
+    let tokens = of_embedder.or_else(|| deployment.requests.max_model_len())?;
     Some((id, tokens))
 }
 

@@ -80,13 +80,21 @@ fn replica_table(placement: &Placement) -> BTreeMap<String, Vec<ReplicaStatus>> 
 impl StatusView {
     /// This view, scoped to one model.
     pub(crate) fn scoped(&self, deployment: &Deployment) -> Self {
-        let Deployment { view, loaded, readiness, .. } = deployment;
-        Self { view: view.clone(), loaded: loaded.clone(), readiness: readiness.clone(), ..self.clone() }
+        Self {
+            view: deployment.limited_view(),
+            loaded: deployment.loaded.clone(),
+            readiness: deployment.limited_readiness(),
+            ..self.clone()
+        }
     }
 
     /// The document that `coel status` shows for `selected`.
-    pub(crate) fn document(&self, deployments: &Deployments, selected: &Deployment) -> StatusDocument {
-        self.scoped(selected).build(AllModels::of(deployments, selected, &self.metrics))
+    pub(crate) fn document(&self, deployments: &Deployments, selected: Option<&Deployment>) -> StatusDocument {
+        selected.map_or_else(|| self.clone(), |one| self.scoped(one)).build(AllModels::of(
+            deployments,
+            selected,
+            &self.metrics,
+        ))
     }
 
     /// The document of a node that serves only this view's model.
@@ -155,7 +163,9 @@ impl StatusView {
         if !nodes.iter().any(|node| node.paged_bytes > Some(0)) {
             return None;
         }
-        self.loaded.paging_forecast(&self.view).map(|forecast| format!("experts are paged from disk: {forecast}"))
+        self.loaded
+            .paging_forecast(&self.view.served())
+            .map(|forecast| format!("experts are paged from disk: {forecast}"))
     }
 
     /// The current stages and this node's route.
@@ -209,7 +219,7 @@ impl StatusView {
             }
         }
         all.extend(full_disk(log.full_disk(), self.blobs.full_disk()));
-        all.extend(self.view.plan_facts().small_disks());
+        all.extend(self.view.served().plan_facts().small_disks());
         // An excluded node reports its exclusion instead of its log's standing.
         let standing = explain(*log.standing().borrow(), self.view.votes_alone());
         if let Some(exclusion) = self.view.exclusion() {
@@ -268,9 +278,9 @@ impl StatusView {
     }
 
     fn wire(&self) -> WireStatus {
-        let mode = self.view.resolve_wire(self.loaded.wire());
+        let mode = self.view.served().resolve_wire(self.loaded.wire());
         let assumed = self.view.mesh().default_record().details.awaits_calibration().then(WireCosts::assumed);
-        let costs = self.view.wire_costs().or(assumed);
+        let costs = self.view.served().wire_costs().or(assumed);
         let kl_nats = costs.map(|costs| costs.nats(mode));
         WireStatus { mode, kl_nats, costs: costs.map(|costs| costs.to_map()).unwrap_or_default() }
     }

@@ -1,12 +1,11 @@
 //! The state that a node acts on: normally the replicated state, or a local fork of it while one is set. The log itself
 //! never reads a fork.
 
-use super::published::{Published, View};
+use super::published::{Published, Subscription, View};
 use crate::ids::ModelId;
 use crate::state::mesh::MeshState;
 use coel_os::sync::lock;
-use std::sync::{Arc, Mutex};
-use tokio::sync::watch;
+use std::sync::Mutex;
 
 pub(crate) struct Shown {
     published: Published,
@@ -15,8 +14,8 @@ pub(crate) struct Shown {
 }
 
 impl Shown {
-    pub fn part(&self, model: Option<ModelId>) -> watch::Receiver<Arc<MeshState>> {
-        self.published.subscribe().part(model)
+    pub fn subscribe(&self) -> Subscription {
+        self.published.subscribe()
     }
 
     /// Publishes `fork`. `None` switches back to the replicated state.
@@ -58,7 +57,7 @@ mod tests {
         let at = |revision| MeshState { revision, ..MeshState::default() };
         let log = Published::new(at(1));
         let shown = log.subscribe().view::<Shown>(None);
-        let revisions = || (log.get().revision, shown.part(None).borrow().revision);
+        let revisions = || (log.get().revision, shown.subscribe().watch().borrow().revision);
         shown.set(Some(at(100)));
         assert_eq!(revisions(), (1, 100));
         log.set(at(2));

@@ -231,3 +231,26 @@ fn model_views_match_the_full_state_and_notify_only_on_their_own_changes() {
         }
     });
 }
+
+#[test]
+fn a_model_s_channel_has_the_whole_state_and_wakes_only_for_that_model() {
+    let published = log::raft::published::Published::new(MeshState::default());
+    let subscription = published.subscribe();
+    let mut channels = MODELS.map(|id| (id, subscription.watch_model(id)));
+    let mut skipped = 0;
+    for_each_entry(|_, entry, mesh| {
+        let before = published.get();
+        channels.iter_mut().for_each(|(_, channel)| channel.mark_unchanged());
+        published.set(mesh.clone());
+        for (id, channel) in &channels {
+            let part = |state: &MeshState| {
+                let MeshState { mesh, members, settings, models, aliases, .. } = state.only(Some(*id));
+                (mesh, members, settings, models, aliases)
+            };
+            let is_news = part(&before) != part(mesh);
+            assert_eq!((&**channel.borrow(), channel.has_changed().unwrap()), (mesh, is_news), "{entry:?}");
+            skipped += usize::from(!is_news && before.models != mesh.models);
+        }
+    });
+    assert!(skipped > 0);
+}

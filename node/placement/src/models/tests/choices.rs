@@ -47,11 +47,11 @@ fn small_model_stays_on_one_node_while_a_large_one_spans_the_mesh() {
 fn a_new_model_is_loaded_only_if_it_costs_the_others_nothing() {
     let mut mesh = Mesh::with([holding(6.0, SMALL, Exact); 3], &[SMALL]);
     mesh.place(A);
-    let placed = mesh.facts.state.placement().cloned();
+    let placed = mesh.facts.state.default_record().placement.clone();
     mesh.register(DENSE);
     assert_eq!((mesh.settle(), mesh.nodes_of(A), mesh.nodes_of(B)), (vec!["loading b".into()], vec![1, 2, 3], vec![1]));
     mesh.place(A);
-    assert_eq!(mesh.facts.state.placement().cloned(), placed);
+    assert_eq!(mesh.facts.state.default_record().placement.clone(), placed);
 
     let mut mesh = Mesh::with([holding(1.1, SMALL, Exact)], &[SMALL]);
     mesh.place(A);

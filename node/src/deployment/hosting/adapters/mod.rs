@@ -36,7 +36,7 @@ use coel_store::blobs::Pinned;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::HostingHandles;
+use super::ModelHosting;
 use crate::catalog::registry::ModelMeta;
 use cache::Cache;
 pub(crate) use chat::Adapted;
@@ -55,7 +55,7 @@ pub(crate) struct Adapters(Arc<Inner>);
 #[derive(Default)]
 struct Inner {
     /// Set while the model is registered. Weak, because the handles own this struct.
-    node: watch::Sender<Weak<HostingHandles>>,
+    node: watch::Sender<Weak<ModelHosting>>,
     cache: Mutex<Cache<LoadedAdapter>>,
     /// Held during a load.
     loading: tokio::sync::Mutex<()>,
@@ -122,12 +122,12 @@ impl Adapters {
         let unavailable = |why: &str| AdapterError::Unavailable(why.into());
         let starting = || unavailable("this node does not know the mesh's model yet; try again in a moment");
         let node = self.0.node.borrow().upgrade().ok_or_else(starting)?;
-        let state = node.view.mesh();
+        let state = node.view.snapshot();
         if !node.view.is_member(&state) {
             return Err(starting());
         }
         let no_model = || unavailable("the mesh has no model; import one with `coel model import DIR`");
-        let model = state.default.ok_or_else(no_model)?;
+        let model = state.registered_id().ok_or_else(no_model)?;
         let meta: Arc<ModelMeta> = node.registry.get(model).ok_or_else(starting)?;
         Ok(Registry { node, meta, adapters: self.clone() })
     }
@@ -138,7 +138,7 @@ impl Adapters {
         let _ = self.0.node.subscribe().wait_for(|node| !node.ptr_eq(&Weak::new())).await;
     }
 
-    pub(super) fn connect(&self, node: &Arc<HostingHandles>) {
+    pub(super) fn connect(&self, node: &Arc<ModelHosting>) {
         self.0.node.send_replace(Arc::downgrade(node));
     }
 

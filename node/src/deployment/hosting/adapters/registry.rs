@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::error::CommandError;
 use super::{Adapters, versions};
 use crate::catalog::registry::ModelMeta;
-use crate::deployment::hosting::HostingHandles;
+use crate::deployment::hosting::ModelHosting;
 use crate::mesh::advert::log_of;
 use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::local::ChangeError;
@@ -34,7 +34,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The adapters of the served model in the mesh.
 pub(crate) struct Registry {
-    pub(super) node: Arc<HostingHandles>,
+    pub(super) node: Arc<ModelHosting>,
     pub meta: Arc<ModelMeta>,
     pub(super) adapters: Adapters,
 }
@@ -100,10 +100,10 @@ impl Registry {
         self.node.view.mesh().deployment(self.meta.id).adapters.clone()
     }
 
-    /// Every version in the log, of any model, keyed by its id.
+    /// Every version that the log lists for this model, keyed by its id.
     pub(super) fn listed(&self) -> BTreeMap<BlobId, AdapterVersion> {
-        let state = self.node.view.mesh();
-        let versions = state.deployments().flat_map(|deployment| deployment.adapters.values().flatten());
+        let state = self.node.view.snapshot();
+        let versions = state.record().deployment.adapters.values().flatten();
         versions.map(|version| (version.manifest, *version)).collect()
     }
 
@@ -119,9 +119,10 @@ impl Registry {
         format!("node {}", self.node.view.mesh().labels().of(self.node.view.node()))
     }
 
-    fn models(&self) -> Vec<ModelInfo> {
-        let state = self.node.view.mesh();
-        state.registrations().map(|(id, model)| ModelInfo { id: id.to_string(), name: model.name.clone() }).collect()
+    /// This model alone, unless it has been removed. The API's names for the only model, such as `coel`, thus mean it.
+    fn own_model(&self) -> Vec<ModelInfo> {
+        let state = self.node.view.snapshot();
+        Vec::from_iter(state.registered().map(|it| ModelInfo { id: state.model.to_string(), name: it.name.clone() }))
     }
 
     fn info(&self, name: &str, versions: Vec<AdapterVersion>) -> AdapterInfo {
@@ -129,15 +130,15 @@ impl Registry {
     }
 
     fn public_id(&self, adapter: &AdapterInfo) -> String {
-        let models = self.models();
+        let models = self.own_model();
         Selected::of(&models, adapter, None).map_or_else(|| adapter.name.clone(), |one| one.public_id(&models))
     }
 
     /// Splits `[MODEL:]NAME[@VERSION]` into the name and the version.
     fn parse<'a>(&self, reference: &'a str) -> (&'a str, Option<&'a str>) {
         let is_served = |base| {
-            self.node.view.mesh().find(base) == Some(self.meta.id)
-                || ModelInfo::find(&self.models(), Some(base)).is_some_and(|one| one.id == self.meta.id.to_string())
+            self.node.view.snapshot().is_called(base)
+                || ModelInfo::find(&self.own_model(), Some(base)).is_some_and(|one| one.id == self.meta.id.to_string())
         };
         let adapter = match reference.rsplit_once(':') {
             Some((base, rest)) if is_served(base) => rest,
@@ -173,7 +174,7 @@ impl Registry {
     /// An API model id that keeps selecting the version that `reference` names now, even after another becomes current.
     pub fn pinned_id(&self, reference: &str) -> Result<String, CommandError> {
         let (name, version) = self.find(reference)?;
-        let models = self.models();
+        let models = self.own_model();
         let adapter = self.info(name, vec![version]);
         Ok(Selected::of(&models, &adapter, None).ok_or(CommandError::ModelRemoved)?.pinned_id())
     }
@@ -332,7 +333,7 @@ impl Registry {
         let model = self.meta.id;
         let deadline = Instant::now() + PROPOSE_DEADLINE;
         view.gossip().confirmed().await?;
-        let mut state = view.watch_mesh();
+        let mut state = view.watch_model();
         loop {
             let expect = self.catalog().remove(name).unwrap_or_default();
             let versions = change(&expect)?;

@@ -19,7 +19,7 @@ use super::storage::{blobs_of, stored_manifest};
 use super::{Adapters, Registry};
 use crate::base::beat;
 use crate::base::system::run_blocking;
-use crate::deployment::hosting::HostingHandles;
+use crate::deployment::hosting::ModelHosting;
 
 /// The interval between checks for removed and idle adapters, and the initial backoff after a failed copy.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -31,13 +31,13 @@ const COPY_POLL: Duration = Duration::from_millis(100);
 
 impl Adapters {
     /// Follows the log until the node stops.
-    pub(in crate::deployment::hosting) async fn follow(&self, node: &HostingHandles) -> Infallible {
+    pub(in crate::deployment::hosting) async fn follow(&self, node: &ModelHosting) -> Infallible {
         // The log has probably not caught up yet, so it still lists versions that were removed while this node was
         // down. Read their manifests, so that their blobs can be deleted.
-        let state = node.view.mesh();
+        let state = node.view.snapshot();
         let blobs = node.blobs.clone();
         let stored = run_blocking(move || {
-            let versions = state.deployments().flat_map(|model| model.adapters.values().flatten());
+            let versions = state.record().deployment.adapters.values().flatten();
             let stored = versions.filter_map(|one| Some((one.manifest, stored_manifest(&blobs, one.manifest)?)));
             stored.collect::<Vec<_>>()
         })
@@ -66,7 +66,7 @@ impl Adapters {
                 beat::sleep(PERIOD).await;
                 continue;
             };
-            let mut changes = registry.node.view.watch_mesh();
+            let mut changes = registry.node.view.watch_model();
             let before = registry.catalog();
             let fault = registry.copy_all(&before).await.err().map(|error| error.to_string());
             if let Some(error) = &fault

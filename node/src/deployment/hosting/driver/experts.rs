@@ -9,8 +9,7 @@ use coel_model::serve::engine::EngineError;
 use coel_model::weights::tensors::Tensors;
 use coel_store::internal::{MeshState, Nesting};
 use coel_store::{Blobs, ExpertId, Precision};
-use coel_transfer::exact::mapped_tensors;
-use coel_transfer::exact::verify_if_modified;
+use coel_transfer::exact::{mapped_tensors, verify_if_modified};
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, stream};
 use tokio::time::timeout;
@@ -122,7 +121,7 @@ impl Driver {
         let exchanging =
             if old_precision.is_some() || has_disk_cache { Some(self.exchange.lock().await) } else { None };
         let has_other_replica =
-            || steps::stays_elsewhere(&node.view.mesh(), expert, node.view.node(), &node.view.down());
+            || steps::stays_elsewhere(&node.view.snapshot(), expert, node.view.node(), &node.view.down());
         let resident_bytes = || {
             let held = node.loaded.held().get(&expert).copied();
             match held {

@@ -23,7 +23,7 @@ use self::faults::Reload;
 use super::broker::{Devices, Lease};
 use super::loaded::Remembered;
 use super::machine::{Action, Event, Fault, Machine, Offering, Setup, Surroundings};
-use super::{Hosted, HostingError, HostingHandles, Settings};
+use super::{Hosted, HostingError, ModelHosting, Settings};
 use crate::base::{beat, scale};
 use crate::budget::LOADS_MAX;
 use crate::catalog::registry::ModelMeta;
@@ -36,7 +36,7 @@ const OBSERVE_PERIOD: Duration = Duration::from_millis(250);
 
 /// The resources of one model's hosting.
 struct Driver {
-    node: HostingHandles,
+    node: ModelHosting,
     settings: Settings,
     lease: Lease,
     /// Whether the machine wants the running action abandoned.
@@ -77,7 +77,7 @@ impl From<HostingError> for Stop {
 
 /// Hosts the view's model within its share of the node. Once `stop` is cancelled, it frees all of the model's memory
 /// and returns. It may then be called again.
-pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: CancellationToken) {
+pub(crate) async fn run_until(node: ModelHosting, settings: Settings, stop: CancellationToken) {
     let mut next = Some(settings);
     let mut reload = Reload::default();
     while let Some(settings) = next {
@@ -89,14 +89,14 @@ pub(crate) async fn run_until(node: HostingHandles, settings: Settings, stop: Ca
 /// Hosts the model with its current rungs. Returns the settings if hosting has to restart, because the model's
 /// precisions now map to other files, or because it has to change its device.
 async fn run_with_rungs(
-    node: HostingHandles,
+    node: ModelHosting,
     settings: Settings,
     reload: &mut Reload,
     stop: &CancellationToken,
 ) -> Option<Settings> {
-    let state = node.view.mesh();
-    let model = state.default;
-    let details = state.default_record().details.clone();
+    let state = node.view.snapshot();
+    let model = state.registered_id();
+    let details = state.record().details.clone();
     drop(state);
     if details.ladder.is_some()
         && let Some(model) = model
@@ -127,7 +127,7 @@ async fn run_with_rungs(
         ended: CancellationToken::new(),
     };
     let _ends = driver.ended.clone().drop_guard();
-    let HostingHandles { loaded, offer, .. } = &driver.node;
+    let ModelHosting { loaded, offer, .. } = &driver.node;
     let machine = Machine::new(setup, loaded.remembered().trunk, driver.surroundings(0), Instant::now());
     let machine = Arc::new(Mutex::new(machine));
     let starts_over = tokio::select! {
@@ -179,8 +179,8 @@ impl Driver {
 
     /// Runs until the log stops.
     async fn drive(&self, machine: &Arc<Mutex<Machine>>, reload: &mut Reload) {
-        let HostingHandles { view, offer, loaded, .. } = &self.node;
-        let mut log = view.watch_mesh();
+        let ModelHosting { view, offer, loaded, .. } = &self.node;
+        let mut log = view.watch_model();
         let mut allowance = offer.allowance();
         let mut adapters = loaded.adapters().reserved();
         let mut leases = self.lease.changes();
@@ -191,7 +191,7 @@ impl Driver {
         // The engine states of the previous decision. Their expert lists are reused until the held experts change.
         let mut known_states = Vec::new();
         let mut batches = loaded.batches();
-        let mut pace = Pace::new(view);
+        let mut pace = Pace::for_model(view);
         let loans = self.settings.broker.loans();
         let mut accounts = loans.changes();
         loop {
@@ -233,7 +233,7 @@ impl Driver {
             };
             let has_work = || !is_resting || is_under_pressure() || has_fault();
             let mut running =
-                Box::pin(self.carry_out(action).instrument(info_span!("epoch", epoch = %view.mesh().epoch())));
+                Box::pin(self.carry_out(action).instrument(info_span!("epoch", epoch = %view.snapshot().epoch())));
             // While the action runs, show the machine every change, so that it can ask for an interruption.
             let ended = loop {
                 let reserve_changed =
@@ -400,8 +400,8 @@ impl Driver {
 
     /// Shuts the node down if it can run none of the models.
     async fn give_up(&self, why: String, is_device_fault: bool) -> Result<(), HostingError> {
-        let HostingHandles { view, lifecycle, newcomer, .. } = &self.node;
-        let registered = view.unscoped().mesh().chat_models().collect();
+        let ModelHosting { view, lifecycle, newcomer, .. } = &self.node;
+        let registered = view.mesh().chat_models().collect();
         let should_exit = self.settings.broker.note_failure(self.meta()?.id, is_device_fault, &registered);
         if !should_exit {
             return Ok(());

@@ -105,11 +105,14 @@ impl Driver {
     /// Watching the model's load sequence number would miss some changes, because a node that leaves local mode keeps
     /// its engines. Returns `false` if the log stops.
     pub(super) async fn until_other_rungs(&self, ladder: Option<&Ladder>) -> bool {
-        let differs = |state: &Arc<MeshState>| match (&state.default_record().details.ladder, ladder) {
-            (Some(now), Some(then)) => !now.has_same_files(then),
-            (now, then) => state.default.is_some() && now.is_some() != then.is_some(),
+        let differs = |state: &Arc<MeshState>| {
+            let Some(record) = state.models.get(&self.node.view.id()) else { return false };
+            match (&record.details.ladder, ladder) {
+                (Some(now), Some(then)) => !now.has_same_files(then),
+                (now, then) => now.is_some() != then.is_some(),
+            }
         };
-        let is_running = self.node.view.watch_mesh().wait_for(differs).await.is_ok();
+        let is_running = self.node.view.watch_model().wait_for(differs).await.is_ok();
         let _ = timeout(OLD_RUNGS_MAX, self.node.loaded.kv_holds().until_present_ended()).await;
         is_running
     }

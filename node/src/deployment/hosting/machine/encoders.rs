@@ -18,7 +18,7 @@ impl Machine {
             let unsettled = Occupancy { used, budget: self.allotment.bytes, ..Occupancy::default() };
             return if self.has_dedicated_gpu() { Occupancy::default() } else { unsettled };
         };
-        let inputs = (Version::of(&self.around.facts.state), self.roles.clone());
+        let inputs = (Version::of(&self.around.facts.state.whole), self.roles.clone());
         let assigned = self.assigned.get(inputs, |_| self.assigned_by_device(model));
         let in_use = engines.iter().filter(|engine| engine.is_in_use());
         let devices = in_use.filter_map(|engine| DeviceView::new(self, model, engines, engine.index, &assigned));

@@ -228,7 +228,7 @@ impl Machine {
                 }
             }
             (Action::FetchTrunk(_, precision), ..) => {
-                let precision = self.around.facts.state.default_record().details.rungs().name(*precision).to_owned();
+                let precision = self.around.facts.state.record().details.rungs().name(*precision).to_owned();
                 warn!(error = why, %precision, "the trunk cannot be fetched at this precision; keeping the present one");
             }
             (Action::Load(..) | Action::RestoreFiles(_), ..) if fault != Fault::Device => {

@@ -448,7 +448,7 @@ impl Machine {
     }
 
     fn decide_device(&mut self, index: u8, step: DeviceStep, model: &ModelFacts, engines: &[EngineState]) {
-        let inputs = (Version::of(&self.around.facts.state), self.roles.clone());
+        let inputs = (Version::of(&self.around.facts.state.whole), self.roles.clone());
         let assigned = self.assigned.get(inputs, |_| self.assigned_by_device(model));
         if let Some(device) = DeviceView::new(self, model, engines, index, &assigned) {
             let (actions, next_step) = device.decide(step);

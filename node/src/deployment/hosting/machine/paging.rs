@@ -64,7 +64,7 @@ impl DeviceView<'_> {
 
     /// The calibration's counts, or without one the latest live counts.
     fn popularity(&self) -> Popularity {
-        let record = self.machine.around.facts.state.record(self.model.id);
+        let record = self.machine.around.facts.state.record();
         let live = record.routing_checkpoint.as_deref().or(record.routing.as_deref());
         let counts = match live {
             Some(live) if record.details.awaits_calibration() => live,

@@ -36,7 +36,7 @@ pub type LastTrunk = (Option<Shares>, Precision);
 /// Everything outside the engines that hosting depends on.
 #[derive(Debug, Clone)]
 pub struct Surroundings {
-    /// The log and the adverts, scoped to the model.
+    /// The log and the members' adverts for the model.
     pub facts: PlanFacts,
     /// Incremented for each log entry that concerns the model.
     pub log_changes: u64,

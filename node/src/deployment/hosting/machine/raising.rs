@@ -39,7 +39,7 @@ impl DeviceView<'_> {
     pub fn calibration_bytes(&self) -> u64 {
         let facts = &self.machine.around.facts;
         let request = &self.machine.setup.request;
-        let record = facts.state.record(self.model.id);
+        let record = facts.state.record();
         let open = record.details.preparation.as_ref().filter(|it| it.problem.is_none());
         let may_run_here = open.is_some_and(|it| it.importer == facts.node || !facts.up().contains(&it.importer));
         let is_reserved = may_run_here && !request.memory_is_default && calibration::is_needed_by_plan(record);

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::internal::MeshState;
+use coel_store::internal::ModelSnapshot;
 use coel_store::{Command, Deployment, ExpertId, ModelId, NodeId, RunningStage, Update};
 
 use super::super::HeldExperts;
@@ -24,10 +24,10 @@ pub struct Holding<'a> {
 impl Holding<'_> {
     /// The updates to propose, in order. There are none for an unloaded model, even if its engines are still finishing
     /// requests, because the log would refuse them.
-    pub fn reports(self, state: &MeshState) -> Vec<Update> {
+    pub fn reports(self, state: &ModelSnapshot) -> Vec<Update> {
         let Self { node, stages, experts, serving, is_whole, is_too_small } = self;
         let is_open = |id: &ModelId| state.resident(*id).is_some() && state.members.contains_key(&node);
-        let Some(model) = state.default.filter(is_open) else { return Vec::new() };
+        let Some(model) = state.registered_id().filter(is_open) else { return Vec::new() };
         let deployment = state.deployment(model);
         // Reporting an empty list of stages also withdraws the node's claim to have the whole trunk ready.
         let is_listed = state.placement().is_some_and(|placement| placement.trunk_ready.contains(&node));
@@ -55,7 +55,7 @@ pub(crate) fn stage_correction(
 
 /// The replicas to report. Those that are no longer held are withdrawn first, so that peers stop calling them.
 pub(crate) fn correction_with(
-    state: &MeshState,
+    state: &ModelSnapshot,
     node: NodeId,
     held: &HeldExperts,
     serving: Option<ModelId>,

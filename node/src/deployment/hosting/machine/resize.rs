@@ -44,7 +44,7 @@ impl Machine {
     /// other models still hold the memory for the new one.
     pub(super) fn leasable_allotment(&self) -> Option<Allotment> {
         let Surroundings { facts, leased_bytes, unleased_bytes, .. } = &self.around;
-        let resident = facts.state.default.and_then(|id| facts.state.resident(id));
+        let resident = facts.state.record().resident.clone();
         let wanted = resident.map(|resident| {
             let share = resident.share(facts.node);
             let bytes = share.unwrap_or(u64::MAX).min(self.node_bytes());

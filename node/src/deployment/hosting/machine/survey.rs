@@ -69,7 +69,7 @@ impl Machine {
     }
 
     pub(super) fn name(&self) -> &str {
-        self.around.facts.state.default_model().map_or("", |(_, registered)| &registered.name)
+        self.around.facts.state.registered().map_or("", |registered| &registered.name)
     }
 
     /// The model's budget on a device.

@@ -3,6 +3,8 @@
 use coel_model::kernels::kv::KvPrecision;
 
 use super::*;
+use crate::budget::{DeviceOffer, StageOffer};
+use crate::mesh::advert::ModelAdvert;
 
 pub const LIMITS: Limits = Limits {
     memory_bytes: 100,
@@ -31,13 +33,13 @@ fn subscribers_are_notified_only_of_changes() {
     assert_eq!(offer.kv, Some(KvPrecision::F16));
 
     assert_eq!(own.trunk_accepts(), Some(Bounds::AUTO));
-    own.fix_trunk(Precision::Q8);
+    own.base().fix_trunk(Precision::Q8);
     assert!(changes.has_changed().unwrap() && own.trunk_accepts().is_none());
 
     let (allowances, mut busy) = (own.allowance(), Allowance::default());
-    assert!(!own.set_allowance(busy) && !allowances.has_changed().unwrap());
+    assert!(!own.base().set_allowance(busy) && !allowances.has_changed().unwrap());
     busy.busy = true;
-    assert!(own.set_allowance(busy) && allowances.has_changed().unwrap());
+    assert!(own.base().set_allowance(busy) && allowances.has_changed().unwrap());
 }
 
 #[test]
@@ -50,7 +52,7 @@ fn each_model_has_its_own_offer_and_keeps_its_inventory_when_unloaded() {
     assert_eq!((&one.get().complete_models, &other.get().complete_models), (&vec![first], &vec![second]));
 
     let (idle, untouched) = (one.advert(), other.subscribe());
-    one.set_memory(40);
+    one.set_limits(&LIMITS, 40);
     one.fix_trunk(Precision::Q4);
     one.set_stage_offer(StageOffer::default());
     one.set_basis(1, Some(40));
@@ -62,7 +64,7 @@ fn each_model_has_its_own_offer_and_keeps_its_inventory_when_unloaded() {
 
 #[test]
 fn context_lengths_and_both_bandwidths_reach_peers_and_outlast_an_unload() {
-    let own = OwnOffer::new(&LIMITS);
+    let own = OwnOffer::new(&LIMITS).for_model(ModelId([1; 32]));
     let [gpu, host] = [300, 40].map(|bytes_s| SpeedReport { bytes_s, sliced_bytes_s: None, rows_s: 1 });
     let mut device = DeviceOffer::default();
     device.offload = Some(coel_placement::internal::OffloadSpeeds { gpu, host, host_prefill_percent: [100; 2] });

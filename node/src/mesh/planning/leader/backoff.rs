@@ -40,7 +40,7 @@ impl Backoff {
 
 /// Whether two sets of inputs differ only in the values of measurements, which always drift.
 fn are_alike(one: &PlanFacts, other: &PlanFacts) -> bool {
-    (Arc::ptr_eq(&one.state, &other.state) || one.state == other.state)
+    (Arc::ptr_eq(&one.state.whole, &other.state.whole) || one.state == other.state)
         && one.has_same_offers(other)
         && one.recent_context == other.recent_context
         && one.reports.keys().eq(other.reports.keys())

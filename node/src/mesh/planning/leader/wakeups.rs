@@ -1,4 +1,4 @@
-//! The waits between two steps of the leader's state machine.
+//! The waits between two steps of a model's planner.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -8,12 +8,12 @@ use tokio::sync::watch;
 use tokio::time::sleep_until;
 
 use crate::budget::Offer;
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 use crate::mesh::view::Changes;
 use crate::mesh::view::polling::Pace;
 
 /// Maximum interval between steps on the leader, unless the mesh is idle.
-const PERIOD: Duration = Duration::from_millis(500);
+pub(super) const PERIOD: Duration = Duration::from_millis(500);
 /// Minimum interval between steps while requests may be waiting for a load. Changes come in bursts.
 const LOAD_PAUSE: Duration = Duration::from_millis(5);
 
@@ -27,13 +27,13 @@ pub(super) struct Wakeups {
 }
 
 impl Wakeups {
-    pub fn new(view: &MeshView) -> Self {
+    pub fn new(view: &ModelView) -> Self {
         Self {
             changes: view.changes(),
-            state: view.watch_mesh(),
+            state: view.watch_model(),
             own_offer: view.offer().subscribe(),
             peer_offers: view.heard().offer_changes(),
-            pace: Pace::new(view),
+            pace: Pace::for_model(view),
         }
     }
 
