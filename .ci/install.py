@@ -82,13 +82,14 @@ def check_wheel(work: Path, wheel: Path, model: str) -> None:
 
 
 def check_cuda_extra(work: Path, coel: Path) -> None:
-    """With a driver and no toolkit, coel compiles a kernel. The mock driver cannot run NVRTC's output, so that is all."""
+    """With the oldest driver and no toolkit, coel gets machine code. The mock driver cannot run it, so that is all."""
     cache = work / "cuda-cache"
-    mock = ["MOCK_NVRTC=none", "MOCK_CUDA_HEADERS=0", f"MOCK_CUDA_CACHE={cache}"]
+    mock = ["MOCK_CUDA_DRIVER=12.0", "MOCK_NVRTC=none", "MOCK_CUDA_HEADERS=0", f"MOCK_CUDA_CACHE={cache}"]
     generate = ["generate", "--model", "model/fixture", "--device", "cuda:0", "Hello"]
     command: list[str | Path] = [ROOT / "tests/cuda/with-mock", *mock, coel, *generate]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
-    compiled = (file.stat().st_size for file in cache.glob("**/ptx/**/*") if file.is_file())
+    # The cache holds bytes as CBOR integers, so this is the signature of an ELF file.
+    compiled = (b"\x18\x7f\x18E\x18L\x18F" in file.read_bytes() for file in cache.glob("**/ptx/*.cbor"))
     require(any(compiled), f"the cuda extra compiled no kernel: {ended.stderr}")
 
 

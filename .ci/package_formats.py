@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 MACOS_MIN = "11.0"
-# CUDA 12 supports more cards and drivers than 13. The range lets users pin an older release for an older driver.
+# CUDA 12 supports more cards and drivers than 13. Any of its releases serves every driver from 525 on.
 METADATA = """\
 Metadata-Version: 2.4
 Name: coel

@@ -1,30 +1,38 @@
 """Compiles the kernels that the mock recorded with NVIDIA's NVRTC, and checks their instructions and spills.
 
-Usage: compile_kernels.py SOURCES DONE [--partial]. Run it with a Python that has NVIDIA's wheels. DONE is a folder that
-remembers what has compiled before. The registers and spills of every compilation go to SOURCES/registers.tsv.
+Usage: compile_kernels.py SOURCES DONE [--partial]. DONE is a folder that receives NVIDIA's wheels, and remembers what
+has compiled before. The registers and spills of every compilation go to SOURCES/registers.tsv.
 """
 
 import argparse
 import ctypes
+import functools
 import hashlib
 import json
 import os
 import re
+import subprocess
 import sys
-import sysconfig
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
 # The mock must have generated kernels for each of these.
 GENERATED = ["sm_75", "sm_89", "sm_90"]
-# By major version of NVRTC: its architectures, and the folders of its wheels, starting with the library's.
-ARCHITECTURES = {12: ["sm_75", "sm_86", "sm_89", "sm_90", "sm_120"], 13: ["sm_86", "sm_120"]}
-WHEELS = {12: ["cuda_nvrtc", "cuda_runtime", "cuda_nvcc"], 13: ["cu13"]}
+# By version of NVRTC: the architectures to compile for. The versions are the oldest that coel accepts, that of driver
+# 535, that of the `cuda` extra, and the newest.
+ARCHITECTURES = {
+    "12.0": ["sm_86"],
+    "12.2": ["sm_86"],
+    "12.9": ["sm_75", "sm_86", "sm_89", "sm_90", "sm_120"],
+    "13.5": ["sm_86", "sm_120"],
+}
+# The wheels with a toolkit's headers under crt/. The other versions compile as after coel's advice, without them.
+TOOLKIT_WHEELS = {"12.0": "nvcc", "13.5": "crt"}
 KERNELS = Path(__file__).resolve().parents[2] / "model/gpu/src"
+TRIAL = KERNELS / "cuda/trial.cu"
 # Only wgpu launches these. CUDA reports aborted work itself.
 WGPU_ONLY = {"count_submission"}
-NVIDIA = Path(sysconfig.get_path("purelib")) / "nvidia"
 WIDE_LOAD = "ld.global.nc.v4.u32"
 MMA = "mma.sync.aligned.m16n8k32.row.col.s32"
 # What the PTX of each kernel must contain.
@@ -41,7 +49,7 @@ NATIVE = {"packed": "__shfl_xor_sync", "mma": "mma.sync", "packed_mma": "mma.syn
 
 class Job(NamedTuple):
     source: Path
-    nvrtc: int
+    nvrtc: str
     architecture: str
 
     @property
@@ -79,15 +87,37 @@ def instruction_error(source: Path, ptx: str) -> str | None:
     return "it keeps an array in local memory" if "ld.local" in ptx else None
 
 
-def compile_kernel(job: Job) -> Usage | str:
+def install(version: str, folder: Path) -> None:
+    """Installs the wheels of an NVRTC into a new `folder`."""
+    suffix = "-cu12" if version.startswith("12.") else ""
+    wheels = filter(None, ["nvrtc", "runtime", TOOLKIT_WHEELS.get(version)])
+    draft = folder.with_name(f"{folder.name}-draft")
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--upgrade", "--no-deps"]
+    subprocess.run([*pip, "--target", draft, *(f"nvidia-cuda-{it}{suffix}=={version}.*" for it in wheels)], check=True)
+    if version not in TOOLKIT_WHEELS:
+        # coel replaces this header, which needs those under crt/.
+        next(draft.glob("nvidia/*/include/mma.h")).write_text("")
+    draft.rename(folder)
+
+
+def constructs(source: Path) -> set[str]:
+    """The headers, inline PTX instructions and warp functions of a source."""
+    text = source.read_text()
+    statements = re.findall(r'\basm(?: volatile)?\(\s*"([^"]*)"', text)
+    instructions = re.findall(r"(?:^|[;{])\s*([a-z]\w*(?:\.[\w:]+)+)", ";".join(statements))
+    return {*instructions, *re.findall(r"#include <\S+>|\b__\w+_sync\b|\b__cvta_\w+", text)}
+
+
+def compile_kernel(wheels: Path, job: Job) -> Usage | str:
     """Compiles to machine code with CubeCL's options, and returns ptxas's report or an error."""
-    libraries = NVIDIA / WHEELS[job.nvrtc][0] / "lib"
-    ctypes.CDLL(str(next(libraries.glob("libnvrtc-builtins.so.*"))))
-    nvrtc = ctypes.CDLL(str(libraries / f"libnvrtc.so.{job.nvrtc}"))
+    nvidia = wheels / job.nvrtc / "nvidia"
+    ctypes.CDLL(str(next(nvidia.glob("*/lib/libnvrtc-builtins.so.*"))))
+    nvrtc = ctypes.CDLL(str(next(nvidia.glob("*/lib/libnvrtc.so.*"))))
     target = job.architecture + "a" * (int(job.architecture.removeprefix("sm_")) >= 90)
-    includes = [f"--include-path={NVIDIA}/{wheel}/include" for wheel in WHEELS[job.nvrtc]]
-    # A result from NVRTC's own cache would have no report.
-    flags = [f"--gpu-architecture={target}", *includes, "-lineinfo", "--ptxas-options=-v", "--no-cache"]
+    includes = [f"--include-path={folder}" for folder in sorted(nvidia.glob("*/include"))]
+    flags = [f"--gpu-architecture={target}", *includes, "-lineinfo", "--ptxas-options=-v"]
+    # From 12.9 on NVRTC has a cache, whose results would have no report.
+    flags += ["--no-cache"] * (tuple(map(int, job.nvrtc.split("."))) >= (12, 9))
     options = (ctypes.c_char_p * len(flags))(*(flag.encode() for flag in flags))
     program = ctypes.c_void_p()
 
@@ -140,8 +170,12 @@ def main() -> None:
     parser.add_argument("--partial", action="store_true", help="accept a folder that lacks some kernels")
     arguments = parser.parse_args()
     folder, done = arguments.sources, arguments.done
+    wheels = done / "wheels"
+    for version in ARCHITECTURES:
+        if not (wheels / version).exists():
+            install(version, wheels / version)
     # Results of other checks do not count.
-    done /= hashlib.sha256(Path(__file__).read_bytes()).hexdigest()[:16]
+    done /= hashlib.sha256(Path(__file__).read_bytes() + TRIAL.read_bytes()).hexdigest()[:16]
     # A file is NAME.FINGERPRINT.ARCHITECTURE.cu. Sources that differ only in their block size share a fingerprint.
     sources = {file.name.rsplit(".", 2)[0]: file for file in sorted(folder.glob("*.cu"))}
     declared = declared_kernels()
@@ -158,6 +192,11 @@ def main() -> None:
     if racy := sorted(name for name, file in sources.items() if "_tmp_" in file.read_text()):
         sys.exit(f"these kernels use CubeCL's temporaries, which is not safe with several GPUs: {', '.join(racy)}")
 
+    # coel accepts an NVRTC that compiles the trial. Without `mma.h`, it computes without tensor cores.
+    needed = {each for file in sources.values() if native_kernel(file) in declared for each in constructs(file)}
+    if untried := needed - constructs(TRIAL) - {"#include <mma.h>"}:
+        sys.exit(f"{TRIAL} lacks what coel's kernels use: {', '.join(sorted(untried))}")
+
     targets = [(nvrtc, architecture) for nvrtc, each in ARCHITECTURES.items() for architecture in each]
     jobs = [
         Job(file, nvrtc, architecture)
@@ -167,11 +206,12 @@ def main() -> None:
         if architecture != "sm_75" or name not in tensor_cores
     ]
     # Cards before sm_61 take a loop in place of dp4a.
-    jobs += [Job(file, 12, "sm_60") for file in sorted(folder.glob("*.sm_60.cu"))]
+    jobs += [Job(file, "12.9", "sm_60") for file in sorted(folder.glob("*.sm_60.cu"))]
+    jobs += [Job(TRIAL, *target) for target in [*targets, ("12.0", "sm_50"), ("12.9", "sm_50"), ("12.9", "sm_61")]]
     new = [job for job in jobs if not (done / job.name).exists()]
     done.mkdir(parents=True, exist_ok=True)
     with ProcessPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-        for job, result in zip(new, pool.map(compile_kernel, new), strict=True):
+        for job, result in zip(new, pool.map(functools.partial(compile_kernel, wheels), new), strict=True):
             if isinstance(result, Usage):
                 (done / job.name).write_text(json.dumps(result))
             else:

@@ -11,7 +11,7 @@ namespace {
 enum Result { SUCCESS = 0, INVALID_OPTION = 5, COMPILATION = 6 };
 
 struct Program {
-    std::string source, log, ptx;
+    std::string source, log, ptx, cubin;
 };
 
 std::vector<int> architectures() {
@@ -69,7 +69,7 @@ EXPORT Result nvrtcGetSupportedArchs(int* all) {
 }
 
 EXPORT Result nvrtcCreateProgram(Program** program, const char* source, const char*, int, const char**, const char**) {
-    *program = new Program{source, "", ""};
+    *program = new Program{source, "", "", ""};
     return SUCCESS;
 }
 
@@ -100,6 +100,9 @@ EXPORT Result nvrtcCompileProgram(Program* program, int count, const char** opti
     char header[64];
     snprintf(header, sizeof header, mock::PTX_HEADER, NVRTC_MAJOR, NVRTC_MINOR, architecture);
     program->ptx = header + program->source;
+    // Machine code loads on every driver of its major version, like the PTX of that version's first release.
+    snprintf(header, sizeof header, mock::PTX_HEADER, NVRTC_MAJOR, 0, architecture);
+    program->cubin = header + program->source;
     return SUCCESS;
 }
 
@@ -107,6 +110,8 @@ EXPORT Result nvrtcGetProgramLogSize(Program* program, size_t* size) { return si
 EXPORT Result nvrtcGetProgramLog(Program* program, char* log) { return copy(program->log, log); }
 EXPORT Result nvrtcGetPTXSize(Program* program, size_t* size) { return size_of(program->ptx, size); }
 EXPORT Result nvrtcGetPTX(Program* program, char* ptx) { return copy(program->ptx, ptx); }
+EXPORT Result nvrtcGetCUBINSize(Program* program, size_t* size) { return size_of(program->cubin, size); }
+EXPORT Result nvrtcGetCUBIN(Program* program, char* cubin) { return copy(program->cubin, cubin); }
 
 EXPORT const char* nvrtcGetErrorString(Result result) {
     if (result == SUCCESS) return "NVRTC_SUCCESS";

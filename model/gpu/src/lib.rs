@@ -28,6 +28,8 @@ mod cache;
 #[cfg(feature = "gpu")]
 mod classes;
 #[cfg(feature = "gpu")]
+mod compiler_log;
+#[cfg(feature = "gpu")]
 mod copier;
 #[cfg(all(feature = "gpu", any(target_os = "linux", windows)))]
 pub mod cuda;

@@ -18,10 +18,14 @@ use std::{
 use coel_kernels::fault::DeviceFault;
 use cubecl::{Runtime, client::ComputeClient, stream_id::StreamId};
 
+use crate::compiler_log::first_error;
+
 /// How often a blocked thread checks whether its device is lost.
 const LOSS_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The most words of a failure's reason that are reported.
 const REASON_WORDS_MAX: usize = 40;
+/// What precedes NVRTC's log in CubeCL's errors.
+const NVRTC_LOG: &str = "[Compilation Error]";
 
 /// The driver's reason for losing a device, set once that happens.
 pub(crate) type Lost = Arc<OnceLock<String>>;
@@ -113,9 +117,16 @@ pub fn attempt<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> Result<T, 
     };
     FAULTS.fetch_add(1, Ordering::Relaxed);
     tracing::debug!(why, "work on the GPU failed");
-    // Truncate, because drivers append backtraces and whole kernel sources.
+    Err(summary(&why))
+}
+
+/// Shortens a failure's reason, to which drivers append backtraces, compiler logs and whole kernel sources.
+fn summary(why: &str) -> String {
+    if let Some(error) = why.split_once(NVRTC_LOG).and_then(|(_, log)| first_error(log)) {
+        return format!("a kernel does not compile: {error}");
+    }
     let words = why.split_whitespace().take_while(|word| !word.starts_with("Backtrace"));
-    Err(words.take(REASON_WORDS_MAX).collect::<Vec<_>>().join(" "))
+    words.take(REASON_WORDS_MAX).collect::<Vec<_>>().join(" ")
 }
 
 /// Like [`attempt`], but a failure raises [`DeviceFault::Failed`].
@@ -127,7 +138,19 @@ pub fn checked<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> T {
 mod tests {
     use std::{convert::Infallible, future::poll_fn};
 
+    use cubecl::{CompilationError, backtrace::BackTrace, server::ServerError};
+
     use super::*;
+
+    #[test]
+    fn a_failed_compilation_is_reported_by_its_first_error() {
+        let warnings = "\n    p(1): warning #177-D: a variable was declared but never referenced".repeat(9);
+        let reason = format!("{NVRTC_LOG} {warnings}\n    ptxas fatal   : Unresolved function\n[Source]\nint x;");
+        let failure = CompilationError::Generic { reason, backtrace: BackTrace::capture() };
+        let errors = vec![ServerError::Launch(failure.into())];
+        let error = ServerError::ServerUnhealthy { errors, backtrace: BackTrace::capture() };
+        assert_eq!(summary(&error.to_string()), "a kernel does not compile: ptxas fatal : Unresolved function");
+    }
 
     #[test]
     fn pending_wait_fails_when_the_device_is_lost() {

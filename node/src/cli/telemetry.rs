@@ -67,6 +67,8 @@ pub fn init(format: LogFormat, default_filter: &str) {
         }),
         _ => EnvFilter::new(default_filter),
     };
+    // coel turns the index of CubeCL's kernel cache off, which CubeCL reports as an error.
+    let filter = filter.add_directive("cubecl_common::cache_file=off".parse().expect("a valid directive"));
     let subscriber = tracing_subscriber::fmt().with_env_filter(filter);
     let _ = match format {
         LogFormat::Text => {

@@ -1,8 +1,12 @@
-//! Makes cudarc and CubeCL use the NVRTC and the headers that coel has chosen. Neither has a setting for them.
+//! Makes cudarc and CubeCL use the NVRTC and the headers that coel has chosen, and load machine code instead of PTX.
+//! Neither has a setting for these.
 //!
 //! cudarc loads NVRTC once, by its unversioned name, and CubeCL reads `CUDA_PATH` whenever it compiles.
 
-use std::{ffi::c_void, path::Path};
+use std::{
+    ffi::{CStr, c_void},
+    path::Path,
+};
 
 use super::{
     library::LibraryError,
@@ -11,21 +15,34 @@ use super::{
     system::{alias, set_variable},
 };
 
-/// Makes cudarc load `nvrtc`, and checks that it did.
+/// The functions with which CubeCL fetches PTX, each with its counterpart for machine code, which has the same
+/// signature. NVRTC produces both. CubeCL passes the bytes unread to `cuModuleLoadData`, which takes either, but
+/// rejects the PTX of an NVRTC that is newer than the driver.
+const REDIRECTS: [(&CStr, &CStr); 2] = [(c"nvrtcGetPTXSize", c"nvrtcGetCUBINSize"), (c"nvrtcGetPTX", c"nvrtcGetCUBIN")];
+
+/// Makes cudarc load `nvrtc` with the [`REDIRECTS`], and checks that it did.
 pub(super) fn library(nvrtc: &Nvrtc) -> Result<(), LibraryError> {
-    let aliased = alias(NAMES.nvrtc, &nvrtc.path);
-    // SAFETY: NVRTC's initializers have no preconditions, and the symbol is only compared.
-    let loaded_symbol = unsafe {
-        use cudarc::nvrtc::sys::{culib, is_culib_present};
-        if is_culib_present() { culib().get::<*mut c_void>(b"nvrtcVersion").ok().map(|symbol| *symbol) } else { None }
-    };
-    // Even if creating the alias failed, the dynamic loader may have found the right file.
-    let chosen_library = aliased.as_ref().unwrap_or(&nvrtc.library);
-    let chosen_symbol = chosen_library.address(c"nvrtcVersion")?;
-    if loaded_symbol == Some(chosen_symbol) {
-        return Ok(());
+    let aliased = alias(NAMES.nvrtc, &nvrtc.path, &REDIRECTS)?;
+    for (name, replacement) in REDIRECTS {
+        if cudarc_function(name) != Some(aliased.address(replacement)?) {
+            return Err(LibraryError::Shadowed { name: NAMES.nvrtc });
+        }
     }
-    Err(aliased.err().unwrap_or(LibraryError::Shadowed { name: NAMES.nvrtc }))
+    Ok(())
+}
+
+/// Whether cudarc uses `nvrtc` itself, which gives it PTX. That happens if the program has compiled a kernel before
+/// coel's first probe.
+pub(super) fn is_loaded_directly(nvrtc: &Nvrtc) -> bool {
+    let (name, _) = REDIRECTS[0];
+    nvrtc.library.address(name).is_ok_and(|own| cudarc_function(name) == Some(own))
+}
+
+/// The address of a function in cudarc's NVRTC, which this loads if necessary.
+fn cudarc_function(name: &CStr) -> Option<*mut c_void> {
+    use cudarc::nvrtc::sys::{culib, is_culib_present};
+    // SAFETY: NVRTC's initializers have no preconditions, and every symbol is an address.
+    unsafe { is_culib_present().then(|| culib().get(name.to_bytes()).map(|symbol| *symbol).ok())? }
 }
 
 /// Makes CubeCL include the headers under `root`.

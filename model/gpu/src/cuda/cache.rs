@@ -9,14 +9,16 @@ use std::{
 
 use coel_os::{file::link_file, folders, path::canonicalize};
 
-/// The folder for `key` under `coel/kernels`, if it can be written.
+/// The folder for `key` under `coel/kernels`, if it exists or can be created.
 pub(super) fn folder(key: impl Hash) -> Option<PathBuf> {
     let root = folders::cache()?;
     let mut hasher = DefaultHasher::new();
     key.hash(&mut hasher);
     let folder = root.join(format!("coel/kernels/{:016x}", hasher.finish()));
     let note = "For compiling GPU kernels of coel. This folder can be deleted while coel does not run.\n";
-    fs::create_dir_all(&folder).and_then(|()| fs::write(folder.join("README"), note)).ok()?;
+    fs::create_dir_all(&folder).ok()?;
+    // A folder that is already filled still serves when the disk is full.
+    _ = fs::write(folder.join("README"), note);
     Some(folder)
 }
 

@@ -16,11 +16,14 @@ pub(super) enum LibraryError {
     #[error("it lacks {0}")]
     MissingSymbol(String),
     #[cfg(not(windows))]
-    #[error("{0}")]
+    #[error("cannot write an alias for it: {0}")]
     WriteAlias(io::Error),
     #[cfg(windows)]
     #[error("cannot copy it to the cache folder: {0}")]
     WriteAlias(io::Error),
+    #[cfg(windows)]
+    #[error("cannot change its exports: {0}")]
+    Redirect(io::Error),
     #[error("another {name} is already loaded")]
     Shadowed { name: &'static str },
 }

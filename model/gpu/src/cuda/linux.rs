@@ -1,14 +1,14 @@
-//! Linux dynamic loader and environment support for selecting an NVRTC.
+//! Linux dynamic loader, environment and file support for selecting an NVRTC and caching its kernels.
 
 use std::{
     env,
     ffi::{CStr, CString, OsStr, c_char, c_void},
-    fs::File,
+    fs::{self, File},
     io::{self, Read, Write},
     mem::MaybeUninit,
     os::{
-        fd::{FromRawFd, IntoRawFd},
-        unix::ffi::OsStrExt,
+        fd::{AsRawFd, FromRawFd, IntoRawFd},
+        unix::{ffi::OsStrExt, fs::symlink},
     },
     path::{Path, PathBuf},
     ptr::null_mut,
@@ -34,11 +34,18 @@ pub(super) fn loaded_file(_name: &Path, symbol: *const c_void) -> Option<PathBuf
     Some(OsStr::from_bytes(name?.to_bytes()).into())
 }
 
-/// Makes `dlopen(name)` return the symbols of `target`, whatever the library path holds.
+/// Makes `dlopen(name)` return the symbols of `target`, whatever the library path holds. The first name of each of the
+/// `redirects` resolves to the function of the second.
 ///
 /// The loader matches a name against the sonames of loaded libraries before it searches, and `dlsym` also looks in a
-/// library's dependencies. So it is enough to load an empty library that has the soname `name` and depends on `target`.
-pub(super) fn alias(name: &str, target: &Path) -> Result<Library, LibraryError> {
+/// library's dependencies. So it is enough to load a library without code that has the soname `name`, depends on
+/// `target`, and defines the redirected names.
+pub(super) fn alias(name: &str, target: &Path, redirects: &[(&CStr, &CStr)]) -> Result<Library, LibraryError> {
+    let library = Library::open(target)?;
+    let mut symbols = Vec::new();
+    for (symbol, replacement) in redirects {
+        symbols.push((*symbol, library.address(replacement)? as usize));
+    }
     let write = || {
         let mut header = [0; HEADER_BYTES];
         File::open(target)?.read_exact(&mut header)?;
@@ -48,7 +55,7 @@ pub(super) fn alias(name: &str, target: &Path) -> Result<Library, LibraryError> 
             // SAFETY: as above.
             descriptor => unsafe { File::from_raw_fd(descriptor) },
         };
-        file.write_all(&empty_library(&header, name, target))?;
+        file.write_all(&empty_library(&header, name, target, &symbols))?;
         // Leak the descriptor. The loader caches libraries by path, so it would mistake a later file with the same
         // descriptor number for this one.
         Ok(file.into_raw_fd())
@@ -62,8 +69,21 @@ const HEADER_BYTES: usize = 64;
 const SEGMENT_BYTES: usize = 56;
 const SYMBOL_BYTES: usize = 24;
 
-/// Builds a 64-bit shared object without code or symbols. Its target machine is taken from the ELF header `like`.
-fn empty_library(like: &[u8; HEADER_BYTES], soname: &str, needed: &Path) -> Vec<u8> {
+/// The symbol table entry of a function at an absolute address. `name_at` is an offset into the string table.
+fn absolute_function(name_at: usize, address: usize) -> Vec<u8> {
+    const GLOBAL_FUNCTION: u8 = 0x12;
+    const SHN_ABS: u16 = 0xFFF1;
+    let mut entry = (name_at as u32).to_ne_bytes().to_vec();
+    entry.extend([GLOBAL_FUNCTION, 0]);
+    entry.extend(SHN_ABS.to_ne_bytes());
+    entry.extend((address as u64).to_ne_bytes());
+    entry.resize(SYMBOL_BYTES, 0);
+    entry
+}
+
+/// Builds a 64-bit shared object without code, whose `symbols` have the given addresses. Its target machine is taken
+/// from the ELF header `like`.
+fn empty_library(like: &[u8; HEADER_BYTES], soname: &str, needed: &Path, symbols: &[(&CStr, usize)]) -> Vec<u8> {
     const DT_NULL: usize = 0;
     const DT_NEEDED: usize = 1;
     const DT_HASH: usize = 4;
@@ -77,12 +97,19 @@ fn empty_library(like: &[u8; HEADER_BYTES], soname: &str, needed: &Path) -> Vec<
     /// A multiple of every page size.
     const PAGE: usize = 1 << 16;
 
-    let strings = [b"\0", soname.as_bytes(), b"\0", needed.as_os_str().as_bytes(), b"\0"].concat();
-    // The hash table: one empty bucket, and a chain for the null symbol.
-    let hash = [1u32, 1, 0, 0].map(u32::to_ne_bytes).concat();
+    let mut strings = [b"\0", soname.as_bytes(), b"\0", needed.as_os_str().as_bytes(), b"\0"].concat();
+    // The table starts with the null symbol.
+    let mut table = vec![0; SYMBOL_BYTES];
+    for (name, address) in symbols {
+        table.extend(absolute_function(strings.len(), *address));
+        strings.extend(name.to_bytes_with_nul());
+    }
+    // The hash table has one bucket, which holds the last symbol. Each symbol is chained to the one before it.
+    let last = symbols.len() as u32;
+    let hash: Vec<u8> = [1, last + 1, last, 0].into_iter().chain(0..last).flat_map(u32::to_ne_bytes).collect();
     let dynamic_at = HEADER_BYTES + SEGMENTS * SEGMENT_BYTES;
     let symbols_at = dynamic_at + DYNAMIC_BYTES;
-    let hash_at = symbols_at + SYMBOL_BYTES;
+    let hash_at = symbols_at + table.len();
     let strings_at = hash_at + hash.len();
     let words = |values: &[usize]| values.iter().flat_map(|value| (*value as u64).to_ne_bytes()).collect::<Vec<_>>();
 
@@ -111,7 +138,7 @@ fn empty_library(like: &[u8; HEADER_BYTES], soname: &str, needed: &Path) -> Vec<
         [DT_STRSZ, strings.len()],
         [DT_NULL, 0],
     ];
-    [file, words(dynamic.as_flattened()), vec![0; SYMBOL_BYTES], hash, strings].concat()
+    [file, words(dynamic.as_flattened()), table, hash, strings].concat()
 }
 
 /// Sets an environment variable while other threads run. `setenv` may free the array that another thread's `getenv` is
@@ -133,6 +160,26 @@ pub(super) fn set_variable(name: &str, value: &Path) {
     unsafe { AtomicPtr::from_ptr(&raw mut environ) }.store(array.as_mut_ptr(), Ordering::Release);
 }
 
+/// Allocates disk blocks for `bytes` beyond the end of `file`, without changing its length.
+pub(super) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
+    let end = file.metadata()?.len();
+    // SAFETY: the descriptor is open.
+    match unsafe { libc::fallocate(file.as_raw_fd(), libc::FALLOC_FL_KEEP_SIZE, end as _, bytes as _) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Makes `path` impossible to open or create, as a link into a folder that does not exist.
+pub(super) fn disable_file(path: &Path) -> io::Result<()> {
+    if path.is_symlink() {
+        return Ok(());
+    }
+    _ = fs::remove_file(path);
+    // Another process may create the link first.
+    symlink("disabled/on-purpose", path).or_else(|error| if path.is_symlink() { Ok(()) } else { Err(error) })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -140,14 +187,17 @@ mod tests {
     #[test]
     #[cfg(target_env = "gnu")]
     fn an_alias_wins_over_the_library_path() {
-        let maps = std::fs::read_to_string("/proc/self/maps").unwrap();
+        let maps = fs::read_to_string("/proc/self/maps").unwrap();
         let target = maps.split_whitespace().find(|word| word.ends_with("/libgcc_s.so.1")).unwrap();
-        // glibc installs a library of this name, which lacks this symbol.
-        let (name, symbol) = ("libBrokenLocale.so.1", c"_Unwind_Resume");
-        alias(name, Path::new(target)).unwrap();
-        let address = |name| Library::open(Path::new(name)).unwrap().address(symbol).unwrap();
-        assert_eq!(address(name), address(target));
-        assert!(alias("libnothing.so", Path::new("/nonexistent/libnothing.so")).is_err());
+        // glibc installs a library of this name, which lacks these symbols.
+        let name = "libBrokenLocale.so.1";
+        let redirects = [(c"_Unwind_GetIP", c"_Unwind_GetGR"), (c"_Unwind_SetIP", c"_Unwind_SetGR")];
+        alias(name, Path::new(target), &redirects).unwrap();
+        let address = |name, symbol| Library::open(Path::new(name)).unwrap().address(symbol).unwrap();
+        for (symbol, replacement) in redirects.into_iter().chain([(c"_Unwind_Resume", c"_Unwind_Resume")]) {
+            assert_eq!(address(name, symbol), address(target, replacement));
+        }
+        assert!(alias("libnothing.so", Path::new("/nonexistent/libnothing.so"), &[]).is_err());
     }
 
     #[test]

@@ -6,12 +6,14 @@
 use std::{
     path::PathBuf,
     sync::{Arc, Mutex, PoisonError},
+    time::SystemTime,
 };
 
 use cubecl::config::{CubeClRuntimeConfig, RuntimeConfig, cache::CacheConfig};
 
 use self::{
     driver::{Card, CardError},
+    rules::{OLDEST, Version},
     search::Places,
     toolchain::{Toolchain, ToolchainError},
 };
@@ -23,6 +25,7 @@ use crate::{
 mod bind;
 mod cache;
 mod driver;
+mod kernel_cache;
 mod library;
 mod nvrtc;
 mod rules;
@@ -41,6 +44,8 @@ enum ProbeError {
     Card(#[from] CardError),
     #[error(transparent)]
     Toolchain(#[from] ToolchainError),
+    #[error("the NVIDIA driver supports only CUDA {0}, and coel needs {OLDEST}; install driver 525 or newer")]
+    OldDriver(Version),
 }
 
 /// The devices that the driver lists; at least one.
@@ -58,6 +63,9 @@ pub fn probe(device: usize) -> Result<(), String> {
 fn prepare(device: usize) -> Result<(), ProbeError> {
     let card = Card::get(device)?;
     let target = card.target()?;
+    if target.driver < OLDEST {
+        return Err(ProbeError::OldDriver(target.driver));
+    }
     {
         let mut chosen = TOOLCHAIN.lock().unwrap_or_else(PoisonError::into_inner);
         match &*chosen {
@@ -65,7 +73,7 @@ fn prepare(device: usize) -> Result<(), ProbeError> {
             None => {
                 let cards = (0..driver::device_count().unwrap_or(0)).map(Card::get);
                 let all: Vec<_> = cards.filter_map(|card| card.ok()?.target().ok()).collect();
-                *chosen = Some(Toolchain::choose(&Places::of_this_machine(), target, &all)?.activate()?);
+                *chosen = Some(Toolchain::choose(&Places::of_this_machine(), target, &all)?.activate(target.driver)?);
             }
         }
     }
@@ -96,10 +104,13 @@ pub fn with_kernel_cache<T>(device: usize, start: impl FnOnce() -> T) -> T {
     start()
 }
 
-/// A writable folder in the user's cache. CubeCL keys kernels by name alone, so the folder name is a hash of the device
-/// architecture, driver version, compiler and kernel sources.
+/// A folder in the user's cache, with room for new kernels. CubeCL keys kernels by name alone, so the folder name is a
+/// hash of the device architecture, driver version, compiler and kernel sources.
 fn cache_folder(device: usize) -> Option<PathBuf> {
     prepare(device).ok()?;
     let compiler = TOOLCHAIN.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.to_string();
-    cache::folder((Card::get(device).ok()?.target().ok()?, compiler, SOURCES))
+    let folder = cache::folder((Card::get(device).ok()?.target().ok()?, compiler, SOURCES))?;
+    let prepared = kernel_cache::prepare(&folder, SystemTime::now());
+    prepared.inspect_err(|error| tracing::debug!(%error, "compiled kernels are not cached")).ok()?;
+    Some(folder)
 }

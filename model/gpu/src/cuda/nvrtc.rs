@@ -1,7 +1,7 @@
 //! An installed NVRTC, loaded so that it can be queried and tested before cudarc commits to it.
 
 use std::{
-    ffi::{CStr, CString, NulError, c_char, c_int, c_void},
+    ffi::{CString, NulError, c_char, c_int, c_void},
     io,
     path::{Path, PathBuf},
     ptr::{null, null_mut},
@@ -12,9 +12,10 @@ use super::{
     rules::{Target, Version},
     system,
 };
+use crate::compiler_log::first_error;
 
-/// A test kernel with the same includes as the generated ones.
-const TRIAL: &CStr = c"#include <cuda_runtime.h>\n#include <cuda_fp16.h>\nextern \"C\" __global__ void trial() {}\n";
+/// The source of the test kernel, as a C string.
+const TRIAL: &str = concat!(include_str!("trial.cu"), "\0");
 
 /// A failure to load an NVRTC, or to compile the test kernel with it.
 #[derive(Debug, thiserror::Error)]
@@ -85,7 +86,7 @@ impl Nvrtc {
         }
     }
 
-    /// Compiles an empty kernel as CubeCL would, with the headers under `root`.
+    /// Compiles the test kernel as CubeCL would, with the headers under `root`.
     pub(super) fn try_compile(&self, target: Target, root: &Path) -> Result<(), NvrtcError> {
         type Program = *mut c_void;
         type Text = *const c_char;
@@ -111,7 +112,7 @@ impl Nvrtc {
             let read_log: Log = self.library.function(c"nvrtcGetProgramLog")?;
             let destroy: Destroy = self.library.function(c"nvrtcDestroyProgram")?;
             let mut program = null_mut();
-            match create(&mut program, TRIAL.as_ptr(), null(), 0, null(), null()) {
+            match create(&mut program, TRIAL.as_ptr().cast(), null(), 0, null(), null()) {
                 0 => {}
                 code => return Err(NvrtcError::Status(code)),
             }
@@ -129,7 +130,6 @@ impl Nvrtc {
             return Ok(());
         }
         let log = String::from_utf8_lossy(&log);
-        let error = log.split(['\n', '\0']).find(|line| line.contains("error"));
-        Err(error.map_or(NvrtcError::Status(code), |line| NvrtcError::Logged(line.trim().to_owned())))
+        Err(first_error(&log).map_or(NvrtcError::Status(code), NvrtcError::Logged))
     }
 }

@@ -1,7 +1,7 @@
 //! Compatibility rules between NVRTC, driver and GPU, with installation advice.
 //!
-//! CubeCL hands the driver PTX, not machine code. A driver rejects the PTX of any newer toolkit, even within one major
-//! version, so NVIDIA's minor version compatibility does not apply.
+//! The driver gets NVRTC's machine code and no PTX (see [`bind`](super::bind)). By NVIDIA's minor version
+//! compatibility, it therefore takes the output of every NVRTC of its own major version, and of older ones.
 
 use std::fmt;
 
@@ -25,8 +25,8 @@ impl fmt::Display for Version {
 /// CUDA 13 dropped Maxwell, Pascal and Volta, the architectures before this one.
 const TURING: u32 = 75;
 const LAST_BEFORE_13: Version = Version(12, 9);
-/// The R565 drivers report this version, but no toolkit or wheel has it.
-const UNRELEASED: Version = Version(12, 7);
+/// The oldest driver and NVRTC that coel accepts. NVRTC 11 cannot compile the kernels.
+pub(super) const OLDEST: Version = Version(12, 0);
 
 /// A device and its driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -44,19 +44,20 @@ impl Target {
         let Self { driver, architecture } = self;
         let is_dropped = version > LAST_BEFORE_13 && architecture < TURING;
         let is_unlisted = !architectures.is_empty() && !architectures.contains(&architecture);
-        if is_dropped || is_unlisted {
+        if version < OLDEST {
+            Some(format!("is older than {OLDEST}"))
+        } else if is_dropped || is_unlisted {
             Some(format!("cannot compile for sm_{architecture}"))
-        } else if version > driver {
-            Some(format!("is newer than the driver, which supports CUDA {driver} and would reject its PTX"))
+        } else if version.0 > driver.0 {
+            Some(format!("is newer than the driver, which supports CUDA {driver}"))
         } else {
             None
         }
     }
 
-    /// The newest usable NVRTC version. It is always new enough for the device, because the driver supports the device.
+    /// The NVRTC version to advise. It is always new enough for the device, because the driver supports the device.
     fn best(self) -> Version {
-        let newest = if self.driver == UNRELEASED { Version(12, 6) } else { self.driver };
-        if self.architecture < TURING { newest.min(LAST_BEFORE_13) } else { newest }
+        if self.architecture < TURING { LAST_BEFORE_13 } else { self.driver.max(LAST_BEFORE_13) }
     }
 
     /// Instructions for installing a usable NVRTC.
@@ -98,15 +99,29 @@ mod tests {
     }
 
     #[test]
-    fn nvrtc_may_not_be_newer_than_the_driver() {
-        let card = target(12040, 89);
-        for version in [Version(11, 8), Version(12, 0), Version(12, 4)] {
-            assert_eq!(card.objection(version, &[]), None);
+    fn a_driver_takes_every_nvrtc_from_12_0_to_the_end_of_its_major_version() {
+        for driver in [12000, 12020, 12070, 12090] {
+            let card = target(driver, 86);
+            for version in [Version(12, 0), Version(12, 2), Version(12, 9)] {
+                assert_eq!(card.objection(version, &[]), None);
+            }
+            assert!(card.objection(Version(13, 0), &[]).unwrap().contains("newer than the driver"));
+            assert_eq!(card.objection(Version(11, 8), &[]), Some("is older than 12.0".into()));
+            assert!(card.advice().contains("'nvidia-cuda-nvrtc-cu12==12.9.*' 'nvidia-cuda-runtime-cu12==12.9.*'"));
         }
-        for version in [Version(12, 5), Version(13, 0)] {
-            assert!(card.objection(version, &[]).unwrap().contains("newer than the driver, which supports CUDA 12.4"));
+        for version in [Version(12, 0), Version(13, 0), Version(13, 5)] {
+            assert_eq!(target(13000, 86).objection(version, &[]), None);
         }
-        assert!(card.advice().contains("'nvidia-cuda-nvrtc-cu12==12.4.*' 'nvidia-cuda-runtime-cu12==12.4.*'"));
+    }
+
+    #[test]
+    fn the_advised_nvrtc_is_accepted() {
+        for driver in [12000, 12070, 13000, 13020] {
+            for architecture in [52, 61, 70, 75, 86, 90] {
+                let card = target(driver, architecture);
+                assert_eq!(card.objection(card.best(), &[]), None, "{card:?}");
+            }
+        }
     }
 
     #[test]
@@ -118,7 +133,6 @@ mod tests {
             assert!(card.advice().starts_with("install NVRTC 12.9 "), "{}", card.advice());
         }
         assert_eq!(target(13000, 75).objection(Version(13, 0), &[75, 80]), None);
-        assert!(target(12020, 61).advice().starts_with("install NVRTC 12.2 "));
     }
 
     #[test]
@@ -127,14 +141,6 @@ mod tests {
         assert_eq!(card.objection(Version(12, 4), &[75, 89, 90]), Some("cannot compile for sm_120".into()));
         assert!(card.advice().contains("'nvidia-cuda-nvrtc==13.1.*'"), "{}", card.advice());
         assert_eq!(card.option(), "--gpu-architecture=sm_120a");
-    }
-
-    #[test]
-    fn a_driver_of_cuda_12_7_gets_nvrtc_12_6() {
-        for architecture in [61, 89] {
-            assert!(target(12070, architecture).advice().contains("'nvidia-cuda-nvrtc-cu12==12.6.*'"));
-        }
-        assert!(target(12080, 89).advice().starts_with("install NVRTC 12.8 "));
     }
 
     #[test]

@@ -19,7 +19,7 @@ pub(super) struct Names {
     /// The name that cudarc tries first.
     pub(super) nvrtc: &'static str,
     /// The environment variable with the dynamic loader's search path.
-    pub(super) path_variable: &'static str,
+    path_variable: &'static str,
     /// The prefix of NVRTC's file names.
     prefix: &'static str,
     /// Sonames for the dynamic loader to resolve. `nvrtc` is excluded, because opening that name would decide which

@@ -17,13 +17,8 @@ pub(super) enum ToolchainError {
     NotInstalled { advice: String },
     #[error("{}; {advice}", joined(.refusals))]
     AllRefused { refusals: Vec<Refusal>, advice: String },
-    #[error(
-        "{nvrtc} cannot be selected: {cause}; link it as {} in {}, and put that first in {}",
-        NAMES.nvrtc,
-        .folder.display(),
-        NAMES.path_variable
-    )]
-    NotSelected { nvrtc: String, folder: PathBuf, cause: LibraryError },
+    #[error("{nvrtc} cannot be selected: {cause}")]
+    NotSelected { nvrtc: String, cause: LibraryError },
     #[error("{cause}, and it is already in use for another GPU; {advice}")]
     InUse { cause: Unsuited, advice: String },
 }
@@ -124,12 +119,14 @@ impl Toolchain {
         Err(ToolchainError::AllRefused { refusals, advice })
     }
 
-    /// Makes CubeCL compile with this toolchain.
-    pub(super) fn activate(self) -> Result<Self, ToolchainError> {
-        bind::library(&self.nvrtc).map_err(|cause| {
-            let folder = self.nvrtc.path.parent().unwrap_or(&self.nvrtc.path).to_owned();
-            ToolchainError::NotSelected { nvrtc: name(&self.nvrtc), folder, cause }
-        })?;
+    /// Makes CubeCL compile with this toolchain, for a driver of the given version.
+    pub(super) fn activate(self, driver: Version) -> Result<Self, ToolchainError> {
+        if let Err(cause) = bind::library(&self.nvrtc) {
+            let ptx_will_do = self.nvrtc.version <= driver && bind::is_loaded_directly(&self.nvrtc);
+            if !ptx_will_do {
+                return Err(ToolchainError::NotSelected { nvrtc: name(&self.nvrtc), cause });
+            }
+        }
         bind::headers(&cache::complete_headers(&self.headers));
         Ok(self)
     }
