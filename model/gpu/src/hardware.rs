@@ -67,6 +67,11 @@ impl DeviceMemory {
     }
 }
 
+/// Whether Windows manages the GPUs' memory. Under WSL, programs reach its drivers through `/dev/dxg`.
+pub(crate) fn overcommits() -> bool {
+    cfg!(windows) || Path::new("/dev/dxg").exists()
+}
+
 /// Whether the PCI bus has an NVIDIA GPU, with or without a driver. Always false outside Linux.
 pub fn has_nvidia_gpu() -> bool {
     const NVIDIA: &str = "0x10de";

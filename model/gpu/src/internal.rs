@@ -26,6 +26,11 @@ pub const CPU_ONLY: &str = crate::hardware::CPU_ONLY;
 /// Vulkan devices count as GPUs.
 pub const TEST_SPEEDUP: &str = crate::hardware::TEST_SPEEDUP;
 
+/// Whether a GPU allocation that does not fit is silently moved to host memory, as on Windows and WSL.
+pub fn gpu_memory_overcommits() -> bool {
+    crate::hardware::overcommits()
+}
+
 /// The size of a scratch buffer for temporary `buffers` that are live at the same time.
 pub fn scratch_bytes(buffers: &[u64]) -> u64 {
     let large = buffers.iter().filter(|bytes| **bytes > 4 * KEPT_WORDS_MAX as u64);

@@ -7,6 +7,10 @@ const MIB: u64 = 1 << 20;
 /// this constant, up to [`HEADROOM_MAX`].
 const HEADROOM_DIVISOR: u64 = 32;
 const HEADROOM_MAX: u64 = 512 * MIB;
+/// The same two for a card that overcommits. No allocation fails there, so a budget that proves too large is never
+/// lowered, and the model only becomes many times slower. The limit is llama.cpp's default margin.
+const OVERCOMMIT_DIVISOR: u64 = 4;
+const OVERCOMMIT_MAX: u64 = 1024 * MIB;
 
 /// A default KV cache is not shortened below this many tokens to make space for experts.
 pub(crate) const KV_TOKENS_USUAL: usize = 4096;
@@ -24,22 +28,32 @@ pub struct GpuMemory {
     /// Memory that a model needs on this device but the engine's ledger does not count: scratch buffers, and the unused
     /// parts of pages and slabs.
     pub overhead: u64,
+    /// Whether the system moves what does not fit to host memory, as Windows and WSL do.
+    pub(crate) overcommits: bool,
 }
 
 impl GpuMemory {
     /// A GPU that does not report its memory. It never lowers a budget.
-    pub const UNKNOWN: Self = Self { free: u64::MAX, total: u64::MAX, is_shared: true, overhead: 0 };
+    pub const UNKNOWN: Self =
+        Self { free: u64::MAX, total: u64::MAX, is_shared: true, overhead: 0, overcommits: false };
 
     /// A GPU with memory of its own and no overhead.
     pub fn discrete(free: u64, total: u64) -> Self {
-        Self { free, total, is_shared: false, overhead: 0 }
+        Self { free, total, is_shared: false, overhead: 0, overcommits: false }
     }
 
     /// The GPU's budget, overhead included: `vram` if that much is free, and otherwise the free memory less some
     /// headroom.
     pub fn budget(&self, vram: Option<u64>) -> u64 {
-        let headroom = (self.total / HEADROOM_DIVISOR).min(HEADROOM_MAX);
-        vram.filter(|vram| *vram <= self.free).unwrap_or(self.free.saturating_sub(headroom))
+        vram.filter(|vram| *vram <= self.free).unwrap_or(self.free.saturating_sub(self.headroom()))
+    }
+
+    fn headroom(&self) -> u64 {
+        if self.overcommits && !self.is_shared {
+            (self.total / OVERCOMMIT_DIVISOR).min(OVERCOMMIT_MAX)
+        } else {
+            (self.total / HEADROOM_DIVISOR).min(HEADROOM_MAX)
+        }
     }
 }
 
@@ -64,6 +78,14 @@ mod tests {
         assert_eq!(GpuMemory::discrete(80 * GIB, 80 * GIB).budget(None), 80 * GIB - HEADROOM_MAX);
         assert_eq!(GpuMemory::discrete(MIB, 6 * GIB).budget(None), 0);
         assert_eq!(GpuMemory::UNKNOWN.budget(Some(1 << 50)), 1 << 50);
+    }
+
+    #[test]
+    fn a_card_that_overcommits_keeps_a_gibibyte_free() {
+        let card = |total| GpuMemory { overcommits: true, ..GpuMemory::discrete(total, total) };
+        assert_eq!([2, 8, 24].map(|gib| card(gib * GIB).budget(None)), [1536 * MIB, 7 * GIB, 23 * GIB]);
+        assert_eq!(card(8 * GIB).budget(Some(8 * GIB)), 8 * GIB);
+        assert_eq!(GpuMemory { is_shared: true, ..card(8 * GIB) }.budget(None), 8 * GIB - 256 * MIB);
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! first.
 
 use coel_gpu::{
-    internal::{pooled_bytes, reservation_slack_bytes, scratch_bytes},
+    internal::{gpu_memory_overcommits, pooled_bytes, reservation_slack_bytes, scratch_bytes},
     pools::Pools,
 };
 use coel_weights::config::{FeedForward, Mixer, ModelSpec, Recurrence};
@@ -48,7 +48,14 @@ pub fn gpu_memory(device: Device, executor: ExecutorKind, model: Option<&ModelSp
     }
     let Some(memory) = device::memory(device) else { return Some(GpuMemory::UNKNOWN) };
     let overhead = model.zip(device::pools(device)).map_or(0, |(spec, pools)| overhead_bytes(&pools, executor, spec));
-    Some(GpuMemory { free: memory.free, total: memory.total, is_shared: memory.shares_host_memory, overhead })
+    let overcommits = gpu_memory_overcommits();
+    Some(GpuMemory {
+        free: memory.free,
+        total: memory.total,
+        is_shared: memory.shares_host_memory,
+        overhead,
+        overcommits,
+    })
 }
 
 /// The size of the tuned GPU kernels' scratch buffer, which the layers use in turn.
