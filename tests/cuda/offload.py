@@ -176,6 +176,19 @@ def awaited_matrices(calls: list[Call]) -> int:
     return sum(matrix["stream"] in streams for matrix in named(calls, "matrix"))
 
 
+def upload_syncs(calls: list[Call]) -> int:
+    """The waits for background uploads: syncs that follow an upload on a stream without kernels."""
+    with_kernels = {launch["stream"] for launch in named(calls, "launch")}
+    last_copy: dict[int, str] = {}
+    count = 0
+    for name, fields in calls:
+        if name in ("upload", "download"):
+            last_copy[fields["stream"]] = name
+        elif name == "sync" and fields["stream"] not in with_kernels:
+            count += last_copy.get(fields["stream"]) == "upload"
+    return count
+
+
 def decode_with_stalled_copies(node: Node) -> None:
     """Stalls all other streams during a reply, which times out if any token waits for them."""
     hold = node.home / "hold"
@@ -193,6 +206,7 @@ def count_prompt(node: Node, model: Model) -> Iterator[Row]:
     assert experts, "the prompt uploaded no expert"
     yield Row("prompt: experts uploaded", experts)
     yield Row("prompt: most uploads of one expert", max(uploads.values()), 1)
+    yield Row("prompt: syncs per uploaded expert", upload_syncs(calls) / experts, 2)
     yield Row("prompt: downloads of experts", len(named(calls, "matrix download")) / 3, 0)
     yield Row("prompt: round trips per layer", round_trips(calls) / model.layers, 3)
     yield Row("prompt: launches per layer", len(named(calls, "launch")) / model.layers)
@@ -213,9 +227,11 @@ def count_decode(node: Node, model: Model, swaps: int) -> Iterator[Row]:
         calls = node.complete(1, REPLY_TOKENS)
         counts.update(tokens=REPLY_TOKENS, awaited=awaited_matrices(calls), launches=len(named(calls, "launch")))
         counts.update(uploads=len(named(calls, "matrix upload")), allocations=len(named(calls, "allocate")))
+        counts.update(syncs=upload_syncs(calls))
         assert counts["tokens"] <= REPLY_TOKENS * (4 + counts["uploads"]), "the cache does not follow the routes"
     yield Row("decode: tokens", counts["tokens"])
     yield Row("decode: swaps", counts["uploads"] // 3)
+    yield Row("decode: syncs per uploaded expert", 3 * counts["syncs"] / counts["uploads"], 2)
     yield Row("decode: weight copies that a token waits for", counts["awaited"] / counts["tokens"], 0)
     yield Row("decode: launches per token", counts["launches"] / counts["tokens"])
     yield Row("decode: allocations", counts["allocations"])

@@ -3,6 +3,9 @@
 //! The thread runs its jobs in order. A job keeps its slots allocated, and follows a fence for the launches that used
 //! them before. After any failure, copies go through the [`Queue`] instead, and failed uploads are repeated there. The
 //! caller bounds the bytes in flight, and decides which weights move.
+//!
+//! An upload only starts its copies. The thread waits for them once the caller asks about one, so all uploads up to
+//! then share one wait.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -37,7 +40,7 @@ use crate::{
 mod link;
 mod staging;
 
-type Job = Box<dyn FnOnce(&mut Link) -> Result<(), CopyFailed> + Send>;
+type Job = Box<dyn FnOnce(&mut Transfers) -> Result<(), CopyFailed> + Send>;
 /// Finds the device address of a buffer.
 type Locate<R> = fn(&ComputeClient<R>, Handle) -> Option<Target>;
 
@@ -51,6 +54,32 @@ struct Upload {
     done: Receiver<()>,
 }
 
+/// An upload whose copies the device may still be running.
+struct Started {
+    places: Vec<Arc<SlabRange>>,
+    targets: Vec<Target>,
+    finished: Sender<()>,
+}
+
+/// The state of the copy thread.
+struct Transfers {
+    link: Link,
+    started: Vec<Started>,
+}
+
+impl Transfers {
+    /// Waits for the started uploads, and reports them.
+    fn finish(&mut self) -> Result<(), CopyFailed> {
+        self.link.finish_writes()?;
+        for Started { places, targets, finished } in self.started.drain(..) {
+            // Once an upload is reported, dropping its matrix must free the slots at once.
+            drop((places, targets));
+            _ = finished.send(());
+        }
+        Ok(())
+    }
+}
+
 pub(crate) struct Copier<R: Runtime> {
     api: Api,
     locate: Locate<R>,
@@ -62,15 +91,25 @@ pub(crate) struct Copier<R: Runtime> {
     fenced: Option<u64>,
     staging: Staging,
     uploads: VecDeque<Upload>,
+    /// Whether an upload has been sent since the thread was last told to finish them.
+    has_open_uploads: bool,
 }
 
 /// The copy thread. It ends at the first failure, which fails all later jobs too.
-fn run(mut link: Link, jobs: &Receiver<Job>, is_stopped: &AtomicBool) {
-    let work = AssertUnwindSafe(|| link.bind().and_then(|()| jobs.iter().try_for_each(|job| job(&mut link))));
-    if matches!(catch_unwind(work), Ok(Ok(()))) {
-        link.close();
+fn run(link: Link, jobs: &Receiver<Job>, is_stopped: &AtomicBool) {
+    let mut transfers = Transfers { link, started: Vec::new() };
+    let worked = catch_unwind(AssertUnwindSafe(|| {
+        transfers.link.bind()?;
+        jobs.iter().try_for_each(|job| job(&mut transfers))
+    }));
+    if matches!(worked, Ok(Ok(()))) {
+        if transfers.finish().is_ok() {
+            transfers.link.close();
+        }
     } else {
         is_stopped.store(true, Ordering::Relaxed);
+        // No copy may arrive after its slot has been reused.
+        _ = transfers.finish();
         tracing::warn!("a background copy on the GPU failed; using blocking copies instead");
     }
 }
@@ -111,6 +150,7 @@ impl<R: Runtime> Copier<R> {
             fenced: None,
             staging: Staging::default(),
             uploads: VecDeque::new(),
+            has_open_uploads: false,
         }
     }
 
@@ -154,7 +194,11 @@ impl<R: Runtime> Copier<R> {
             let words = word_count(pieces);
             if is_staged { self.staging.take(words) } else { arena.try_place(queue, words) }
         };
-        let matrix = GpuMatrix::in_store(&mut Store { bytes_max, put: &mut put }, weight)?;
+        let Some(matrix) = GpuMatrix::in_store(&mut Store { bytes_max, put: &mut put }, weight) else {
+            // Open uploads may hold the slots of matrices that have been dropped.
+            self.close_uploads();
+            return None;
+        };
         let places: Vec<_> = matrix.parts.iter().map(|part| part.place.clone()).collect();
         let Some(targets) = self.targets(queue, arena, &matrix) else {
             upload_through(queue, arena, weight, &places);
@@ -168,21 +212,21 @@ impl<R: Runtime> Copier<R> {
         self.uploads.push_back(Upload { id: matrix.id, to, weight: weight.clone(), places: slots, done });
         let weight = weight.clone();
         let planted_fault = queue.site.upload_fault();
-        self.send(Box::new(move |link| {
+        self.has_open_uploads = true;
+        self.send(Box::new(move |Transfers { link, started }| {
             for_each_part(&weight, bytes_max, &places, |index, pieces| match planted_fault {
                 None => link.write(&targets[index], pieces),
                 Some(Kind::Wrong) => link.write(&targets[index], &[&vec![0; 4 * word_count(pieces) as usize][..]]),
                 Some(_) => Err(CopyFailed),
             })?;
-            // Once the upload is reported, dropping the matrix must free its slots at once.
-            drop((weight, places, targets));
-            _ = finished.send(());
+            started.push(Started { places, targets, finished });
             Ok(())
         }));
         Some(matrix)
     }
 
     pub(crate) fn is_uploaded(&mut self, queue: &Queue<R>, arena: &Arena, id: Id) -> bool {
+        self.close_uploads();
         self.settle_ended(queue, arena);
         self.uploads.iter().all(|upload| upload.id != id)
     }
@@ -215,8 +259,8 @@ impl<R: Runtime> Copier<R> {
         self.follow_launches(queue);
         let matrix = matrix.share();
         let (finished, done) = channel();
-        self.send(Box::new(move |link| {
-            let parts: Vec<Vec<u8>> = match link {
+        self.send(Box::new(move |transfers| {
+            let parts: Vec<Vec<u8>> = match &mut transfers.link {
                 Link::Cuda(ring) => {
                     let reads = targets.iter().zip(sizes).map(|(from, bytes)| ring.read(from.address, bytes));
                     reads.collect::<Result<_, _>>()?
@@ -259,6 +303,13 @@ impl<R: Runtime> Copier<R> {
     fn send(&self, job: Job) {
         if let Some(jobs) = &self.jobs {
             _ = jobs.send(job);
+        }
+    }
+
+    /// Tells the thread to finish and report the uploads so far.
+    fn close_uploads(&mut self) {
+        if std::mem::take(&mut self.has_open_uploads) {
+            self.send(Box::new(Transfers::finish));
         }
     }
 
@@ -307,6 +358,9 @@ impl<R: Runtime> Copier<R> {
 
     /// Forgets the uploads that have ended, after waiting for the first `awaited`, and repeats those that failed.
     fn settle(&mut self, queue: &Queue<R>, arena: &Arena, mut awaited: usize) {
+        if awaited > 0 {
+            self.close_uploads();
+        }
         while let Some(upload) = self.uploads.front() {
             let outcome =
                 if awaited > 0 { upload.done.recv().map_err(TryRecvError::from) } else { upload.done.try_recv() };

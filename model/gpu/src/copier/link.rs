@@ -5,14 +5,16 @@ use std::{slice, sync::Mutex};
 use coel_os::sync::lock;
 use cubecl::{client::ComputeClient, cuda::CudaRuntime, server::Handle, wgpu::WgpuRuntime};
 use cudarc::driver::{
-    result::{self, DriverError, stream},
-    sys::CUstream,
+    result::{self, DriverError, event, stream},
+    sys::{CUevent, CUevent_flags, CUstream},
 };
 
 use crate::cuda;
 
-/// The size of each half of the pinned ring. The host fills one while the device reads the other.
-const HALF_BYTES: usize = 256 << 10;
+/// The pieces of the pinned ring. The host fills one while the device reads the others.
+const PIECES: usize = 4;
+const PIECE_BYTES: usize = 2 << 20;
+const RING_BYTES: usize = PIECES * PIECE_BYTES;
 
 /// The rings of ended engines. They are reused instead of freed, because the process may already be exiting.
 static SPARE: Mutex<Vec<Ring>> = Mutex::new(Vec::new());
@@ -61,8 +63,12 @@ pub(super) struct Ring {
     device: usize,
     stream: CUstream,
     memory: *mut u8,
-    /// The half that no copy is using.
-    idle: usize,
+    /// Each passes when the copies from its piece have ended.
+    events: [CUevent; PIECES],
+    /// The pieces that have been filled since the stream was last idle.
+    filled: usize,
+    /// The used bytes of the piece after those.
+    used_bytes: usize,
 }
 
 // SAFETY: the driver's handles work on any thread, and the ring is the only owner of its memory.
@@ -76,45 +82,72 @@ impl Ring {
         bind_context(device)?;
         // SAFETY: the memory is initialized before it is read.
         let memory = unsafe {
-            let memory = result::malloc_host(2 * HALF_BYTES, 0)?.cast::<u8>();
-            memory.write_bytes(0, 2 * HALF_BYTES);
+            let memory = result::malloc_host(RING_BYTES, 0)?.cast::<u8>();
+            memory.write_bytes(0, RING_BYTES);
             memory
         };
-        Ok(Self { device, stream: stream::create(stream::StreamKind::NonBlocking)?, memory, idle: 0 })
+        let mut events = [std::ptr::null_mut(); PIECES];
+        for event in &mut events {
+            // The device has three more pieces to read meanwhile, so the thread can afford to sleep.
+            *event = event::create(CUevent_flags::CU_EVENT_BLOCKING_SYNC)?;
+        }
+        let stream = stream::create(stream::StreamKind::NonBlocking)?;
+        Ok(Self { device, stream, memory, events, filled: 0, used_bytes: 0 })
     }
 
-    fn idle_half(&mut self) -> &mut [u8] {
-        // SAFETY: the half is within the allocation, and no copy is using it.
-        unsafe { slice::from_raw_parts_mut(self.memory.add(self.idle * HALF_BYTES), HALF_BYTES) }
-    }
-
-    fn wait(&self) -> Result<(), CopyFailed> {
+    /// Waits for all copies, after which the whole ring is free.
+    fn wait(&mut self) -> Result<(), CopyFailed> {
         // SAFETY: the stream is never destroyed.
-        unsafe { stream::synchronize(self.stream) }.map_err(CopyFailed::from)
+        unsafe { stream::synchronize(self.stream) }?;
+        self.filled = 0;
+        self.used_bytes = 0;
+        Ok(())
+    }
+
+    fn wait_for_writes(&mut self) -> Result<(), CopyFailed> {
+        if self.used_bytes > 0 { self.wait() } else { Ok(()) }
+    }
+
+    /// The next `bytes` of the ring, which are at most a piece. Waits only if the device still reads them.
+    fn take(&mut self, bytes: usize) -> Result<&mut [u8], CopyFailed> {
+        if self.used_bytes + bytes > PIECE_BYTES {
+            // SAFETY: the events and the stream are never destroyed.
+            unsafe { event::record(self.events[self.filled % PIECES], self.stream) }?;
+            self.filled += 1;
+            self.used_bytes = 0;
+            if self.filled >= PIECES {
+                // SAFETY: as above.
+                unsafe { event::synchronize(self.events[self.filled % PIECES]) }?;
+            }
+        }
+        let at = self.filled % PIECES * PIECE_BYTES + self.used_bytes;
+        self.used_bytes += bytes;
+        // SAFETY: the bytes are within one piece, and no copy is using them.
+        Ok(unsafe { slice::from_raw_parts_mut(self.memory.add(at), bytes) })
     }
 
     fn write(&mut self, address: u64, bytes: &[u8]) -> Result<(), CopyFailed> {
         let stream = self.stream;
-        for (piece, to) in bytes.chunks(HALF_BYTES).zip((address..).step_by(HALF_BYTES)) {
-            self.idle_half()[..piece.len()].copy_from_slice(piece);
-            // Wait for the copy from the other half, which becomes the idle one below.
-            self.wait()?;
-            // SAFETY: the job owns the destination, and this half is not written again before the next wait.
-            unsafe { result::memcpy_htod_async(to, &self.idle_half()[..piece.len()], stream) }?;
-            self.idle ^= 1;
+        for (piece, to) in bytes.chunks(PIECE_BYTES).zip((address..).step_by(PIECE_BYTES)) {
+            let pinned = self.take(piece.len())?;
+            pinned.copy_from_slice(piece);
+            // SAFETY: the destination stays allocated until the next wait, and `take` waits before it reuses `pinned`.
+            unsafe { result::memcpy_htod_async(to, pinned, stream) }?;
         }
         Ok(())
     }
 
     pub(super) fn read(&mut self, address: u64, count: usize) -> Result<Vec<u8>, CopyFailed> {
-        let stream = self.stream;
         let mut bytes = vec![0; count];
-        for (piece, from) in bytes.chunks_mut(HALF_BYTES).zip((address..).step_by(HALF_BYTES)) {
-            let length = piece.len();
-            // SAFETY: the job keeps the source allocated, and the half is read only after the wait.
-            unsafe { result::memcpy_dtoh_async(&mut self.idle_half()[..length], from, stream) }?;
-            self.wait()?;
-            piece.copy_from_slice(&self.idle_half()[..length]);
+        for (chunk, from) in bytes.chunks_mut(RING_BYTES).zip((address..).step_by(RING_BYTES)) {
+            // SAFETY: the job keeps the source allocated. The stream finishes its copies from the ring before it
+            // writes there, and the host reads the ring only after the wait.
+            unsafe {
+                let pinned = slice::from_raw_parts_mut(self.memory, chunk.len());
+                result::memcpy_dtoh_async(pinned, from, self.stream)?;
+                self.wait()?;
+                chunk.copy_from_slice(slice::from_raw_parts(self.memory, chunk.len()));
+            }
         }
         Ok(bytes)
     }
@@ -147,7 +180,7 @@ impl Link {
         }
     }
 
-    /// Writes `pieces` back to back. All work that is queued after the return sees them.
+    /// Starts to write `pieces` back to back. The memory of `to` must stay allocated until [`Self::finish_writes`].
     pub(super) fn write(&mut self, to: &Target, pieces: &[&[u8]]) -> Result<(), CopyFailed> {
         let mut address = to.address;
         for piece in pieces.iter().filter(|piece| !piece.is_empty()) {
@@ -157,8 +190,13 @@ impl Link {
             }
             address += piece.len() as u64;
         }
+        Ok(())
+    }
+
+    /// All work that is queued after the return sees the writes so far.
+    pub(super) fn finish_writes(&mut self) -> Result<(), CopyFailed> {
         match self {
-            Self::Cuda(ring) => ring.wait(),
+            Self::Cuda(ring) => ring.wait_for_writes(),
             // wgpu runs the writes at the start of the next submission.
             Self::Wgpu(_) => Ok(()),
         }

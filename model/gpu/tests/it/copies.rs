@@ -7,7 +7,7 @@ use coel_weights::{matrix::Matrix, packed::Encoding, slices::Weight};
 
 use crate::device::gpu;
 
-/// An expert of Qwen3.6-35B-A3B at Q4_K_M. Each matrix wraps around the pinned ring.
+/// An expert of Qwen3.6-35B-A3B at Q4_K_M.
 fn expert(seed: u64) -> Gated<Weight> {
     let random = |encoding, rows, cols, seed| Weight::Exact(Matrix::random(encoding, rows, cols, seed).unwrap());
     Gated {
@@ -27,6 +27,19 @@ fn bytes(expert: &Gated<Weight>) -> [Vec<u8>; 3] {
 fn download(kernels: &dyn DynKernels, expert: &DeviceExpert) -> Gated<Weight> {
     let mut pending = kernels.start_expert_download(expert);
     repeat_with(thread::yield_now).find_map(|()| pending()).unwrap()
+}
+
+#[test]
+fn uploads_in_flight_together_wrap_around_the_pinned_ring() {
+    let Some(kernels) = gpu() else { return };
+    let mut experts: Vec<_> = (0..6).map(expert).collect();
+    experts[3].down = Weight::Exact(Matrix::random(Encoding::Q8_0, 2200, 4096, 7).unwrap());
+    let upload = |weights| kernels.start_expert_upload(weights, Destination::Cache).unwrap();
+    let copies: Vec<_> = experts.iter().map(upload).collect();
+    for (copy, weights) in copies.iter().zip(&experts) {
+        assert!(bytes(&download(&*kernels, copy)) == bytes(weights));
+    }
+    assert!(kernels.use_blocking_copies(), "a background copy failed");
 }
 
 #[test]
