@@ -7,7 +7,7 @@ use std::sync::{
 
 use burn::tensor::TensorData;
 use burn_cuda::{Cuda, CudaDevice};
-use coel_gpu::{internal::matmul, watch};
+use coel_gpu::{internal::{Awake, matmul}, watch};
 use coel_kernels::{DeviceTag, fault::DeviceFault};
 use cubecl::{Runtime, client::ComputeClient, cuda::CudaRuntime};
 
@@ -22,14 +22,16 @@ pub struct Gpu {
     client: ComputeClient<CudaRuntime>,
     /// Bytes of persistent allocations that were dropped. CubeCL reuses them only for tensors of the same size.
     dropped: Arc<AtomicU64>,
+    _awake: Awake,
 }
 
 impl Gpu {
     pub fn open(index: usize) -> Self {
         let device = CudaDevice::new(index);
         let client = CudaRuntime::client(&device);
+        let awake = Awake::new(&client);
         watch::start(&client);
-        Self { device, tag: DeviceTag::unique("cuda", index), client, dropped: Arc::default() }
+        Self { device, tag: DeviceTag::unique("cuda", index), client, dropped: Arc::default(), _awake: awake }
     }
 }
 

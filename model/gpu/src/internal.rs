@@ -3,6 +3,7 @@
 use crate::pools::{KEPT_WORDS_MAX, PIECE_BYTES, Pools, SCRATCH_ALIGNMENT};
 #[cfg(feature = "gpu")]
 pub use crate::{
+    idle::{Awake, let_gpus_sleep, while_gpus_idle},
     matmul::matmul,
     planted::{plant, planted},
 };
@@ -11,6 +12,16 @@ pub use crate::{
 #[cfg(not(feature = "gpu"))]
 pub fn planted() -> Option<String> {
     None
+}
+
+/// This build opens no device.
+#[cfg(not(feature = "gpu"))]
+pub fn let_gpus_sleep() {}
+
+/// Runs `wait`.
+#[cfg(not(feature = "gpu"))]
+pub fn while_gpus_idle<T>(wait: impl FnOnce() -> T) -> T {
+    wait()
 }
 
 /// Whether this build has the GPU backends.

@@ -12,6 +12,7 @@
 //! | `cache`, `kv_cache`, `state_pool` | Keys and values, latent rows, recurrent state |
 //! | `tables` | Matrix descriptors and work plans for the matmul kernels |
 //! | `queue`, `launch`, `submissions`, [`watch`] | Uploads, launches, downloads and failure detection |
+//! | `compiler_log`, `idle` | The first error of a failed compilation; sleeping between requests |
 //! | `scratch`, [`pools`], [`reclaim`] | Memory use of temporary buffers; freeing the memory of ended threads |
 //! | `planted` | Faults for tests |
 //! | `absent` | Stub backends for builds without the `gpu` feature |
@@ -36,6 +37,8 @@ pub mod cuda;
 #[cfg(feature = "gpu")]
 mod device;
 pub mod hardware;
+#[cfg(feature = "gpu")]
+mod idle;
 #[doc(hidden)]
 pub mod internal;
 #[cfg(feature = "gpu")]

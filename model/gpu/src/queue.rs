@@ -22,6 +22,7 @@ use cubecl::{Runtime, bytes::Bytes, client::ComputeClient, prelude::ArrayArg, se
 pub(crate) use crate::launch::cubes;
 use crate::{
     device::memory,
+    idle::Awake,
     launch::launch,
     planted::{Corruption, Site},
     pools::{KEPT_TOTAL_MAX, KEPT_WORDS_MAX, PIECE_BYTES},
@@ -82,10 +83,12 @@ pub(crate) struct Queue<R: Runtime> {
     counts: Cell<QueueCounts>,
     /// The number of launches plus uploads at the last flush.
     flushed: Cell<u64>,
+    _awake: Awake,
 }
 
 impl<R: Runtime> Queue<R> {
     pub(crate) fn new(client: ComputeClient<R>, lost: Lost, device: String) -> Self {
+        let awake = Awake::new(&client);
         watch::start(&client);
         let site = Site { device, uses_subgroups: false, has_dropped: Cell::new(false) };
         Self {
@@ -97,6 +100,7 @@ impl<R: Runtime> Queue<R> {
             submissions: None,
             counts: Cell::default(),
             flushed: Cell::default(),
+            _awake: awake,
         }
     }
 

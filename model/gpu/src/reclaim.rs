@@ -15,7 +15,7 @@ use cubecl::{
     wgpu::WgpuRuntime,
 };
 
-use crate::{vulkan, watch};
+use crate::{idle::Awake, vulkan, watch};
 
 /// A device that has been opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,6 +52,7 @@ pub fn retire_this_thread(gpu: Gpu) {
 /// Returns the memory of [retired](retire_this_thread) threads to the driver, and waits until it is free.
 pub fn reclaim(gpu: Gpu) {
     fn clean<R: Runtime>(mut client: ComputeClient<R>, stream: StreamId) {
+        let _awake = Awake::new(&client);
         // SAFETY: the stream's thread has ended its work, and this client touches none of its buffers.
         unsafe { client.set_stream(stream) };
         // The first sync finishes the launches that still hold buffers. Errors belong to abandoned work and are

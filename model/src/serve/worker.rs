@@ -189,7 +189,7 @@ fn run(
                 queue.poll_recv(context)
             }
         });
-        let received = block_until(awaited, until, poll_until);
+        let received = coel_gpu::internal::while_gpus_idle(|| block_until(awaited, until, poll_until));
         if let Some(since) = stalled_since {
             let stall = since.elapsed();
             batches.note_stall(stall);

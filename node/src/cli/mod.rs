@@ -444,6 +444,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         end_on_closed_pipe();
     }
     telemetry::init(cli.log_format, filter);
+    coel_model::gpu::internal::let_gpus_sleep();
     match cli.command {
         Command::Run(run) => run.run(),
         Command::Up(up) => up.run(),
