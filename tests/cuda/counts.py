@@ -8,6 +8,7 @@ Without --all, only the GGUF files of Gemma 4 and Qwen3.5 run.
 import argparse
 import itertools
 import json
+import re
 import subprocess
 import sys
 import tempfile
@@ -26,26 +27,42 @@ MORE_UPLOADS = {"qwen4-exp.gguf": 8, "deepseek-v4-fp4.gguf": 13}
 PROMPT, TOKENS = "b", 5
 # Deeper than that interval.
 DEEP_LAYERS = 72
+# Block types, MXFP4 with biases, and FP8. Each of their quantized matrices is larger than a row's upload.
+BURN_MODELS = ["gguf/granite-moe.gguf", "gguf/gpt-oss-mxfp4.gguf", "quantized/deepseek-v3-fp8"]
+ROW_BYTES_MAX = 2048
 
 
-def count(coel: str, model: Path) -> Counter[str]:
-    """The most calls of each kind in a token, after the first decode step has uploaded its tables."""
+def tokens(coel: str, model: Path, executor: str) -> list[list[str]]:
+    """The calls of each token, after the first decode step has uploaded its tables."""
     with tempfile.TemporaryDirectory() as home:
         trace = Path(home, "trace")
         flags = ["--model", str(model), "--device", "cuda:0", "--max-tokens", str(TOKENS), "--speculate", "off"]
         environment = on_mock(home, {"MOCK_CUDA_TRACE": str(trace)})
-        command = [str(HERE / "with-mock"), coel, "generate", *flags, "--json", PROMPT]
+        command = [str(HERE / "with-mock"), coel, "generate", *flags, "--executor", executor, "--json", PROMPT]
         done = subprocess.run(command, check=False, env=environment, input=b"", capture_output=True, timeout=900)
         assert done.returncode == 0, f"{model}: {done.stderr.decode()}"
         assert json.loads(done.stdout)["completion_tokens"] == TOKENS and events(home), model
         calls = trace.read_text().splitlines()
-    # Greedy sampling launches this kernel once per token.
-    ends = [index for index, call in enumerate(calls) if call.startswith("launch shortlist")][1 - TOKENS :]
+    # Greedy sampling launches this kernel once per token. burn instead downloads the logits, which end the trace.
+    marker = "launch shortlist" if executor == "tuned" else [call for call in calls if call.startswith("download")][-1]
+    ends = [index for index, call in enumerate(calls) if call.startswith(marker)][1 - TOKENS :]
     assert len(ends) == TOKENS - 1, f"{model}: only {len(ends)} tokens were traced"
+    return [calls[start:end] for start, end in itertools.pairwise(ends)]
+
+
+def count(coel: str, model: Path) -> Counter[str]:
+    """The most calls of each kind in a token."""
     most: Counter[str] = Counter()
-    for start, end in itertools.pairwise(ends):
-        most |= Counter(call.split()[0] for call in calls[start:end])
+    for calls in tokens(coel, model, "tuned"):
+        most |= Counter(call.split()[0] for call in calls)
     return most
+
+
+def burn_weight_uploads(coel: str, model: Path) -> int:
+    """The most uploads in a token of the burn executor that are too large for a row or for indices."""
+    traces = ("\n".join(calls) for calls in tokens(coel, model, "burn"))
+    sizes = (map(int, re.findall(r"^upload bytes=(\d+)", trace, re.MULTILINE)) for trace in traces)
+    return max(sum(size > ROW_BYTES_MAX for size in token) for token in sizes)
 
 
 def deepened(coel: str, family: str, folder: str) -> Path:
@@ -71,8 +88,12 @@ def main() -> None:
             print(f"{model.name:24}", *(f"{kind} {counts[kind]:<4}" for kind in ("launch", *LIMITS)), flush=True)
             limits = LIMITS | {"upload": MORE_UPLOADS.get(model.name, LIMITS["upload"])}
             failed |= not all(0 < counts[kind] <= limit for kind, limit in limits.items())
+    for name in BURN_MODELS:
+        uploads = burn_weight_uploads(arguments.coel, MODELS / name)
+        print(f"{name:32} weight uploads with --executor burn: {uploads}", flush=True)
+        failed |= uploads > 0
     if failed:
-        sys.exit(f"a token may take at most {LIMITS}, or these uploads: {MORE_UPLOADS}")
+        sys.exit(f"a token may take at most {LIMITS}, or these uploads: {MORE_UPLOADS}. burn may upload no weights.")
 
 
 if __name__ == "__main__":

@@ -1,19 +1,29 @@
-//! The CUDA platform: burn-cuda with a full-f32 matmul, unpooled allocations and fault reporting.
+//! The CUDA platform: burn-cuda with coel's [`Extension`], unpooled allocations and fault reporting.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    ops::Range,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicU64, Ordering},
+    },
 };
 
-use burn::tensor::TensorData;
+use burn::tensor::{
+    TensorData,
+    ops::{IntTensor, IntTensorOps},
+};
 use burn_cuda::{Cuda, CudaDevice};
-use coel_gpu::{internal::{Awake, matmul}, watch};
+use coel_gpu::{
+    internal::{Awake, Extension},
+    watch,
+};
 use coel_kernels::{DeviceTag, fault::DeviceFault};
+use coel_weights::slices::Weight;
 use cubecl::{Runtime, client::ComputeClient, cuda::CudaRuntime};
 
 use crate::{
     array::Array,
-    platform::{Lease, Platform, Read},
+    platform::{Lease, Platform, Quantized, Read},
 };
 
 pub struct Gpu {
@@ -22,6 +32,8 @@ pub struct Gpu {
     client: ComputeClient<CudaRuntime>,
     /// Bytes of persistent allocations that were dropped. CubeCL reuses them only for tensors of the same size.
     dropped: Arc<AtomicU64>,
+    /// Uploaded with the first quantized matrix.
+    codebooks: OnceLock<IntTensor<Cuda>>,
     _awake: Awake,
 }
 
@@ -31,7 +43,14 @@ impl Gpu {
         let client = CudaRuntime::client(&device);
         let awake = Awake::new(&client);
         watch::start(&client);
-        Self { device, tag: DeviceTag::unique("cuda", index), client, dropped: Arc::default(), _awake: awake }
+        Self {
+            device,
+            tag: DeviceTag::unique("cuda", index),
+            client,
+            dropped: Arc::default(),
+            codebooks: OnceLock::new(),
+            _awake: awake,
+        }
     }
 }
 
@@ -67,9 +86,21 @@ impl Platform<Cuda> for Gpu {
         Some(Box::new(lease))
     }
 
+    fn quantized(&self, weight: &Weight) -> Option<Box<dyn Quantized<Cuda>>> {
+        let platform: &dyn Platform<Cuda> = self;
+        let codebooks = self.codebooks.get_or_init(|| platform.keep(0, || Cuda::codebooks(&self.device)).0).clone();
+        let (matrix, lease) =
+            platform.keep(self.quantized_bytes(weight)?, || Cuda::upload_quantized(weight, &self.device));
+        Some(Box::new(OnCard { matrix, codebooks, _lease: lease }))
+    }
+
+    fn quantized_bytes(&self, weight: &Weight) -> Option<u64> {
+        Some(<Cuda as Extension>::Quantized::bytes(weight, self.alignment()))
+    }
+
     /// burn's default matmul rounds f32 to TF32 on cards since Ampere, and compiles dozens of strategies.
     fn matmul(&self, left: Array<Cuda>, right: Array<Cuda>) -> Array<Cuda> {
-        Array(matmul(left.0, right.0))
+        Array(Cuda::exact_matmul(left.0, right.0))
     }
 
     fn read(&self, read: Read<'_>) -> TensorData {
@@ -79,6 +110,22 @@ impl Platform<Cuda> for Gpu {
 
     fn wait(&self) {
         watch::checked(|| watch::wait(self.client.sync()));
+    }
+}
+
+struct OnCard {
+    matrix: <Cuda as Extension>::Quantized,
+    codebooks: IntTensor<Cuda>,
+    _lease: Lease,
+}
+
+impl Quantized<Cuda> for OnCard {
+    fn widen(&self, rows: Range<usize>) -> Array<Cuda> {
+        Array(Cuda::widen_quantized(&self.matrix, rows, &self.codebooks))
+    }
+
+    fn download(&self, platform: &dyn Platform<Cuda>) -> Weight {
+        self.matrix.download(|words| platform.read(Box::pin(<Cuda>::int_into_data(words.clone()))).as_bytes().to_vec())
     }
 }
 

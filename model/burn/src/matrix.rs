@@ -1,7 +1,7 @@
 //! Weight matrices, which stay packed and are widened to f32 one tile of rows at a time.
 //!
-//! Matrices in a quantized source's own encoding stay in host memory on every backend, and the host decodes their
-//! tiles.
+//! A matrix in a quantized source's own encoding needs a platform that [decodes it](Platform::quantized). On any
+//! other, it stays in host memory and the host decodes its tiles.
 
 use std::ops::Range;
 
@@ -18,7 +18,7 @@ use coel_weights::{
 
 use crate::{
     array::Array,
-    platform::{Lease, Platform},
+    platform::{Lease, Platform, Quantized},
 };
 
 /// Weights in a tile on the host, which should fit a core's cache as f32.
@@ -42,12 +42,20 @@ pub struct Matrix<B: Backend> {
     cols: usize,
     storage: Storage<B>,
     /// The bias that an expert's matrix carries, if any.
-    bias: Option<Vec<f32>>,
+    bias: Option<Bias<B>>,
     activation: Activation,
+}
+
+struct Bias<B: Backend> {
+    values: Vec<f32>,
+    /// `[1, rows]`
+    row: Array<B>,
+    _lease: Lease,
 }
 
 enum Storage<B: Backend> {
     Host(Weight),
+    Quantized(Box<dyn Quantized<B>>),
     Device { tiles: Vec<Tile<B>>, _lease: Lease },
 }
 
@@ -66,20 +74,18 @@ impl<B: Backend> Matrix<B> {
     pub fn new(platform: &dyn Platform<B>, weight: Weight) -> Self {
         let rows = weight.rows();
         let cols = weight.cols();
-        let bias = weight.bias().map(<[f32]>::to_vec);
+        let bias = weight.bias().map(|values| {
+            let upload = || Array::row(values.to_vec(), platform.device());
+            let (row, lease) = platform.keep(bias_bytes(platform, &weight), upload);
+            Bias { values: values.to_vec(), row, _lease: lease }
+        });
         let activation = weight.activation();
-        if platform.is_host() || weight.encoding().is_some() || rows == 0 {
-            return Self { rows, cols, storage: Storage::Host(weight), bias, activation };
-        }
-        let upload = |rows| Tile::upload(&weight, rows, platform.device());
-        let (tiles, lease) =
-            platform.keep(Self::bytes(platform, &weight), || tiles(rows, cols, DEVICE_TILE).map(upload).collect());
-        Self { rows, cols, storage: Storage::Device { tiles, _lease: lease }, bias, activation }
+        Self { rows, cols, storage: Storage::new(platform, weight), bias, activation }
     }
 
     /// `[1, rows]`
-    pub(crate) fn bias(&self, platform: &dyn Platform<B>) -> Option<Array<B>> {
-        self.bias.clone().map(|bias| Array::row(bias, platform.device()))
+    pub(crate) fn bias(&self) -> Option<&Array<B>> {
+        self.bias.as_ref().map(|bias| &bias.row)
     }
 
     pub(crate) fn activation(&self) -> Activation {
@@ -88,22 +94,15 @@ impl<B: Backend> Matrix<B> {
 
     /// The memory that [`new`](Self::new) takes for `weight`.
     pub(crate) fn bytes(platform: &dyn Platform<B>, weight: &Weight) -> u64 {
-        let allocation = |bytes: usize| bytes.next_multiple_of(platform.alignment()) as u64;
-        let tile = |rows: Range<usize>| match weight {
-            Weight::Exact(exact) => allocation(exact.rows_bytes(rows).len()),
-            Weight::Sliced(sliced) => {
-                let cells = cells(sliced, rows).len();
-                let slices = 1 + u64::from(sliced.refine().is_some());
-                slices * allocation(cells * NIBBLES) + allocation(cells * (BASE_CELL - NIBBLES))
-            }
-        };
-        tiles(weight.rows(), weight.cols(), DEVICE_TILE).map(tile).sum()
+        let quantized = weight.encoding().and_then(|_| platform.quantized_bytes(weight));
+        quantized.unwrap_or_else(|| tile_bytes(platform, weight)) + bias_bytes(platform, weight)
     }
 
     /// Reconstructs the weight passed to [`new`](Self::new), bit for bit.
     pub(crate) fn weight(&self, platform: &dyn Platform<B>) -> Weight {
         let tiles = match &self.storage {
             Storage::Host(weight) => return weight.clone(),
+            Storage::Quantized(matrix) => return matrix.download(platform),
             Storage::Device { tiles, .. } => tiles,
         };
         let ints = |tensor: &IntTensor<B>| platform.read(Box::pin(B::int_into_data(tensor.clone())));
@@ -137,7 +136,7 @@ impl<B: Backend> Matrix<B> {
         };
         let weight = weight.expect("the tiles hold the whole matrix").with_activation(self.activation);
         match &self.bias {
-            Some(bias) => weight.with_bias(bias.clone()).expect("one value for each row"),
+            Some(bias) => weight.with_bias(bias.values.clone()).expect("one value for each row"),
             None => weight,
         }
     }
@@ -168,9 +167,43 @@ impl<B: Backend> Matrix<B> {
     fn tile(&self, platform: &dyn Platform<B>, index: usize, rows: Range<usize>) -> Array<B> {
         match &self.storage {
             Storage::Host(weight) => host_tile(weight, rows, platform.device()),
+            Storage::Quantized(matrix) => matrix.widen(rows),
             Storage::Device { tiles, .. } => tiles[index].widen(platform, rows.len(), self.cols),
         }
     }
+}
+
+impl<B: Backend> Storage<B> {
+    fn new(platform: &dyn Platform<B>, weight: Weight) -> Self {
+        if platform.is_host() || weight.rows() == 0 {
+            return Self::Host(weight);
+        }
+        if weight.encoding().is_some() {
+            return platform.quantized(&weight).map_or(Self::Host(weight), Self::Quantized);
+        }
+        let ranges = || tiles(weight.rows(), weight.cols(), DEVICE_TILE);
+        let upload = || ranges().map(|rows| Tile::upload(&weight, rows, platform.device())).collect();
+        let (tiles, lease) = platform.keep(tile_bytes(platform, &weight), upload);
+        Self::Device { tiles, _lease: lease }
+    }
+}
+
+/// The memory of all [`Tile`]s of `weight`.
+fn tile_bytes<B: Backend>(platform: &dyn Platform<B>, weight: &Weight) -> u64 {
+    let allocation = |bytes: usize| bytes.next_multiple_of(platform.alignment()) as u64;
+    let tile = |rows: Range<usize>| match weight {
+        Weight::Exact(exact) => allocation(exact.rows_bytes(rows).len()),
+        Weight::Sliced(sliced) => {
+            let cells = cells(sliced, rows).len();
+            let slices = 1 + u64::from(sliced.refine().is_some());
+            slices * allocation(cells * NIBBLES) + allocation(cells * (BASE_CELL - NIBBLES))
+        }
+    };
+    tiles(weight.rows(), weight.cols(), DEVICE_TILE).map(tile).sum()
+}
+
+fn bias_bytes<B: Backend>(platform: &dyn Platform<B>, weight: &Weight) -> u64 {
+    weight.bias().map_or(0, size_of_val).next_multiple_of(platform.alignment()) as u64
 }
 
 /// The cells of a slice that hold `rows`, which must start at a block boundary.

@@ -38,8 +38,8 @@ pub fn linear<B: Backend>(
 
 /// `down activation(gate x, up x)` for each row `x`, with the biases that the matrices carry.
 fn gated<B: Backend>(platform: &dyn Platform<B>, x: Array<B>, block: &Gated<Matrix<B>>) -> Array<B> {
-    let project = |matrix: &Matrix<B>, x: &Array<B>| match matrix.bias(platform) {
-        Some(bias) => matrix.times(platform, x) + bias.transposed(),
+    let project = |matrix: &Matrix<B>, x: &Array<B>| match matrix.bias() {
+        Some(bias) => matrix.times(platform, x) + bias.clone().transposed(),
         None => matrix.times(platform, x),
     };
     // Activations stay in columns between the projections, which is the layout that `times` takes.
@@ -104,7 +104,7 @@ pub(crate) fn adapted_gated<B: Backend>(
     }
     let project = |index: usize, x: &Array<B>| {
         let matrix = block.each()[index];
-        add_terms(platform, linear(platform, x, matrix, matrix.bias(platform).as_ref()), x, terms, index)
+        add_terms(platform, linear(platform, x, matrix, matrix.bias()), x, terms, index)
     };
     project(DOWN, &hidden(block, &|index| project(index, &x)))
 }

@@ -1,6 +1,6 @@
 //! Backend services besides arithmetic: threads, persistent allocations, in-place writes and reads.
 
-use std::{any::Any, pin::Pin};
+use std::{any::Any, ops::Range, pin::Pin};
 
 use burn::tensor::{
     FloatDType, TensorData, TensorMetadata,
@@ -9,6 +9,7 @@ use burn::tensor::{
     read_sync,
 };
 use coel_kernels::{DeviceTag, fault::DeviceFault};
+use coel_weights::slices::Weight;
 
 use crate::array::{Array, along};
 
@@ -17,6 +18,15 @@ pub type Read<'a> = Pin<Box<dyn Future<Output = Result<TensorData, ExecutionErro
 
 /// Dropped together with the tensors of a persistent allocation.
 pub type Lease = Option<Box<dyn Any + Send + Sync>>;
+
+/// A matrix that a device keeps in the encoding of its quantized source.
+pub trait Quantized<B: Backend>: Send + Sync {
+    /// The weights of `rows`, `[rows.len(), cols]`.
+    fn widen(&self, rows: Range<usize>) -> Array<B>;
+
+    /// The uploaded weight, bit for bit.
+    fn download(&self, platform: &dyn Platform<B>) -> Weight;
+}
 
 /// A device of the backend `B`. The defaults are burn's standard operations, and are not compiled for a platform that
 /// overrides them.
@@ -41,6 +51,17 @@ pub trait Platform<B: Backend>: Send + Sync {
     /// Calls `allocate` once, to create `bytes` of long-lived tensors.
     fn lasting(&self, _bytes: u64, allocate: &mut (dyn FnMut() + Send)) -> Lease {
         allocate();
+        None
+    }
+
+    /// Uploads a weight that has an encoding. `None` if the device cannot decode it, which burn's standard operations
+    /// cannot.
+    fn quantized(&self, _weight: &Weight) -> Option<Box<dyn Quantized<B>>> {
+        None
+    }
+
+    /// The memory that [`quantized`](Self::quantized) takes.
+    fn quantized_bytes(&self, _weight: &Weight) -> Option<u64> {
         None
     }
 

@@ -1,11 +1,16 @@
 //! Items that are public only for the workspace's other crates. They are unsupported, and may change in any release.
 
+#[cfg(feature = "gpu")]
+pub use burn_cuda::{Cuda, CudaDevice};
+
 use crate::pools::{KEPT_WORDS_MAX, PIECE_BYTES, Pools, SCRATCH_ALIGNMENT};
 #[cfg(feature = "gpu")]
 pub use crate::{
+    extension::Extension,
     idle::{Awake, let_gpus_sleep, while_gpus_idle},
     matmul::matmul,
     planted::{plant, planted},
+    quantized::{QuantizedMatrix, codebooks},
 };
 
 /// No kernel runs in this build, so none is faulty.

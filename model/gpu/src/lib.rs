@@ -6,7 +6,8 @@
 //! | [`hardware`] | Device and memory information from the drivers |
 //! | [`kernels`] | [`GpuKernels`](kernels::GpuKernels), the implementation of `Kernels` and `Routing` |
 //! | `device` | The CubeCL kernels |
-//! | `matmul` | The burn executor's tiled f32 matmul |
+//! | `extension` | These kernels as an extension of burn-cuda's backend |
+//! | `matmul`, `quantized` | The burn executor's tiled f32 matmul, and its quantized matrices |
 //! | `arena`, `classes`, `ranges`, `matrix` | Weight memory: slabs, their allocator, and matrices |
 //! | `copier` | Background copies of weights, and the staging area |
 //! | `cache`, `kv_cache`, `state_pool` | Keys and values, latent rows, recurrent state |
@@ -36,6 +37,8 @@ mod copier;
 pub mod cuda;
 #[cfg(feature = "gpu")]
 mod device;
+#[cfg(feature = "gpu")]
+mod extension;
 pub mod hardware;
 #[cfg(feature = "gpu")]
 mod idle;
@@ -54,6 +57,8 @@ pub mod matrix;
 #[cfg(feature = "gpu")]
 mod planted;
 pub mod pools;
+#[cfg(feature = "gpu")]
+mod quantized;
 #[cfg(feature = "gpu")]
 mod queue;
 #[cfg(feature = "gpu")]

@@ -5,12 +5,15 @@ use std::{
     time::Duration,
 };
 
-#[cfg(feature = "gpu")]
-use coel_gpu::kernels::{TensorCores, on_cuda, on_vulkan};
 use coel_gpu::{
     cuda,
     hardware::{DeviceMemory, GpuInfo, GpuKind, Unavailable},
     reclaim, vulkan,
+};
+#[cfg(feature = "gpu")]
+use coel_gpu::{
+    internal::{Cuda, CudaDevice, Extension},
+    kernels::{TensorCores, on_vulkan},
 };
 use coel_kernels::{
     DynKernels,
@@ -146,7 +149,7 @@ pub(crate) fn open_kernels(
     }
     Ok(match (device, executor) {
         #[cfg(feature = "gpu")]
-        (Device::Cuda(index), ExecutorKind::Tuned) => on_cuda(index, TensorCores::Auto),
+        (Device::Cuda(index), ExecutorKind::Tuned) => Cuda::tuned_kernels(&CudaDevice::new(index), TensorCores::Auto),
         #[cfg(feature = "gpu")]
         (Device::Cuda(index), ExecutorKind::Burn) => cuda::with_kernel_cache(index, || coel_burn::on_cuda(index)),
         #[cfg(feature = "gpu")]

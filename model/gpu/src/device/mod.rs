@@ -42,6 +42,7 @@ pub(crate) mod side;
 pub(crate) mod sliced;
 pub(crate) mod streams;
 pub(crate) mod tiled;
+pub(crate) mod widen;
 
 /// The source text of every kernel, which is part of the kernel cache's key.
 #[cfg(any(test, target_os = "linux", windows))]
@@ -72,6 +73,7 @@ pub(crate) const SOURCES: &[&str] = &[
     include_str!("sliced.rs"),
     include_str!("streams.rs"),
     include_str!("tiled.rs"),
+    include_str!("widen.rs"),
 ];
 
 #[cfg(test)]

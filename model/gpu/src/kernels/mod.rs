@@ -116,7 +116,7 @@ pub fn on_vulkan(opened: Opened, tensor_cores: TensorCores) -> Box<dyn DynKernel
 }
 
 impl GpuKernels<CudaRuntime> {
-    fn cuda(index: usize, tensor_cores: TensorCores) -> Self {
+    pub(crate) fn cuda(index: usize, tensor_cores: TensorCores) -> Self {
         let device = CudaDevice::new(index);
         let tag = DeviceTag::unique("cuda", index);
         let copier = Copier::new(Api::Cuda(index), Target::on_cuda);

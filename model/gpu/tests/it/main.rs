@@ -8,6 +8,7 @@ mod kernels;
 mod metal;
 mod mixers;
 mod packed;
+mod quantized;
 mod routers;
 mod streams;
 mod sums;
