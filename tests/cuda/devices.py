@@ -3,6 +3,7 @@
 Usage: devices.py COEL [unittest arguments]
 """
 
+import contextlib
 import functools
 import json
 import os
@@ -13,6 +14,7 @@ import tempfile
 import time
 import unittest
 import urllib.request
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -59,8 +61,12 @@ def events(home: str) -> list[str]:
 
 
 def coel(*arguments: str, **card: str) -> Run:
+    return run_on_mock([], list(arguments), card)
+
+
+def run_on_mock(wrapper: list[str], arguments: list[str], card: dict[str, str]) -> Run:
     with tempfile.TemporaryDirectory() as home:
-        command, environment = [HERE / "with-mock", COEL, *arguments], on_mock(home, card)
+        command, environment = [*wrapper, str(HERE / "with-mock"), COEL, *arguments], on_mock(home, card)
         done = subprocess.run(command, check=False, env=environment, capture_output=True, text=True, timeout=600)
         return Run(done.returncode, done.stdout, done.stderr, events(home))
 
@@ -83,6 +89,18 @@ def complete(api: str) -> Any:
         return json.load(response)
 
 
+def device_thread_wakeups(process: int) -> list[str]:
+    """For each of CubeCL's device threads, how often it has gone to sleep."""
+    counts = []
+    for thread in Path(f"/proc/{process}/task").iterdir():
+        # Other threads come and go.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            status = (thread / "status").read_text()
+            if re.match(r"Name:\sDS[DU]-", status):
+                counts += re.findall(r"^voluntary_ctxt_switches:\s(\d+)", status, re.MULTILINE)
+    return counts
+
+
 class Case(unittest.TestCase):
     def assert_answers(self, run: Run, on_gpu: bool) -> None:
         answer = run.json()
@@ -99,8 +117,9 @@ class Case(unittest.TestCase):
             for word in ("cuda:0", *words):
                 self.assertIn(word, " ".join(text.split()))
 
-    def serve(self, card: dict[str, str], *flags: str) -> Run:
-        """Starts a node. The output is its status once it is ready, and a completion."""
+    def serve(self, card: dict[str, str], *flags: str, before: Callable[[int], None] | None = None) -> Run:
+        """Starts a node. The output is its status once it is ready, and a completion, `before` which comes a call with
+        the node's process id."""
         with tempfile.TemporaryDirectory() as home:
             data = ["--data", f"{home}/data"]
             command = [HERE / "with-mock", COEL, "up", "--model", MODEL, *data, *NETWORK, *flags]
@@ -108,6 +127,8 @@ class Case(unittest.TestCase):
             with log.open("w") as out, subprocess.Popen(command, env=environment, stdout=out, stderr=out) as node:
                 try:
                     status = self.wait_until_ready(node, data, log)
+                    if before:
+                        before(node.pid)
                     answer = complete(status["api"])
                 finally:
                     node.kill()
@@ -132,7 +153,21 @@ class Installation(Case):
         self.assertNotIn("skipping", run.stderr)
 
     def test_nvrtc_newer_than_the_driver(self) -> None:
-        self.assert_refused("NVRTC 12.9", "newer than the driver", "install NVRTC 12.4", MOCK_CUDA_DRIVER="12.4")
+        card = {"MOCK_CUDA_DRIVER": "12.4", "MOCK_NVRTC": "13.0"}
+        self.assert_refused("NVRTC 13.0", "newer than the driver", "install NVRTC 12.9", **card)
+
+    def test_any_driver_takes_any_nvrtc_of_its_major_version(self) -> None:
+        for driver, nvrtc in (("12.0", "12.9"), ("12.2", "12.9"), ("13.0", "13.5"), ("13.0", "12.0")):
+            with tempfile.TemporaryDirectory() as cache:
+                card = {"MOCK_CUDA_DRIVER": driver, "MOCK_NVRTC": nvrtc, "MOCK_CUDA_CACHE": cache}
+                # The second run loads the kernels from the cache.
+                for _ in range(2):
+                    self.assert_answers(generate("cuda:0", **card), on_gpu=True)
+
+    def test_cuda_11(self) -> None:
+        card = {"MOCK_CUDA_DRIVER": "12.2", "MOCK_NVRTC": "11.8"}
+        self.assert_refused("NVRTC 11.8", "older than 12.0", "install NVRTC 12.9", **card)
+        self.assert_refused("only CUDA 11.8", "install driver 525", MOCK_CUDA_DRIVER="11.8", MOCK_NVRTC="11.8")
 
     def test_nvrtc_13_with_pascal_or_volta(self) -> None:
         for capability in ("61", "70"):
@@ -145,11 +180,15 @@ class Installation(Case):
     def test_missing_nvrtc(self) -> None:
         self.assert_refused("NVRTC", "is not installed", MOCK_NVRTC="none")
 
-    def test_an_older_nvrtc_is_used(self) -> None:
-        for card in ({"MOCK_CUDA_DRIVER": "12.4"}, {"MOCK_CUDA_DRIVER": "13.0", "MOCK_CUDA_CAPABILITY": "70"}):
-            run = generate("auto", MOCK_NVRTC="13.0,12.4", **card)
+    def test_a_usable_nvrtc_further_down_is_found(self) -> None:
+        for card in (
+            {"MOCK_NVRTC": "13.0,12.0", "MOCK_CUDA_DRIVER": "12.4"},
+            {"MOCK_NVRTC": "13.0,12.0", "MOCK_CUDA_DRIVER": "13.0", "MOCK_CUDA_CAPABILITY": "70"},
+            {"MOCK_NVRTC": "11.8,12.0"},
+        ):
+            run = generate("auto", **card)
             self.assert_answers(run, on_gpu=True)
-            self.assertEqual({module.split()[-1] for module in run.logged("module")}, {"12.4"})
+            self.assertEqual({module.split()[-1] for module in run.logged("module")}, {"12.0"})
 
 
 class SlowCard(Case):
@@ -237,6 +276,50 @@ class Memory(Case):
         self.assertIn("ran out of memory", run.stderr)
 
 
+class Guest(Case):
+    def wait_until_asleep(self, process: int) -> None:
+        """Waits until no thread of CubeCL has woken between two looks."""
+        deadline, last = time.monotonic() + 60, None
+        while (now := device_thread_wakeups(process)) != last:
+            self.assertTrue(now, "CubeCL has no device thread")
+            self.assertLess(time.monotonic(), deadline, "a device thread keeps polling")
+            last = now
+            time.sleep(1)
+
+    def test_an_idle_node_sleeps_and_wakes_for_a_request(self) -> None:
+        for speedup, executor, device in (("1e9", "tuned", "cuda"), ("1e9", "burn", "cuda"), ("1", "tuned", "cpu")):
+            card = {"COEL_TEST_GPU_SPEEDUP": speedup}
+            status, answer = self.serve(card, "--executor", executor, before=self.wait_until_asleep).json()
+            self.assertIn(device, status["device"])
+            self.assertEqual(answer["choices"][0]["text"], expected_text())
+
+    def generate_on_small_disk(self, size: str, meanwhile: str) -> Run:
+        """Generates with the cache on a disk of `size`, while the shell command `meanwhile` runs there."""
+        script = f"""mount -t tmpfs -o size={size} tmpfs "$MOCK_CUDA_CACHE" || exit
+            (cd "$MOCK_CUDA_CACHE" && {meanwhile}) >&2 &
+            "$@" && wait $!"""
+        with tempfile.TemporaryDirectory() as cache:
+            flags = ["--device", "cuda:0", "--model", MODEL, "--max-tokens", str(TOKENS), "--json", PROMPT]
+            return run_on_mock(
+                ["unshare", "-rm", "bash", "-c", script, "-"], ["generate", *flags], {"MOCK_CUDA_CACHE": cache}
+            )
+
+    def test_a_full_disk_under_the_kernel_cache(self) -> None:
+        run = self.generate_on_small_disk("128k", "true")
+        self.assert_answers(run, on_gpu=True)
+        self.assertNotRegex(run.stderr, "WARN|ERROR")
+
+    def test_a_disk_that_fills_between_two_kernels(self) -> None:
+        # The disk fills after the first kernel, and further ones must still be cached.
+        size = "$(cat coel/kernels/*/cuda/*/ptx/chunk0.cbor 2>/dev/null | wc -c)"
+        until = f"for _ in $(seq 6000); do [ {size} -gt $seen ] && break; sleep 0.01; done; [ {size} -gt $seen ]"
+        run = self.generate_on_small_disk(
+            "48m", f"seen=0 && {until} && ! cat /dev/zero >fill && seen={size} && {until}"
+        )
+        self.assert_answers(run, on_gpu=True)
+        self.assertNotRegex(run.stderr, "WARN|ERROR")
+
+
 class TwoCards(Case):
     def test_a_node_runs_a_stage_on_each(self) -> None:
         # The first NVRTC suits only the first card, and a process can load only one.
@@ -282,7 +365,8 @@ class Report(Case):
             self.assertNotIn(", 0 experts on the CPU, 0 MiB uploaded", line)
 
     def test_a_refused_card(self) -> None:
-        run = coel("bench", "--report", "--model", MODEL, "--device", "cuda:0", MOCK_CUDA_DRIVER="12.4")
+        card = {"MOCK_CUDA_DRIVER": "12.4", "MOCK_NVRTC": "13.0"}
+        run = coel("bench", "--report", "--model", MODEL, "--device", "cuda:0", **card)
         self.assertEqual(run.status, 1)
         for word in ("Mock GPU", "12.4", "newer than the driver"):
             self.assertIn(word, run.stdout)
