@@ -25,7 +25,7 @@ EXPERTS = 144
 PROMPT, TOKENS = "Once upon a time", 4
 NETWORK = ["--listen", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--mdns", "false"]
 # Room for the bundled model's trunk and KV cache, and for some of its experts.
-SMALL_CARD = {"MOCK_CUDA_TOTAL_MIB": "8192", "MOCK_CUDA_FREE_MIB": "358"}
+SMALL_CARD = {"MOCK_CUDA_TOTAL_MIB": "8192", "MOCK_CUDA_FREE_MIB": "350"}
 
 
 @dataclass
