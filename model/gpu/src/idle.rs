@@ -1,6 +1,6 @@
 //! Lets CubeCL's device threads sleep while coel has no work for them.
 //!
-//! CubeCL 0.10 starts a thread for each device, which polls its queue every 150 µs for the life of the process. A
+//! CubeCL 0.10 starts a thread for each device, which polls its queue every 0.15 ms for the life of the process. A
 //! blocking task stops that, and all work on the device with it. So whatever uses a device holds an [`Awake`], and the
 //! task runs only while there is none.
 
