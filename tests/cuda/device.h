@@ -226,3 +226,5 @@ MOCK_UNCHECKED void mma(const unsigned (&a_and_b)[6], const unsigned (&c)[4], un
 }
 
 }  // namespace mock
+
+#include "attention.h"

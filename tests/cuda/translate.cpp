@@ -19,17 +19,37 @@ void replace(std::string& text, const std::string& first, const std::string& las
     }
 }
 
-// Turns each `asm("INSTRUCTION ..." : "+r"(a) : "r"(b), ...);` into `function(a, b, ...);`.
+// The position of the parenthesis that closes the one at `open`.
+size_t closing(const std::string& text, size_t open) {
+    for (int depth = 0;; open++) {
+        depth += (text.at(open) == '(') - (text.at(open) == ')');
+        if (depth == 0) return open;
+    }
+}
+
+// Turns each `asm("INSTRUCTION ..." : "+r"(a) : "r"(b), ...);`, volatile or not, into `function(a, b, ...);`.
 void replace_instruction(std::string& text, const std::string& instruction, const std::string& function) {
-    for (size_t at = 0; (at = text.find("asm(\"" + instruction, at)) != std::string::npos;) {
-        size_t end = text.find("));", at);
+    for (size_t at = 0; (at = text.find("(\"" + instruction, at)) != std::string::npos;) {
+        size_t end = closing(text, at);
         std::string operands;
         for (size_t open = at; (open = text.find("\"(", open)) < end;) {
             open += strlen("\"(");
-            operands += (operands.empty() ? "" : ", ") + text.substr(open, text.find(')', open) - open);
+            operands += (operands.empty() ? "" : ", ") + text.substr(open, closing(text, open - 1) - open);
         }
-        text.replace(at, end + 1 - at, function + "(" + operands);
+        at = text.rfind("asm", at);
+        text.replace(at, end - at, function + "(" + operands);
     }
+}
+
+// The instructions of attention.h.
+void replace_attention_instructions(std::string& text) {
+    replace_instruction(text, "mma.sync.aligned.m16n8k16.row.col.f32.f16.f16.f32 ", "mock::mma_f16");
+    replace_instruction(text, "ldmatrix.sync.aligned.m8n8.x4.shared.b16 ", "mock::load_matrices<false>");
+    replace_instruction(text, "ldmatrix.sync.aligned.m8n8.x4.trans.shared.b16 ", "mock::load_matrices<true>");
+    replace_instruction(text, "cp.async.cg.shared.global [%0], [%1], 16;", "mock::start_copy");
+    replace_instruction(text, "cp.async.wait_all;", "mock::finish_copies");
+    replace_instruction(text, "cvt.rn.f16x2.f32 %0, %1, %2;", "mock::pack_halves");
+    replace_instruction(text, "ex2.approx.ftz.f32 %0, %0;", "mock::exp2");
 }
 
 Lines code_lines(const std::string& text) {
@@ -102,6 +122,7 @@ Translation translate(std::string source, const std::string& kernel, int capabil
                                "{reg_c_0, reg_c_1, reg_c_2, reg_c_3}, {&reg_d_0, &reg_d_1, &reg_d_2, &reg_d_3});";
         replace(source, instruction + "u8.s8.s32\"", "));", "mock::mma<unsigned char>" + operands);
         replace(source, instruction + "s8.s8.s32\"", "));", "mock::mma<signed char>" + operands);
+        replace_attention_instructions(source);
     }
     Lines lines = code_lines(source + "\nMOCK_EXPORT(" + kernel + ")\n");
     sort_declarations(lines);
