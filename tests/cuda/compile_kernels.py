@@ -41,6 +41,7 @@ INSTRUCTIONS = {
     "packed": [WIDE_LOAD, "dp4a.s32.s32", "shfl.sync.bfly.b32"],
     "mma": [WIDE_LOAD, f"{MMA}.u8.s8.s32"],
     "packed_mma": [WIDE_LOAD, f"{MMA}.s8.s8.s32"],
+    "run_mma": ["mma.sync.aligned.m16n8k16.row.col.f32.f16.f16.f32"],
     "tiled": ["ld.shared", "fma.rn.f32"],
 }
 # Tests also generate variants of these kernels that emulate an instruction. Their source lacks this text.

@@ -1,7 +1,8 @@
 """Counts the instructions in the loops of kernels, in the machine code that NVRTC makes for `sm_86`.
 
 Usage: instructions.py SOURCE... Run it with a Python that has NVIDIA's wheels of NVRTC 12, the runtime and nvdisasm.
-For a file that the mock recorded, it prints every loop. For a folder of them, it checks the specialized matmuls.
+For a file that the mock recorded, it prints every loop. For a folder of them, it checks the specialized matmuls and
+attention on tensor cores.
 
 The count of a loop is the longest path through one iteration, on which a nested loop runs once. Predicated
 instructions count too. It is therefore an upper bound for a loop without nested ones.
@@ -24,6 +25,12 @@ LIMITS = {("packed", "Q4_K"): 100, ("packed_mma", "Q4_K"): 35}
 # A round of `packed` loads this many groups for each thread, and a group of one row takes this many `dp4a`.
 ROUND_GROUPS = 4
 GROUP_DOTS = 8
+# The most instructions of prefill attention on tensor cores, as a share of the portable kernel's.
+ATTENTION_LIMIT = 0.1
+# A block of `run_mma` has two threads for each query, and takes a run of keys in steps.
+QUERY_THREADS = 2
+RUN_KEYS = 256
+RUN_STEPS = 8
 
 
 class Instruction(NamedTuple):
@@ -172,13 +179,68 @@ def check_matmuls(folder: Path) -> bool:
     return not missed
 
 
+def variants(folder: Path, kernel: str) -> list[Path]:
+    """One source for each fingerprint of `kernel`."""
+    return list({file.name.split(".")[1]: file for file in sorted(folder.glob(f"{kernel}.*.cu"))}.values())
+
+
+def portable_per_value(source: Path) -> float:
+    """A lower bound of what `run` takes for a query, a key and one value of the head.
+
+    That is an `FFMA` and half a load for the score, and an `FFMA`'s share of the innermost loop that adds values.
+    """
+    found = loops(parse(disassemble(source)))
+    innermost = [loop.opcodes for loop in found if not any(loop.contains(other) for other in found)]
+    adding = [opcodes for opcodes in innermost if opcodes["LDS"] > opcodes["FFMA"] > 0]
+    return 1.5 + min((opcodes.total() / opcodes["FFMA"] for opcodes in adding), default=float("inf"))
+
+
+def combine_per_value(source: Path) -> float:
+    """The same share of the loops of `combine`. For each run, one loop loads a word and the other loads three."""
+    loading = [loop.opcodes for loop in loops(parse(disassemble(source))) if loop.opcodes["LDG"]]
+    maximum = max(opcodes.total() / opcodes["LDG"] for opcodes in loading if not opcodes["FFMA"])
+    merge = max(3 * opcodes.total() / opcodes["LDG"] for opcodes in loading if opcodes["FFMA"])
+    return (maximum + merge) / RUN_KEYS
+
+
+def tensor_cores_per_key(source: Path) -> tuple[int, float]:
+    """The head size of a `run_mma`, and at most what it takes for a query and a key in a full block and run."""
+    code = parse(disassemble(source))
+    [step] = loops(code)
+    head_size = 2 * (step.opcodes["HMMA"] - 2)
+    return head_size, QUERY_THREADS * (len(code) + (RUN_STEPS - 1) * step.opcodes.total()) / RUN_KEYS
+
+
+def check_attention(folder: Path) -> bool:
+    """Prints the instructions per query and key of both kernels on an F16 cache. Returns whether the limit holds."""
+    sources = [source for source in variants(folder, "run_mma") if "cp.async.cg" in source.read_text()]
+    # The highest count of each head size comes last.
+    counts = dict(sorted(map(tensor_cores_per_key, sources)))
+    if not counts:
+        print("run_mma is missing")
+        return False
+    portable = min(map(portable_per_value, variants(folder, "run")))
+    combine = max(map(combine_per_value, variants(folder, "combine")))
+    shares = []
+    for size, count in counts.items():
+        at_most = count + size * combine
+        at_least = size * (portable + combine)
+        shares.append(at_most / at_least)
+        share = f"{shares[-1]:.3f} of {at_least:.0f}"
+        print(f"attention   {size:<7} {at_most:5.1f} instructions per query and key, {share}")
+    is_within = 0 < min(shares) and max(shares) <= ATTENTION_LIMIT
+    if not is_within:
+        print(f"attention exceeds its limit of {ATTENTION_LIMIT}, or `run` has no loop that adds values")
+    return is_within
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("sources", type=Path, nargs="+")
     for source in parser.parse_args().sources:
         if not source.is_dir():
             print_loops(source)
-        elif not check_matmuls(source):
+        elif not all([check_matmuls(source), check_attention(source)]):
             sys.exit(1)
 
 

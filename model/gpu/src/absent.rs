@@ -22,6 +22,11 @@ pub mod cuda {
         None
     }
 
+    #[cfg(feature = "gpu")]
+    pub(crate) fn architecture(_device: usize) -> Option<u32> {
+        None
+    }
+
     pub fn with_kernel_cache<T>(_device: usize, start: impl FnOnce() -> T) -> T {
         start()
     }

@@ -14,6 +14,7 @@ use cubecl::{CubeCount, Runtime};
 
 pub(crate) use self::{
     attend::{Source, attend},
+    kernel::AttentionKernel,
     side::IndexQueries,
 };
 use crate::{
@@ -27,6 +28,7 @@ use crate::{
 };
 
 mod attend;
+mod kernel;
 mod side;
 
 /// The most floats of intermediate results in attention or an indexer. Larger batches are processed in chunks of rows.
@@ -41,6 +43,8 @@ pub(crate) struct PagedCache {
     /// Keys and values. In a latent cache both are the same buffer.
     layers: Vec<[Words; 2]>,
     is_latent: bool,
+    /// It is fixed for the life of the cache, since the stored rows of later layers depend on it.
+    kernel: AttentionKernel,
     /// The latest batch's [`table`] and [`tiles`], shared by all layers. The memo has two entries: one whose table
     /// lists all of the batch's rows, and one whose table lists only the rows that complete a group.
     spans: RefCell<Uploaded<2>>,
@@ -81,14 +85,6 @@ fn table(spans: &[Span<'_>], ratio: usize) -> Vec<u32> {
     table
 }
 
-/// The fewest rows whose queries for one KV head fill whole cubes.
-fn tile_rows(shape: CacheShape) -> usize {
-    let row_queries = shape.heads / shape.kv_heads;
-    // `QUERIES` is a power of two, so the result is `QUERIES / gcd(QUERIES, row_queries)`.
-    let common_twos = row_queries.trailing_zeros().min(attention::QUERIES.ilog2());
-    attention::QUERIES >> common_twos
-}
-
 /// The first row of each tile, and the end of the last. A tile is up to `rows` rows of one session.
 fn tiles(spans: &[Span<'_>], rows: usize) -> Vec<u32> {
     let mut tiles = Vec::new();
@@ -113,15 +109,26 @@ pub(crate) struct LatentTransform<'a> {
 }
 
 impl PagedCache {
-    pub(crate) fn new<R: Runtime>(queue: &Queue<R>, shape: CacheShape, is_latent: bool) -> Self {
-        assert!(!is_latent || shape.kv_heads == 1);
+    /// A cache of keys and values. It attends with `preferred` if that kernel supports `shape`.
+    pub(crate) fn new<R: Runtime>(queue: &Queue<R>, shape: CacheShape, preferred: AttentionKernel) -> Self {
+        let is_supported = preferred.supports(shape.head_dim, shape.precision);
+        Self::allocate(queue, shape, false, if is_supported { preferred } else { AttentionKernel::Portable })
+    }
+
+    /// A cache of keys only.
+    pub(crate) fn latent<R: Runtime>(queue: &Queue<R>, shape: CacheShape) -> Self {
+        assert!(shape.kv_heads == 1);
+        Self::allocate(queue, shape, true, AttentionKernel::Portable)
+    }
+
+    fn allocate<R: Runtime>(queue: &Queue<R>, shape: CacheShape, is_latent: bool, kernel: AttentionKernel) -> Self {
         let words = shape.pages * shape.kv_heads * shape.page_tokens * Self::row_words(shape);
         let layers = (0..shape.layers).map(|_| {
             let keys = queue.reserve(words);
             let values = if is_latent { keys.clone() } else { queue.reserve(words) };
             [keys, values]
         });
-        Self { shape, layers: layers.collect(), is_latent, spans: RefCell::default() }
+        Self { shape, layers: layers.collect(), is_latent, kernel, spans: RefCell::default() }
     }
 
     /// Words per head of a stored row.
@@ -145,7 +152,7 @@ impl PagedCache {
 
     /// Like [`Self::spans`], but the table has only the rows that end a group.
     fn group_ends<R: Runtime>(&self, queue: &Queue<R>, spans: &[Span<'_>], ratio: usize) -> Arc<[Words; 2]> {
-        let tables = [table(spans, ratio), tiles(spans, tile_rows(self.shape))];
+        let tables = [table(spans, ratio), tiles(spans, self.kernel.tile_rows(self.shape, spans))];
         self.spans.borrow_mut().get(tables, |[table, tiles]| queue.upload_all([table, tiles]))
     }
 
@@ -289,7 +296,7 @@ mod tests {
         let precision = KvPrecision::F32;
         let shape =
             CacheShape { layers: 1, pages: 1, page_tokens: 16, heads: HEADS, kv_heads: 1, head_dim: DIM, precision };
-        let cache = PagedCache::new(&queue, shape, true);
+        let cache = PagedCache::latent(&queue, shape);
         cache.store(&queue, 0, &SPANS, &queue.upload(&values(ROWS * DIM)), None);
         let q = queue.upload(&values(ROWS * HEADS * DIM));
         // The outputs stay allocated, so that skipped rows cannot find their results in a reused buffer.

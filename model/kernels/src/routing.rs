@@ -11,7 +11,9 @@ use std::{
     ops::{Deref, Sub},
 };
 
-use crate::{DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, low_rank::AdaptedRows, variant::Variant};
+use crate::{
+    DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, kv::KvPrecision, low_rank::AdaptedRows, variant::Variant,
+};
 
 pub(crate) mod summing;
 
@@ -257,6 +259,11 @@ pub trait Routing {
     /// Uses those instructions of `variant` that the device has.
     #[doc(hidden)]
     fn set_variant(&mut self, _variant: Variant) {}
+
+    /// Offers and uses [`Variant::f16_attention`] if the device has it for keys and values of this size and precision.
+    /// Once it has been offered, this does nothing.
+    #[doc(hidden)]
+    fn offer_f16_attention(&mut self, _head_dim: usize, _precision: KvPrecision) {}
 
     /// Takes large temporary buffers from one buffer of `bytes`. burn's operations cannot read such rows.
     #[doc(hidden)]

@@ -145,8 +145,9 @@ impl Engine {
     }
 
     /// The kernel class. Engines of one [batch-invariant](Self::is_batch_invariant) class give bit-identical results.
+    /// Loading a trunk can change it: `cuda` becomes, say, `cuda-sm86` if attention runs on tensor cores.
     pub fn class(&self) -> &str {
-        &self.class
+        self.queue.state.trunk_class.get().unwrap_or(&self.class)
     }
 
     pub fn spec(&self) -> &ModelSpec {

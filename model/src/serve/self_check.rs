@@ -1,7 +1,8 @@
 //! Checks a GPU against the CPU on the weights that it loads, before it may serve them.
 //!
 //! A trunk and each format of experts get a [`Verdict`], from [trials](trial) or from the cache. Kernels that fail are
-//! tried again without their optional instructions.
+//! tried again without their optional instructions. Only the check of a trunk turns f16 attention on or off, so the
+//! kernel class never changes while rows are cached.
 
 use std::{
     collections::BTreeSet,
@@ -10,7 +11,12 @@ use std::{
 };
 
 use coel_kernels::{DynKernels, Gated, fault::DeviceFault, internal::Variant, kv::KvPrecision};
-use coel_weights::{config::ModelSpec, internal::is_on_disk, slices::Weight, tensors::Tensors};
+use coel_weights::{
+    config::{Mixer, ModelSpec},
+    internal::is_on_disk,
+    slices::Weight,
+    tensors::Tensors,
+};
 
 use self::verdicts::{Store, Verdict};
 use super::{
@@ -33,6 +39,9 @@ const SAMPLE_BYTES: usize = 256;
 
 /// Runs the trial with the given index. `None` after the last one.
 type Trials<'a> = dyn Fn(Both<'_>, usize) -> Option<Findings> + 'a;
+
+/// Lists the variants to try after one has failed.
+type Fallbacks = fn(Variant) -> Vec<Variant>;
 
 /// The self-check of one set of kernels on one model.
 pub(crate) struct SelfCheck {
@@ -57,6 +66,16 @@ fn variant(kernels: &mut dyn DynKernels) -> Variant {
 fn set_variant(kernels: &mut dyn DynKernels, variant: Variant) {
     if let Some(routing) = kernels.routing() {
         routing.set_variant(variant);
+    }
+}
+
+/// Moves attention to tensor cores if they suit any layer of the model, so that all its stages have one class.
+fn offer_f16_attention(kernels: &mut dyn DynKernels, spec: &ModelSpec, kv: KvPrecision) {
+    let Some(routing) = kernels.routing() else { return };
+    for layer in spec.layers() {
+        if let Mixer::Attention(attention) = &layer.mixer {
+            routing.offer_f16_attention(attention.head_dim, kv);
+        }
     }
 }
 
@@ -111,8 +130,9 @@ impl SelfCheck {
         progress: &dyn Fn(),
     ) -> Result<(), EngineError> {
         self.identify(tensors);
+        offer_f16_attention(kernels, &trunk.spec, kv);
         let layers = trial::representatives(&trunk.spec, trunk.range(), tensors);
-        self.decide(kernels, kv.name(), tensors, &|both, index| {
+        self.decide(kernels, kv.name(), tensors, Variant::simpler_in_any_class, &|both, index| {
             progress();
             if let Some(layer) = layers.get(index) {
                 return Some(trial::layer(both, trunk, tensors, *layer, kv));
@@ -140,7 +160,9 @@ impl SelfCheck {
     ) -> Result<(), EngineError> {
         let format = expert_format(tensors);
         let was_invalid = self.has_invalid_weights;
-        self.decide(kernels, &format, tensors, &|both, index| (index == 0).then(|| trial::expert(both, weights)))?;
+        self.decide(kernels, &format, tensors, Variant::simpler, &|both, index| {
+            (index == 0).then(|| trial::expert(both, weights))
+        })?;
         // An invalid expert proves nothing, so the next one is checked too.
         let is_newly_invalid = !was_invalid && self.has_invalid_weights;
         if !is_newly_invalid {
@@ -169,6 +191,7 @@ impl SelfCheck {
         kernels: &mut dyn DynKernels,
         part: &str,
         tensors: &Tensors,
+        fallbacks: Fallbacks,
         trials: &Trials<'_>,
     ) -> Result<(), EngineError> {
         let device = self.device;
@@ -178,7 +201,7 @@ impl SelfCheck {
             Some(verdict) => (verdict, "; this verdict is cached until `coel bench --report` runs"),
             None => {
                 let started = Instant::now();
-                let verdict = self.judge(kernels, trials)?;
+                let verdict = self.judge(kernels, fallbacks, trials)?;
                 // A file that was truncated meanwhile says nothing about the device.
                 tensors.intact()?;
                 tracing::debug!(%device, took = ?started.elapsed(), ?verdict, "ran the self-check");
@@ -199,7 +222,12 @@ impl SelfCheck {
     }
 
     /// Runs the trials on the current variant of `kernels`, and then on simpler ones until one passes.
-    fn judge(&self, kernels: &mut dyn DynKernels, trials: &Trials<'_>) -> Result<Verdict, EngineError> {
+    fn judge(
+        &self,
+        kernels: &mut dyn DynKernels,
+        fallbacks: Fallbacks,
+        trials: &Trials<'_>,
+    ) -> Result<Verdict, EngineError> {
         let mut cpu = open_kernels(Device::Cpu, self.executor, self.threads)
             .map_err(|error| EngineError::Start(error.to_string()))?;
         let usual = variant(kernels);
@@ -216,7 +244,7 @@ impl SelfCheck {
             comparisons,
         };
         let Some(failure) = attempt([kernels, &mut *cpu], trials, &mut verdict)? else { return Ok(verdict) };
-        for simpler in usual.simpler() {
+        for simpler in fallbacks(usual) {
             // The first wait may still report the failed work. On a lost device, every wait fails.
             let is_lost = (0..2).all(|_| catch_unwind(AssertUnwindSafe(|| kernels.wait())).is_err());
             if is_lost {

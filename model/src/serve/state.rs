@@ -22,7 +22,7 @@ use coel_os::sync::lock;
 use coel_weights::{config::ModelSpec, internal::MtpSpec, layout::ExpertId, slices::Precision, tensors::Tensors};
 use tokio::sync::watch;
 
-use self::health::Health;
+use self::{health::Health, trunk_class::TrunkClass};
 use super::{
     busy::Busy,
     device_name::Device,
@@ -47,6 +47,7 @@ use crate::{
 };
 
 pub(super) mod health;
+mod trunk_class;
 
 /// An engine's cumulative counters and KV pool occupancy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -193,6 +194,7 @@ pub(crate) struct EngineState {
     pub(crate) health: Health,
     /// The simpler kernels that the device uses, and why.
     pub(crate) simpler_kernels: Mutex<Option<String>>,
+    pub(crate) trunk_class: TrunkClass,
     pub(crate) keys: Keys,
     pub(crate) meter: Meter,
     pub(crate) predictor: PredictorHandle,
@@ -239,6 +241,7 @@ impl EngineState {
             released_setup: OnceLock::new(),
             device: Device::Cpu,
             health: Health::default(),
+            trunk_class: TrunkClass::default(),
             simpler_kernels: Mutex::default(),
             keys: Keys::new(layers),
             meter: Meter::default(),
@@ -315,9 +318,11 @@ impl EngineState {
         key.map_or(Lineage::UNCACHEABLE, Lineage)
     }
 
-    pub(crate) fn set_trunk_identity(&self, class: &str, trunk: &Tensors) {
+    /// `class` is that of the kernels after the trunk's self-check, and `first_class` the one that they started with.
+    pub(crate) fn set_trunk_identity(&self, class: &str, first_class: &str, trunk: &Tensors) {
+        self.trunk_class.set((class != first_class).then_some(class));
         let mut locked = lock(&self.locked);
-        locked.trunk = Some(TrunkIdentity::new(class, trunk));
+        locked.trunk = Some(TrunkIdentity::new(class, first_class, trunk));
         locked.sources = None;
     }
 

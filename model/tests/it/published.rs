@@ -8,10 +8,18 @@
 
 use std::{env, fs, path::Path};
 
-use coel_model::{serve::setup::ExecutorKind, weights::checkpoint::Checkpoint};
+use coel_model::{
+    kernels::kv::KvPrecision,
+    serve::{device::Device, setup::ExecutorKind},
+    tools::{
+        eval::{WINDOW_TOKENS, eval_text_against},
+        generate::{LocalModel, LocalOptions},
+    },
+    weights::checkpoint::Checkpoint,
+};
 use safetensors::SafeTensors;
 
-use crate::families::compare;
+use crate::{families::compare, whole};
 
 /// The largest accepted error of a logit, relative to the largest logit.
 const LOGIT_ERROR_MAX: f64 = 1e-4;
@@ -45,4 +53,29 @@ fn both_executors_match_transformers() {
             assert!(report.passed && report.greedy_total > 0 && report.max_rel_logit_error <= LOGIT_ERROR_MAX);
         }
     }
+}
+
+/// Attention on tensor cores may cost at most a few times what the F16 cache costs.
+#[test]
+#[ignore = "needs tensor cores or the CUDA mock, and a downloaded model in the folder COEL_TEST_MODEL"]
+fn f16_attention_has_a_small_kl_divergence() {
+    const TEXT_CHARS: usize = 2000;
+    let dir = env::var_os("COEL_TEST_MODEL").expect("COEL_TEST_MODEL names a model's folder");
+    let open = |device, kv| {
+        let options = LocalOptions { device, kv, kv_tokens: Some(2 * WINDOW_TOKENS), ..LocalOptions::default() };
+        LocalModel::open_with(Path::new(&dir), &options).unwrap()
+    };
+    let whole_text = fs::read_to_string(whole::fixture().join("golden/encyclopedia.txt")).unwrap();
+    let text = tempfile::NamedTempFile::new().unwrap();
+    fs::write(text.path(), String::from_iter(whole_text.chars().take(TEXT_CHARS))).unwrap();
+    let exact = open(Device::Cpu, KvPrecision::F32);
+    let [on_cpu, on_gpu] = [Device::Cpu, Device::Cuda(0)].map(|device| {
+        let model = open(device, KvPrecision::F16);
+        let class = model.engine.class();
+        assert!(device == Device::Cpu || class.starts_with("cuda-sm"), "{class}");
+        let report = eval_text_against(&model, &exact, text.path(), WINDOW_TOKENS).unwrap();
+        println!("{class}: {report:?}");
+        report.closeness.unwrap().kl_divergence
+    });
+    assert!(on_gpu < 4.0 * on_cpu);
 }

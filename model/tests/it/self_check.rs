@@ -25,12 +25,18 @@ use coel_model::{
         generate::{LocalModel, LocalOptions},
         report::DeviceReport,
     },
-    weights::{checkpoint::Checkpoint, layout::ExpertId, slices::Precision},
+    weights::{
+        checkpoint::Checkpoint,
+        layout::{self, ExpertId},
+        matrix::DType,
+        slices::Precision,
+    },
 };
+use serde_json::json;
 
 use crate::{
     gpu::{device, gpu},
-    whole,
+    synth, whole,
 };
 
 /// Set in a child process to its number.
@@ -159,6 +165,64 @@ fn a_model_runs_on_simpler_kernels_or_else_on_the_cpu() {
 }
 
 #[test]
+#[ignore = "needs tensor cores; run by .ci/full cuda"]
+fn f16_attention_is_a_class_of_its_own_and_falls_back() {
+    let Some(_) = child("f16_attention_is_a_class_of_its_own_and_falls_back", 1) else { return };
+    if !gpu().unwrap().routing().unwrap().offered_variant().tensor_cores {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let sizes = json!({"head_dim": 64, "hidden_size": 64, "moe_intermediate_size": 32});
+    synth::write_checkpoint(folder.path(), &synth::config(sizes), DType::BF16, 7);
+    let model = Checkpoint::open(folder.path()).unwrap();
+    let load_trunk = |device: Device, kv: KvPrecision| {
+        let options = EngineOptions { kv, kv_tokens: 64, threads: 1, ..EngineOptions::default() };
+        let engine = Engine::start_with_spec(device, model.spec().clone(), options).unwrap();
+        block_on(engine.load_trunk_tensors(model.trunk())).unwrap();
+        engine
+    };
+    let load = |device: Device| {
+        let engine = load_trunk(device, KvPrecision::F16);
+        for id in layout::experts(model.config()) {
+            block_on(engine.load_expert_tensors(id, model.expert(id))).unwrap();
+        }
+        engine
+    };
+    let expected = logits(&load(Device::Cpu));
+    let error = |engine: &Engine| {
+        let largest = expected.iter().fold(0.0f32, |most, value| most.max(value.abs()));
+        logits(engine).iter().zip(&expected).fold(0.0f32, |most, (a, b)| most.max((a - b).abs())) / largest
+    };
+
+    let rounding = load(device());
+    assert!(rounding.class().starts_with("cuda-sm") && rounding.simpler_kernels().is_none(), "{}", rounding.class());
+    let rounding_error = error(&rounding);
+    assert!(rounding_error < 2e-3, "{rounding_error}");
+    let decoding = load(device());
+    let mut session = decoding.open_session(12).unwrap();
+    let decoded = (5..17).map(|token| block_on(session.advance(&[token], Want::Last)).unwrap().logits);
+    assert!(Vec::from_iter(decoded).pop() == Some(logits(&rounding)), "a row's bits depend on the batch");
+    assert_eq!(load_trunk(device(), KvPrecision::F32).class(), "cuda");
+
+    // A fallback for an expert keeps the class.
+    let engine = load_trunk(device(), KvPrecision::F16);
+    let id = ExpertId { layer: 0, index: 0 };
+    plant(Some("wrong:mma"));
+    block_on(engine.load_expert_tensors(id, model.expert(id).sliced(Precision::Q8).unwrap())).unwrap();
+    assert!(engine.simpler_kernels().unwrap().starts_with("without tensor cores, because"));
+    assert_eq!(engine.class(), rounding.class());
+
+    // A second load takes the verdict from the cache.
+    for fault in ["wrong:run_mma", "wrong:run_mma", "nan:run_mma", "fail:run_mma"] {
+        plant(Some(fault));
+        let engine = load(device());
+        let note = engine.simpler_kernels().unwrap();
+        assert!(note.starts_with("without f16 attention, because") && engine.class() == "cuda", "{fault}: {note}");
+        assert!(error(&engine) < rounding_error, "{fault}");
+    }
+}
+
+#[test]
 #[ignore = "slow; run by .ci/full slow"]
 fn an_engine_started_with_auto_avoids_a_gpu_that_fails_on_any_test_model() {
     let Some(_) = child("an_engine_started_with_auto_avoids_a_gpu_that_fails_on_any_test_model", 1) else { return };
@@ -222,7 +286,7 @@ fn a_fault_is_planted_in_every_kernel() {
     let declared = text.split("#[cube(launch").skip(1).flat_map(|rest| rest.split_once("fn ")?.1.split('(').next());
     // The kernels for tensor cores have a fallback, and are tested with it. burn's are tested in tests/cuda.
     let planted = KERNELS.iter().flat_map(|(_, kernels)| kernels.split(' ')).chain(["mma", "packed_mma", "tiled"]);
-    let planted = planted.chain(["widen_blocks", "widen_floats"]);
+    let planted = planted.chain(["run_mma", "widen_blocks", "widen_floats"]);
     assert_eq!(BTreeSet::from_iter(planted), BTreeSet::from_iter(declared));
 }
 

@@ -93,6 +93,11 @@ pub fn memory(device: usize) -> Option<DeviceMemory> {
     Card::get(device).and_then(Card::memory).ok()
 }
 
+/// A device's compute capability: 89 is `sm_89`.
+pub(crate) fn architecture(device: usize) -> Option<u32> {
+    Some(Card::get(device).ok()?.target().ok()?.architecture)
+}
+
 /// Runs `start`, which opens `device` in CubeCL, so that the kernels that NVRTC compiles for it are cached on disk.
 pub fn with_kernel_cache<T>(device: usize, start: impl FnOnce() -> T) -> T {
     // CubeCL has one configuration for the process, and reads it when a device opens.

@@ -119,6 +119,105 @@ fn first_row(tiles: &Array<u32>, tile: usize, #[comptime] listed: bool) -> usize
     if comptime!(listed) { tile } else { tiles[tile] as usize }
 }
 
+/// The queries and the run of one cube.
+#[derive(CubeType)]
+pub struct Assignment {
+    tile: usize,
+    heads: usize,
+    heads_per_kv: usize,
+    kv_head: usize,
+    /// The first row of the launch.
+    first_row: usize,
+    /// This KV head's queries are numbered row by row.
+    first_query: usize,
+    last_query: usize,
+    /// The number of queries. It is zero in a cube beyond the end of its tile.
+    pub count: usize,
+    /// The run starts at entry `origin`. The queries together see `start..end` of the run.
+    origin: usize,
+    pub start: usize,
+    pub end: usize,
+}
+
+/// The work of this cube, in a launch whose cubes take up to `queries_max` queries. See [`run`] for the grid.
+#[cube]
+pub fn assign(
+    pages: &Pages,
+    tiles: &Array<u32>,
+    view: &View,
+    first_tile: u32,
+    heads: u32,
+    #[comptime] listed: bool,
+    #[comptime] queries_max: usize,
+) -> Assignment {
+    let heads_per_kv = (heads / pages.kv_heads) as usize;
+    let cubes_per_kv = (CUBE_COUNT_Y / pages.kv_heads) as usize;
+    let tile = (first_tile + CUBE_POS_Z) as usize;
+    let end_query = first_row(tiles, tile + 1usize, listed) * heads_per_kv;
+    let earlier_queries = CUBE_POS_Y as usize % cubes_per_kv * queries_max;
+    let first_query = min(first_row(tiles, tile, listed) * heads_per_kv + earlier_queries, end_query);
+    let count = min(end_query - first_query, queries_max);
+    let last_query = first_query + count - 1usize;
+    let origin = (first_run(pages, min(first_query, last_query) / heads_per_kv, view) + CUBE_POS_X as usize) * RUN;
+    let (start, _first_end) = visible(pages, min(first_query, last_query) / heads_per_kv, origin, view);
+    let (_last_start, end) = visible(pages, last_query / heads_per_kv, origin, view);
+    Assignment {
+        tile,
+        heads: heads as usize,
+        heads_per_kv,
+        kv_head: CUBE_POS_Y as usize / cubes_per_kv,
+        first_row: first_row(tiles, first_tile as usize, listed),
+        first_query,
+        last_query,
+        count,
+        origin,
+        start,
+        end,
+    }
+}
+
+/// One query of a cube.
+#[derive(CubeType)]
+pub struct Query {
+    /// The index among all heads of the batch.
+    pub head: usize,
+    /// The query sees `from..until` of the run. If that is empty, it must not write a partial result.
+    pub from: usize,
+    pub until: usize,
+    /// The index of its partial result.
+    pub part: usize,
+}
+
+/// Query `index` of a cube. An index beyond the last query gets that query's head, and sees nothing.
+#[cube]
+pub fn query_at(work: &Assignment, pages: &Pages, view: &View, runs: u32, index: usize) -> Query {
+    let query = min(work.first_query + index, work.last_query);
+    let row = query / work.heads_per_kv;
+    let head = row * work.heads + work.kv_head * work.heads_per_kv + query % work.heads_per_kv;
+    let (from, until) = visible(pages, row, work.origin, view);
+    let first_part = (head - work.first_row * work.heads) * runs as usize + view.first_part as usize;
+    let part = first_part + work.origin / RUN - first_run(pages, row, view);
+    Query { head, from, until: select(index < work.count, until, from), part }
+}
+
+/// The cache offset of entry `index` of a cube's run, which must be within `start..end`.
+#[cube]
+pub fn entry_place(
+    work: &Assignment,
+    pages: &Pages,
+    tiles: &Array<u32>,
+    view: &View,
+    index: usize,
+    #[comptime] listed: bool,
+) -> u32 {
+    let position = if comptime!(listed) {
+        listed_position(pages, work.tile, (work.origin + index) as u32, view, tiles)
+    } else {
+        work.origin + index
+    };
+    place(pages, work.last_query / work.heads_per_kv, position, work.kv_head) as u32
+}
+
 /// Converts columns `offset..offset + piece` of `count` stored rows to f32, into `held [count, piece + 1]`. The rows'
 /// offsets are `places[first..]`. Columns beyond `dim` are undefined.
 #[cube]
@@ -136,8 +235,8 @@ fn widen(
 ) {
     let per_word = comptime!(1usize << kind);
     let words = comptime!(piece.div_ceil(per_word));
-    // Issue a thread's loads together, before the first is used.
-    let together = comptime!((SHARE * words).div_ceil(RUN).min(8));
+    // Issue a thread's loads together, before the first is used. A head in several pieces leaves fewer registers.
+    let together = comptime!((SHARE * words).div_ceil(RUN).min(if dim > piece { 4 } else { 8 }));
     let mut next = UNIT_POS as usize;
     while next < count * words {
         let mut loaded = Array::<u32>::new(together);
@@ -285,21 +384,10 @@ pub fn run(
     let piece = comptime!(dim.min(PIECE));
     let last_piece_at = comptime!((dim - 1) / piece * piece);
     let thread_outputs = comptime!(piece.div_ceil(SHARE));
-    let heads = heads as usize;
-    let heads_per_kv = heads / pages.kv_heads as usize;
-    let cubes_per_kv = (CUBE_COUNT_Y / pages.kv_heads) as usize;
-    let kv_head = CUBE_POS_Y as usize / cubes_per_kv;
-    let tile = (first_tile + CUBE_POS_Z) as usize;
-    // This KV head's queries are numbered row by row.
-    let end_query = first_row(tiles, tile + 1usize, listed) * heads_per_kv;
-    let first_query =
-        min(first_row(tiles, tile, listed) * heads_per_kv + CUBE_POS_Y as usize % cubes_per_kv * QUERIES, end_query);
-    let count = min(end_query - first_query, QUERIES);
-    let last_query = first_query + count - 1usize;
-    // This cube's run starts at entry `origin`. Its queries together see `start..end` of the run.
-    let origin = (first_run(pages, min(first_query, last_query) / heads_per_kv, view) + CUBE_POS_X as usize) * RUN;
-    let (start, _first_end) = visible(pages, min(first_query, last_query) / heads_per_kv, origin, view);
-    let (_last_start, end) = visible(pages, last_query / heads_per_kv, origin, view);
+    let work = assign(pages, tiles, view, first_tile, heads, listed, QUERIES);
+    let count = work.count;
+    let start = work.start;
+    let end = work.end;
     if count > 0usize && start < end {
         let mut queries = SharedMemory::<f32>::new_aligned(comptime!(QUERIES * piece), 16usize);
         // Keys, partial sums and values take turns here.
@@ -310,26 +398,16 @@ pub fn run(
         let thread = UNIT_POS as usize;
         let query = thread / SHARE;
         let lane = thread % SHARE;
-        let query_index = min(first_query + query, last_query);
-        let head = query_index / heads_per_kv * heads + kv_head * heads_per_kv + query_index % heads_per_kv;
-        // This thread's query sees `from..until` of the run. The range is empty for a thread without a query.
-        let (from, until) = visible(pages, query_index / heads_per_kv, origin, view);
-        let until = select(query < count, until, from);
-        let part =
-            (head - first_row(tiles, first_tile as usize, listed) * heads) * runs as usize + view.first_part as usize;
-        // A query that sees nothing of this run writes no partial result.
-        let part =
-            (part + origin / RUN - first_run(pages, query_index / heads_per_kv, view)) * comptime!(value_dim + 2);
+        let own = query_at(&work, pages, view, runs, query);
+        let head = own.head;
+        let from = own.from;
+        let until = own.until;
+        let part = own.part * comptime!(value_dim + 2);
         if comptime!(dim == piece) {
             load_query(q, head, 0usize, &mut queries, piece, dim);
         }
         if thread >= start && thread < end {
-            let position = if comptime!(listed) {
-                listed_position(pages, tile, (origin + thread) as u32, view, tiles)
-            } else {
-                origin + thread
-            };
-            places[thread] = place(pages, last_query / heads_per_kv, position, kv_head) as u32;
+            places[thread] = entry_place(&work, pages, tiles, view, thread, listed);
         }
         sync_cube();
 

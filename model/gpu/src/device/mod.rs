@@ -10,6 +10,8 @@
 //! [`mma`] and shuffles in [`packed`] are optional and do not affect results. [`tiled`] serves the burn executor and is
 //! the one exception to the rules above: its arguments are tensors, and its summation order depends on the batch.
 //!
+//! [`attention_mma`] runs only on CUDA. It rounds to f16, and so makes a kernel class of its own.
+//!
 //! In CubeCL's terms, a *cube* is a CUDA thread block or a Vulkan workgroup.
 
 // CubeCL has fewer methods and constants than Rust, and a kernel takes every buffer as an argument.
@@ -18,6 +20,8 @@
 
 pub(crate) mod append;
 pub(crate) mod attention;
+pub(crate) mod attention_mma;
+pub(crate) mod attention_ptx;
 pub(crate) mod blocks;
 pub(crate) mod codebook;
 pub(crate) mod delta;
@@ -49,6 +53,8 @@ pub(crate) mod widen;
 pub(crate) const SOURCES: &[&str] = &[
     include_str!("append.rs"),
     include_str!("attention.rs"),
+    include_str!("attention_mma.rs"),
+    include_str!("attention_ptx.rs"),
     include_str!("blocks.rs"),
     include_str!("codebook.rs"),
     include_str!("delta.rs"),

@@ -18,6 +18,8 @@ fn budget(kernel: &str) -> u32 {
     match kernel {
         // These wait for memory, so they need resident threads. Attention (`run`) also spills if it is allowed 128.
         "sliced" | "mma" | "exact" | "run" => 80,
+        // It keeps its queries and their sums in registers. Only heads of 256 values take them all.
+        "run_mma" => 255,
         _ => 128,
     }
 }

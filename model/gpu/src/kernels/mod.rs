@@ -46,7 +46,7 @@ use crate::{
         quantize::{self, GROUP_WORDS},
     },
     internal::WGPU_API,
-    kv_cache::{self, IndexQueries, LatentTransform, PagedCache, Source, Uploaded},
+    kv_cache::{self, AttentionKernel, IndexQueries, LatentTransform, PagedCache, Source, Uploaded},
     launch::launch,
     matrix::{self, GpuMatrix, GpuVector, Id},
     queue::{MatmulInput, Memo, Queue, Words, cubes},
@@ -81,6 +81,10 @@ pub struct GpuKernels<R: CubeRuntime> {
     tag: DeviceTag,
     queue: Queue<R>,
     class: String,
+    /// The class while attention runs on tensor cores. `None` except on CUDA.
+    f16_class: Option<String>,
+    /// The attention kernel of new caches that it supports.
+    attention: AttentionKernel,
     instructions: Instructions,
     tensor_cores: TensorCores,
     /// See [`Routing::offered_variant`].
@@ -102,7 +106,7 @@ pub struct GpuKernels<R: CubeRuntime> {
 }
 
 /// Creates the kernels for CUDA device `index`, which must exist. All CUDA devices round alike, so they form one kernel
-/// class.
+/// class, until an engine moves attention to tensor cores.
 ///
 /// The kernels are boxed so that their generic code is compiled only in this crate.
 pub fn on_cuda(index: usize, tensor_cores: TensorCores) -> Box<dyn DynKernels> {
@@ -120,9 +124,12 @@ impl GpuKernels<CudaRuntime> {
         let device = CudaDevice::new(index);
         let tag = DeviceTag::unique("cuda", index);
         let copier = Copier::new(Api::Cuda(index), Target::on_cuda);
-        cuda::with_kernel_cache(index, || {
+        let kernels = cuda::with_kernel_cache(index, || {
             Self::new(device, tag, Lost::default(), "cuda".into(), Instructions::CUDA, tensor_cores, copier)
-        })
+        });
+        // The order and the rounding of a tensor core's f32 additions depend on the architecture.
+        let f16_class = cuda::architecture(index).map(|architecture| format!("cuda-sm{architecture}"));
+        Self { f16_class, ..kernels }
     }
 }
 
@@ -178,6 +185,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
             tag,
             queue,
             class,
+            f16_class: None,
+            attention: AttentionKernel::Portable,
             instructions,
             tensor_cores,
             offered: Variant::default(),
@@ -256,7 +265,8 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
     type Cache = GpuCache;
 
     fn class(&self) -> String {
-        self.class.clone()
+        let f16_class = self.f16_class.as_ref().filter(|_| self.attention == AttentionKernel::TensorCores);
+        f16_class.unwrap_or(&self.class).clone()
     }
 
     fn tag(&self) -> DeviceTag {
@@ -406,7 +416,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
     }
 
     fn cache(&self, shape: CacheShape) -> GpuCache {
-        GpuCache(Contents::Pages(PagedCache::new(&self.queue, shape, false)))
+        GpuCache(Contents::Pages(PagedCache::new(&self.queue, shape, self.attention)))
     }
 
     fn append(
@@ -451,7 +461,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
     }
 
     fn latent_cache(&self, shape: CacheShape) -> GpuCache {
-        GpuCache(Contents::Pages(PagedCache::new(&self.queue, shape, true)))
+        GpuCache(Contents::Pages(PagedCache::latent(&self.queue, shape)))
     }
 
     fn append_latent(

@@ -6,6 +6,7 @@ use burn_cubecl::CubeRuntime;
 use coel_kernels::{
     DeviceExpert, DeviceRows, DeviceVector, Gated,
     internal::{Summing, Variant},
+    kv::KvPrecision,
     low_rank::AdaptedRows,
     routing::{PendingRead, QueueCounts, RoutedOutputs, Router, Routes, Routing, Scoring, Shortlists},
 };
@@ -398,6 +399,10 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
 
     fn set_variant(&mut self, variant: Variant) {
         self.use_variant(variant);
+    }
+
+    fn offer_f16_attention(&mut self, head_dim: usize, precision: KvPrecision) {
+        self.offer_attention(head_dim, precision);
     }
 
     fn plan_scratch(&self, bytes: u64) {

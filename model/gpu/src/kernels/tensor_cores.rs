@@ -1,9 +1,10 @@
-//! Switches the optional instructions. Tensor cores are used only where their results are bit-identical.
+//! Switches the optional instructions. Matmuls use tensor cores only where their results are bit-identical. Attention
+//! uses them only once an engine asks for it, since that changes the kernel class.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use burn_cubecl::CubeRuntime;
-use coel_kernels::{Kernels, internal::Variant};
+use coel_kernels::{Kernels, internal::Variant, kv::KvPrecision};
 use coel_weights::{
     matrix::Matrix,
     packed::Encoding,
@@ -12,6 +13,7 @@ use coel_weights::{
 use cubecl::{CubeElement, features::MmaConfig};
 
 use super::GpuKernels;
+use crate::kv_cache::AttentionKernel;
 
 /// Whether batched matmuls of sliced and ggml block matrices use tensor cores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,11 +30,11 @@ impl<R: CubeRuntime> GpuKernels<R> {
     /// Starts with all instructions that the device has, but without tensor cores that fail their self-test.
     pub(super) fn choose_variant(&mut self) {
         let tensor_cores = self.tensor_cores == TensorCores::Auto && self.has_tensor_cores();
-        self.offered = Variant { tensor_cores, subgroups: self.instructions.shuffles };
+        self.offered = Variant { tensor_cores, subgroups: self.instructions.shuffles, f16_attention: false };
         // The test is repeated without shuffles, so that faulty shuffles are not blamed on the tensor cores.
         let is_exact = tensor_cores
-            && (self.passes_self_test(Variant { tensor_cores, subgroups: true })
-                || self.passes_self_test(Variant { tensor_cores, subgroups: false }));
+            && (self.passes_self_test(self.offered)
+                || self.passes_self_test(Variant { subgroups: false, ..self.offered }));
         if !is_exact {
             self.use_variant(Variant { tensor_cores: false, ..self.offered });
         }
@@ -45,10 +47,26 @@ impl<R: CubeRuntime> GpuKernels<R> {
     }
 
     pub(super) fn used_variant(&self) -> Variant {
-        Variant { tensor_cores: self.tensor_cores != TensorCores::Off, subgroups: self.instructions.shuffles }
+        Variant {
+            tensor_cores: self.tensor_cores != TensorCores::Off,
+            subgroups: self.instructions.shuffles,
+            f16_attention: self.attention == AttentionKernel::TensorCores,
+        }
     }
 
-    pub(super) fn use_variant(&mut self, Variant { tensor_cores, subgroups }: Variant) {
+    /// See [`Routing::offer_f16_attention`](coel_kernels::routing::Routing::offer_f16_attention). Cards with the int8
+    /// instruction also have the f16 one.
+    pub(super) fn offer_attention(&mut self, head_dim: usize, precision: KvPrecision) {
+        let is_possible = self.offered.tensor_cores && self.f16_class.is_some();
+        if is_possible && !self.offered.f16_attention && AttentionKernel::TensorCores.supports(head_dim, precision) {
+            self.offered.f16_attention = true;
+            self.attention = AttentionKernel::TensorCores;
+        }
+    }
+
+    pub(super) fn use_variant(&mut self, Variant { tensor_cores, subgroups, f16_attention }: Variant) {
+        let rounds = f16_attention && self.offered.f16_attention;
+        self.attention = if rounds { AttentionKernel::TensorCores } else { AttentionKernel::Portable };
         self.tensor_cores = match self.tensor_cores {
             TensorCores::Emulated => TensorCores::Emulated,
             _ if tensor_cores && self.offered.tensor_cores => TensorCores::Auto,

@@ -8,10 +8,11 @@ use coel_kernels::{
 };
 use cubecl::{CubeCount, Runtime, prelude::SequenceArg};
 
-use super::{PagedCache, fitting_rows, rows, tile_rows, tiles};
+use super::{AttentionKernel, PagedCache, fitting_rows, rows, tiles};
 use crate::{
     device::{
         attention::{self, ViewLaunch},
+        attention_mma,
         dot::Language,
         quantize,
     },
@@ -94,7 +95,7 @@ pub(crate) fn attend<R: Runtime>(
     let spans = sources[0].spans;
     let CacheShape { heads, kv_heads, head_dim, .. } = main.shape;
     let value_dim = latent.unwrap_or(head_dim);
-    let tile_rows = tile_rows(main.shape);
+    let tile_rows = main.kernel.tile_rows(main.shape, spans);
     let n = rows(spans);
     assert!(q.len() == n * heads * head_dim && value_dim <= head_dim);
     assert!(sinks.is_none_or(|sinks| sinks.values.len() == heads));
@@ -172,34 +173,50 @@ impl Call<'_> {
         let is_listed = chosen.is_some();
         let first_tile = if is_listed { tiles[chunk.start] } else { chunk.start as u32 };
         let tile_count = if is_listed { chunk_rows } else { chunk.len() };
-        let rows_per_tile = if is_listed { 1 } else { tile_rows(shape) };
-        let cubes_per_kv_head = (rows_per_tile * heads / kv_heads).div_ceil(attention::QUERIES);
+        let rows_per_tile = if is_listed { 1 } else { sources[0].cache.kernel.tile_rows(shape, sources[0].spans) };
+        let cubes_per_kv_head = (rows_per_tile * heads / kv_heads).div_ceil(cache.kernel.queries());
+        let count = CubeCount::Static(runs[index] as u32, (kv_heads * cubes_per_kv_head) as u32, tile_count as u32);
         let [keys, values] = &cache.layers[*layer];
         let [table, _] = &*tables[index];
         let [_, device_tiles] = &*tables[0];
+        let tiles_or_chosen = chosen.as_ref().unwrap_or(device_tiles);
+        let kind = PagedCache::kind(cache.shape);
+        // Both kernels take the same arguments.
+        macro_rules! launch_with {
+            ($module:ident::$function:ident::$kernel:ident, $threads:expr, [$($constant:expr),*]) => {
+                launch!(
+                    $module::$function::$kernel,
+                    queue,
+                    count,
+                    $threads,
+                    [
+                        q.arg(),
+                        keys.arg(),
+                        values.arg(),
+                        cache.pages(table),
+                        tiles_or_chosen.arg(),
+                        parts.arg(),
+                        self.view::<R>(index),
+                        first_tile,
+                        all_runs as u32,
+                        heads as u32,
+                        scale
+                    ],
+                    [$($constant),*]
+                )
+            };
+        }
         // SAFETY: the caller has checked that the spans' pages are within their cache, and `parts` is large enough for
         // these rows.
         unsafe {
-            launch!(
-                attention::run::Run,
-                queue,
-                CubeCount::Static(runs[index] as u32, (kv_heads * cubes_per_kv_head) as u32, tile_count as u32),
-                attention::RUN,
-                [
-                    q.arg(),
-                    keys.arg(),
-                    values.arg(),
-                    cache.pages(table),
-                    chosen.as_ref().unwrap_or(device_tiles).arg(),
-                    parts.arg(),
-                    self.view::<R>(index),
-                    first_tile,
-                    all_runs as u32,
-                    heads as u32,
-                    scale
-                ],
-                [is_listed, language, PagedCache::kind(cache.shape), head_dim, value_dim]
-            );
+            match cache.kernel {
+                AttentionKernel::Portable => {
+                    launch_with!(attention::run::Run, attention::RUN, [is_listed, language, kind, head_dim, value_dim]);
+                }
+                AttentionKernel::TensorCores => {
+                    launch_with!(attention_mma::run_mma::RunMma, attention_mma::THREADS, [is_listed, kind, head_dim]);
+                }
+            }
         }
     }
 

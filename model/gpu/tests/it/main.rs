@@ -1,5 +1,6 @@
 //! Tests of the GPU kernels, in one binary.
 
+mod attention;
 mod copies;
 mod device;
 mod groups;

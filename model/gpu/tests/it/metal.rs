@@ -30,7 +30,9 @@ fn declared_kernels() -> BTreeSet<String> {
     let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/device")).unwrap();
     let text: String = files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
     let name = |rest: &str| Some(rest.split_once("fn ")?.1.split_once('(')?.0.to_owned());
-    text.split("#[cube(launch").skip(1).map(|rest| name(rest).unwrap()).chain(["count_submission".into()]).collect()
+    let declared = text.split("#[cube(launch").skip(1).map(|rest| name(rest).unwrap());
+    // Attention on tensor cores is only for CUDA.
+    declared.filter(|name| name != "run_mma").chain(["count_submission".into()]).collect()
 }
 
 /// The kernel's name and its MSL.

@@ -28,6 +28,7 @@ use self::{
     score::{Scores, tolerance},
 };
 use crate::nn::{
+    forward::KvCache,
     sums::{ExpertSums, SumStep},
     trunk::{Trunk, needed_tensors},
 };
@@ -42,9 +43,13 @@ fn has_tensor_cores(kernels: &mut dyn DynKernels) -> bool {
     kernels.routing().is_some_and(|routing| routing.variant().tensor_cores)
 }
 
+fn has_f16_attention(kernels: &mut dyn DynKernels) -> bool {
+    kernels.routing().is_some_and(|routing| routing.variant().f16_attention)
+}
+
 /// The name and the rows of a batch for each matmul kernel. A prefill fills one tile and part of the next.
 fn phases(kernels: &mut dyn DynKernels) -> &'static [(&'static str, usize)] {
-    if has_tensor_cores(kernels) {
+    if has_tensor_cores(kernels) || has_f16_attention(kernels) {
         &[("prefill", 35), ("small batch", 8), ("decode", 1)]
     } else {
         &[("prefill", 11), ("decode", 1)]
@@ -150,6 +155,33 @@ fn indexer(
         case.add(f32::from(found_row != expected_row))?;
     }
     Some(())
+}
+
+/// Checks that rows of f16 attention have the same bits in a prefill and alone. That relies on how tensor cores add
+/// zeros, which NVIDIA does not specify. `pages` of `cache` must hold more than one run of random rows.
+fn batch_invariance(
+    device: &mut dyn DynKernels,
+    cache: &KvCache,
+    layer: usize,
+    pages: &[u32],
+    rng: &mut ChaCha8Rng,
+    scores: &mut Scores,
+) -> Option<()> {
+    // The prefill crosses the end of a run.
+    const PAST: usize = 243;
+    const ROWS: usize = 24;
+    const DECODED: [usize; 4] = [0, 9, 13, 18];
+    let Some((cache, shape, slot)) = cache.last_keys_and_values() else { return Some(()) };
+    let width = shape.heads * shape.head_dim;
+    let q = device.upload(noise(rng, ROWS * width, 4.0), width);
+    let ranges = DECODED.map(|row| (row, 1));
+    let decoded_q = device.select(&q, &ranges);
+    let prefill = device.attention(q, cache, slot, None, &[Span { rows: ROWS, past: PAST, pages }]);
+    let prefill = device.select(&prefill, &ranges);
+    let spans = DECODED.map(|row| Span { rows: 1, past: PAST + row, pages });
+    let decoded = device.attention(decoded_q, cache, slot, None, &spans);
+    let differs = device.download(prefill) != device.download(decoded);
+    scores.case(format!("layer {layer} attention, decode against prefill"), 0.0).add(f32::from(differs))
 }
 
 /// Compares a routed expert.

@@ -3,7 +3,10 @@
 use std::ops::Range;
 
 use coel_common::PAGE_TOKENS;
-use coel_kernels::{DynKernels, kv::KvPrecision};
+use coel_kernels::{
+    DeviceCache, DynKernels,
+    kv::{CacheShape, KvPrecision},
+};
 use coel_weights::config::ModelSpec;
 use half::f16;
 use rand::Rng;
@@ -38,6 +41,14 @@ impl KvCache {
             kernels.import_pages(&mut cache.memory[index], slot, &Vec::from_iter(0..count as u32), &bytes);
         }
         cache
+    }
+
+    /// The cache of the last layer that has keys and values, its shape, and the layer's slot in it.
+    pub(crate) fn last_keys_and_values(&self) -> Option<(&DeviceCache, CacheShape, usize)> {
+        self.plan.slots.iter().flatten().rev().find_map(|&(index, slot)| match self.plan.groups[index] {
+            Group::KeysAndValues(_, shape) => Some((&self.memory[index], shape, slot)),
+            _ => None,
+        })
     }
 
     /// The row width and the values of the first `pages` in each paged cache of the tuned kernels.

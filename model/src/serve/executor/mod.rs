@@ -61,6 +61,8 @@ mod tiles;
 
 pub(crate) struct Executor {
     kernels: Box<dyn DynKernels>,
+    /// The class of the kernels before any trunk was loaded. Experts keep it.
+    first_class: String,
     state: Arc<EngineState>,
     /// Set on a GPU.
     self_check: Option<SelfCheck>,
@@ -131,6 +133,7 @@ impl Executor {
         let cpu = settings.device_expert_bytes.map(|budget| CpuOffload::new(budget, settings.threads));
         let check = |_| SelfCheck::new(state.device, settings.executor, settings.threads, &state.spec);
         Self {
+            first_class: kernels.class(),
             kernels,
             self_check: state.device.gpu().map(check),
             state,
@@ -228,7 +231,7 @@ impl Executor {
             }
             Ok(KvCache::with_plan(&**kernels, state.cache_plan()))
         })?;
-        self.state.set_trunk_identity(&self.kernels.class(), tensors);
+        self.state.set_trunk_identity(&self.kernels.class(), &self.first_class, tensors);
         self.state.predictor.set_shape(Shape::of(&self.state.spec, self.state.layers(), tensors)?);
         self.state.trunk_loaded(trunk.bytes());
         self.trunk = Some((trunk, cache));

@@ -90,6 +90,8 @@ impl Tolerance {
 #[derive(Clone, Debug)]
 pub(crate) struct TrunkIdentity {
     pub(super) kernels: String,
+    /// The kernels of the engine's experts. Their name does not depend on how attention is computed.
+    pub(super) expert_kernels: String,
     pub(super) precision: Precision,
     /// The size of each layer's tensors, which distinguishes two quantizations with the same precision label. The
     /// embedding table is included in layer 0.
@@ -97,7 +99,7 @@ pub(crate) struct TrunkIdentity {
 }
 
 impl TrunkIdentity {
-    pub(crate) fn new(class: &str, trunk: &Tensors) -> Self {
+    pub(crate) fn new(class: &str, expert_class: &str, trunk: &Tensors) -> Self {
         let layer_of = |name: &str| -> Option<usize> {
             if name == EMBED {
                 return Some(0);
@@ -110,7 +112,12 @@ impl TrunkIdentity {
         for (layer, view) in trunk.iter().filter_map(|(name, view)| Some((layer_of(name)?, view))) {
             *bytes.entry(layer).or_default() += view.data_bytes();
         }
-        Self { kernels: kernels_name(class), precision: trunk.precision(), bytes }
+        Self {
+            kernels: kernels_name(class),
+            expert_kernels: kernels_name(expert_class),
+            precision: trunk.precision(),
+            bytes,
+        }
     }
 }
 
@@ -132,7 +139,7 @@ impl Sources {
         remote.rounding.is_none()
             && expert.precision == precision
             && expert.unnamed_hosts.is_empty()
-            && expert.kernels.iter().all(|name| **name == *trunk.kernels)
+            && expert.kernels.iter().all(|name| **name == *trunk.expert_kernels)
     }
 }
 
@@ -198,8 +205,8 @@ impl Plan<'_> {
 
         // The inputs of the hashes. Stored pages depend on their order and encoding.
         let mut identity_words = vec![u64::from(precisions), trunk_bytes];
-        let mut kernel_names = BTreeSet::from([trunk.kernels.as_bytes()]);
-        // The index and kernel digest of each expert that may run on kernels other than the trunk's.
+        let mut kernel_names = BTreeSet::from([trunk.expert_kernels.as_bytes()]);
+        // The index and kernel digest of each expert that may run on kernels other than the engine's.
         let mut other_kernels = Vec::<u8>::new();
 
         let count = if self.spec.is_sparse(layer) { self.spec.num_experts() } else { 0 };
@@ -212,7 +219,7 @@ impl Plan<'_> {
             let precision_bit = u64::from(precision.map_or(0, expert_bit));
             identity_words.extend([precision_bit, bytes, is_rounded.into(), unnamed_hosts.len() as u64]);
             identity_words.extend(unnamed_hosts);
-            if kernels.iter().any(|name| **name != *trunk.kernels) {
+            if kernels.iter().any(|name| **name != *trunk.expert_kernels) {
                 let names: Vec<&[u8]> = kernels.iter().map(|name| name.as_bytes()).collect();
                 kernel_names.extend(names.iter().copied());
                 other_kernels.extend(id.index.to_le_bytes());

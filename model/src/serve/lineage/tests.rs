@@ -32,7 +32,12 @@ impl Setting {
         Self {
             spec: folder.spec().clone(),
             settings: EngineSettings::default(),
-            trunk: TrunkIdentity { kernels: kernels_name("cpu"), precision: Exact, bytes: BTreeMap::new() },
+            trunk: TrunkIdentity {
+                kernels: kernels_name("cpu"),
+                expert_kernels: kernels_name("cpu"),
+                precision: Exact,
+                bytes: BTreeMap::new(),
+            },
             coarse,
             bias: None,
             tolerance: Tolerance {
@@ -116,6 +121,19 @@ fn hosts_of_one_class_do_not_matter_even_when_frozen() {
     let frozen = Setting::new(8).with(|it| it.tolerance.is_strict = true);
     assert!(frozen.with(|it| it.call("cpu-neon", Q4)).reuses(&frozen));
     assert!(!frozen.with(|it| it.call("cpu", Q8)).reuses(&frozen));
+}
+
+#[test]
+fn f16_attention_has_its_own_pages_but_shares_expert_hosts() {
+    let on_cuda = |class: &str| {
+        Setting::new(8).with(|it| {
+            it.trunk.kernels = kernels_name(class);
+            it.trunk.expert_kernels = kernels_name("cuda");
+        })
+    };
+    let ampere = on_cuda("cuda-sm86");
+    assert!(!ampere.reuses(&on_cuda("cuda")) && !ampere.reuses(&on_cuda("cuda-sm90")));
+    assert!(ampere.with(|it| it.call("cuda", Q4)).reuses(&ampere));
 }
 
 #[test]

@@ -89,7 +89,7 @@ impl Checks {
     pub(super) fn lines(&self) -> Vec<String> {
         let models = self.self_check.chunk_by(|a, b| (&a.device, &a.model) == (&b.device, &b.model));
         let models = models.filter_map(|all| {
-            let share = |it: &Checked| it.comparison.error / it.comparison.tolerance;
+            let share = |it: &Checked| it.comparison.error / it.comparison.tolerance.max(f32::MIN_POSITIVE);
             let passed = Vec::from_iter(all.iter().filter(|it| it.comparison.passed()));
             let Checked { device, model, comparison } = passed.iter().max_by(|a, b| share(a).total_cmp(&share(b)))?;
             let Comparison { case, error, tolerance } = comparison;

@@ -15,7 +15,7 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
 use super::{
-    Both, has_tensor_cores, indexer, noise, phases, random_matrix,
+    Both, batch_invariance, has_f16_attention, has_tensor_cores, indexer, noise, phases, random_matrix,
     score::{Case, Scores, tolerance},
 };
 use crate::nn::{
@@ -191,6 +191,9 @@ impl LayerTrial<'_> {
         for ((width, found), (_, expected)) in device_rows.into_iter().zip(cpu_rows) {
             case.compare(expected.len() / width, &[found, expected], None)?;
         }
+        if has_f16_attention(device) {
+            batch_invariance(device, &on_device, layer, &Vec::from_iter(CONTEXT_PAGES), rng, scores)?;
+        }
         indexer([device, cpu], spec, layer, kv, rng, scores)
     }
 
@@ -247,7 +250,8 @@ impl LayerTrial<'_> {
             _ => "input",
         };
         let chooses = self.spec.layers()[layers].iter().any(|layer| layer.indexer().is_some());
-        self.advance(block, self.tolerance, chooses, streams)
+        let rounds = block == "attention" && has_f16_attention(self.sides[DEVICE].pass.kernels);
+        self.advance(block, self.tolerance.max(tolerance(rounds)), chooses, streams)
     }
 
     fn feed_forward(&mut self) -> Option<()> {

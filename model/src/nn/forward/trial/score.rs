@@ -15,8 +15,8 @@ const ROUNDING_MAX: f32 = 0.2;
 /// The error of a missing or non-finite value. JSON has no infinity.
 const INVALID: f32 = f32::MAX;
 
-/// The relative error that a block may have. It is larger if the block `rounds` its activations to 8 bits, because a
-/// difference in the last bit can then grow to a whole step.
+/// The relative error that a block may have. It is larger if the block `rounds` its activations. With 8 bits, a
+/// difference in the last bit can grow to a whole step. With f16 queries, the error grows with the scores.
 pub(super) fn tolerance(rounds: bool) -> f32 {
     if rounds { 2e-2 } else { 2e-3 }
 }
@@ -51,6 +51,7 @@ impl Comparison {
         let Self { case, error, tolerance } = self;
         (!self.passed()).then(|| match *error {
             INVALID => format!("{case} gives invalid values where the CPU does not"),
+            _ if *tolerance == 0.0 => format!("{case} is not bit-identical"),
             _ => format!("{case} differs from the CPU by {error:.1e} (the tolerance is {tolerance:.0e})"),
         })
     }

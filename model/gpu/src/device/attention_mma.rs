@@ -1,0 +1,329 @@
+//! The runs of [`attention`](super::attention) on f16 tensor cores, for CUDA on `sm_80` and newer.
+//!
+//! Queries and softmax weights are rounded to f16, and products are added in f32. A warp has sixteen queries, and
+//! walks through its run in *steps* of [`STEP`] entries with an online softmax. Steps start at fixed positions, and an
+//! entry that a query does not see gets the weight zero. A row therefore has the same bits in any batch.
+//! Only a NaN among the values breaks this: it also reaches those rows of its own tile that do not see it.
+//!
+//! Thread `4 g + t` of a warp works on queries `g` and `g + 8`, its two *halves*. Of every eight columns of a product,
+//! it holds `2 t` and `2 t + 1`, first for one half and then for the other. Two such blocks of scores, packed in this
+//! order, are the left factor of the next product.
+
+use cubecl::prelude::*;
+
+use super::{
+    attention::{F16, Pages, RUN, View, assign, entry_place, query_at},
+    attention_ptx::{exp2, finish_copies, load_matrices, multiply_add, pack, start_copy},
+};
+
+/// The supported head sizes. A larger head would not fit the registers.
+pub const DIMS: [usize; 3] = [64, 128, 256];
+const WARP: usize = 32;
+const WARPS: usize = 4;
+/// Threads per cube.
+pub const THREADS: usize = WARPS * WARP;
+/// The rows and columns of the instruction's left factor.
+const SIDE: usize = 16;
+/// Queries per cube.
+pub const QUERIES: usize = WARPS * SIDE;
+/// Keys and values in shared memory at a time.
+const STEP: usize = 32;
+/// The score of an entry that a query does not see, and the initial maximum. Their difference gives the weight zero.
+const UNSEEN: f32 = -3.0e38;
+const NO_MAXIMUM: f32 = -1.0e38;
+/// Two f16 ones.
+const ONES: u32 = 0x3C00_3C00;
+/// The largest Q8 scale whose levels fit an f16. Larger values saturate, as they do in an F16 cache.
+const Q8_SCALE_MAX: f32 = 515.0;
+
+/// A table in shared memory has these fields of each [`Query`](super::attention::Query), which saves registers.
+const HEAD: usize = 0;
+const FROM: usize = 1;
+const UNTIL: usize = 2;
+const PART: usize = 3;
+const FIELDS: usize = 4;
+
+/// The words between two rows in shared memory. The padding avoids bank conflicts.
+const fn row_words(dim: usize) -> usize {
+    dim / 2 + 4
+}
+
+/// `count` zeros.
+#[cube]
+fn zeros<T: Numeric>(#[comptime] count: usize) -> Array<T> {
+    let mut values = Array::<T>::new(count);
+    #[unroll]
+    for index in 0..count {
+        values[index] = T::from_int(0);
+    }
+    values
+}
+
+/// Starts to bring the cache rows of step `first` to word `to` of `held`, as f16. The offsets of the run's rows are at
+/// the start of `held`.
+#[cube]
+fn fetch(
+    cache: &Array<u32>,
+    first: usize,
+    held: &mut SharedMemory<u32>,
+    to: usize,
+    #[comptime] kind: u32,
+    #[comptime] dim: usize,
+) {
+    let thread = UNIT_POS as usize;
+    if comptime!(kind == F16) {
+        // Eight threads copy a line of 128 bytes together.
+        let word = thread % 8usize * 4usize;
+        #[unroll]
+        for turn in 0..STEP * 8 / THREADS {
+            let row = thread / 8usize + comptime!(turn * THREADS / 8);
+            let from = held[first + row] as usize + word;
+            let row_at = to + row * comptime!(row_words(dim)) + word;
+            #[unroll]
+            for line in 0..comptime!(dim / 64) {
+                start_copy(cache, from, held, row_at, comptime!(32 * line));
+            }
+        }
+    } else {
+        let row_threads = comptime!(THREADS / STEP);
+        let row = thread / row_threads;
+        let from = held[first + row] as usize;
+        let stored_scale = f32::reinterpret(cache[from]);
+        let scale = select(stored_scale > Q8_SCALE_MAX, Q8_SCALE_MAX, stored_scale);
+        for turn in 0..comptime!(dim / 4 / row_threads) {
+            let word = turn * row_threads + thread % row_threads;
+            let levels = cache[from + 1usize + word];
+            #[unroll]
+            for pair in 0..2usize {
+                let low = i32::reinterpret(levels << comptime!(24 - 16 * pair as u32)) >> 24i32;
+                let high = i32::reinterpret(levels << comptime!(16 - 16 * pair as u32)) >> 24i32;
+                let at = to + row * comptime!(row_words(dim)) + 2usize * word + pair;
+                held[at] = pack(f32::cast_from(low) * scale, f32::cast_from(high) * scale);
+            }
+        }
+    }
+}
+
+/// The scores of a warp's `queries` with the step's keys, which are at word `at` of `held`.
+#[cube]
+fn score(queries: &Array<u32>, held: &SharedMemory<u32>, at: usize, #[comptime] dim: usize) -> Array<f32> {
+    let lane = UNIT_POS as usize % WARP;
+    let own_row =
+        at + (lane / 16usize * 8usize + lane % 8usize) * comptime!(row_words(dim)) + lane / 8usize % 2usize * 4usize;
+    let mut scores = zeros::<f32>(STEP / 2);
+    let mut keys = zeros::<u32>(4usize);
+    #[unroll]
+    for columns in 0..comptime!(dim / SIDE) {
+        #[unroll]
+        for entries in 0..STEP / SIDE {
+            load_matrices(held, own_row + comptime!(entries * SIDE * row_words(dim) + 8 * columns), &mut keys, false);
+            multiply_add(queries, &keys, &mut scores, comptime!(4 * columns), 0usize, comptime!(8 * entries));
+            multiply_add(queries, &keys, &mut scores, comptime!(4 * columns), 2usize, comptime!(8 * entries + 4));
+        }
+    }
+    scores
+}
+
+/// A field of this thread's query in `half`.
+#[cube]
+fn field(table: &SharedMemory<u32>, #[comptime] half: usize, #[comptime] index: usize) -> usize {
+    let query = UNIT_POS as usize / WARP * SIDE + UNIT_POS as usize % WARP / 4usize;
+    table[query * FIELDS + comptime!(8 * half * FIELDS + index)] as usize
+}
+
+/// Hides those `scores` of step `first` that the query in `half` does not see.
+#[cube]
+fn mask(scores: &mut Array<f32>, table: &SharedMemory<u32>, first: usize, #[comptime] half: usize) {
+    let from = field(table, half, FROM);
+    let until = field(table, half, UNTIL);
+    if first < from || first + STEP > until {
+        #[unroll]
+        for index in 0..STEP / 4 {
+            let entry = first + UNIT_POS as usize % 4usize * 2usize + comptime!(index / 2 * 8 + index % 2);
+            let at = comptime!(index / 2 * 4 + 2 * half + index % 2);
+            scores[at] = select(entry >= from && entry < until, scores[at], UNSEEN);
+        }
+    }
+}
+
+/// Advances the online softmax of one `half`: raises its maximum, rescales its `sums`, and turns its `scores` into
+/// `weights`.
+#[cube]
+fn weigh(
+    scores: &Array<f32>,
+    maxima: &mut Array<f32>,
+    sums: &mut Array<f32>,
+    weights: &mut Array<u32>,
+    #[comptime] half: usize,
+    #[comptime] dim: usize,
+) {
+    let mut highest = maxima[half];
+    #[unroll]
+    for index in 0..STEP / 4 {
+        highest = max(highest, scores[comptime!(index / 2 * 4 + 2 * half + index % 2)]);
+    }
+    highest = max(highest, plane_shuffle_xor(highest, 1u32));
+    highest = max(highest, plane_shuffle_xor(highest, 2u32));
+    let correction = exp2(maxima[half] - highest);
+    maxima[half] = highest;
+    #[unroll]
+    for index in 0..comptime!(dim / 4 + 2) {
+        sums[comptime!(index / 2 * 4 + 2 * half + index % 2)] *= correction;
+    }
+    #[unroll]
+    for block in 0..STEP / 8 {
+        let at = comptime!(4 * block + 2 * half);
+        weights[comptime!(2 * block + half)] =
+            pack(exp2(scores[at] - highest), exp2(scores[comptime!(at + 1)] - highest));
+    }
+}
+
+/// Adds the step's weighted values, which are at word `at` of `held`, to `sums`. A further block of columns is all
+/// ones, and so sums the weights as they were rounded.
+#[cube]
+fn add_values(
+    weights: &Array<u32>,
+    held: &SharedMemory<u32>,
+    at: usize,
+    sums: &mut Array<f32>,
+    #[comptime] dim: usize,
+) {
+    let lane = UNIT_POS as usize % WARP;
+    let own_row = at + lane % 16usize * comptime!(row_words(dim)) + lane / 16usize * 4usize;
+    let mut values = zeros::<u32>(4usize);
+    #[unroll]
+    for entries in 0..STEP / SIDE {
+        #[unroll]
+        for columns in 0..comptime!(dim / SIDE) {
+            load_matrices(held, own_row + comptime!(entries * SIDE * row_words(dim) + 8 * columns), &mut values, true);
+            multiply_add(weights, &values, sums, comptime!(4 * entries), 0usize, comptime!(8 * columns));
+            multiply_add(weights, &values, sums, comptime!(4 * entries), 2usize, comptime!(8 * columns + 4));
+        }
+        values[0usize] = ONES;
+        values[1usize] = ONES;
+        multiply_add(weights, &values, sums, comptime!(4 * entries), 0usize, comptime!(dim / 2));
+    }
+}
+
+/// Loads this thread's part of its warp's queries, scaled so that the softmax takes powers of two.
+#[cube]
+fn load_queries(q: &Array<f32>, table: &SharedMemory<u32>, scale: f32, #[comptime] dim: usize) -> Array<u32> {
+    let factor = scale * 1.442_695f32;
+    let mut queries = Array::<u32>::new(comptime!(dim / 4));
+    #[unroll]
+    for half in 0..2usize {
+        let own_column = field(table, half, HEAD) * dim + UNIT_POS as usize % 4usize * 2usize;
+        #[unroll]
+        for block in 0..comptime!(dim / 8) {
+            let at = own_column + comptime!(8 * block);
+            queries[comptime!(2 * block + half)] = pack(q[at] * factor, q[at + 1usize] * factor);
+        }
+    }
+    queries
+}
+
+/// Writes the partial result of the query in `half`, if it sees any of the run.
+#[cube]
+fn store_part(
+    maxima: &Array<f32>,
+    sums: &Array<f32>,
+    table: &SharedMemory<u32>,
+    parts: &mut Array<f32>,
+    #[comptime] half: usize,
+    #[comptime] dim: usize,
+) {
+    if field(table, half, FROM) < field(table, half, UNTIL) {
+        let part = field(table, half, PART) * comptime!(dim + 2);
+        let own_column = part + UNIT_POS as usize % 4usize * 2usize;
+        #[unroll]
+        for index in 0..comptime!(dim / 4) {
+            let sum = sums[comptime!(index / 2 * 4 + 2 * half + index % 2)];
+            parts[own_column + comptime!(index / 2 * 8 + index % 2)] = sum;
+        }
+        if own_column == part {
+            parts[part + dim] = maxima[half] * 0.693_147_2f32;
+            parts[part + comptime!(dim + 1)] = sums[comptime!(dim / 2 + 2 * half)];
+        }
+    }
+}
+
+/// Like [`run`](super::attention::run), with [`QUERIES`] queries in a cube, for an F16 or Q8 cache that has values.
+#[cube(launch_unchecked)]
+pub fn run_mma(
+    q: &Array<f32>,
+    keys: &Array<u32>,
+    values: &Array<u32>,
+    pages: &Pages,
+    tiles: &Array<u32>,
+    parts: &mut Array<f32>,
+    view: &View,
+    first_tile: u32,
+    runs: u32,
+    heads: u32,
+    scale: f32,
+    #[comptime] listed: bool,
+    #[comptime] kind: u32,
+    #[comptime] dim: usize,
+) {
+    let work = assign(pages, tiles, view, first_tile, heads, listed, QUERIES);
+    if work.count > 0usize && work.start < work.end {
+        // The offsets of the run's rows, then a step's keys, then its values.
+        let keys_at = comptime!(RUN);
+        let values_at = comptime!(keys_at + STEP * row_words(dim));
+        let mut held = SharedMemory::<u32>::new_aligned(comptime!(values_at + STEP * row_words(dim)), 16usize);
+        let mut table = SharedMemory::<u32>::new_aligned(QUERIES * FIELDS, 16usize);
+        let thread = UNIT_POS as usize;
+        if thread < QUERIES {
+            let query = query_at(&work, pages, view, runs, thread);
+            table[thread * FIELDS + HEAD] = query.head as u32;
+            table[thread * FIELDS + FROM] = query.from as u32;
+            table[thread * FIELDS + UNTIL] = query.until as u32;
+            table[thread * FIELDS + PART] = query.part as u32;
+        }
+        // Outside `start..end`, a page may be missing or hold anything, so the nearest row takes its place.
+        for turn in 0..RUN / THREADS {
+            let entry = turn * THREADS + thread;
+            held[entry] =
+                entry_place(&work, pages, tiles, view, min(max(entry, work.start), work.end - 1usize), listed);
+        }
+        sync_cube();
+        let mut first = work.start / STEP * STEP;
+        fetch(keys, first, &mut held, keys_at, kind, dim);
+        let queries = load_queries(q, &table, scale, dim);
+        let mut maxima = Array::<f32>::new(2usize);
+        maxima[0usize] = NO_MAXIMUM;
+        maxima[1usize] = NO_MAXIMUM;
+
+        // Values arrive while the keys are scored, and the next keys while the values are added.
+        let has_queries = thread / WARP * SIDE < work.count;
+        let mut sums = zeros::<f32>(comptime!(dim / 2 + 4));
+        while first < work.end {
+            let mut weights = zeros::<u32>(STEP / 4);
+            finish_copies();
+            sync_cube();
+            fetch(values, first, &mut held, values_at, kind, dim);
+            if has_queries {
+                let mut scores = score(&queries, &held, keys_at, dim);
+                #[unroll]
+                for half in 0..2usize {
+                    mask(&mut scores, &table, first, half);
+                    weigh(&scores, &mut maxima, &mut sums, &mut weights, half, dim);
+                }
+            }
+            finish_copies();
+            sync_cube();
+            first += STEP;
+            if first < work.end {
+                fetch(keys, first, &mut held, keys_at, kind, dim);
+            }
+            if has_queries {
+                add_values(&weights, &held, values_at, &mut sums, dim);
+            }
+        }
+
+        #[unroll]
+        for half in 0..2usize {
+            store_part(&maxima, &sums, &table, parts, half, dim);
+        }
+    }
+}
