@@ -16,8 +16,10 @@ const BLOCKS_MAX: u32 = 16;
 /// The registers that a thread of `kernel` may use.
 fn budget(kernel: &str) -> u32 {
     match kernel {
+        // With 80, NVRTC 13.5 spills.
+        "exact" => 96,
         // These wait for memory, so they need resident threads. Attention (`run`) also spills if it is allowed 128.
-        "sliced" | "mma" | "exact" | "run" => 80,
+        "sliced" | "mma" | "run" => 80,
         // It keeps its queries and their sums in registers. Only heads of 256 values take them all.
         "run_mma" => 255,
         _ => 128,
