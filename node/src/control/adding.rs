@@ -7,6 +7,7 @@ use serde_json::Value;
 
 use super::Conversation;
 use super::commands::run_with_progress;
+use super::heap::on_heap;
 use super::request::{Import, Pull};
 use crate::catalog::progress::Report;
 use crate::import::pull::pull_until;
@@ -16,7 +17,7 @@ use crate::import::{AddOptions, ImportFailure, Importer, Until, import_until};
 pub(super) async fn import(client: &mut Conversation, importer: &Importer, import: Import) -> anyhow::Result<Value> {
     let Import { dir, name, rungs, until } = import;
     run_with_progress(client, Waits::none(), |reporter| {
-        import_until(importer, &dir, &rungs, name, until, reporter).map_err(anyhow::Error::from)
+        import_until(importer, &dir, &rungs, name, until, reporter).map_err(anyhow::Error::from).boxed()
     })
     .await
 }
@@ -24,7 +25,9 @@ pub(super) async fn import(client: &mut Conversation, importer: &Importer, impor
 pub(super) async fn pull(client: &mut Conversation, importer: &Importer, pull: Pull) -> anyhow::Result<Value> {
     let Pull { location, name, until, may_page, .. } = pull;
     run_with_progress(client, importer.cloud.waits(), |reporter| {
-        pull_until(importer, &location, name, AddOptions { until, may_page }, reporter).map_err(anyhow::Error::from)
+        pull_until(importer, &location, name, AddOptions { until, may_page }, reporter)
+            .map_err(anyhow::Error::from)
+            .boxed()
     })
     .await
 }
@@ -50,7 +53,7 @@ pub(super) async fn restore(
     name: Option<String>,
 ) -> anyhow::Result<ModelInfo> {
     let mut notes = Vec::new();
-    let restored = restore_with_notes(importer, name, &mut notes).await;
+    let restored = on_heap(|| restore_with_notes(importer, name, &mut notes)).await;
     for note in notes {
         client.report(Report::Note(note)).await;
     }

@@ -89,7 +89,7 @@ pub(crate) async fn converse_with(
         () = conversation.closed() => return,
     }
     let outcome = match target.check(precondition).await {
-        Ok(()) => target.run(&mut conversation, request).await,
+        Ok(()) => super::heap::on_heap(|| target.run(&mut conversation, request)).await,
         Err(why) => Err(why),
     };
     match outcome {

@@ -18,6 +18,7 @@ pub(crate) mod description;
 pub(crate) mod dispatch;
 mod error;
 pub(crate) mod handover;
+mod heap;
 pub(crate) mod history;
 mod invites;
 pub(crate) mod keys;
