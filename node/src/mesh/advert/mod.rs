@@ -26,6 +26,7 @@ use serde::{Deserialize, Serialize};
 
 use self::api_address::ApiAddress;
 pub use self::compat::{Facts, about, allowance_of, offer_of, trunk_accepts_of};
+use super::admission::formats;
 use super::admission::handshake::ADDRESSES_MAX;
 use super::membership::members::parse_addresses;
 use crate::budget::{Offer, StageOffer};
@@ -96,6 +97,32 @@ pub(crate) struct Advert {
 }
 
 impl Advert {
+    /// The advert without the fields that come from the log.
+    fn of(own: &OwnOffer, models: ModelAdverts) -> Self {
+        let mut offer = Offer::clone(&own.get());
+        // Remove the holdings of models that have their own section. Any that remain belong to an import whose model is
+        // about to be registered.
+        offer.holds.take_if(|holds| models.each.contains_key(&holds.model()));
+        offer.complete_models.retain(|id| !models.each.contains_key(id));
+        let clears = own.cache_clears();
+        Self {
+            offer,
+            speaks: Some(formats::spoken()),
+            about: own.about(),
+            allowance: Some(*own.allowance().borrow()).filter(|allowance| *allowance != Allowance::default()),
+            trunk_accepts: own.trunk_accepts(),
+            stage_offer: own.base().stage_offer().as_deref().cloned(),
+            stage_loads: own.base().stage_loads(),
+            api: own.api(),
+            cache_clear: Some(clears.all).filter(|number| *number > 0),
+            model_clears: clears.models,
+            budget: Some(own.budget()),
+            work: work::shown(own.work().steps()),
+            models,
+            ..Self::default()
+        }
+    }
+
     fn cache_clears(&self) -> Clears {
         Clears { all: self.cache_clear.unwrap_or(0), models: self.model_clears.clone() }
     }

@@ -14,13 +14,10 @@ use tokio::sync::watch::error::RecvError;
 use tokio::time::sleep_until;
 use tracing::warn;
 
-use super::ModelOffer;
 use super::activity::Activity;
 use super::models::ModelAdverts;
-use super::{Advert, OwnOffer, encode, work};
-use crate::budget::Offer;
+use super::{Advert, ModelOffer, OwnOffer, encode, work};
 use crate::catalog::work::Tasks;
-use crate::mesh::admission::formats;
 use crate::mesh::membership::members::own_addresses;
 use crate::placement::Allowance;
 
@@ -159,32 +156,6 @@ fn encode_within_limit(facts: &mut Advert) -> Bytes {
     }
 }
 
-/// The advert without the fields that come from the log.
-fn facts(own: &OwnOffer, models: ModelAdverts) -> Advert {
-    let mut offer = Offer::clone(&own.get());
-    // Remove the holdings of models that have their own section. Any that remain belong to an import whose model is
-    // about to be registered.
-    offer.holds.take_if(|holds| models.each.contains_key(&holds.model()));
-    offer.complete_models.retain(|id| !models.each.contains_key(id));
-    let clears = own.cache_clears();
-    Advert {
-        offer,
-        speaks: Some(formats::spoken()),
-        about: own.about(),
-        allowance: Some(*own.allowance().borrow()).filter(|allowance| *allowance != Allowance::default()),
-        trunk_accepts: own.trunk_accepts(),
-        stage_offer: own.base().stage_offer().as_deref().cloned(),
-        stage_loads: own.base().stage_loads(),
-        api: own.api(),
-        cache_clear: Some(clears.all).filter(|number| *number > 0),
-        model_clears: clears.models,
-        budget: Some(own.budget()),
-        work: work::shown(own.work().steps()),
-        models,
-        ..Advert::default()
-    }
-}
-
 /// Publishes this node's offers, its demand for each model and its log progress whenever they change.
 pub async fn publish(gossip: Handle, own: OwnOffer, log: Log, announced: Vec<Multiaddr>) {
     let mut publisher = Publisher::new(&gossip, own, log, announced);
@@ -268,7 +239,7 @@ impl<'a> Publisher<'a> {
             log: Some((log.mesh_id(), log.node_id(), log.progress())),
             has_lost_log: self.standing.borrow_and_update().is_lost(),
             addresses: unlogged(log, own_addresses(self.gossip, &self.announced)),
-            ..facts(&self.own, self.said.adverts.clone())
+            ..Advert::of(&self.own, self.said.adverts.clone())
         };
         // A voter's adverts are always urgent, because peers detect its rollback by comparing with the progress that it
         // last advertised.
@@ -340,7 +311,7 @@ mod tests {
         own.for_model(models[0]).set_disk_state(0, listed.clone());
         own.set_inventory(models[0], false, listed.clone());
         said.update(&own, &models);
-        let encoded = encode_within_limit(&mut facts(&own, said.adverts));
+        let encoded = encode_within_limit(&mut Advert::of(&own, said.adverts));
         assert_eq!(
             cbor::from_slice::<Advert>(&encoded, FACTS_BYTES_MAX).unwrap().models.each[&models[0]].offer.holds,
             listed
@@ -356,7 +327,7 @@ mod tests {
         }
         own.for_model(models[0]).set_basis(1, Some(10));
         said.update(&own, &models);
-        let encoded = encode_within_limit(&mut facts(&own, said.adverts));
+        let encoded = encode_within_limit(&mut Advert::of(&own, said.adverts));
         let read = cbor::from_slice::<Advert>(&encoded, FACTS_BYTES_MAX).unwrap().models.each;
         let listed: Vec<_> = read.values().map(|advert| advert.offer.holds.is_some()).collect();
         assert!(listed[0] && !listed[7] && listed.iter().filter(|listed| **listed).count() >= 5, "{listed:?}");
@@ -406,7 +377,7 @@ mod tests {
         moving.set_progress(2, 1, None);
         own.set_cache_clears(Clears::of_model(models[0], 7));
         said.update(&own, &models);
-        let read = cbor::from_slice::<Advert>(&encode(&facts(&own, said.adverts)), FACTS_BYTES_MAX).unwrap();
+        let read = cbor::from_slice::<Advert>(&encode(&Advert::of(&own, said.adverts)), FACTS_BYTES_MAX).unwrap();
         assert_eq!(read.cache_clears(), Clears::of_model(models[0], 7));
         assert_eq!(Vec::from_iter(read.models.each.values().map(|it| it.progress.is_changing_device)), [true, false]);
     }
