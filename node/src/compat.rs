@@ -3,6 +3,7 @@
 #![allow(deprecated)]
 
 pub(crate) mod caller;
+pub(crate) mod commands;
 pub(crate) mod generator;
 pub(crate) mod hosting;
 pub(crate) mod in_config;
@@ -15,6 +16,7 @@ pub(crate) mod readiness;
 pub(crate) mod reports;
 pub(crate) mod requests;
 mod served;
+pub(crate) mod stats;
 pub(crate) mod status;
 pub(crate) mod tasks;
 pub(crate) mod views;

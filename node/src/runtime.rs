@@ -535,9 +535,8 @@ async fn supervise(node: &Node, running: &mut Running, control: &mut Listener, s
             () = signals.received() => lifecycle.stop(),
             conversation = control.next() => {
                 let handles = running.commands.clone();
-                let models = Some(running.deployments.clone());
                 let training = Some(running.training.clone());
-                spawn_for_clients(dispatch::converse_with(conversation, handles, models, training));
+                spawn_for_clients(dispatch::converse_with(conversation, handles, training));
             }
             Some(why) = running.tasks.next_end() => lifecycle.fail(why),
         }

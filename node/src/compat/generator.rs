@@ -200,7 +200,7 @@ impl Service for Generator {
         metrics.note_engine(meter::activity(&engines));
         metrics.note_offload(&meter::offload(&engines));
         metrics.sessions_waiting.set(self.requests().waiting() as i64);
-        update_placement(view, metrics);
+        update_placement(view, view.served().snapshot().registered_id(), metrics);
         update_loaded(&[loaded], metrics);
         metrics.text()
     }

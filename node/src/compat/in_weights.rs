@@ -9,11 +9,11 @@ use coel_model::weights::parts::PartKind;
 use coel_store::internal::views;
 use coel_store::{Blobs, ExpertId, Manifest, ModelId, NodeId, Placement, Precision, Slices, State};
 
+use super::commands::CommandHandles;
 use super::views::{convert, member_named};
 use crate::catalog::inventory::copies::Copies;
 use crate::catalog::inventory::parts::Selection;
 use crate::catalog::inventory::parts::{Assigned, PartName};
-use crate::control::commands::CommandHandles;
 use crate::control::weights::running::Running;
 use crate::control::weights::stock::NO_MODEL;
 use crate::control::weights::stocks::{Stocks, Wanted};
@@ -42,7 +42,7 @@ pub struct Stock {
 impl Stock {
     fn view(stock: stock::Stock) -> Self {
         let stock::Stock { data, blobs, model, manifest, state, node, running } = stock;
-        Self { data, blobs, model, manifest, state: views(&state).state, node, running }
+        Self { data, blobs, model, manifest, state: views(&state.only(Some(model))).state, node, running }
     }
 
     fn convert(&self) -> stock::Stock {
@@ -55,7 +55,8 @@ impl Stock {
     /// # Errors
     /// A message if the mesh has no model, or this node cannot obtain its metadata.
     pub async fn of(node: &CommandHandles) -> Result<Self, String> {
-        stock::Stock::of(node).await.map(Self::view).map_err(|error| error.to_string())
+        let model = node.served().ok_or(NO_MODEL)?;
+        stock::Stock::of(&node.current(), &model).await.map(Self::view).map_err(|error| error.to_string())
     }
 
     /// Opens the default model's weights in the data folder of a stopped node. The caller must hold the folder's lock.

@@ -27,7 +27,7 @@ pub struct OwnMeasurements {
 }
 
 impl OwnMeasurements {
-    fn of(&self, view: ModelView) -> ModelMeasurements {
+    pub(super) fn of(&self, view: ModelView) -> ModelMeasurements {
         let Self { traffic, wire, ways, speed, .. } = self.clone();
         ModelMeasurements { view, traffic, wire, ways, speed }
     }

@@ -1,19 +1,29 @@
-//! The released types of the status document. They read its JSON, and gain no fields.
+//! The released types of the status document, which read its JSON and gain no fields, and the released [`StatusView`].
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
 
 use coel_api::service::{ModelInfo, Readiness};
 use coel_model::serve::ledger::Ledger;
-use coel_store::{Bounds, NodeId, Precision, Preference};
+use coel_store::{Blobs, Bounds, NodeId, Precision, Preference};
+use coel_transfer::fetch::Fetcher;
 use serde::{Deserialize, Serialize};
 
+use super::readiness::ReadinessView;
+use crate::base::metrics::Metrics;
 use crate::base::system::Allowance;
+use crate::budget::Limits;
 use crate::catalog::imports::ImportProgress;
+use crate::catalog::registry::ModelRegistry;
+use crate::deployment::hosting::Loaded;
+use crate::deployment::readiness::ModelReadiness;
+use crate::mesh::MeshView;
 use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::status::{
     AdapterStatus, Ages, Counts, DeploymentStatus, DeviceStatus, Extended, GossipStatus, GpuFallback, LadderStatus,
-    MemberStatus, MemoryStatus, ModelSummary, OwnFigures, PlacementDetails, RemovalStatus, ReplicaStatus, SingleCopy,
-    StatusDocument, StatusView, WireStatus,
+    MemberStatus, MemoryStatus, ModelSummary, OwnFigures, PlacementDetails, RemovalStatus, ReplicaStatus, Selected,
+    SingleCopy, StatusDocument, StatusSource, WireStatus,
 };
 
 /// The document of `coel status --json`.
@@ -270,10 +280,80 @@ pub struct OwnStatus {
     pub answers_waiting: u64,
 }
 
+/// The handles from which the status document is built.
+#[derive(Clone)]
+pub struct StatusView {
+    /// This node's name.
+    pub name: String,
+    /// Its data folder.
+    pub data: PathBuf,
+    /// The base URL of its HTTP API.
+    pub api: String,
+    /// The mesh.
+    pub view: MeshView,
+    /// Model metadata, without tensors.
+    pub registry: ModelRegistry,
+    /// The weights and engines loaded on this node.
+    pub loaded: Loaded,
+    /// Weights on disk.
+    pub blobs: Arc<Blobs>,
+    /// Whether a request would be served.
+    pub readiness: ReadinessView,
+    /// Blob downloads and their sources.
+    pub fetcher: Fetcher,
+    /// This node's metrics.
+    pub metrics: Arc<Metrics>,
+    /// The configured resource limits.
+    pub limits: Limits,
+    /// Resident memory after startup, in bytes.
+    pub rss_before_bytes: u64,
+}
+
 impl StatusView {
+    pub(crate) fn source(&self) -> StatusSource {
+        let Self {
+            name,
+            data,
+            api,
+            view,
+            registry,
+            loaded,
+            blobs,
+            readiness,
+            fetcher,
+            metrics,
+            limits,
+            rss_before_bytes,
+        } = self.clone();
+        let view = view.served().whole().clone();
+        let imports = readiness.imports;
+        let wire = loaded.wire();
+        StatusSource {
+            name,
+            data,
+            api,
+            view,
+            registry,
+            blobs,
+            fetcher,
+            imports,
+            metrics,
+            limits,
+            wire,
+            rss_before_bytes,
+        }
+    }
+
+    /// The handles of the [served](super::served) model, if there is one.
+    pub(crate) fn served(&self) -> Option<ModelReadiness> {
+        let view = self.view.served();
+        view.snapshot().registered_id()?;
+        Some(ModelReadiness { loaded: self.loaded.clone(), ..self.readiness.of(view) })
+    }
+
     /// The node's current status.
     pub fn now(&self) -> Status {
-        released_status(self.document_of_one())
+        released_status(self.source().document_of_one(self.served().as_ref().map(Selected::from)))
     }
 }
 

@@ -10,17 +10,12 @@ use tokio::sync::watch;
 
 use crate::base::lifecycle::Lifecycle;
 use crate::base::metrics::Metrics;
-use crate::control::Conversation;
-use crate::control::commands::CommandHandles;
-use crate::control::dispatch::converse_with;
-use crate::control::weights::pushing;
 use crate::deployment::experts::host::{self, Hosts};
 use crate::deployment::experts::wait::{ExpertWait, for_hosts};
 use crate::deployment::hosting::{Loaded, claims};
 use crate::mesh::MeshView;
 use crate::mesh::membership::exclusion;
 use crate::mesh::planning::leader;
-use crate::monitor::dashboard::stats::{self, OwnStats};
 use crate::placement::LeaderReport;
 
 /// Runs the leader's tasks for a single-model mesh whenever this node leads, until the node stops. The leader's reports
@@ -29,16 +24,6 @@ pub async fn lead(view: MeshView, report: Arc<watch::Sender<LeaderReport>>) {
     let report = &report;
     let place = view.follow_served(|view| async move { leader::run_model(&view, report).await });
     tokio::join!(leader::run_membership(view.clone()), place);
-}
-
-/// Handles one control connection.
-pub async fn converse(conversation: Conversation, node: CommandHandles) {
-    converse_with(conversation, node, None, None).await;
-}
-
-/// Fetches the weights that members push, until the swarm stops.
-pub async fn serve_pushes(incoming: Incoming, node: CommandHandles) {
-    pushing::accept(incoming, node, None).await;
 }
 
 /// The node's handles for serving expert calls.
@@ -61,11 +46,6 @@ pub async fn serve_experts(incoming: Incoming, handles: HostHandles) {
 /// Periodically checks whether this node has been excluded from the mesh, until the node stops.
 pub async fn follow_exclusion(view: MeshView, lifecycle: Lifecycle) {
     exclusion::follow_and_mark(view, lifecycle, None).await;
-}
-
-/// Serves this node's stats to members, until the swarm stops.
-pub async fn serve_stats(incoming: Incoming, own: OwnStats) {
-    stats::serve_from(incoming, move |_| own.clone()).await;
 }
 
 /// Reports the loaded weights to the log until the node stops.

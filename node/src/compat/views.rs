@@ -14,7 +14,7 @@ use crate::deployment::hosting::machine::reports::correction_with;
 use crate::deployment::hosting::steps::assigned_to;
 use crate::mesh::MeshView;
 use crate::mesh::admission::handshake::{Exclusion, Handshake, Message, accept_hello};
-use crate::monitor::status::StatusView;
+use crate::monitor::status::{Selected, StatusView};
 use crate::placement::MeshFacts;
 
 pub(crate) fn convert(state: &State) -> MeshState {
@@ -97,7 +97,7 @@ impl Handshake {
 impl StatusView {
     /// Current and impending problems, with their remedies.
     pub fn warnings(&self, state: &State) -> Vec<String> {
-        self.warnings_at(&convert(state))
+        self.source().warnings_at(&convert(state), self.served().as_ref().map(Selected::from))
     }
 }
 

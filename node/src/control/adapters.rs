@@ -16,59 +16,117 @@ use coel_store::{BlobId, ModelId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
 
-use super::commands::{CommandHandles, check_quorum};
+use super::commands::check_quorum;
 use super::error::Disconnected;
+use super::handles::ModelHandles;
 use super::{Conversation, Reply};
 use crate::base::system::run_blocking;
 pub(crate) use crate::deployment::adapters::Published;
 use crate::deployment::adapters::{Adapted, AdapterStatus, Registry};
-use crate::mesh::MeshView;
+use crate::import::Importer;
+use crate::mesh::ModelView;
 pub(crate) use client::{download, list, model_spec, pinned_id, publish, remove, roll_back};
 
 /// The longest that a command waits for a starting node to read a model that has adapters.
 const START_WAIT: Duration = Duration::from_secs(10);
 const START_POLL: Duration = Duration::from_millis(50);
 
-/// The model's adapter called `only`, or else all of its adapters.
-pub(super) async fn list_of(node: &CommandHandles, only: Option<&str>) -> anyhow::Result<Vec<AdapterStatus>> {
-    let registry = match only {
-        Some(reference) => registry_of(node, reference).await?,
-        None => registry(node).await?,
-    };
-    Ok(registry.list(only).await?)
+/// The handlers, for the model that a request names.
+pub(super) struct AdapterCommands<'a> {
+    pub importer: &'a Importer,
+    pub model: ModelHandles,
 }
 
-/// The model's `config.json`.
-pub(super) async fn model_config(node: &CommandHandles) -> anyhow::Result<Vec<u8>> {
-    let registry = registry(node).await?;
-    let config = registry.meta.manifest.file("config.json").context("the model has no config.json")?;
-    let sources = node.view.blob_sources(&node.view.mesh(), registry.meta.id, None);
-    Ok(node.importer.fetcher.obtain("the file config.json", config, &sources).await?)
-}
-
-/// The model's adapters, for a request about the existing adapter `NAME` or `NAME@VERSION`.
-pub(super) async fn registry_of(node: &CommandHandles, reference: &str) -> anyhow::Result<Registry> {
-    let name = reference.split_once('@').map_or(reference, |(name, _)| name);
-    check_model(&node.view, name)?;
-    registry(node).await
-}
-
-/// The model's adapters. Waits up to [`START_WAIT`] until this node can read those that the log lists.
-async fn registry(node: &CommandHandles) -> anyhow::Result<Registry> {
-    let has_adapters = !node.view.mesh().default_record().deployment.adapters.is_empty();
-    let deadline = Instant::now() + START_WAIT;
-    while has_adapters && node.status.loaded.adapters().registry().is_err() && Instant::now() < deadline {
-        sleep(START_POLL).await;
+impl AdapterCommands<'_> {
+    /// The model's adapter called `only`, or else all of its adapters.
+    pub async fn list(&self, only: Option<&str>) -> anyhow::Result<Vec<AdapterStatus>> {
+        let registry = match only {
+            Some(reference) => self.of(reference).await?,
+            None => self.registry().await?,
+        };
+        Ok(registry.list(only).await?)
     }
-    Ok(node.status.loaded.adapters().registry()?)
+
+    /// The model's `config.json`.
+    pub async fn model_config(&self) -> anyhow::Result<Vec<u8>> {
+        let registry = self.registry().await?;
+        let config = registry.meta.manifest.file("config.json").context("the model has no config.json")?;
+        let sources = self.model.view.blob_sources(&self.model.view.mesh(), registry.meta.id, None);
+        Ok(self.importer.fetcher.obtain("the file config.json", config, &sources).await?)
+    }
+
+    /// The model's adapters, for a request about the existing adapter `NAME` or `NAME@VERSION`.
+    pub async fn of(&self, reference: &str) -> anyhow::Result<Registry> {
+        let name = reference.split_once('@').map_or(reference, |(name, _)| name);
+        check_model(&self.model.view, name)?;
+        self.registry().await
+    }
+
+    /// The model's adapters. Waits up to [`START_WAIT`] until this node can read those that the log lists.
+    async fn registry(&self) -> anyhow::Result<Registry> {
+        let has_adapters = !self.model.view.snapshot().record().deployment.adapters.is_empty();
+        let deadline = Instant::now() + START_WAIT;
+        while has_adapters && self.model.loaded.adapters().registry().is_err() && Instant::now() < deadline {
+            sleep(START_POLL).await;
+        }
+        Ok(self.model.loaded.adapters().registry()?)
+    }
+
+    /// Checks and stores an adapter one layer at a time, then publishes it.
+    pub async fn receive(
+        &self,
+        conversation: &mut Conversation,
+        name: &str,
+        manifest_bytes: u64,
+    ) -> anyhow::Result<Published> {
+        let registry = self.registry().await?;
+        check_name(name)?;
+        check_quorum(&self.model.view)?;
+        if manifest_bytes > MANIFEST_BYTES_MAX as u64 {
+            bail!("the adapter's manifest has {manifest_bytes} bytes; the limit is {MANIFEST_BYTES_MAX}");
+        }
+        let encoded = read_blob(conversation, manifest_bytes).await?;
+        let id = BlobId::of(&encoded);
+        let manifest = Manifest::decode(&encoded)?;
+        manifest.base.check(registry.meta.sizes.spec())?;
+        let meta = registry.meta.clone();
+        let copy = manifest.clone();
+        let adapted = run_blocking(move || Adapted::new(meta, &copy)).await?;
+        let layers = manifest.layers.iter().map(|entry| BlobId(entry.hash));
+        let _pinned = self.importer.blobs.pin(layers.chain([id]).collect());
+        for entry in &manifest.layers {
+            let blob = read_blob(conversation, entry.bytes).await?;
+            let entry = entry.clone();
+            let meta = registry.meta.clone();
+            let checked =
+                run_blocking(move || entry.decode(&blob)?.check(meta.sizes.spec(), entry.layer).map(|()| blob));
+            registry.store(checked.await?).await?;
+        }
+        registry.store(encoded).await?;
+        let mut published = registry.publish(name, id, manifest_bytes, manifest).await?;
+        published.warnings.extend(adapted.warnings);
+        Ok(published)
+    }
+
+    pub async fn send(&self, conversation: &mut Conversation, reference: &str) -> anyhow::Result<()> {
+        let registry = self.of(reference).await?;
+        let id = registry.find(reference).map(|(_, version)| version.manifest)?;
+        let _pinned = self.importer.blobs.pin(vec![id]);
+        let manifest = registry.manifest(id).await?;
+        write_blob(conversation, &manifest.encode()).await?;
+        for entry in &manifest.layers {
+            write_blob(conversation, &registry.layer(id, entry).await?).await?;
+        }
+        Ok(())
+    }
 }
 
 /// Fails if the view's model has no adapter of this name, but another model has one.
-fn check_model(view: &MeshView, name: &str) -> anyhow::Result<()> {
-    let log = view.unscoped().mesh();
+fn check_model(view: &ModelView, name: &str) -> anyhow::Result<()> {
+    let log = view.mesh();
     let has_it = |id: ModelId| log.deployment(id).adapters.contains_key(name);
     match log.registrations().find(|(id, _)| has_it(*id)) {
-        Some((_, other)) if view.model().is_some_and(|own| !has_it(own)) => {
+        Some((_, other)) if !has_it(view.id()) => {
             Err(anyhow!("the adapter '{name}' belongs to the model '{}'; select that with --model", other.name))
         }
         _ => Ok(()),
@@ -76,53 +134,16 @@ fn check_model(view: &MeshView, name: &str) -> anyhow::Result<()> {
 }
 
 /// The adapters of all `models`.
-pub(super) async fn list_all(models: &[CommandHandles]) -> anyhow::Result<Vec<AdapterStatus>> {
+pub(super) async fn list_all(models: &[ModelHandles]) -> anyhow::Result<Vec<AdapterStatus>> {
     let mut all = Vec::new();
     for model in models {
-        let state = model.view.mesh();
-        let has_no_adapters = model.view.model().is_some_and(|id| state.deployment(id).adapters.is_empty());
-        if has_no_adapters {
+        if model.view.snapshot().record().deployment.adapters.is_empty() {
             continue;
         }
-        let registry = model.status.loaded.adapters().registry()?;
+        let registry = model.loaded.adapters().registry()?;
         all.extend(registry.list(None).await?);
     }
     Ok(all)
-}
-
-/// Checks and stores an adapter one layer at a time, then publishes it.
-pub(super) async fn receive(
-    conversation: &mut Conversation,
-    node: &CommandHandles,
-    name: &str,
-    manifest_bytes: u64,
-) -> anyhow::Result<Published> {
-    let registry = registry(node).await?;
-    check_name(name)?;
-    check_quorum(&node.view)?;
-    if manifest_bytes > MANIFEST_BYTES_MAX as u64 {
-        bail!("the adapter's manifest has {manifest_bytes} bytes; the limit is {MANIFEST_BYTES_MAX}");
-    }
-    let encoded = read_blob(conversation, manifest_bytes).await?;
-    let id = BlobId::of(&encoded);
-    let manifest = Manifest::decode(&encoded)?;
-    manifest.base.check(registry.meta.sizes.spec())?;
-    let meta = registry.meta.clone();
-    let copy = manifest.clone();
-    let adapted = run_blocking(move || Adapted::new(meta, &copy)).await?;
-    let layers = manifest.layers.iter().map(|entry| BlobId(entry.hash));
-    let _pinned = node.importer.blobs.pin(layers.chain([id]).collect());
-    for entry in &manifest.layers {
-        let blob = read_blob(conversation, entry.bytes).await?;
-        let entry = entry.clone();
-        let meta = registry.meta.clone();
-        let checked = run_blocking(move || entry.decode(&blob)?.check(meta.sizes.spec(), entry.layer).map(|()| blob));
-        registry.store(checked.await?).await?;
-    }
-    registry.store(encoded).await?;
-    let mut published = registry.publish(name, id, manifest_bytes, manifest).await?;
-    published.warnings.extend(adapted.warnings);
-    Ok(published)
 }
 
 async fn read_blob(conversation: &mut Conversation, bytes: u64) -> Result<Vec<u8>, Disconnected> {
@@ -132,22 +153,6 @@ async fn read_blob(conversation: &mut Conversation, bytes: u64) -> Result<Vec<u8
         Ok(read) if read as u64 == bytes => Ok(blob),
         _ => Err(Disconnected),
     }
-}
-
-pub(super) async fn send(
-    conversation: &mut Conversation,
-    node: &CommandHandles,
-    reference: &str,
-) -> anyhow::Result<()> {
-    let registry = registry_of(node, reference).await?;
-    let id = registry.find(reference).map(|(_, version)| version.manifest)?;
-    let _pinned = node.importer.blobs.pin(vec![id]);
-    let manifest = registry.manifest(id).await?;
-    write_blob(conversation, &manifest.encode()).await?;
-    for entry in &manifest.layers {
-        write_blob(conversation, &registry.layer(id, entry).await?).await?;
-    }
-    Ok(())
 }
 
 async fn write_blob(conversation: &mut Conversation, blob: &[u8]) -> Result<(), Disconnected> {

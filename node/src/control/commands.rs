@@ -1,32 +1,26 @@
-//! The handles that control requests use, and the handlers that remove members, set precisions or run long work.
+//! Handles the requests that remove members, set precisions or run long work.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{anyhow, bail};
 use coel_cloud::Waits;
 use coel_store::internal::MeshState;
-use coel_store::{BlobId, Bounds, Command, ExpertId, NodeId, NodeLabels, Outcome, Precision, Preference, Refusal};
+use coel_store::{Bounds, Command, ExpertId, NodeId, NodeLabels, Outcome, Precision, Preference, Refusal};
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::error::Disconnected;
-use super::leave::{leave, resident};
+use super::handles::{ModelHandles, NodeHandles};
+use super::leave::leave;
 use super::progress::{self, Reporter};
 use super::{Conversation, Reply, invites, losses, settings, weights};
-use crate::base::lifecycle::Lifecycle;
 use crate::catalog::progress::Report;
-pub use crate::compat::tasks::converse;
+pub use crate::compat::commands::{CommandHandles, converse};
 pub use crate::compat::views::member_named;
-use crate::deployment::generation::AnswerGate;
-use crate::deployment::hosting::PartStore;
-use crate::deployment::{Deployment, Deployments};
-use crate::import::Importer;
-use crate::mesh::membership::members::{Departure, FAREWELL};
-use crate::mesh::planning::reports::OwnMeasurements;
-use crate::mesh::{MeshView, PROPOSE_DEADLINE, ProposalError, now_ms};
-use crate::monitor::status::StatusView;
+use crate::mesh::membership::members::FAREWELL;
+use crate::mesh::{MeshView, ModelView, PROPOSE_DEADLINE, ProposalError, now_ms};
 use crate::placement::Unplaceable;
 use crate::placement::models::Unloadable;
 
@@ -46,49 +40,6 @@ pub(crate) enum MemberError {
     IsUp { label: String },
 }
 
-/// The node's handles that control requests use.
-#[derive(Clone)]
-pub struct CommandHandles {
-    /// The mesh.
-    pub view: MeshView,
-    /// This node's measurements.
-    pub measurements: OwnMeasurements,
-    /// The status document.
-    pub status: StatusView,
-    /// Runs imports and pulls.
-    pub importer: Importer,
-    /// Admits new generation requests.
-    pub answers: AnswerGate,
-    /// Model parts, derived locally or fetched.
-    pub parts: PartStore,
-    /// Queues a blob for verification after it was found damaged.
-    pub complain: mpsc::Sender<BlobId>,
-    /// Held while the node leaves.
-    pub departure: Departure,
-    /// The node's shutdown handle.
-    pub lifecycle: Lifecycle,
-}
-
-impl CommandHandles {
-    /// The same handles for one model.
-    pub(crate) fn scoped(&self, deployment: &Deployment) -> Self {
-        Self {
-            view: deployment.limited_view(),
-            measurements: deployment.limited_measurements(),
-            status: self.status.scoped(deployment),
-            ..self.clone()
-        }
-    }
-
-    /// The handles for each registered model.
-    pub(super) fn of_each_model(&self, deployments: Option<&Deployments>) -> Vec<Self> {
-        match deployments {
-            Some(deployments) => deployments.all().iter().map(|one| self.scoped(one)).collect(),
-            None => vec![self.clone()],
-        }
-    }
-}
-
 /// Runs long work and sends its progress. The work is cancelled if the client disconnects.
 pub(super) async fn run_with_progress<T, F>(
     conversation: &mut Conversation,
@@ -105,18 +56,14 @@ where
 }
 
 /// Leaves the mesh and sends the progress. It continues if the client disconnects.
-pub(super) async fn run_leave(
-    conversation: &mut Conversation,
-    node: &CommandHandles,
-    deployments: Option<&Deployments>,
-) -> anyhow::Result<()> {
+pub(super) async fn run_leave(conversation: &mut Conversation, node: &NodeHandles) -> anyhow::Result<()> {
     let (talk, mut said) = weights::Talk::new();
     let forward = async {
         while let Some(reply) = said.recv().await {
             conversation.say(&reply).await;
         }
     };
-    let (left, ()) = tokio::join!(Box::pin(leave(node, deployments, talk)), forward);
+    let (left, ()) = tokio::join!(Box::pin(leave(node, talk)), forward);
     left?;
     node.lifecycle.set_left();
     Ok(())
@@ -125,18 +72,12 @@ pub(super) async fn run_leave(
 /// Runs a `coel weights` task. It is cancelled if the client disconnects.
 pub(super) async fn run_weights_task(
     conversation: &mut Conversation,
-    node: &CommandHandles,
-    deployments: Option<&Deployments>,
+    node: &NodeHandles,
     asked: Option<&str>,
     task: weights::Task,
 ) -> anyhow::Result<Value> {
     let (talk, said) = weights::Talk::new();
-    let work = async {
-        match deployments {
-            None => weights::run_one(&weights::stock::Stock::of(node).await?, task, &talk).await,
-            Some(deployments) => weights::run_named(node, deployments, asked, task, &talk).await,
-        }
-    };
+    let work = weights::run_named(node, asked, task, &talk);
     forward_replies(conversation, said, node.importer.cloud.waits(), work).await
 }
 
@@ -171,14 +112,17 @@ pub(super) async fn propose(view: &MeshView, command: Command) -> anyhow::Result
     view.propose_for_person(command).await.map(drop).map_err(|error| anyhow!(error.describe(view)))
 }
 
+async fn propose_for(view: &ModelView, command: Command) -> anyhow::Result<()> {
+    view.propose_for_person(command).await.map(drop).map_err(|error| anyhow!(error.describe(view)))
+}
+
 /// Commits a fixed placement for a benchmark, and suspends the planner.
-pub(super) async fn place(view: &MeshView, replicas: Vec<(ExpertId, Vec<NodeId>)>) -> anyhow::Result<()> {
-    let state = view.mesh();
-    let model = state.default.context("no model is registered")?;
+pub(super) async fn place(view: &ModelView, replicas: Vec<(ExpertId, Vec<NodeId>)>) -> anyhow::Result<()> {
     let hosts = |nodes: Vec<NodeId>| nodes.into_iter().map(|node| (node, Precision::Exact)).collect();
     let replicas = replicas.into_iter().map(|(expert, nodes)| (expert, hosts(nodes))).collect();
     view.hold_placement(true);
-    let placed = propose(view, Command::Place { expect: state.epoch(), model, replicas }).await;
+    let placed =
+        propose_for(view, Command::Place { expect: view.snapshot().epoch(), model: view.id(), replicas }).await;
     if placed.is_err() {
         view.hold_placement(false);
     }
@@ -194,7 +138,7 @@ pub(super) fn check_quorum(view: &MeshView) -> anyhow::Result<()> {
 /// returns further notes.
 pub(super) async fn with_losses(
     conversation: &mut Conversation,
-    node: &CommandHandles,
+    node: &NodeHandles,
     name: &str,
     removal: impl Future<Output = anyhow::Result<Vec<String>>>,
 ) -> anyhow::Result<Value> {
@@ -345,23 +289,29 @@ pub(super) fn unplaceable(why: Unloadable) -> Unplaceable {
     }
 }
 
-/// Sets the experts' precision bounds. Refused if not all experts would fit.
-pub(super) async fn precision(view: &MeshView, bounds: Bounds, preference: Preference) -> anyhow::Result<()> {
-    check_quorum(view)?;
-    settings::check_has_experts(view, settings::DENSE_PRECISION)?;
+/// Sets the experts' precision bounds, for the first model if there is none yet. Refused if not all experts would fit.
+pub(super) async fn precision(
+    mesh: &MeshView,
+    model: Option<ModelHandles>,
+    bounds: Bounds,
+    preference: Preference,
+) -> anyhow::Result<()> {
+    check_quorum(mesh)?;
+    let command = Command::Precisions { bounds, preference };
+    let Some(ModelHandles { view, deployment, .. }) = &model else { return propose(mesh, command).await };
+    settings::check_has_experts(view)?;
     settings::check_not_frozen(view, bounds, preference)?;
-    if let Some(model) = view.served().plan_facts().model {
-        model.sizes.check_expert_bounds(bounds)?;
+    if let Some(meta) = view.meta() {
+        meta.sizes.check_expert_bounds(bounds)?;
     }
     // An unloaded model has no memory share, and the share of one among several can change. In both cases, check
     // against the memory that the model could get.
-    match view.model() {
-        Some(model) if resident(view).is_none_or(|resident| resident.shares.is_some()) => {
-            once_known(view, || view.model_inputs().can_hold(model, bounds).map_err(unplaceable)).await?
-        }
-        _ => once_known(view, || view.served().plan_facts().can_hold(bounds)).await?,
+    if deployment.is_some() && view.resident().is_none_or(|resident| resident.shares.is_some()) {
+        once_known(view, || view.model_inputs().can_hold(view.id(), bounds).map_err(unplaceable)).await?;
+    } else {
+        once_known(view, || view.plan_facts().can_hold(bounds)).await?;
     }
-    propose(view, Command::Precisions { bounds, preference }).await
+    propose_for(view, command).await
 }
 
 /// Proposes a node's removal. Retries on [`Refusal::Needed`], because that refusal may be temporary. A new member may

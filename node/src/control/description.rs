@@ -46,7 +46,8 @@ pub(crate) struct Holder {
 }
 
 impl Description {
-    pub(super) fn of(id: ModelId, deployment: &Deployment) -> Self {
+    pub(super) fn of(deployment: &Deployment) -> Self {
+        let id = deployment.model;
         let state = deployment.view.mesh();
         let summary = deployment.summary();
         let meta = deployment.view.model_meta(id);
@@ -83,7 +84,7 @@ fn with_label(place: &str, labels: &NodeLabels) -> String {
 
 fn holders(id: ModelId, view: &MeshView) -> Vec<Holder> {
     let census = view.census();
-    let state = view.unscoped().mesh();
+    let state = view.mesh();
     // The census lists an embedding model under another id.
     let is_model = |listed: ModelId| listed == id || (state.is_embedder(id) && owner(&state, listed).0 == id);
     let Some(stored) = census.facts.models.iter().find(|stored| is_model(stored.id)) else { return Vec::new() };

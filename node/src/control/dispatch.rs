@@ -7,18 +7,22 @@ use coel_cloud::Environment;
 use futures::TryFutureExt;
 use serde_json::Value;
 
-use super::commands::{self, CommandHandles, json, with_losses};
+use super::adapters::AdapterCommands;
+use super::commands::{self, json, with_losses};
 use super::error::NoLogYet;
+use super::handles::{ModelHandles, Models, NodeHandles};
 use super::models::ModelCommands;
 use super::request::{ControlRequest, RequestLine};
 use super::{Conversation, Reply, adapters, adding, cache, history, invites, keys, losses, plan, settings};
-use crate::deployment::Deployments;
 use crate::import::recognition::registered_as;
 use crate::import::restore::brought;
-use crate::mesh::now_ms;
 use crate::mesh::prompt_cache::Caches;
+use crate::mesh::{ModelView, now_ms};
 use crate::monitor::dashboard::stats::clock_offsets;
+use crate::monitor::status::Selected;
 use crate::training::Training;
+
+const NO_MODEL: &str = "no model is registered; import or pull one first";
 
 /// What must hold before a request runs. Each level includes those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,21 +70,14 @@ enum Ending {
 
 /// The node, and the model that a request names.
 struct Target {
-    node: CommandHandles,
-    /// `None` on a node that serves only the model of its handles.
-    deployments: Option<Deployments>,
+    node: NodeHandles,
     asked: Option<String>,
 }
 
 /// Handles one control connection.
-pub(crate) async fn converse_with(
-    mut conversation: Conversation,
-    node: CommandHandles,
-    deployments: Option<Deployments>,
-    training: Option<Training>,
-) {
+pub(crate) async fn converse_with(mut conversation: Conversation, node: NodeHandles, training: Option<Training>) {
     let Some(RequestLine { request, model }) = conversation.read().await else { return };
-    let target = Target { node, deployments, asked: model };
+    let target = Target { node, asked: model };
     let precondition = Precondition::of(&request);
     // A command that is interrupted while it waits must not run afterwards.
     tokio::select! {
@@ -110,7 +107,7 @@ impl Target {
             self.node.view.until_joined().await;
         }
         // Another member may just have registered the model.
-        if self.deployments.as_ref().is_some_and(|all| all.find_or_default(self.asked.as_deref()).is_err()) {
+        if self.node.models.find(self.asked.as_deref()).is_err() {
             self.node.view.until_level_with_peers().await;
         }
     }
@@ -130,12 +127,11 @@ impl Target {
         use ControlRequest::*;
         let node = &self.node;
         let view = &node.view;
-        let deployments = self.deployments.as_ref();
         let reply = match request {
             Status => self.status(),
             Clocks => json(&clock_offsets(view).await),
             History { follow } => return Ok(Ending::History { follow }),
-            Leave => return commands::run_leave(client, node, deployments).await.map(|()| Ending::Stop),
+            Leave => return commands::run_leave(client, node).await.map(|()| Ending::Stop),
             Stop => return Ok(Ending::Stop),
 
             Invite { uses, ttl_s } => json(&invites::issue(view, uses, ttl_s).await?),
@@ -158,18 +154,20 @@ impl Target {
             Pull(pull) => adding::pull(client, &self.with_cloud(pull.environment.as_ref()).importer, pull).await,
             Restore { name } => json(&adding::restore(client, &node.importer, name).await?),
 
-            Settings => json(&settings::read(&self.chat_model()?.view)?),
-            Replicas { count } => json(&settings::set_replicas(&self.chat_model()?.view, count).await?),
-            Freeze { frozen } => json(&settings::set_frozen(&self.chat_model()?.view, frozen).await?),
-            Context { tokens } => json(&settings::set_context(&self.chat_model()?.view, tokens).await?),
+            Settings => json(&settings::read(view, self.chat_view()?.as_ref())?),
+            Replicas { count } => json(&settings::set_replicas(view, self.chat_view()?.as_ref(), count).await?),
+            Freeze { frozen } => json(&settings::set_frozen(view, self.chat_view()?.as_ref(), frozen).await?),
+            Context { tokens } => json(&settings::set_context(&self.chat_view()?.context(NO_MODEL)?, tokens).await?),
             Precision { bounds, preference } => {
-                json(&commands::precision(&self.chat_model()?.view, bounds, preference).await?)
+                json(&commands::precision(view, self.chat_model()?, bounds, preference).await?)
             }
-            Plan(arguments) => plan::plan(&self.chat_model()?, arguments).await,
-            Place { replicas } => json(&commands::place(&self.chat_model()?.view, replicas).await?),
+            Plan(arguments) => plan::plan(self.chat_model()?, arguments).await,
+            Place { replicas } => {
+                json(&commands::place(&self.chat_view()?.context("no model is registered")?, replicas).await?)
+            }
             Weights { task, environment } => {
                 let node = self.with_cloud(environment.as_ref());
-                commands::run_weights_task(client, &node, deployments, self.asked.as_deref(), task).await
+                commands::run_weights_task(client, &node, self.asked.as_deref(), task).await
             }
 
             ModelLoad { pin } => json(&self.models()?.load(client, pin).await?),
@@ -188,30 +186,25 @@ impl Target {
             ModelBrought => json(&brought(self.models()?.importer).await),
 
             AdapterList { only } => self.list_adapters(only).await,
-            AdapterModel => json(&adapters::model_config(&self.chat_model()?).await?),
-            AdapterResolve { reference } => {
-                json(&adapters::registry_of(&self.chat_model()?, &reference).await?.pinned_id(&reference)?)
-            }
+            AdapterModel => json(&self.adapters()?.model_config().await?),
+            AdapterResolve { reference } => json(&self.adapters()?.of(&reference).await?.pinned_id(&reference)?),
             AdapterPublish { name, manifest_bytes } => {
-                json(&adapters::receive(client, &self.chat_model()?, &name, manifest_bytes).await?)
+                json(&self.adapters()?.receive(client, &name, manifest_bytes).await?)
             }
-            AdapterDownload { reference } => json(&adapters::send(client, &self.chat_model()?, &reference).await?),
-            AdapterRollback { reference } => {
-                json(&adapters::registry_of(&self.chat_model()?, &reference).await?.roll_back(&reference).await?)
-            }
-            AdapterRemove { reference } => {
-                json(&adapters::registry_of(&self.chat_model()?, &reference).await?.remove(&reference).await?)
-            }
+            AdapterDownload { reference } => json(&self.adapters()?.send(client, &reference).await?),
+            AdapterRollback { reference } => json(&self.adapters()?.of(&reference).await?.roll_back(&reference).await?),
+            AdapterRemove { reference } => json(&self.adapters()?.of(&reference).await?.remove(&reference).await?),
             Train => return Ok(Ending::Training),
         };
         reply.map(Ending::Reply)
     }
 
     fn status(&self) -> anyhow::Result<Value> {
-        match &self.deployments {
-            Some(all) => json(&self.node.status.document(all, all.find_or_default(self.asked.as_deref())?.as_ref())),
-            None => json(&self.node.status.document_of_one()),
-        }
+        let status = &self.node.status;
+        json(&match &self.node.models {
+            Models::All(all) => status.document(all, all.find_or_default(self.asked.as_deref())?.as_ref()),
+            Models::One(only) => status.document_of_one(only.as_ref().map(|model| Selected::from(&model.readiness))),
+        })
     }
 
     /// The adapter called `only`, or else those of the model that the request names, or else those of every model.
@@ -219,32 +212,41 @@ impl Target {
         let state = self.node.view.mesh();
         let has_other_models = state.models.keys().any(|id| Some(*id) != state.default);
         if only.is_none() && self.asked.is_none() && has_other_models {
-            return json(&adapters::list_all(&self.node.of_each_model(self.deployments.as_ref())).await?);
+            return json(&adapters::list_all(&self.node.models.all()).await?);
         }
-        json(&adapters::list_of(&self.chat_model()?, only.as_deref()).await?)
+        json(&self.adapters()?.list(only.as_deref()).await?)
     }
 
-    /// The handles for the chat model that the request names.
-    fn chat_model(&self) -> anyhow::Result<CommandHandles> {
-        let Some(deployments) = &self.deployments else { return Ok(self.node.clone()) };
-        let Some(deployment) = deployments.find_or_default(self.asked.as_deref())? else {
-            return Ok(self.node.clone());
-        };
-        self.node.view.mesh().check_chat_model(deployment.model)?;
-        Ok(self.node.scoped(&deployment))
+    /// The chat model that the request names, or else the default model if there is one.
+    fn chat_model(&self) -> anyhow::Result<Option<ModelHandles>> {
+        let model = self.node.models.find(self.asked.as_deref())?;
+        if let Some(model) = &model {
+            self.node.view.mesh().check_chat_model(model.view.id())?;
+        }
+        Ok(model)
+    }
+
+    fn chat_view(&self) -> anyhow::Result<Option<ModelView>> {
+        Ok(self.chat_model()?.map(|model| model.view))
+    }
+
+    fn adapters(&self) -> anyhow::Result<AdapterCommands<'_>> {
+        let model =
+            self.chat_model()?.context("this node does not know the mesh's model yet; try again in a moment")?;
+        Ok(AdapterCommands { importer: &self.node.importer, model })
     }
 
     fn models(&self) -> anyhow::Result<ModelCommands<'_>> {
-        let deployments = self.deployments.as_ref().context("this node does not support several models")?;
+        let deployments = self.node.models.deployments().context("this node does not support several models")?;
         Ok(ModelCommands { importer: &self.node.importer, deployments, asked: self.asked.as_deref() })
     }
 
     fn caches(&self) -> Caches {
-        Caches { view: self.node.view.unscoped(), data: self.node.importer.data.clone() }
+        Caches { view: self.node.view.clone(), data: self.node.importer.data.clone() }
     }
 
     /// The node's handles, with the cloud variables of the command if it sent any.
-    fn with_cloud(&self, environment: Option<&Environment>) -> CommandHandles {
+    fn with_cloud(&self, environment: Option<&Environment>) -> NodeHandles {
         let mut node = self.node.clone();
         if let Some(variables) = environment {
             node.importer.cloud = node.importer.cloud.for_command(variables);

@@ -36,7 +36,7 @@ pub(crate) struct HistoryStream(Lines<BufReader<Stream>>);
 
 /// Reads an entry only once the previous one is sent, so nothing queues up for a slow client.
 pub(super) async fn send(mut conversation: Conversation, log: &Log, follow: bool) {
-    let mut state = mesh_state(&log.unscoped());
+    let mut state = mesh_state(log);
     let mut reader = LogReader::new(log);
     loop {
         let reply;

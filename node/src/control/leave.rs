@@ -4,20 +4,20 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use coel_store::internal::stranded_by_leaving;
-use coel_store::{Command, ModelId, NodeId, Resident};
+use coel_store::{Command, NodeId};
 use futures::future::join_all;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::commands::{CommandHandles, check_quorum, let_go, once_known, propose, unplaceable};
+use super::commands::{check_quorum, let_go, once_known, propose, unplaceable};
 use super::error::NoLogYet;
+use super::handles::{ModelHandles, NodeHandles};
 use super::handover::{Handover, Takeover, has_same_weights};
 use super::weights::{self, Talk};
 use crate::catalog::imports::Imports;
 use crate::catalog::inventory::checks::Checks;
 use crate::catalog::progress::Phase;
-use crate::deployment::Deployments;
-use crate::mesh::{MeshView, prompt_cache};
+use crate::mesh::{MeshView, ModelView, prompt_cache};
 
 /// Time limit for other nodes to take over, which may mean downloading all of this node's weights.
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(600);
@@ -27,15 +27,9 @@ const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 const LATE_IMPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const PROGRESS_PERIOD: Duration = Duration::from_millis(500);
 
-/// The residency of the view's model, if that is loaded.
-pub(super) fn resident(view: &MeshView) -> Option<Resident> {
-    let log = view.mesh();
-    log.resident(log.default?)
-}
-
 /// Refuses a handover while the placement is frozen for a member on another release.
-fn check_not_upgrading(view: &MeshView) -> anyhow::Result<()> {
-    let state = view.mesh();
+fn check_not_upgrading(view: &ModelView) -> anyhow::Result<()> {
+    let state = view.snapshot();
     let is_assigned_weights = |&node: &NodeId| {
         let placement = state.placement();
         placement.is_some_and(|placement| {
@@ -53,7 +47,7 @@ fn check_not_upgrading(view: &MeshView) -> anyhow::Result<()> {
 
 /// Refuses to leave while an offline member has missed a membership change and could reconnect only through this node.
 fn check_nobody_stranded(view: &MeshView) -> anyhow::Result<()> {
-    let stranded = stranded_by_leaving(view.log(), &view.served().plan_facts().up());
+    let stranded = stranded_by_leaving(view.log(), &view.membership_facts().up);
     if stranded.is_empty() {
         return Ok(());
     }
@@ -65,10 +59,10 @@ fn check_nobody_stranded(view: &MeshView) -> anyhow::Result<()> {
 }
 
 /// Waits until the other nodes have taken over the model.
-async fn handed_over(view: &MeshView, model: ModelId, mut takeover: Takeover) {
+async fn handed_over(view: &ModelView, mut takeover: Takeover) {
     let mut changes = view.changes();
     loop {
-        let layers = view.model_meta(model).map(|meta| meta.spec().num_hidden_layers());
+        let layers = view.meta().map(|meta| meta.spec().num_hidden_layers());
         if takeover.is_done(&view.mesh(), layers, &view.down()) {
             return;
         }
@@ -91,45 +85,45 @@ async fn until_imported(imports: &Imports, talk: &Talk) {
 }
 
 /// Copies to other nodes the weights and adapters that only this one has.
-async fn hand_over_last_copies(models: &[CommandHandles], checks: &mut Checks, talk: &Talk) -> anyhow::Result<()> {
+async fn hand_over_last_copies(
+    node: &NodeHandles,
+    models: &[ModelHandles],
+    checks: &mut Checks,
+    talk: &Talk,
+) -> anyhow::Result<()> {
     for model in models {
-        if let Ok(adapters) = model.status.loaded.adapters().registry() {
+        if let Ok(adapters) = model.loaded.adapters().registry() {
             adapters.hand_over().await?;
         }
-        weights::hand_over(model, checks, talk).await?;
+        weights::hand_over(node, model, checks, talk).await?;
     }
     Ok(())
 }
 
 /// Refuses to leave unless the other nodes can take over this node's part of every model.
-async fn check_can_be_spared(view: &MeshView, models: &[CommandHandles]) -> anyhow::Result<()> {
+async fn check_can_be_spared(view: &MeshView, models: &[ModelHandles]) -> anyhow::Result<()> {
     let node = view.node();
     // A loaded model without memory shares is checked on its own, and the models with shares are checked together.
-    for CommandHandles { view, .. } in models {
+    for ModelHandles { view, .. } in models {
         check_not_upgrading(view)?;
-        if resident(view).is_some_and(|resident| resident.shares.is_none()) {
-            once_known(view, || view.served().plan_facts().can_spare(node)).await?;
+        if view.resident().is_some_and(|resident| resident.shares.is_none()) {
+            once_known(view, || view.plan_facts().can_spare(node)).await?;
         }
     }
-    if models.iter().any(|model| resident(&model.view).is_some_and(|resident| resident.shares.is_some())) {
+    if models.iter().any(|model| model.view.resident().is_some_and(|resident| resident.shares.is_some())) {
         once_known(view, || view.model_inputs().can_spare(node).map_err(unplaceable)).await?;
     }
     Ok(())
 }
 
 /// Repeats the handover of last copies until no import runs and the mesh's weights have not changed during a round.
-async fn hand_over_late_copies(
-    handles: &CommandHandles,
-    deployments: Option<&Deployments>,
-    checks: &mut Checks,
-    talk: &Talk,
-) -> anyhow::Result<()> {
+async fn hand_over_late_copies(handles: &NodeHandles, checks: &mut Checks, talk: &Talk) -> anyhow::Result<()> {
     let view = &handles.view;
     loop {
-        let before = view.unscoped().mesh();
-        hand_over_last_copies(&handles.of_each_model(deployments), checks, talk).await?;
+        let before = view.mesh();
+        hand_over_last_copies(handles, &handles.models.all(), checks, talk).await?;
         let is_importing = handles.importer.imports.is_running();
-        let now = view.unscoped().mesh();
+        let now = view.mesh();
         if is_importing {
             // The API is closed by now, so this wait must be short.
             if timeout(LATE_IMPORT_TIMEOUT, handles.importer.imports.until_idle()).await.is_err() {
@@ -143,11 +137,7 @@ async fn hand_over_late_copies(
 }
 
 /// Hands over this node's weights, then leaves. If the others lack the capacity, it fails before changing anything.
-pub(super) async fn leave(
-    handles: &CommandHandles,
-    deployments: Option<&Deployments>,
-    talk: Talk,
-) -> anyhow::Result<()> {
+pub(super) async fn leave(handles: &NodeHandles, talk: Talk) -> anyhow::Result<()> {
     let view = &handles.view;
     let log = handles.view.log();
     let node = view.node();
@@ -164,7 +154,7 @@ pub(super) async fn leave(
     let _departure = handles.departure.lock().await;
     check_quorum(view)?;
     check_nobody_stranded(view)?;
-    let models = handles.of_each_model(deployments);
+    let models = handles.models.all();
     check_can_be_spared(view, &models).await?;
     // The others may need lower precisions to take over, and slicing can take longer than the handover's time limit.
     if handles.importer.limits.memory_bytes > 0 {
@@ -175,13 +165,10 @@ pub(super) async fn leave(
         }
     }
     let mut checks = Checks::default();
-    hand_over_last_copies(&models, &mut checks, &talk).await?;
+    hand_over_last_copies(handles, &models, &mut checks, &talk).await?;
     let mut handovers = Vec::new();
-    for CommandHandles { view, .. } in &models {
-        let state = view.mesh();
-        if let Some(model) = state.default {
-            handovers.push(handed_over(view, model, Takeover::new(&state, node, model)));
-        }
+    for ModelHandles { view, .. } in &models {
+        handovers.push(handed_over(view, Takeover::new(&view.mesh(), node, view.id())));
     }
     propose(view, Command::Leaving { node, leaving: true }).await?;
     if timeout(HANDOVER_DEADLINE, join_all(handovers)).await.is_err() {
@@ -196,7 +183,7 @@ pub(super) async fn leave(
     // Meanwhile a model may have been added, or a peer may have left or handed its own last copies to this node.
     view.catch_up().await;
     check_nobody_stranded(view).inspect_err(|_| handles.answers.open())?;
-    hand_over_late_copies(handles, deployments, &mut checks, &talk).await.inspect_err(|_| handles.answers.open())?;
+    hand_over_late_copies(handles, &mut checks, &talk).await.inspect_err(|_| handles.answers.open())?;
     handles.lifecycle.set_leaving(true);
     match let_go(view, &Command::Leave { node }).await {
         Err(why) if view.mesh().members.contains_key(&node) => {

@@ -47,7 +47,7 @@ pub(super) async fn describe(node: &Importer, before: &DiskFacts, gone: NodeId) 
 
 /// One sentence for each loss, whether or not `gone` has been removed yet.
 async fn find(node: &Importer, before: &DiskFacts, gone: NodeId) -> Vec<String> {
-    let state = node.view.unscoped().mesh();
+    let state = node.view.mesh();
     let blobs = node.blobs.clone();
     let listed = state.clone();
     let unadvertised = run_blocking(move || unadvertised(&listed, &blobs)).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use coel_base::internal::shell_operand;
-use coel_store::{ModelId, Update};
+use coel_store::Update;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
@@ -64,25 +64,20 @@ pub(super) struct ModelCommands<'a> {
 }
 
 impl ModelCommands<'_> {
-    fn find(&self) -> anyhow::Result<(ModelId, Deployment)> {
-        let name = self.asked.context("the request names no model")?;
-        let deployment = self.deployments.find(name)?;
-        let id = deployment.model;
-        Ok((id, deployment))
+    fn find(&self) -> anyhow::Result<Deployment> {
+        Ok(self.deployments.find(self.asked.context("the request names no model")?)?)
     }
 
     pub fn describe(&self) -> anyhow::Result<Description> {
-        let (id, deployment) = self.find()?;
-        Ok(Description::of(id, &deployment))
+        Ok(Description::of(&self.find()?))
     }
 
     pub fn q8_gain(&self) -> anyhow::Result<Option<Q8Gain>> {
-        let (_, deployment) = self.find()?;
-        Ok(Q8Gain::of(&deployment))
+        Ok(Q8Gain::of(&self.find()?))
     }
 
     pub async fn locate(&self) -> anyhow::Result<StoredModel> {
-        let (id, _) = self.find()?;
+        let id = self.find()?.model;
         let meta = self.importer.registry.get(id).context("this node has not read the model's manifest yet")?;
         let extra = self.deployments.view().mesh().record(id).details.files.clone();
         let blobs = self.importer.blobs.clone();
@@ -91,7 +86,7 @@ impl ModelCommands<'_> {
 
     /// Gives the model's load foreground priority until the client disconnects.
     pub async fn prioritize(&self, conversation: &mut Conversation) -> anyhow::Result<()> {
-        let (id, _) = self.find()?;
+        let id = self.find()?.model;
         let _waiter = self.deployments.view().waiters().wait_for_load(id);
         conversation.closed().await;
         Ok(())
@@ -99,36 +94,39 @@ impl ModelCommands<'_> {
 
     pub async fn load(&self, conversation: &mut Conversation, pin: Option<bool>) -> anyhow::Result<ModelSummary> {
         let deployments = self.deployments;
-        let (mut id, mut deployment) = self.find()?;
+        let mut deployment = self.find()?;
         loop {
+            let id = deployment.model;
             let _waiter = deployments.view().waiters().wait_for_load(id);
-            let Err(why) = load(conversation, deployments, id, &deployment, pin).await else {
+            let Err(why) = load(conversation, deployments, &deployment, pin).await else {
                 return Ok(deployment.summary());
             };
             // If an update has replaced the model meanwhile, load the new version.
-            let next = deployments.successor(id).and_then(|next| Some((next, deployments.get(next)?)));
+            let next = deployments.successor(id).and_then(|next| deployments.get(next));
             let Some(next) = next else {
                 return Err(deployments.why_gone(id).map_or(why, |gone| anyhow!(gone)));
             };
-            (id, deployment) = next;
+            deployment = next;
         }
     }
 
     pub async fn unload(&self, conversation: &mut Conversation) -> anyhow::Result<ModelSummary> {
-        let (id, deployment) = self.find()?;
+        let deployment = self.find()?;
+        let id = deployment.model;
         with_progress(conversation, &deployment, self.deployments.unload(id)).await??;
         Ok(deployment.summary())
     }
 
     pub async fn template(&self, source: Option<String>) -> anyhow::Result<ModelTemplate> {
-        let (id, _) = self.find()?;
+        let id = self.find()?.model;
         let view = self.deployments.view();
         view.mesh().check_chat_model(id)?;
         template::handle(view, &self.importer.registry, id, source).await
     }
 
     pub async fn make_default(&self) -> anyhow::Result<ModelSummary> {
-        let (id, deployment) = self.find()?;
+        let deployment = self.find()?;
+        let id = deployment.model;
         commit(self.deployments.view(), Update::SetDefault(id)).await?;
         Ok(deployment.summary())
     }
@@ -137,7 +135,7 @@ impl ModelCommands<'_> {
         if RESERVED.contains(&alias.as_str()) {
             bail!("'{alias}' always means the default model; set that with `coel model default MODEL`");
         }
-        let (id, _) = self.find()?;
+        let id = self.find()?.model;
         commit(self.deployments.view(), Update::Alias { name: alias, model: Some(id) }).await
     }
 
@@ -152,7 +150,8 @@ impl ModelCommands<'_> {
     /// Removes the model, unless the request names it by an alias or its adapters cannot be saved.
     pub async fn remove(&self, conversation: &mut Conversation) -> anyhow::Result<Removed> {
         let Self { importer, deployments, asked } = *self;
-        let (id, deployment) = self.find()?;
+        let deployment = self.find()?;
+        let id = deployment.model;
         let view = deployments.view();
         let ModelSummary { name, aliases, default: was_default, .. } = deployment.summary();
         if let Some(alias) = asked.filter(|asked| aliases.iter().any(|alias| alias == asked)) {
@@ -176,7 +175,7 @@ impl ModelCommands<'_> {
                 conversation.report(Report::Message(what)).await;
             }
         }
-        let is_unregistered = !view.unscoped().agreed().models.contains_key(&id);
+        let is_unregistered = !view.agreed().models.contains_key(&id);
         let manifests = Vec::from_iter(manifest_blobs(id, view.mesh().record(id).details.attached));
         let absent = with_progress(conversation, &deployment, deployments.remove(id)).await??;
         // The log cannot record this removal. Without its manifests, `gc` frees the model instead of keeping it.
@@ -199,11 +198,11 @@ impl ModelCommands<'_> {
 async fn load(
     conversation: &mut Conversation,
     deployments: &Deployments,
-    model: ModelId,
     deployment: &Deployment,
     pin: Option<bool>,
 ) -> anyhow::Result<()> {
     let view = deployments.view();
+    let model = deployment.model;
     let new_pin = pin.filter(|pinned| *pinned != view.mesh().record(model).pinned);
     if let Some(pinned) = new_pin {
         commit(view, Update::Pin { model, pinned }).await?;

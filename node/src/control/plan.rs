@@ -9,48 +9,49 @@ use coel_placement::internal::{MachineSettings, PlanFacts, plan_machines};
 use coel_store::{NodeId, Split};
 use serde_json::{Value, json};
 
-use super::commands::CommandHandles;
-use super::leave::resident;
+use super::handles::ModelHandles;
 use super::request::Plan;
 use crate::base::system::run_blocking;
-use crate::mesh::MeshView;
-use crate::mesh::planning::reports::gather;
-use crate::monitor::status::Extended;
+use crate::mesh::ModelView;
+use crate::mesh::planning::reports::gather_for;
+use crate::monitor::status::{Extended, PlacementDetails};
 use crate::placement::{Liveness, Machine, PipelinePlan, Proposal};
 
-/// Runs the planner for the model of `node` without applying the result.
-pub(super) async fn plan(node: &CommandHandles, Plan { trace, answers, split }: Plan) -> anyhow::Result<Value> {
-    let view = node.view.clone();
+/// Runs the planner for `model` without applying the result.
+pub(super) async fn plan(model: Option<ModelHandles>, Plan { trace, answers, split }: Plan) -> anyhow::Result<Value> {
+    let model = model.context("no model is registered, or this node does not know it yet")?;
+    let view = model.view.clone();
     view.offer().until_disk_probed().await;
-    let is_unloaded = view.model().is_some() && resident(&view).is_none();
-    let reports = Arc::new(if is_unloaded { Default::default() } else { gather(&node.measurements).await });
+    let is_deployed = model.deployment.is_some();
+    let is_unloaded = is_deployed && view.resident().is_none();
+    let reports = Arc::new(if is_unloaded { Default::default() } else { gather_for(&model.measurements).await });
     let planned = run_blocking(move || {
         let trace = trace.map(|file| RouteTrace::read(&file)).transpose()?;
         if is_unloaded {
             return if_loaded_alone(&view, trace.as_ref(), answers, split);
         }
-        let facts = PlanFacts { reports, ..view.served().plan_facts() };
+        let facts = PlanFacts { reports, ..view.plan_facts() };
         let (proposal, mut pipeline) =
-            Proposal::plan(&view.served().for_planning(facts), trace.as_ref(), answers, split)
-                .map_err(anyhow::Error::msg)?;
-        let forecast = view.model().and_then(|model| view.model_inputs().paging_forecast_of(model));
+            Proposal::plan(&view.for_planning(facts), trace.as_ref(), answers, split).map_err(anyhow::Error::msg)?;
+        let forecast = if is_deployed { view.model_inputs().paging_forecast_of(view.id()) } else { None };
         pipeline.missing_bytes = forecast.filter(|_| proposal.problem.is_none()).map(|it| it.missing_bytes);
         Ok((proposal, pipeline))
     });
     let (proposal, pipeline) = planned.await?;
-    let plan = Extended { base: node.status.plan(proposal), extra: json!({ "pipeline": pipeline }) };
+    let placed = Extended { base: proposal, extra: PlacementDetails::of(&model.view, Some(model.view.id())) };
+    let plan = Extended { base: placed, extra: json!({ "pipeline": pipeline }) };
     Ok(serde_json::to_value(plan)?)
 }
 
 /// Plans an unloaded model. Nodes make no offers for it, so the plan uses the whole budget of every live node.
 fn if_loaded_alone(
-    view: &MeshView,
+    view: &ModelView,
     trace: Option<&RouteTrace>,
     answers: Option<f64>,
     split: Option<Split>,
 ) -> anyhow::Result<(Proposal, PipelinePlan)> {
     let inputs = view.model_inputs();
-    let facts = view.served().plan_facts();
+    let facts = view.plan_facts();
     let round_trips_us = view.round_trips_us();
     let model =
         facts.model.as_ref().context("this node does not have the model's manifest yet; try again in a moment")?;

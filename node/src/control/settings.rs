@@ -9,14 +9,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::error::NoLogYet;
+use crate::base::ids;
 pub use crate::compat::requests::SettingsRequest;
-use crate::mesh::MeshView;
+use crate::mesh::{MeshView, ModelView};
+use crate::monitor::status::record_of;
 
 /// Time to wait for a change to appear in the local log state. It may never appear if another change overwrote it.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// The hint given when a precision setting is applied to a dense model.
-pub(super) const DENSE_PRECISION: &str = "each node sets the precision of its layers with `coel up --precision`";
 
 /// The reply to a request that reads or changes a setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,29 +32,39 @@ pub struct MeshSettings {
     pub context_floor: u32,
 }
 
-pub(super) fn read(view: &MeshView) -> anyhow::Result<MeshSettings> {
+pub(super) fn read(view: &MeshView, model: Option<&ModelView>) -> anyhow::Result<MeshSettings> {
     if !view.is_member(&view.mesh()) {
         bail!(NoLogYet);
     }
-    Ok(current(view))
+    Ok(current(view, model))
 }
 
-pub(super) async fn set_replicas(view: &MeshView, count: u8) -> anyhow::Result<MeshSettings> {
-    let before = current(view);
+pub(super) async fn set_replicas(
+    view: &MeshView,
+    model: Option<&ModelView>,
+    count: u8,
+) -> anyhow::Result<MeshSettings> {
+    let before = current(view, model);
     commit(view, Update::Replicas(count), |now| now.settings.replicas == Some(count)).await?;
     Ok(MeshSettings { replicas: count.into(), ..before })
 }
 
-pub(super) async fn set_frozen(view: &MeshView, frozen: bool) -> anyhow::Result<MeshSettings> {
-    let before = current(view);
-    check_has_experts(view, DENSE_PRECISION)?;
-    commit(view, Update::Freeze(frozen), |now| now.precision().frozen.is_some() == frozen).await?;
+pub(super) async fn set_frozen(
+    view: &MeshView,
+    model: Option<&ModelView>,
+    frozen: bool,
+) -> anyhow::Result<MeshSettings> {
+    let before = current(view, model);
+    model.map_or(Ok(()), check_has_experts)?;
+    let id = model.map(ModelView::id);
+    let update = id.map_or(Update::Freeze(frozen), |model| Update::FreezeModel { model, frozen });
+    commit(view, update, |now| record_of(now, id).precision.frozen.is_some() == frozen).await?;
     Ok(MeshSettings { frozen, ..before })
 }
 
-pub(super) async fn set_context(view: &MeshView, tokens: u32) -> anyhow::Result<MeshSettings> {
-    let before = current(view);
-    let model = view.mesh().default.context("no model is registered; import or pull one first")?;
+pub(super) async fn set_context(view: &ModelView, tokens: u32) -> anyhow::Result<MeshSettings> {
+    let before = current(view, Some(view));
+    let model = view.id();
     let meta = view.model_meta(model).context("this node does not know the model yet; try again in a moment")?;
     let limit = meta.spec().max_position_embeddings();
     if tokens as usize > limit {
@@ -65,17 +74,21 @@ pub(super) async fn set_context(view: &MeshView, tokens: u32) -> anyhow::Result<
     Ok(MeshSettings { context_floor: tokens, ..before })
 }
 
-fn current(view: &MeshView) -> MeshSettings {
-    let facts = view.served().plan_facts();
+fn current(view: &MeshView, model: Option<&ModelView>) -> MeshSettings {
     let state = view.mesh();
-    let stores_only =
-        |node| facts.members.get(node).and_then(|member| member.offer.as_ref()).is_some_and(|offer| offer.store_only);
-    let hosts = facts.state.members.iter().filter(|(node, member)| !member.leaving && !stores_only(*node));
+    let peers = view.peers();
+    let id = model.map(ModelView::id);
+    let record = record_of(&state, id);
+    let hosts = state.members.iter().filter(|(node, member)| {
+        let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
+        let stores_only = view.offer_for(id, **node, peer).is_some_and(|offer| offer.store_only);
+        !member.leaving && !stores_only
+    });
     MeshSettings {
         replicas: state.settings.replicas(),
         nodes: hosts.count(),
-        frozen: state.precision().frozen.is_some(),
-        context_floor: state.default_record().deployment.context_floor,
+        frozen: record.precision.frozen.is_some(),
+        context_floor: record.deployment.context_floor,
     }
 }
 
@@ -89,18 +102,21 @@ async fn commit(view: &MeshView, update: Update, is_applied: impl Fn(&MeshState)
     Ok(())
 }
 
-/// Refuses an expert setting for a dense model, with `instead` as a hint.
-pub(super) fn check_has_experts(view: &MeshView, instead: &str) -> anyhow::Result<()> {
-    if view.served().plan_facts().model.is_some_and(|model| model.sizes.is_dense()) {
-        bail!("this setting is for experts, and the model is dense: {instead}");
+/// Refuses a precision setting for a dense model.
+pub(super) fn check_has_experts(view: &ModelView) -> anyhow::Result<()> {
+    if view.meta().is_some_and(|meta| meta.sizes.is_dense()) {
+        bail!(
+            "this setting is for experts, and the model is dense: each node sets the precision of its layers with \
+             `coel up --precision`"
+        );
     }
     Ok(())
 }
 
 /// Refuses a change of the precision settings while the assignment is frozen, because it could not take effect.
-pub(super) fn check_not_frozen(view: &MeshView, bounds: Bounds, preference: Preference) -> anyhow::Result<()> {
-    let state = view.mesh();
-    if view.mesh().precision().frozen.is_some()
+pub(super) fn check_not_frozen(view: &ModelView, bounds: Bounds, preference: Preference) -> anyhow::Result<()> {
+    let state = view.snapshot();
+    if state.precision().frozen.is_some()
         && (state.precision().bounds, state.precision().preference) != (bounds, preference)
     {
         bail!("the precision assignment is frozen; run `coel model precision --unfreeze` first");

@@ -42,14 +42,12 @@ struct Cost {
 impl Q8Gain {
     /// Predicts the speedup. `None` if it is small or unknown, if some weights are not exact, if the user has chosen a
     /// precision, or if the model is a ladder.
-    pub fn of(deployment: &Deployment) -> Option<Self> {
-        let Deployment { view, loaded, model, .. } = deployment;
-        let id = *model;
+    pub fn of(Deployment { view, loaded, .. }: &Deployment) -> Option<Self> {
         let facts = view.plan_facts();
         let round_trips_us = view.round_trips_us();
-        let meta = view.model_meta(id)?;
+        let meta = view.meta()?;
         let state = view.snapshot();
-        let status = DeploymentStatus::of(&deployment.limited_view(), loaded);
+        let status = DeploymentStatus::of(view, loaded);
         if !meta.sizes.rungs().is_empty() {
             return None;
         }

@@ -19,7 +19,7 @@ use super::service::NodeService;
 use super::wiring::{Node, Parts};
 use crate::base::ids;
 use crate::base::metrics::Metrics;
-use crate::control::commands::CommandHandles;
+use crate::control::handles::NodeHandles;
 use crate::control::weights::pushing;
 use crate::deployment::hosting::repair::{self, RepairHandles};
 use crate::deployment::hosting::{preload, reclaim};
@@ -35,7 +35,7 @@ use crate::mesh::membership::{duplicate, exclusion, members, readmission};
 use crate::mesh::prompt_cache::{self, Caches};
 use crate::mesh::rpc::server::{BoxTask, Calls};
 use crate::mesh::{self, MeshView};
-use crate::monitor::dashboard::stats::{self, OwnStats};
+use crate::monitor::dashboard::stats;
 use crate::monitor::dashboard::{self, Dashboard};
 use crate::perception::{self, PerceptionHandles};
 use crate::training::{self, Training};
@@ -46,7 +46,7 @@ pub(super) struct Running {
     pub tasks: Tasks,
     pub deployments: Deployments,
     pub view: MeshView,
-    pub commands: CommandHandles,
+    pub commands: NodeHandles,
 }
 
 /// Named tasks. Dropping the set aborts them.
@@ -111,7 +111,7 @@ pub(super) fn start(node: &Node, parts: Parts) -> (Running, NodeService) {
     starter.start_transfers(parts.downloads, parts.repairs, parts.damaged, parts.find_slice, uploads);
     starter.start_planning();
     starter.start_own_entry();
-    starter.start_dashboard(parts.dashboard, parts.stats);
+    starter.start_dashboard(parts.dashboard);
 
     let Starter { tasks, deployments, view, commands, .. } = starter;
     (Running { training, tasks, deployments, view, commands }, parts.generator)
@@ -125,7 +125,7 @@ struct Starter<'a> {
     view: MeshView,
     deployments: Deployments,
     metrics: Arc<Metrics>,
-    commands: CommandHandles,
+    commands: NodeHandles,
 }
 
 impl Starter<'_> {
@@ -260,8 +260,7 @@ impl Starter<'_> {
         self.tasks.spawn("repairs", repair::follow(repairs, damaged));
         self.serve_members("weights", weight_wire::PROTOCOL, |calls| weights::serve::serve(calls, serving));
         let commands = self.commands.clone();
-        let models = self.deployments.clone();
-        self.serve_members("pushes", pushing::PROTOCOL, |calls| pushing::serve_models(calls, commands, models));
+        self.serve_members("pushes", pushing::PROTOCOL, |calls| pushing::accept(calls, move || commands.clone()));
     }
 
     fn start_planning(&mut self) {
@@ -284,11 +283,10 @@ impl Starter<'_> {
         self.tasks.spawn("entry", entry);
     }
 
-    fn start_dashboard(&mut self, dashboard: Dashboard, own: OwnStats) {
-        let served = own.clone();
+    fn start_dashboard(&mut self, dashboard: Dashboard) {
         let models = self.deployments.clone();
-        self.serve_members("stats", stats::PROTOCOL, |calls| stats::serve_models(calls, served, models));
+        self.serve_members("stats", stats::PROTOCOL, |calls| stats::serve_models(calls, models));
         let status = self.commands.status.clone();
-        self.tasks.spawn("dashboard", dashboard::follow_models(dashboard, status, own, self.deployments.clone()));
+        self.tasks.spawn("dashboard", dashboard::follow_models(dashboard, status, self.deployments.clone()));
     }
 }

@@ -18,11 +18,11 @@ use crate::base::system::resident_bytes;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::registry::ModelRegistry;
 use crate::config::{Limits, NodeConfig};
-use crate::control::commands::CommandHandles;
+use crate::control::handles::{Models, NodeHandles};
 use crate::deployment::encoders::Encoders;
 use crate::deployment::generation::AnswerGate;
 use crate::deployment::hosting::repair::RepairHandles;
-use crate::deployment::hosting::{Broker, Loaded, PartStore};
+use crate::deployment::hosting::{Broker, PartStore};
 use crate::deployment::purge::PurgeHandles;
 use crate::deployment::{DeploymentHandles, Deployments, Supervisor};
 use crate::import::pull::helper::HelperHandles;
@@ -31,14 +31,12 @@ use crate::import::{Importer, Imports};
 use crate::mesh::advert::api_address::ApiAddress;
 use crate::mesh::keys::KeyUses;
 use crate::mesh::membership::members::Departure;
-use crate::mesh::planning::reports::OwnMeasurements;
 use crate::mesh::prompt_cache::last_clears;
 use crate::mesh::weights::encoders::EncoderStore;
 use crate::mesh::weights::quota::Disk;
 use crate::mesh::{MeshView, OwnOffer};
 use crate::monitor::dashboard::Dashboard;
-use crate::monitor::dashboard::stats::OwnStats;
-use crate::monitor::status::{ReadinessView, StatusView, data_bytes_at_start};
+use crate::monitor::status::{StatusSource, data_bytes_at_start};
 use coel_transfer::derive::Derived;
 use coel_transfer::downloads::Downloads;
 use coel_transfer::fetch::Fetcher;
@@ -68,10 +66,9 @@ pub(super) struct Parts {
     pub supervisor: Supervisor,
     pub metrics: Arc<Metrics>,
     pub purge: PurgeHandles,
-    pub stats: OwnStats,
     pub dashboard: Dashboard,
     pub generator: NodeService,
-    pub commands: CommandHandles,
+    pub commands: NodeHandles,
     pub downloads: Downloads,
     pub repairs: RepairHandles,
     pub helper: HelperHandles,
@@ -93,8 +90,7 @@ struct Shared {
     view: MeshView,
 }
 
-/// Constructs the node's components. The handles for commands, status and the dashboard cover the whole mesh, and are
-/// scoped to a model where they are used.
+/// Constructs the node's components.
 pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let (shared, downloads) = Shared::new(node, api);
     connect_draft_model(node, &shared);
@@ -105,21 +101,14 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let helper = shared.helper_handles(&importer);
     // The first call takes the measurement that the status reports later.
     data_bytes_at_start();
-    let status = shared.status_view(node, api);
-    let stats = shared.own_stats(node);
+    let status = shared.status_source(node, api);
     let dashboard = Dashboard::default();
     let puller = node.config.api_pull.then(|| ApiPuller { importer: importer.clone() });
     let generator = NodeService::new(deployments.clone(), dashboard.clone(), puller, &node.config);
     let (complain, damaged) = mpsc::channel(DAMAGE_REPORTS_MAX);
-    let commands = CommandHandles {
+    let commands = NodeHandles {
         complain,
-        measurements: OwnMeasurements {
-            view: shared.view.clone(),
-            traffic: Default::default(),
-            wire: node.config.quality,
-            ways: Arc::new(Default::default),
-            speed: Arc::new(|| None),
-        },
+        models: Models::All(deployments.clone()),
         view: shared.view.clone(),
         status,
         importer,
@@ -134,7 +123,6 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
         supervisor,
         metrics: shared.metrics,
         purge,
-        stats,
         dashboard,
         generator,
         commands,
@@ -238,35 +226,20 @@ impl Shared {
         HelperHandles { cloud: self.cloud.clone(), parts: importer.pulled.clone(), imports: self.imports.clone() }
     }
 
-    fn status_view(&self, node: &Node, api: SocketAddr) -> StatusView {
-        let loaded = Loaded::new(node.config.quality, node.config.is_gate_biased());
-        StatusView {
+    fn status_source(&self, node: &Node, api: SocketAddr) -> StatusSource {
+        StatusSource {
             name: node.config.name.clone(),
             data: node.config.data.clone(),
             api: api_url(api, node.config.tls.is_some()),
             view: self.view.clone(),
             registry: self.registry.clone(),
-            loaded: loaded.clone(),
             blobs: node.blobs.clone(),
-            readiness: ReadinessView {
-                view: self.view.clone(),
-                loaded,
-                imports: self.imports.clone(),
-                leader_report: Arc::default(),
-            },
+            imports: self.imports.clone(),
+            wire: node.config.quality,
             fetcher: self.fetcher.clone(),
             metrics: self.metrics.clone(),
             limits: node.limits,
             rss_before_bytes: resident_bytes(),
-        }
-    }
-
-    fn own_stats(&self, node: &Node) -> OwnStats {
-        OwnStats {
-            view: self.view.clone(),
-            loaded: Loaded::new(node.config.quality, node.config.is_gate_biased()),
-            traffic: Default::default(),
-            metrics: self.metrics.clone(),
         }
     }
 }

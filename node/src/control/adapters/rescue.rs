@@ -66,7 +66,7 @@ fn layer_file(layer: usize) -> String {
 
 /// Saves every adapter version of `model`, and returns a message for each.
 pub(crate) async fn save_all(node: &Importer, model: ModelId) -> Result<Vec<String>, RescueError> {
-    let state = node.view.unscoped().mesh();
+    let state = node.view.mesh();
     let mut messages = Vec::new();
     for (name, versions) in &state.deployment(model).adapters {
         check_name(name)?;

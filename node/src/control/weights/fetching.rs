@@ -203,8 +203,8 @@ pub async fn prefer(
     chosen: &[(ModelPart<'_>, Precision)],
     precision: Precision,
 ) -> anyhow::Result<Option<String>> {
-    let view = &stock.running()?.view;
-    let state = view.mesh();
+    let view = &stock.running()?.model;
+    let state = view.snapshot();
     let Some(placement) = state.placement_of(stock.model) else {
         return Ok(None);
     };
@@ -220,7 +220,7 @@ pub async fn prefer(
     if experts.is_empty() {
         return Ok(None);
     }
-    if view.mesh().record(stock.model).precision.frozen.is_some() {
+    if state.precision().frozen.is_some() {
         return Ok(Some(
             "the mesh keeps serving them at their frozen precision; `coel model precision --unfreeze` changes that"
                 .into(),

@@ -8,7 +8,7 @@ use tracing::info;
 
 use super::Talk;
 use super::pushing::{PARTS_MAX, push_parts};
-use super::stock::Stock;
+use super::stock::{Stock, StockError};
 use crate::base::system::run_blocking;
 use crate::catalog::blob_users::manifest_of;
 use crate::catalog::imports::rungs_path;
@@ -20,7 +20,7 @@ use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::inventory::spare::WeightFile;
 use crate::catalog::progress::Phase;
 use crate::config::Size;
-use crate::control::commands::CommandHandles;
+use crate::control::handles::{ModelHandles, NodeHandles};
 use crate::mesh::weights::quota::Disk;
 
 /// Maximum handover rounds. Another round is needed if a peer has dropped the copies or is leaving too.
@@ -34,16 +34,23 @@ const FILES_PER_REPORT: usize = 64;
 /// # Errors
 /// A part cannot be copied. This is an error for a pulled model too, since its cloud source may be gone. Only a
 /// ladder's disposable ranges may be left behind.
-pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks, talk: &Talk) -> anyhow::Result<()> {
+pub(crate) async fn hand_over(
+    node: &NodeHandles,
+    model: &ModelHandles,
+    checks: &mut Checks,
+    talk: &Talk,
+) -> anyhow::Result<()> {
     let importer = &node.importer;
-    let model = node.view.mesh().default;
+    let id = model.view.id();
     let blobs = importer.blobs.clone();
     let registry = importer.registry.clone();
-    let has_manifest = node.view.mesh().default_record().details.embedder.is_some()
-        || run_blocking(move || manifest_of(model?, None, &blobs, Some(&registry))).await.is_some();
+    let has_manifest = model.view.snapshot().record().details.embedder.is_some()
+        || run_blocking(move || manifest_of(id, None, &blobs, Some(&registry))).await.is_some();
     // This fetches a missing manifest, because a pull's helper gets its weights before the manifest.
-    let stock = match Stock::of(node).await {
+    let stock = match Stock::of(node, model).await {
         Ok(stock) => stock,
+        // The model has been removed meanwhile.
+        Err(StockError::NoModel) => return Ok(()),
         // No live member can say which blobs are the model's.
         Err(_) if !has_manifest => return Ok(()),
         Err(why) => return Err(why.into()),
@@ -54,7 +61,7 @@ pub(crate) async fn hand_over(node: &CommandHandles, checks: &mut Checks, talk: 
     Ok(())
 }
 
-async fn hand_over_stock(node: &CommandHandles, stock: &Stock, checks: &mut Checks, talk: &Talk) -> anyhow::Result<()> {
+async fn hand_over_stock(node: &NodeHandles, stock: &Stock, checks: &mut Checks, talk: &Talk) -> anyhow::Result<()> {
     let importer = &node.importer;
     check_hashed(stock)?;
     stock.rehash_changed().await;

@@ -86,11 +86,11 @@ pub(super) async fn sweep_members(view: &MeshView, dry_run: bool) -> Vec<String>
 
 /// Frees this node's leftovers for another member's `gc`.
 pub(super) async fn sweep(node: &Importer, dry_run: bool, talk: &Talk) -> anyhow::Result<serde_json::Value> {
-    let view = node.view.unscoped();
+    let view = &node.view;
     let _tracker = node.blobs.track();
     // Check before reading the log: an import that has ended by then has registered its model.
     let is_importing = node.imports.is_running() || view.has_unlisted_blobs() || !view.unregistered_ids().is_empty();
-    let is_stale = !catch_up(&view).await;
+    let is_stale = !catch_up(view).await;
     let log = view.mesh();
     // Only a model's full manifest lists its slices. Until that has arrived, they would look like leftovers.
     let lacks_manifest =

@@ -42,14 +42,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::Reply;
-use super::commands::CommandHandles;
+use super::handles::{ModelHandles, Models, NodeHandles};
 use crate::base::rung_names::RungNames;
 use crate::base::system::run_blocking;
 use crate::budget::Unmet;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
 use crate::catalog::inventory::succession::successor;
 use crate::catalog::progress::{self, Phase};
-use crate::deployment::Deployments;
 use crate::mesh::foreground::Need;
 
 pub use crate::compat::in_weights::{Stock, run};
@@ -275,9 +274,8 @@ pub(crate) async fn run_one(stock: &stock::Stock, task: Task, talk: &Talk) -> an
     run_on(&Stocks::new(vec![Ok((stock.clone(), Deployment::default()))]).await?, task, talk).await
 }
 
-/// The weights of the model that `node` is scoped to. If the task lists, moves or deletes slices, waits until the model
-/// is sliced.
-async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> anyhow::Result<stock::Stock> {
+/// The weights of `model`. If the task lists, moves or deletes slices, waits until the model is sliced.
+async fn stock_for(node: &NodeHandles, model: &ModelHandles, task: &Task, talk: &Talk) -> anyhow::Result<stock::Stock> {
     let needs_slices = match task {
         Task::Verify { .. } | Task::Export { .. } => false,
         Task::Ls { .. } | Task::Gc { .. } => true,
@@ -285,29 +283,32 @@ async fn stock_for(node: &CommandHandles, task: &Task, talk: &Talk) -> anyhow::R
     };
     let asks_for_precision =
         matches!(task, Task::Fetch { precision: Some(_), .. } | Task::Push { precision: Some(_), .. });
-    if let Some(model) = node.view.mesh().default.filter(|model| needs_slices && node.view.lacks_slices(*model)) {
+    if needs_slices && node.view.lacks_slices(model.view.id()) {
         talk.progress(&Phase::new("waiting until the model is sliced"), 0, 0);
         // A slicing error fails only a task that asks for a precision. Other tasks run, since they may find or fix its
         // cause.
-        let sliced = node.view.until_sliced(model).await;
+        let sliced = node.view.until_sliced(model.view.id()).await;
         if asks_for_precision {
             sliced?;
         }
         node.view.until_applied_everywhere().await;
     }
-    Ok(stock::Stock::of(node).await?)
+    Ok(stock::Stock::of(node, model).await?)
 }
 
 /// Runs a task on the model named `asked`. Without a name, `verify` and `gc` cover all models, and other tasks cover
 /// the default model.
 pub(crate) async fn run_named(
-    node: &CommandHandles,
-    deployments: &Deployments,
+    node: &NodeHandles,
     asked: Option<&str>,
     task: Task,
     talk: &Talk,
 ) -> anyhow::Result<serde_json::Value> {
-    let done = run_here(node, deployments, asked, task.clone(), talk).await?;
+    if let Models::One(only) = &node.models {
+        let model = only.as_deref().ok_or(stock::StockError::NoModel)?;
+        return run_one(&stock::Stock::of(node, model).await?, task, talk).await;
+    }
+    let done = run_here(node, asked, task.clone(), talk).await?;
     // Only a full `gc` of all models also sweeps the other members.
     let dry_run = match task {
         Task::Gc { keep_bytes: 0, dry_run } if asked.is_none() => dry_run,
@@ -321,15 +322,15 @@ pub(crate) async fn run_named(
 
 /// Does the part of [`run_named`] that concerns this node's own disk.
 async fn run_here(
-    node: &CommandHandles,
-    deployments: &Deployments,
+    node: &NodeHandles,
     asked: Option<&str>,
     task: Task,
     talk: &Talk,
 ) -> anyhow::Result<serde_json::Value> {
     let is_importing = node.importer.imports.is_running() || node.view.has_unlisted_blobs();
     let is_stale = matches!(task, Task::Gc { .. }) && !leftovers::catch_up(&node.view).await;
-    if asked.is_none() && deployments.all().is_empty() {
+    let all = node.models.all();
+    if asked.is_none() && all.is_empty() {
         // An import may have started while the log caught up.
         let is_importing = is_importing || node.importer.imports.is_running();
         let data = node.importer.data.clone();
@@ -337,20 +338,20 @@ async fn run_here(
         return leftovers::run(data, blobs, Default::default(), is_importing, is_stale, task, talk).await;
     }
     let mut stocks = Vec::new();
-    let chosen = match asked {
-        Some(asked) => vec![deployments.find(asked)?],
-        None if task.covers_disk() => deployments.all(),
-        None if node.view.mesh().default.is_none() => deployments.all().into_iter().take(1).collect(),
-        None => Vec::from_iter(deployments.default()),
+    let chosen = match node.models.find(asked)? {
+        _ if asked.is_none() && task.covers_disk() => all,
+        Some(model) => vec![model],
+        // Without a default, the mesh has only embedding models.
+        None => all.into_iter().take(1).collect(),
     };
-    let awaited = chosen.iter().map(|deployment| Need::Model(deployment.model));
+    let awaited = chosen.iter().map(|model| Need::Model(model.view.id()));
     // Give the model foreground priority, since a fetch may wait for slices that another node on this machine makes.
     let awaited = awaited.filter(|_| matches!(task, Task::Fetch { .. }));
     let _waiters: Vec<_> = awaited.map(|need| node.view.waiters().wait_for(need)).collect();
-    for deployment in chosen {
-        let mut stock = stock_for(&node.scoped(&deployment), &task, talk).await;
+    for model in chosen {
+        let mut stock = stock_for(node, &model, &task, talk).await;
         if let Ok(stock::Stock { running: Some(running), .. }) = &mut stock {
-            running.hosting = Some(deployment.hosting());
+            running.hosting = model.deployment.as_ref().map(|deployment| deployment.hosting());
         }
         stocks.push(stock.map(|stock| (stock, Deployment::default())));
     }
@@ -406,7 +407,7 @@ async fn until_removed(stock: &stock::Stock) -> anyhow::Error {
     if let Some(running) = &stock.running
         && running.view.watch_mesh().wait_for(|state| !state.models.contains_key(&stock.model)).await.is_ok()
     {
-        let is_replaced = successor(&running.view.unscoped().mesh(), stock.model, &stock.model_name()).is_some();
+        let is_replaced = successor(&running.view.mesh(), stock.model, &stock.model_name()).is_some();
         let fate = if is_replaced { "replaced by a new version" } else { "removed" };
         return anyhow!("the model '{}' was {fate}", stock.model_name());
     }

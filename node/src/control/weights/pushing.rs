@@ -22,11 +22,10 @@ use super::{FetchFrom, Report, Shares, Talk, leftovers, until_removed};
 use crate::base::ids;
 use crate::catalog::inventory::parts::{ModelPart, Selection};
 use crate::catalog::progress::Phase;
+pub use crate::compat::commands::serve_pushes as serve;
 pub use crate::compat::in_weights::push;
-pub use crate::compat::tasks::serve_pushes as serve;
 use crate::control::Reply;
-use crate::control::commands::CommandHandles;
-use crate::deployment::Deployments;
+use crate::control::handles::NodeHandles;
 use crate::mesh::MeshView;
 
 /// Sent in every request. Other versions are refused.
@@ -169,20 +168,15 @@ pub(super) async fn converse(
     }
 }
 
-/// Serves push requests until the swarm stops.
-pub(crate) async fn serve_models(incoming: Incoming, node: CommandHandles, deployments: Deployments) {
-    accept(incoming, node, Some(deployments)).await;
-}
-
-pub(crate) async fn accept(mut incoming: Incoming, node: CommandHandles, deployments: Option<Deployments>) {
+/// Serves push requests until the swarm stops. `handles` is called for each.
+pub(crate) async fn accept(mut incoming: Incoming, handles: impl Fn() -> NodeHandles) {
     let permits = Arc::new(Semaphore::new(PUSHES_MAX));
     while let Some((peer, stream)) = incoming.next().await {
         // Dropping the stream tells the sender that this node takes no more pushes at the moment.
         let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
-        let node = node.clone();
-        let deployments = deployments.clone();
+        let node = handles();
         tokio::spawn(async move {
-            if let Err(error) = answer(stream, &node, deployments.as_ref()).await {
+            if let Err(error) = answer(stream, &node).await {
                 debug!(%peer, error = error.to_string(), "a push ended early");
             }
             drop(permit);
@@ -190,11 +184,7 @@ pub(crate) async fn accept(mut incoming: Incoming, node: CommandHandles, deploym
     }
 }
 
-async fn answer(
-    mut stream: FrameStream,
-    node: &CommandHandles,
-    deployments: Option<&Deployments>,
-) -> anyhow::Result<()> {
+async fn answer(mut stream: FrameStream, node: &NodeHandles) -> anyhow::Result<()> {
     let Some(frame) = stream.recv().await? else { return Ok(()) };
     let peer = stream.peer();
     let (talk, mut heard) = Talk::new();
@@ -208,11 +198,9 @@ async fn answer(
         if request.version != VERSION {
             bail!("push protocol version {}; this node uses version {VERSION}", request.version);
         }
-        let scoped = deployments.and_then(|deployments| deployments.get(request.model)).map(|one| node.scoped(&one));
-        let mut stock = Stock::of(scoped.as_ref().unwrap_or(node)).await?;
-        if request.model != stock.model {
-            bail!("this node does not know the model {} yet", request.model);
-        }
+        let model = node.models.get(request.model);
+        let model = model.with_context(|| format!("this node does not know the model {} yet", request.model))?;
+        let mut stock = Stock::of(node, &model).await?;
         if request.is_extra {
             stock = stock.extras().context("this node does not know the model's frame or MTP layer yet")?;
         } else if request.is_encoder && !stock.is_encoder() {

@@ -21,7 +21,7 @@ use crate::catalog::imports::Imports;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::deployment::hosting::{Loaded, ModelHosting, PartStore, WantedPart};
-use crate::mesh::{MeshView, ModelOffer};
+use crate::mesh::{MeshView, ModelOffer, ModelView};
 use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source, SourceFault};
 
@@ -101,6 +101,7 @@ pub struct Running {
     /// `None` for a tower or an embedding model.
     pub meta: Option<Arc<ModelMeta>>,
     pub view: MeshView,
+    pub(super) model: ModelView,
     pub fetcher: Fetcher,
     pub parts: PartStore,
     pub loaded: Loaded,

@@ -35,7 +35,7 @@ impl Shares {
         Self {
             deployment: running.view.mesh().deployment(stock.model).clone(),
             spec: running.meta.as_ref().map(|meta| meta.sizes.spec().clone()),
-            too_small: running.view.served().too_small_for_trunk(),
+            too_small: running.model.too_small_for_trunk(),
         }
     }
 

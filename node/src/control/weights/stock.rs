@@ -25,7 +25,8 @@ use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, slot_of, s
 use crate::catalog::inventory::ranges::disposable;
 use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::registry::RegistryError;
-use crate::control::commands::{CommandHandles, MemberError, find_member};
+use crate::control::commands::{MemberError, find_member};
+use crate::control::handles::{ModelHandles, NodeHandles};
 use crate::deployment::hosting::HeldExperts;
 use crate::placement::Liveness;
 
@@ -60,14 +61,13 @@ pub struct Stock {
 }
 
 impl Stock {
-    /// A running node's weights for one model: the model that `node` is scoped to, or else the default model.
+    /// A running node's weights for one model.
     ///
     /// # Errors
-    /// The mesh has no model, or its metadata cannot be obtained.
-    pub(crate) async fn of(node: &CommandHandles) -> Result<Self, StockError> {
-        let log = node.view.mesh();
-        let model = log.default.ok_or(StockError::NoModel)?;
-        let view = node.view.for_model(model);
+    /// The model has been removed, or its metadata cannot be obtained.
+    pub(crate) async fn of(node: &NodeHandles, handles: &ModelHandles) -> Result<Self, StockError> {
+        let view = &handles.view;
+        let model = view.id();
         let importer = &node.importer;
         let state = view.mesh();
         let registered = state.registration(model).ok_or(StockError::NoModel)?;
@@ -85,11 +85,12 @@ impl Stock {
         };
         let running = Running {
             meta,
-            view: view.clone(),
+            view: view.whole().clone(),
+            model: view.clone(),
             fetcher: importer.fetcher.clone(),
             parts: node.parts.clone(),
-            loaded: node.status.loaded.clone(),
-            offer: view.offer().for_model(model),
+            loaded: handles.loaded.clone(),
+            offer: view.offer().clone(),
             imports: importer.imports.clone(),
             cloud: importer.cloud.clone(),
             complain: node.complain.clone(),
@@ -268,7 +269,7 @@ impl Stock {
                 running.view.census().holders(entry).into_iter().map(|node| (node, Some(complete.clone()))).collect()
             }
             (Some(running), None) => {
-                let members = running.view.served().plan_facts().members.into_iter();
+                let members = running.model.plan_facts().members.into_iter();
                 let not_down = members.filter(|(_, facts)| facts.liveness != Liveness::Down);
                 not_down.map(|(node, facts)| (node, facts.offer)).collect()
             }

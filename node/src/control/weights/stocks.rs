@@ -98,12 +98,11 @@ impl Stocks {
             }
         }
         let stock = |(model, manifest): (ModelId, Option<Arc<Manifest>>)| {
-            let own = Arc::new(log.only(Some(model)));
             let manifest = manifest.ok_or_else(|| no_manifest(model))?;
-            let deployment = own.deployment(model);
+            let deployment = log.deployment(model);
             let data = data.to_owned();
             let blobs = blobs.clone();
-            let state = own.clone();
+            let state = log.clone();
             Ok((Stock { data, blobs, model, manifest, state, node, running: None }, deployment.clone()))
         };
         let stocks = Self::new(found.into_iter().map(stock).collect()).await?;
@@ -118,7 +117,7 @@ impl Stocks {
     /// The state of the whole mesh: a running node's current one, or else a stopped node's log.
     fn whole_log(&self) -> Option<Arc<MeshState>> {
         match &self.any().running {
-            Some(running) => Some(running.view.unscoped().mesh()),
+            Some(running) => Some(running.view.mesh()),
             None => self.logged.clone(),
         }
     }

@@ -430,7 +430,7 @@ impl MeshView {
     }
 
     /// The wire mode to use: the one that the KL budget allows at these `costs`, or `mode` if there is no budget.
-    pub(super) fn wire_at(&self, costs: impl FnOnce() -> Option<WireCosts>, mode: WireMode) -> WireMode {
+    pub(crate) fn wire_at(&self, costs: impl FnOnce() -> Option<WireCosts>, mode: WireMode) -> WireMode {
         self.kl_budget.map_or(mode, |budget| costs().unwrap_or_else(WireCosts::assumed).resolve(budget))
     }
 

@@ -143,7 +143,6 @@ impl ModelView {
     }
 
     /// Like [`MeshView::propose_for_person`]. A command that names no model applies to this one.
-    #[allow(dead_code)]
     pub async fn propose_for_person(&self, command: Command) -> Result<Outcome, ProposalError> {
         tokio::select! {
             proposed = self.propose(command) => proposed,

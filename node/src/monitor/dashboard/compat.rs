@@ -3,7 +3,7 @@
 use super::stats::OwnStats;
 use super::{Dashboard, Page, is_watched, show};
 use crate::mesh::view::polling::Pace;
-use crate::monitor::status::StatusView;
+use crate::monitor::status::{Selected, StatusView};
 
 /// Updates the dashboard periodically until the node stops.
 pub async fn follow(dashboard: Dashboard, status: StatusView, own: OwnStats) {
@@ -11,7 +11,9 @@ pub async fn follow(dashboard: Dashboard, status: StatusView, own: OwnStats) {
     let channel = &dashboard.0.overview;
     let mut pace = Pace::new(&status.view);
     loop {
-        show(channel, page.update(&status, &own, is_watched(channel)).await);
+        let served = status.served();
+        let model = served.as_ref().map(Selected::from);
+        show(channel, page.update(&status.source(), model, &own.source(), is_watched(channel)).await);
         dashboard.pause(&mut pace).await;
     }
 }

@@ -8,10 +8,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coel_store::internal::MeshState;
-use coel_store::{NodeId, NodeLabels, Placement, Stages};
+use coel_store::{ModelId, NodeId, NodeLabels, Placement, Stages};
 use serde::Serialize;
 
 use super::parts::{Machine, Presence};
+use crate::monitor::status::record_of;
 
 const EVENTS_MAX: usize = 50;
 /// Maximum gap between two events that are merged.
@@ -73,6 +74,8 @@ pub struct Entry {
 #[derive(Debug, Clone)]
 pub struct Snapshot {
     state: Arc<MeshState>,
+    /// The model whose placement and stages count.
+    model: Option<ModelId>,
     leader: Option<NodeId>,
     down: BTreeSet<NodeId>,
     stages: Stages,
@@ -81,17 +84,23 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    pub fn new(state: Arc<MeshState>, leader: Option<NodeId>, machines: &BTreeMap<NodeId, Machine>) -> Self {
+    pub fn new(
+        state: Arc<MeshState>,
+        model: Option<ModelId>,
+        leader: Option<NodeId>,
+        machines: &BTreeMap<NodeId, Machine>,
+    ) -> Self {
         let down = machines.iter().filter(|(_, machine)| machine.presence == Presence::Down);
         let fetched =
             machines.iter().filter_map(|(&node, machine)| Some((node, machine.stats.as_ref()?.fetched_bytes)));
         let down = down.map(|(&node, _)| node).collect();
-        Self { state, leader, down, stages: Stages::new(), fetched_bytes: fetched.collect() }
+        let record = record_of(&state, model);
+        let stages = if record.placement.is_some() { record.deployment.stages.clone() } else { Stages::new() };
+        Self { state, model, leader, down, stages, fetched_bytes: fetched.collect() }
     }
 
-    /// Sets the model's stages.
-    pub fn with_stages(self, stages: Stages) -> Self {
-        Self { stages, ..self }
+    fn placement(&self) -> Option<&Placement> {
+        record_of(&self.state, self.model).placement.as_ref()
     }
 }
 
@@ -173,7 +182,7 @@ fn differences(before: &Snapshot, now: &Snapshot) -> Vec<Event> {
         events.push(Event::Split { stages: now.stages.len() });
     }
     if !Arc::ptr_eq(&before.state, &now.state) {
-        events.extend(placed(before.state.placement(), now.state.placement()));
+        events.extend(placed(before.placement(), now.placement()));
     }
     events.extend(now.fetched_bytes.iter().filter_map(|(&node, &fetched)| {
         let bytes = fetched.saturating_sub(*before.fetched_bytes.get(&node)?);
@@ -234,6 +243,7 @@ mod tests {
         let down = down.iter().copied().collect();
         Snapshot {
             state: Arc::new(state),
+            model: None,
             leader: Some(A),
             down,
             stages: Stages::new(),
@@ -278,7 +288,7 @@ mod tests {
         let staged =
             |trunk| [(A, 0..2), (B, 2..4)].map(|(node, layers)| (Slot::new(node, 0), Stage::new(layers, trunk)));
         for stages in [Stages::new(), staged(Precision::Q4).into(), staged(Precision::Q8).into(), Stages::new()] {
-            history.note(seen(&[A, B], &[], None).with_stages(stages), 0);
+            history.note(Snapshot { stages, ..seen(&[A, B], &[], None) }, 0);
         }
         assert_eq!(events(&history), [Event::Split { stages: 2 }, Event::Split { stages: 0 }]);
     }

@@ -27,12 +27,12 @@ use crate::base::ids;
 use crate::deployment::{Deployment, Deployments};
 use crate::mesh::view::polling::Pace;
 use crate::mesh::{MeshView, now_ms};
-use crate::monitor::status::{PlacementDetails, StatusView, budget_bytes};
+use crate::monitor::status::{PlacementDetails, Selected, StatusSource, budget_bytes};
 use coel_api::service::Overview;
 use history::{History, Snapshot};
 use parts::{Facts, Machine, Presence};
 use speeds::Speeds;
-use stats::{ExpertStats, NodeStats, OwnStats};
+use stats::{ExpertStats, NodeStats, StatsSource};
 
 /// Update interval.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -119,7 +119,8 @@ struct MemberStats {
 
 impl MemberStats {
     /// Polls the members if an update is due.
-    async fn renew(&mut self, own: &OwnStats, view: &MeshView, is_watched: bool) {
+    async fn renew(&mut self, own: &StatsSource, is_watched: bool) {
+        let view = &own.view;
         let is_due = |asked: Option<Instant>, period| asked.is_none_or(|asked| asked.elapsed() >= period);
         if !is_watched && !is_due(self.asked, IDLE_PERIOD) {
             return;
@@ -134,7 +135,7 @@ impl MemberStats {
             self.experts_asked = self.asked;
             self.cached_parts = None;
         }
-        for (node, mut stats) in stats::gather(own, with_experts).await {
+        for (node, mut stats) in own.gather(with_experts).await {
             self.speeds.note(node, stats.tokens, Instant::now());
             self.experts.extend(stats.experts.take().map(|experts| (node, experts)));
             self.stats.insert(node, stats);
@@ -142,13 +143,13 @@ impl MemberStats {
     }
 
     /// The `layer/N` and `use/N` parts of the overview. They are rebuilt only if the cache is stale.
-    fn parts(&mut self, state: &Arc<MeshState>) -> Overview {
+    fn parts(&mut self, state: &Arc<MeshState>, model: Option<ModelId>) -> Overview {
         if let Some((built_from, parts)) = &self.cached_parts
             && Arc::ptr_eq(built_from, state)
         {
             return parts.clone();
         }
-        let parts = parts::experts(state, &self.experts);
+        let parts = parts::experts(state, model, &self.experts);
         self.cached_parts = Some((state.clone(), parts.clone()));
         parts
     }
@@ -163,10 +164,17 @@ struct Page {
 
 impl Page {
     /// Records new events. If the dashboard has viewers (`is_watched`), also builds and returns the overview.
-    async fn update(&mut self, status: &StatusView, own: &OwnStats, is_watched: bool) -> Option<Overview> {
+    async fn update(
+        &mut self,
+        status: &StatusSource,
+        selected: Option<Selected<'_>>,
+        own: &StatsSource,
+        is_watched: bool,
+    ) -> Option<Overview> {
         let Self { history, member_stats } = self;
         let view = &status.view;
-        member_stats.renew(own, view, is_watched).await;
+        let model = selected.map(|selected| selected.view.id());
+        member_stats.renew(own, is_watched).await;
         if is_watched {
             // Refresh the census of weights on disk first. Otherwise building the warnings would compute it
             // synchronously, and block this thread.
@@ -174,41 +182,36 @@ impl Page {
         }
         let state = view.mesh();
         let leader = view.leader();
-        let machines = machines(view, &state, member_stats);
+        let machines = machines(view, &state, model, member_stats);
         if view.is_member(&state) {
-            let stages = state.placement().map(|placement| view.mesh().deployment(placement.model).stages.clone());
-            history.note(
-                Snapshot::new(state.clone(), leader, &machines).with_stages(stages.unwrap_or_default()),
-                now_ms(),
-            );
+            history.note(Snapshot::new(state.clone(), model, leader, &machines), now_ms());
         }
         is_watched.then(|| {
-            let readiness = status.readiness.now();
-            let warnings = status.warnings_at(&view.unscoped().mesh());
-            let experts = member_stats.parts(&state);
-            let details = PlacementDetails::of(view);
+            let readiness = status.readiness(selected);
+            let warnings = status.warnings_at(&state, selected);
+            let experts = member_stats.parts(&state, model);
+            let details = PlacementDetails::of(view, model);
             let node = view.node();
-            let deployment = status.deployment();
-            let facts = Facts { node, state, leader, readiness, warnings, machines, details, deployment };
+            let deployment = status.deployment(selected);
+            let facts = Facts { node, state, model, leader, readiness, warnings, machines, details, deployment };
             parts::overview(&facts, experts, history)
         })
     }
 }
 
 /// Updates the dashboard for each of the node's models, until the node stops.
-pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own: OwnStats, deployments: Deployments) {
+pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusSource, deployments: Deployments) {
     let mut pages: BTreeMap<Option<ModelId>, Page> = BTreeMap::new();
-    let mut pace = Pace::new(&status.view.unscoped());
+    let mut pace = Pace::new(&status.view);
+    let id_of = |deployment: &Option<Deployment>| deployment.as_ref().map(|deployment| deployment.model);
     loop {
-        // The default deployment comes first. It is `None` while the mesh has no default model.
-        let default = deployments.default();
-        let id_of = |deployment: &Option<Deployment>| deployment.as_ref().map(|it| it.model);
-        let mut all = Vec::from_iter(deployments.all().into_iter().map(Some));
-        all.retain(|deployment| id_of(deployment) != id_of(&default));
-        all.insert(0, default);
+        // The default model comes first. It is `None` while the mesh has none.
+        let mut all = vec![deployments.default()];
+        let default = id_of(&all[0]);
+        all.extend(deployments.all().into_iter().filter(|other| Some(other.model) != default).map(Some));
         // Events from before the first model was registered carry over to its page.
         if let Some(before) = pages.remove(&None) {
-            pages.entry(id_of(&all[0])).or_insert(before);
+            pages.entry(default).or_insert(before);
         }
         pages.retain(|model, _| all.iter().any(|deployment| id_of(deployment) == *model));
         dashboard.picked().retain(|model, channel| is_watched(channel) && deployments.get(*model).is_some());
@@ -217,12 +220,12 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own:
             let is_default = index == 0;
             let channels: Vec<_> = picked.iter().chain(is_default.then_some(&dashboard.0.overview)).collect();
             let page = pages.entry(id_of(deployment)).or_default();
-            let status = deployment.as_ref().map_or_else(|| status.clone(), |one| status.scoped(one));
-            let own = deployment.as_ref().map_or_else(|| own.clone(), |one| own.scoped(one));
+            let selected = deployment.as_ref().map(|deployment| Selected::from(&deployment.readiness));
+            let own = StatsSource::of(&deployments, deployment.as_ref());
             let has_viewers = channels.iter().copied().any(is_watched);
-            let mut overview = page.update(&status, &own, has_viewers).await;
+            let mut overview = page.update(&status, selected, &own, has_viewers).await;
             if let Some(overview) = &mut overview {
-                let importing = status.readiness.imports.progress();
+                let importing = status.imports.progress();
                 parts::put_models(overview, &deployments.summaries(), importing.as_ref(), &status.view.work());
             }
             channels.into_iter().for_each(|channel| show(channel, overview.clone()));
@@ -231,15 +234,20 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusView, own:
     }
 }
 
-fn machines(view: &MeshView, state: &MeshState, member_stats: &MemberStats) -> BTreeMap<NodeId, Machine> {
+fn machines(
+    view: &MeshView,
+    state: &MeshState,
+    model: Option<ModelId>,
+    member_stats: &MemberStats,
+) -> BTreeMap<NodeId, Machine> {
     let peers = view.peers();
-    let devices = view.served().plan_facts().stage_offers;
     let each = state.members.iter().map(|(&node, member)| {
         let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
-        let offer = view.offer_of(node, peer);
+        let offer = view.offer_for(model, node, peer);
+        let devices = view.advert_for(model, node, peer).and_then(|advert| advert.stage_offer);
         let machine = Machine {
             presence: if node == view.node() { Presence::Own } else { Presence::of(peer) },
-            memory_bytes: offer.as_ref().map(|offer| budget_bytes(offer, devices.get(&node), |_| true)),
+            memory_bytes: offer.as_ref().map(|offer| budget_bytes(offer, devices.as_ref(), |_| true)),
             offer,
             stats: member_stats.stats.get(&node).cloned(),
             tokens_s: member_stats.speeds.of(node, Instant::now()),

@@ -18,8 +18,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use coel_gossip::PeerView;
-use coel_store::internal::MeshState;
-use coel_store::{Member, NodeId, Placement, Precision, Replica};
+use coel_store::internal::{MeshState, ModelRecord};
+use coel_store::{Member, ModelId, NodeId, Placement, Precision, Replica};
 use serde::Serialize;
 use serde_json::json;
 
@@ -29,7 +29,9 @@ use crate::budget::Offer;
 use crate::catalog::imports::ImportProgress;
 use crate::deployment::ModelSummary;
 use crate::mesh::view::progress::WorkStatus;
-use crate::monitor::status::{DeploymentStatus, Extended, HopStatus, MoveStatus, NodeAllowance, PlacementDetails};
+use crate::monitor::status::{
+    DeploymentStatus, Extended, HopStatus, MoveStatus, NodeAllowance, PlacementDetails, record_of,
+};
 use coel_api::service::{Audience, Overview, Readiness};
 
 /// A layer's live routing counts replace those from calibration once they average this many per expert.
@@ -77,6 +79,8 @@ pub struct Facts {
     /// This node.
     pub node: NodeId,
     pub state: Arc<MeshState>,
+    /// The model that the overview shows.
+    pub model: Option<ModelId>,
     pub leader: Option<NodeId>,
     pub readiness: Readiness,
     pub warnings: Vec<String>,
@@ -87,7 +91,8 @@ pub struct Facts {
 
 /// Builds the overview. `experts` is the result of [`experts`].
 pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview {
-    let Facts { node, state, leader, readiness, warnings, machines, details, deployment } = facts;
+    let Facts { node, state, model, leader, readiness, warnings, machines, details, deployment } = facts;
+    let record = record_of(state, *model);
     let mut overview = experts;
     let health = json!({
         "self": node,
@@ -96,7 +101,7 @@ pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview
         "replicas_wanted": details.replicas_wanted,
         "precision_frozen": details.precision_frozen,
     });
-    overview.put("moves", Audience::Anyone, &moves(state, &BTreeMap::new()));
+    overview.put("moves", Audience::Anyone, &moves(record, &BTreeMap::new()));
     overview.put("health", Audience::Anyone, &health);
     // Names are free text, so they move from the public `deployment` part to `words`.
     let mut nameless = deployment.clone();
@@ -109,11 +114,11 @@ pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview
     let labels = history.labels(state);
     let words = json!({
         "devices": devices,
-        "model": state.default_model().map(|(_, model)| &model.name),
+        "model": model.and_then(|id| state.registration(id)).map(|model| &model.name),
         "rungs": details.rungs,
         "names": labels,
         "warnings": warnings,
-        "moves": moves(state, &labels),
+        "moves": moves(record, &labels),
         "waiting_for": (!readiness.ready).then(|| readiness.to_string()),
     });
     overview.put("words", Audience::KeyHolders, &words);
@@ -140,26 +145,20 @@ pub(super) fn put_models(
 }
 
 /// Builds the `layer/N` and `use/N` parts. They are large, and depend only on the log and the nodes' expert statistics.
-pub fn experts(state: &MeshState, expert_stats: &BTreeMap<NodeId, ExpertStats>) -> Overview {
+pub fn experts(state: &MeshState, model: Option<ModelId>, expert_stats: &BTreeMap<NodeId, ExpertStats>) -> Overview {
     let mut overview = Overview::default();
-    let model = state.default_model();
-    for (layer, rows) in
-        state.placement().into_iter().flat_map(|placement| layers(placement, &state.members, expert_stats))
-    {
+    let record = record_of(state, model);
+    for (layer, rows) in record.placement.iter().flat_map(|placement| layers(placement, &state.members, expert_stats)) {
         let count = rows.values().next().map_or(0, String::len);
-        let calibration = model.and_then(|(_, model)| model.popularity.get(usize::from(layer)));
+        let calibration = record.registration.popularity.get(usize::from(layer));
         overview.put(format!("layer/{layer}"), Audience::Anyone, &rows);
         overview.put(format!("use/{layer}"), Audience::Anyone, &uses(layer, count, calibration, expert_stats));
     }
     overview
 }
 
-fn moves(state: &MeshState, names: &BTreeMap<NodeId, String>) -> Vec<serde_json::Value> {
-    let each = state
-        .default_record()
-        .moves
-        .iter()
-        .map(|one| MoveStatus::new(one, |node| names.get(&node).map(String::as_str)));
+fn moves(record: &ModelRecord, names: &BTreeMap<NodeId, String>) -> Vec<serde_json::Value> {
+    let each = record.moves.iter().map(|one| MoveStatus::new(one, |node| names.get(&node).map(String::as_str)));
     each.map(|one| json!({ "at_ms": one.at_ms, "cause": one.cause, "text": one.text })).collect()
 }
 
@@ -256,12 +255,11 @@ mod tests {
     use std::collections::BTreeSet;
 
     use coel_model::serve::ledger::Ledger;
-    use coel_store::{Cause, Epoch, ExpertId, Model, ModelId, Move, Peer};
+    use coel_store::{Cause, Epoch, ExpertId, Model, Move, Peer};
     use serde_bytes::ByteBuf;
     use serde_json::Value;
 
     use super::super::history::Snapshot;
-    use coel_store::internal::ModelRecord;
 
     use super::*;
 
@@ -302,7 +300,6 @@ mod tests {
         let state = MeshState {
             members: [(A, member("desk")), (B, member("attic"))].into(),
             models: [(model, Arc::new(record))].into(),
-            default: Some(model),
             ..MeshState::default()
         };
         let busy = NodeAllowance {
@@ -323,6 +320,7 @@ mod tests {
 
             node: A,
             state: Arc::new(state),
+            model: Some(model),
             leader: Some(A),
             readiness: Readiness {
                 ready: false,
@@ -340,9 +338,9 @@ mod tests {
 
     fn told(facts: &Facts, experts: &BTreeMap<NodeId, ExpertStats>, audience: Audience) -> Value {
         let mut history = History::default();
-        history.note(Snapshot::new(facts.state.clone(), None, &facts.machines), 0);
-        history.note(Snapshot::new(facts.state.clone(), facts.leader, &facts.machines), 5);
-        let experts = super::experts(&facts.state, experts);
+        history.note(Snapshot::new(facts.state.clone(), facts.model, None, &facts.machines), 0);
+        history.note(Snapshot::new(facts.state.clone(), facts.model, facts.leader, &facts.machines), 5);
+        let experts = super::experts(&facts.state, facts.model, experts);
         let news = overview(facts, experts, &history).news(&Overview::default(), audience);
         serde_json::from_str(&news.unwrap()).unwrap()
     }

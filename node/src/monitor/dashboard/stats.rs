@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::base::ids;
 use crate::base::metrics::Metrics;
-pub use crate::compat::tasks::serve_stats as serve;
+pub use crate::compat::stats::{OwnStats, gather, serve};
 use crate::deployment::hosting::Loaded;
 use crate::deployment::{Deployment, Deployments};
 use crate::mesh::planning::reports::OwnTraffic;
@@ -100,41 +100,61 @@ impl ExpertStats {
 
 /// The sources of this node's statistics.
 #[derive(Clone)]
-pub struct OwnStats {
-    /// The mesh.
+pub(crate) struct StatsSource {
     pub view: MeshView,
-    /// The locally loaded model.
+    pub metrics: Arc<Metrics>,
+    pub model: Option<ModelStats>,
+}
+
+/// The sources of the statistics of one model.
+#[derive(Clone)]
+pub(crate) struct ModelStats {
+    pub id: ModelId,
     pub loaded: Loaded,
     /// Routing statistics of this home's tokens.
     pub traffic: OwnTraffic,
-    /// This node's metrics.
-    pub metrics: Arc<Metrics>,
 }
 
-impl OwnStats {
-    /// The same sources, scoped to one model.
-    pub(super) fn scoped(&self, deployment: &Deployment) -> Self {
-        let Deployment { loaded, traffic, .. } = deployment.clone();
-        let view = deployment.limited_view();
-        Self { view, loaded, traffic, metrics: self.metrics.clone() }
+impl StatsSource {
+    pub fn of(deployments: &Deployments, model: Option<&Deployment>) -> Self {
+        let model = model.map(|it| ModelStats { id: it.model, loaded: it.loaded.clone(), traffic: it.traffic.clone() });
+        Self { view: deployments.view().clone(), metrics: deployments.metrics().clone(), model }
     }
 
     /// The current statistics.
     pub async fn now(&self, with_experts: bool) -> NodeStats {
-        let ledger = total_ledger(&self.loaded);
-        let experts = if with_experts { Some(self.experts().await) } else { None };
-        let loaded_bytes = || ledger.map_or(0, |ledger| ledger.total()) + self.loaded.adapters().loaded_bytes();
+        let loaded = self.model.as_ref().map(|model| &model.loaded);
+        let ledger = loaded.and_then(total_ledger);
+        let experts = match &self.model {
+            Some(model) if with_experts => Some(model.experts().await),
+            _ => with_experts.then(ExpertStats::default),
+        };
+        let loading_bytes = |loaded: &Loaded| {
+            let loaded_bytes = ledger.map_or(0, |ledger| ledger.total()) + loaded.adapters().loaded_bytes();
+            loaded.ledger_bytes().saturating_sub(loaded_bytes)
+        };
         NodeStats {
             tokens: self.metrics.tokens.get(),
             fetched_bytes: self.metrics.bytes_fetched.get(),
             ledger,
-            loading_bytes: self.loaded.ledger_bytes().saturating_sub(loaded_bytes()),
+            loading_bytes: loaded.map_or(0, loading_bytes),
             round_trip_us: self.view.round_trips_us(),
             clock_ms: Some(now_ms()),
             experts,
         }
     }
 
+    /// The statistics of this node, and of each member that responds in time.
+    pub async fn gather(&self, with_experts: bool) -> BTreeMap<NodeId, NodeStats> {
+        let model = self.model.as_ref().map(|model| model.id.0);
+        let question: Bytes = [u8::from(with_experts)].into_iter().chain(model.into_iter().flatten()).collect();
+        let answers = fan_out::ask(&self.view, PROTOCOL, |_| question.clone(), DEADLINE).await;
+        let read = |(node, answer): (NodeId, Bytes)| Some((node, cbor::from_slice(&answer, BYTES_MAX).ok()?));
+        answers.into_iter().filter_map(read).chain([(self.view.node(), self.now(with_experts).await)]).collect()
+    }
+}
+
+impl ModelStats {
     async fn experts(&self) -> ExpertStats {
         let engines = self.loaded.engines();
         let replies = join_all(engines.iter().map(|model| timeout(ENGINE_DEADLINE, model.engine.on_gpu()))).await;
@@ -152,17 +172,17 @@ impl OwnStats {
 }
 
 /// Serves this node's statistics for the requested model, or else the default one, until the swarm stops.
-pub(crate) async fn serve_models(incoming: Incoming, own: OwnStats, deployments: Deployments) {
-    serve_from(incoming, move |model| match model.map_or_else(|| deployments.default(), |id| deployments.get(id)) {
-        Some(deployment) => own.scoped(&deployment),
-        None => own.clone(),
+pub(crate) async fn serve_models(incoming: Incoming, deployments: Deployments) {
+    serve_from(incoming, move |asked| {
+        let model = asked.map_or_else(|| deployments.default(), |id| deployments.get(id));
+        StatsSource::of(&deployments, model.as_ref())
     })
     .await;
 }
 
 pub(crate) async fn serve_from(
     incoming: Incoming,
-    stats_of: impl Fn(Option<ModelId>) -> OwnStats + Clone + Send + Sync + 'static,
+    stats_of: impl Fn(Option<ModelId>) -> StatsSource + Clone + Send + Sync + 'static,
 ) {
     let answer = move |question: Bytes| {
         let with_experts = question.first() == Some(&1);
@@ -171,15 +191,6 @@ pub(crate) async fn serve_from(
         async move { cbor::to_vec(&own.now(with_experts).await).expect("numbers are plain data") }
     };
     fan_out::serve(incoming, answer).await;
-}
-
-/// The statistics of this node, and of each member that responds in time.
-pub async fn gather(own: &OwnStats, with_experts: bool) -> BTreeMap<NodeId, NodeStats> {
-    let model = own.view.mesh().default.map(|id| id.0);
-    let question: Bytes = [u8::from(with_experts)].into_iter().chain(model.into_iter().flatten()).collect();
-    let answers = fan_out::ask(&own.view, PROTOCOL, |_| question.clone(), DEADLINE).await;
-    let read = |(node, answer): (NodeId, Bytes)| Some((node, cbor::from_slice(&answer, BYTES_MAX).ok()?));
-    answers.into_iter().filter_map(read).chain([(own.view.node(), own.now(with_experts).await)]).collect()
 }
 
 /// The clock offset of each responding member in milliseconds, positive if its clock is ahead of this node's. The

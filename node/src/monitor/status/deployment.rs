@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::budget::StageOffer;
 use crate::deployment::hosting::Loaded;
 use crate::deployment::stages;
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 
 /// The deployment of the served model, as one node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,24 +141,24 @@ struct Facts<'a> {
 
 impl DeploymentStatus {
     /// The deployment as this node sees it now.
-    pub(crate) fn of(view: &MeshView, loaded: &Loaded) -> Self {
-        let state = view.mesh();
-        let plan = view.served().plan_facts();
+    pub(crate) fn of(view: &ModelView, loaded: &Loaded) -> Self {
+        let state = view.snapshot();
+        let plan = view.plan_facts();
         let split = plan.state.settings.split;
-        let Some(model) = state.default else { return Self { split, ..Self::default() } };
+        let Some(model) = state.registered_id() else { return Self { split, ..Self::default() } };
         let limit = view.model_meta(model).map(|meta| meta.spec().max_position_embeddings());
-        let context_tokens = stages::kv_tokens_max(&view.served(), loaded, model).min(limit);
+        let context_tokens = stages::kv_tokens_max(view, loaded, model).min(limit);
         let context_advice = context_tokens.and_then(|tokens| plan.context_advice(tokens));
         let facts = Facts {
             state: &state,
             deployment: plan.state.deployment(model),
             devices: &plan.stage_offers,
-            too_small: view.served().too_small_for_trunk(),
+            too_small: view.too_small_for_trunk(),
             down: view.down(),
         };
         let layers = view.model_meta(model).map_or(0, |meta| meta.spec().num_hidden_layers());
-        let status = facts.status(stages::route(&view.served(), loaded, model).ok().as_ref());
-        let busy_nodes = view.served().busy_nodes(&Vec::from_iter(status.route.iter().map(|hop| hop.node)));
+        let status = facts.status(stages::route(view, loaded, model).ok().as_ref());
+        let busy_nodes = view.busy_nodes(&Vec::from_iter(status.route.iter().map(|hop| hop.node)));
         Self { split, layers, context_tokens, context_advice, context_limit: limit, busy_nodes, ..status }
     }
 

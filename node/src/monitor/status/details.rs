@@ -4,11 +4,12 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::internal::{MeshState, ModelRecord};
-use coel_store::{Cause, NodeId, Slot};
+use coel_store::internal::MeshState;
+use coel_store::internal::ModelRecord;
+use coel_store::{Cause, ModelId, NodeId, Slot};
 use serde::{Deserialize, Serialize};
 
-use super::{MoveStatus, budget_bytes};
+use super::{MoveStatus, budget_bytes, record_of};
 use crate::base::ids;
 use crate::base::rung_names::{RungNames, source_type};
 use crate::config::Size;
@@ -110,34 +111,33 @@ impl NodeAllowance {
 }
 
 impl PlacementDetails {
-    /// The details as this node sees them now.
-    pub(crate) fn of(view: &MeshView) -> Self {
+    /// The details of `model` as this node sees them now.
+    pub(crate) fn of(view: &MeshView, model: Option<ModelId>) -> Self {
         let state = view.mesh();
-        let facts = view.served().plan_facts();
         let peers = view.peers();
         let down = view.down();
 
-        let served = state.default;
-        let meta = served.and_then(|model| view.model_meta(model));
-        let stages = served.map(|model| &state.deployment(model).stages);
+        let record = record_of(&state, model);
+        let meta = model.and_then(|model| view.model_meta(model));
         let members = state.members.iter().filter(|(node, _)| !down.contains(node));
         let measured_speeds = members.clone().filter_map(|(&node, member)| {
             let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
-            let decode = view.served().advert_of(node, peer)?.decode.filter(|decode| decode.epoch == state.epoch())?;
+            let decode = view.advert_for(model, node, peer)?.decode.filter(|decode| decode.epoch == record.epoch())?;
             Some(MeasuredSpeed { node, name: member.name.clone(), tokens_s: 1e6 / decode.token_us.get() as f64 })
         });
         let allowances = members.filter_map(|(&node, member)| {
             let peer = ids::peer_id(&member.peer).and_then(|peer| peers.get(&peer));
-            let has_stage = |device| stages.is_some_and(|stages| stages.contains_key(&Slot::new(node, device)));
-            let budget = budget_bytes(&*view.offer_of(node, peer)?, facts.stage_offers.get(&node), has_stage);
-            let allowance = facts.allowances.get(&node).copied().unwrap_or_default();
+            let has_stage = |device| record.deployment.stages.contains_key(&Slot::new(node, device));
+            let advert = view.advert_for(model, node, peer)?;
+            let budget = budget_bytes(&*view.offer_for(model, node, peer)?, advert.stage_offer.as_ref(), has_stage);
+            let allowance = advert.allowance;
             let memory_bytes = allowance.memory_bytes.map_or(budget, |bytes| bytes.min(budget));
             Some(NodeAllowance {
                 node,
                 name: member.name.clone(),
                 memory_budget_bytes: budget,
                 memory_bytes,
-                memory_pressure: memory_bytes < budget && has_shed_memory(state.default_record(), node),
+                memory_pressure: memory_bytes < budget && has_shed_memory(record, node),
                 busy: allowance.busy,
                 critical: allowance.critical,
             })
@@ -146,12 +146,12 @@ impl PlacementDetails {
         let name_of = |node| labels.get(node);
         Self {
             replicas_wanted: state.settings.replicas(),
-            precision_frozen: served.is_some_and(|model| state.record(model).precision.frozen.is_some()),
+            precision_frozen: record.precision.frozen.is_some(),
             allowances: allowances.collect(),
             measured_speeds: measured_speeds.collect(),
             source_type: meta.as_ref().and_then(|meta| source_type(&meta.sizes)),
             rungs: meta.as_ref().map(|meta| RungNames::of(meta.sizes.rungs())).unwrap_or_default(),
-            moves: state.default_record().moves.iter().map(|recorded| MoveStatus::new(recorded, name_of)).collect(),
+            moves: record.moves.iter().map(|recorded| MoveStatus::new(recorded, name_of)).collect(),
             move_totals: state.move_totals.iter().map(|(cause, total)| (cause.name().to_owned(), *total)).collect(),
         }
     }

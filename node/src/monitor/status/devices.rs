@@ -1,7 +1,5 @@
 //! A node's memory, summed over its devices and for each of them.
 
-use std::sync::Arc;
-
 use coel_model::serve::ledger::Ledger;
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +35,7 @@ pub(super) fn devices(loaded: &Loaded) -> Vec<DeviceStatus> {
 
 /// Sums a member's memory budget over its devices. The first device, which `offer` describes, is always included. Each
 /// other device is included if `counts` returns true for its index.
-pub(crate) fn budget_bytes(offer: &Offer, devices: Option<&Arc<StageOffer>>, counts: impl Fn(u8) -> bool) -> u64 {
+pub(crate) fn budget_bytes(offer: &Offer, devices: Option<&StageOffer>, counts: impl Fn(u8) -> bool) -> u64 {
     let others = (1..=u8::MAX).zip(devices.iter().flat_map(|offer| offer.devices.iter().skip(1)));
     let others = others.filter(|(device, _)| counts(*device));
     others.fold(offer.memory_bytes, |sum, (_, device)| sum.saturating_add(device.memory_bytes))

@@ -31,7 +31,7 @@ impl GpuFallback {
         let rejected = devices.faults.rejections().iter().map(|it| (it.device, it.scope(), &it.why));
         let avoided = unusable.chain(rejected).filter(|(_, scope, _)| scope.is_none_or(|id| name(id).is_some()));
         let avoided = avoided.map(|(device, scope, why)| {
-            let affected = models.iter().filter(|deployment| scope.is_none() || Some(deployment.model) == scope);
+            let affected = models.iter().filter(|deployment| scope.is_none_or(|id| deployment.model == id));
             let mut in_use = affected.filter_map(|deployment| Some(deployment.loaded.model()?.engine.device()));
             let uses = in_use.find(|other| *other != device).map(|other| other.to_string());
             Self { device: device.to_string(), model: scope.and_then(name), uses, reason: why.clone() }

@@ -5,7 +5,7 @@ use coel_store::{NodeId, Replica};
 use serde::{Deserialize, Serialize};
 
 use super::Counts;
-use crate::mesh::MeshView;
+use crate::mesh::{MeshView, ModelView};
 
 /// The precisions of a ladder's experts. Each expert counts once, at the highest rung that a live node has ready.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -30,8 +30,8 @@ pub(super) fn stalls(view: &MeshView, state: &MeshState) -> Vec<String> {
 
 impl LadderStatus {
     /// `None` without a ladder, and while no expert is ready.
-    pub fn of(view: &MeshView) -> Option<Self> {
-        let state = view.mesh();
+    pub fn of(view: &ModelView) -> Option<Self> {
+        let state = view.snapshot();
         let down = view.down();
         let placement = state.placement()?;
         let meta = view.model_meta(placement.model).filter(|meta| !meta.sizes.rungs().is_empty())?;

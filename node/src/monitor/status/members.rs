@@ -1,17 +1,18 @@
 //! The entry of each member in the status document.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Instant;
 
 use coel_gossip::{Liveness, Path, PeerView};
 use coel_placement::internal::{AUTO_DISK_BYTES, PlanFacts};
 use coel_store::internal::MeshState;
-use coel_store::{Member, NodeId, Placement, Precision};
+use coel_store::{Member, ModelId, NodeId, Placement, Precision};
 use serde::{Deserialize, Serialize};
 
 use super::devices::budget_bytes;
 use super::paging::StagedNode;
-use super::{Ages, Counts, DeploymentStatus, StatusView};
+use super::{Ages, Counts, DeploymentStatus, Selected, StatusSource};
 use crate::base::ids;
 use crate::budget::Offer;
 use crate::catalog::registry::ModelMeta;
@@ -99,24 +100,30 @@ struct MemberInputs<'a> {
     meta: Option<&'a ModelMeta>,
     voters: BTreeSet<NodeId>,
     other_releases: BTreeMap<NodeId, OtherRelease>,
-    facts: PlanFacts,
+    /// `None` without a model.
+    facts: Option<PlanFacts>,
+    model: Option<Selected<'a>>,
     budgets: &'a BTreeMap<NodeId, Option<u64>>,
 }
 
 impl MemberInputs<'_> {
+    fn model_id(&self) -> Option<ModelId> {
+        self.model.map(|model| model.view.id())
+    }
+
     /// The bytes of a member's experts that do not fit its memory.
     fn paged_bytes(&self, node_id: NodeId, offer: &Offer) -> Option<u64> {
         let placement = self.placement?;
         let meta = self.meta?;
-        let allowed_bytes = self.facts.allowances.get(&node_id).and_then(|allowance| allowance.memory_bytes);
+        let facts = self.facts.as_ref()?;
+        let allowed_bytes = facts.allowances.get(&node_id).and_then(|allowance| allowance.memory_bytes);
         if !self.deployment.stages.is_empty() {
-            let devices = self.facts.stage_offers.get(&node_id)?;
+            let devices = facts.stage_offers.get(&node_id)?;
             let node = StagedNode { id: node_id, offer, devices, allowed_bytes };
             return node.paged_bytes(&meta.sizes, placement, self.deployment);
         }
         let memory_bytes = offer.memory_bytes.min(allowed_bytes.unwrap_or(u64::MAX));
-        let kv_tokens =
-            if allowed_bytes.is_some() { self.facts.kv_tokens_min(node_id, offer) } else { offer.kv_tokens };
+        let kv_tokens = if allowed_bytes.is_some() { facts.kv_tokens_min(node_id, offer) } else { offer.kv_tokens };
         let allowed = Offer { memory_bytes, kv_tokens, ..Offer::clone(offer) };
         let free_bytes = meta.sizes.offered_memory(&allowed)?;
         let expert_bytes =
@@ -125,22 +132,31 @@ impl MemberInputs<'_> {
     }
 }
 
-impl StatusView {
+impl StatusSource {
     /// `budgets` replace the memory that members offer to the model.
     pub(super) fn members(
         &self,
         state: &MeshState,
+        model: Option<Selected<'_>>,
         deployment: &DeploymentStatus,
         budgets: &BTreeMap<NodeId, Option<u64>>,
     ) -> Vec<MemberStatus> {
         let peers = self.view.peers();
         let voters = self.view.log().settled_voters();
-        let placement = state.placement();
+        let placement = model.and_then(|model| state.placement_of(model.view.id()));
         let meta = placement.and_then(|placement| self.registry.get(placement.model));
         let other_releases = self.view.other_releases();
-        let facts = self.view.served().plan_facts();
-        let inputs =
-            MemberInputs { deployment, placement, meta: meta.as_deref(), voters, other_releases, facts, budgets };
+        let facts = model.map(|model| model.view.plan_facts());
+        let inputs = MemberInputs {
+            deployment,
+            placement,
+            meta: meta.as_deref(),
+            voters,
+            other_releases,
+            facts,
+            model,
+            budgets,
+        };
         let statuses = state.members.iter().map(|(&node_id, member)| {
             let peer = ids::peer_id(&member.peer).and_then(|id| peers.get(&id));
             self.member(node_id, member, peer, &inputs)
@@ -157,10 +173,10 @@ impl StatusView {
     ) -> MemberStatus {
         let placement = inputs.placement;
         let meta = inputs.meta;
-        let devices = inputs.facts.stage_offers.get(&node_id);
+        let devices = inputs.facts.as_ref().and_then(|facts| facts.stage_offers.get(&node_id)).map(Arc::as_ref);
         let other_release = inputs.other_releases.get(&node_id);
-        let offer = self.view.offer_of(node_id, peer);
-        let about = self.view.about(node_id, peer);
+        let offer = self.view.offer_for(inputs.model_id(), node_id, peer);
+        let about = self.view.about_for(inputs.model_id(), node_id, peer);
         let offered_bytes = offer.as_ref().map(|offer| budget_bytes(offer, devices, |_| true));
         let speed = offer.as_ref().and_then(|offer| offer.speed);
         let is_own = node_id == self.view.node();
@@ -201,7 +217,7 @@ impl StatusView {
             precisions: Counts::of(served().map(|(_, precision)| precision)),
             expert_bytes: meta
                 .map(|meta| served().map(|(expert, precision)| meta.sizes.expert_bytes(expert, precision)).sum()),
-            trunk: self.trunk(node_id, offer.as_deref(), inputs.deployment),
+            trunk: self.trunk(node_id, offer.as_deref(), inputs),
             vram_budget_bytes: about.as_ref().and_then(|about| about.vram_bytes),
             read_bytes_s: speed.map(|speed| speed.bytes_s),
             // Each row takes one multiplication and one addition for each weight of an expert's three matrices.
@@ -222,12 +238,13 @@ impl StatusView {
     }
 
     /// The precision of a member's trunk. If the model is split into stages, it is the lowest of the member's stages.
-    fn trunk(&self, node_id: NodeId, offer: Option<&Offer>, deployment: &DeploymentStatus) -> Option<Precision> {
+    fn trunk(&self, node_id: NodeId, offer: Option<&Offer>, inputs: &MemberInputs<'_>) -> Option<Precision> {
+        let deployment = inputs.deployment;
         if !deployment.stages.is_empty() {
             return deployment.stages_of(node_id).map(|stage| stage.trunk).min();
         }
         // For a ladder, report this node's loaded rung. Its offer names the target rung, which may not be loaded yet.
-        if let Some(own) = self.loaded.whole()
+        if let Some(own) = inputs.model.and_then(|model| model.loaded.whole())
             && node_id == self.view.node()
             && !own.meta.sizes.rungs().is_empty()
         {

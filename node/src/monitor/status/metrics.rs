@@ -2,7 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{GossipStatus, MemoryStatus, PlacementDetails};
+use coel_store::ModelId;
+
+use super::{GossipStatus, MemoryStatus, PlacementDetails, record_of};
 use crate::base::metrics::{LoadMetrics, Metrics, ModelFigures};
 use crate::deployment::generation::meter;
 use crate::deployment::hosting::Loaded;
@@ -13,10 +15,11 @@ use crate::mesh::MeshView;
 pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics) {
     let default = deployments.default();
     let all = deployments.all();
-    let view = &default.as_ref().map_or_else(|| deployments.view().clone(), Deployment::limited_view);
+    let model = default.as_ref().map(|default| default.model);
+    let view = deployments.view();
     let state = view.mesh();
     let budget_bytes = deployments.granted().memory_bytes;
-    metrics.epoch.set(view.agreed().epoch().0 as i64);
+    metrics.epoch.set(record_of(&view.agreed(), model).epoch().0 as i64);
     metrics.nodes_up.set(state.members.len() as i64 - view.down().len() as i64);
     metrics.coverage.set(deployments.readiness().coverage);
     metrics.memory_bytes.set(deployments.ledger_bytes() as i64);
@@ -28,9 +31,9 @@ pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics) 
     metrics.note_engine(meter::activity(&engines));
     metrics.note_offload(&meter::offload(&engines));
     metrics.sessions_waiting.set(all.iter().map(|one| one.requests.waiting() as i64).sum());
-    update_placement(view, metrics);
+    update_placement(view, model, metrics);
     if default.and_then(|default| default.loaded.granted()).is_none_or(|limits| limits.memory_bytes != budget_bytes) {
-        let allowed = deployments.view().offer().allowance().borrow().memory_bytes;
+        let allowed = view.offer().allowance().borrow().memory_bytes;
         metrics.load.allowance_bytes.set(allowed.map_or(budget_bytes, |bytes| bytes.min(budget_bytes)) as i64);
     }
     update_loaded(&all.iter().map(|one| &one.loaded).collect::<Vec<_>>(), metrics);
@@ -76,9 +79,9 @@ pub(crate) fn update_loaded(models: &[&Loaded], metrics: &Metrics) {
     metrics.note_experts(experts.into_iter());
 }
 
-/// Updates the metrics for load from other programs, mesh settings, stages and moves.
-pub(crate) fn update_placement(view: &MeshView, metrics: &Metrics) {
-    let details = PlacementDetails::of(view);
+/// Updates the metrics for load from other programs, mesh settings, moves, and the stages of `model`.
+pub(crate) fn update_placement(view: &MeshView, model: Option<ModelId>, metrics: &Metrics) {
+    let details = PlacementDetails::of(view, model);
     let LoadMetrics {
         memory_headroom, compute_headroom, allowance_bytes, busy, critical, replicas_wanted, frozen, ..
     } = &metrics.load;
@@ -98,7 +101,7 @@ pub(crate) fn update_placement(view: &MeshView, metrics: &Metrics) {
     frozen.set(details.precision_frozen.into());
     let state = view.mesh();
     metrics.note_moves(&state.move_totals);
-    let deployment = view.mesh().default.map(|model| state.deployment(model));
+    let deployment = model.map(|model| state.deployment(model));
     metrics.stages.set(deployment.map_or(0, |deployment| deployment.stages.len() as i64));
     metrics.layout_pending.set(deployment.is_some_and(|deployment| deployment.pending.is_some()).into());
 }

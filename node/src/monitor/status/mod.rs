@@ -1,7 +1,6 @@
 //! The status document of a node and its mesh, for `coel status`, the testnet and the tests.
 //!
-//! [`StatusView`] builds the document, and [`ReadinessView`] tells whether a request would be served. [`FullStatus`]
-//! reads the released fields of its JSON.
+//! `StatusSource` builds a `StatusDocument`. The public [`StatusView`] and [`FullStatus`] are adapters for them.
 
 mod deployment;
 mod details;
@@ -26,12 +25,13 @@ pub(crate) mod warnings;
 use std::collections::BTreeMap;
 
 use coel_model::nn::rounding::WireMode;
-use coel_store::{ExpertId, NodeId, Precision};
+use coel_store::internal::{MeshState, ModelRecord};
+use coel_store::{ExpertId, ModelId, NodeId, Precision};
 use serde::{Deserialize, Serialize};
 
 pub use crate::compat::in_status::*;
 pub use crate::compat::readiness::ReadinessView;
-pub use crate::compat::status::{FullStatus, NodeStatus, OwnDetails, OwnStatus, Status, StatusDetails};
+pub use crate::compat::status::{FullStatus, NodeStatus, OwnDetails, OwnStatus, Status, StatusDetails, StatusView};
 pub use crate::deployment::adapters::{AdapterStatus, VersionStatus};
 pub use crate::deployment::{ModelShare, ModelState, ModelSummary};
 pub use deployment::{DeploymentStatus, HopStatus, PendingStatus, StageState, StageStatus};
@@ -48,7 +48,7 @@ pub(crate) use memory::MemoryStatus;
 pub(crate) use metrics::{update_loaded, update_node_metrics, update_placement};
 pub use models::RemovalStatus;
 pub use moves::{Handover, MoveStatus};
-pub use report::StatusView;
+pub(crate) use report::{Selected, StatusSource};
 pub(crate) use single_copies::SingleCopy;
 
 use crate::base::rung_names::RungNames;
@@ -56,6 +56,11 @@ use crate::placement::Proposal;
 
 /// The document of `coel plan --json` for a running mesh.
 pub type FullPlan = Extended<Proposal, PlacementDetails>;
+
+/// The record of `model`. Without a model, it has the settings that the first one will get.
+pub(crate) fn record_of(state: &MeshState, model: Option<ModelId>) -> &ModelRecord {
+    model.map_or(&state.template, |id| state.record(id))
+}
 
 /// The process's resident memory without the executable's pages. It is measured at the first call, during startup, and
 /// later calls return the same value.

@@ -10,8 +10,10 @@ use serde::{Deserialize, Serialize};
 
 use super::devices::{sum_ledgers, total_ledger};
 use super::report::model_info;
-use super::{GpuFallback, MemoryStatus, ModelSummary, StatusView};
+use super::{GpuFallback, MemoryStatus, ModelSummary};
 use crate::base::metrics::Metrics;
+use crate::budget::Limits;
+use crate::deployment::hosting::Loaded;
 use crate::deployment::{Deployment, Deployments};
 
 /// A model that has been removed from the mesh, but not yet from every disk.
@@ -70,10 +72,10 @@ impl AllModels {
         let mut warnings =
             Vec::from_iter(selected.and_then(Deployment::draft_mismatch).map(|mismatch| mismatch.to_string()));
         warnings.extend(gpu_fallbacks.iter().map(ToString::to_string));
-        let offering_all = selected.map(|one| one.view.offering_all()).unwrap_or_default();
+        let offering_all = selected.map(|model| model.view.offering_all()).unwrap_or_default();
         let sharing = state.members.keys().filter(|node| !offering_all.contains(node));
         Self {
-            selected: selected.and_then(|one| model_info(&state, one.model)),
+            selected: selected.and_then(|selected| model_info(&state, selected.model)),
             summaries: deployments.summaries(),
             removals: RemovalStatus::all(&state),
             context_tokens: all.iter().filter_map(context_tokens).collect(),
@@ -90,16 +92,15 @@ impl AllModels {
         }
     }
 
-    /// The figures of a node that serves only the model of `status`.
-    pub fn of_one(status: &StatusView) -> Self {
-        let loaded = &status.loaded;
-        let limits = loaded.granted().unwrap_or(status.limits);
+    /// The figures of a node that serves at most one model, within the `configured` limits.
+    pub fn of_one(loaded: Option<&Loaded>, configured: Limits) -> Self {
+        let limits = loaded.and_then(Loaded::granted).unwrap_or(configured);
         Self {
-            memory_bytes: loaded.ledger_bytes(),
-            ledger: total_ledger(loaded),
+            memory_bytes: loaded.map_or(0, Loaded::ledger_bytes),
+            ledger: loaded.and_then(total_ledger),
             memory_budget_bytes: limits.memory_bytes,
             host_budget_bytes: limits.host_bytes(),
-            adapter_bytes: loaded.adapters().loaded_bytes(),
+            adapter_bytes: loaded.map_or(0, |loaded| loaded.adapters().loaded_bytes()),
             ..Self::default()
         }
     }
@@ -107,11 +108,9 @@ impl AllModels {
 
 /// The model's id, and its context length if that is known.
 fn context_tokens(deployment: &Deployment) -> Option<(String, usize)> {
-    let model = deployment.model;
-    let id = model.to_string();
-    let of_embedder = deployment.encoders.details(model).map(|details| details.context_tokens);
+    let of_embedder = deployment.encoders.details(deployment.model).map(|details| details.context_tokens);
     let tokens = of_embedder.or_else(|| deployment.requests.max_model_len())?;
-    Some((id, tokens))
+    Some((deployment.model.to_string(), tokens))
 }
 
 fn ledger(deployment: &Deployment) -> Option<Ledger> {

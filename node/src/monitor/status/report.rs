@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use coel_api::service::ModelInfo;
+use coel_api::service::{ModelInfo, Readiness};
+use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::WireCosts;
 use coel_store::internal::{MeshState, state_hash};
 use coel_store::{Blobs, ModelId, Placement};
@@ -14,47 +15,56 @@ use super::devices::devices;
 use super::models::AllModels;
 use super::warnings::{diverged_log, full_disk, vote_note, warnings, wrong_weights};
 use super::{
-    Counts, DeploymentStatus, Extended, FullPlan, GossipStatus, LadderStatus, MemberStatus, OwnFigures,
-    PlacementDetails, ReadinessView, ReplicaStatus, SingleCopy, StatusDocument, WireStatus, expert_key,
+    Counts, DeploymentStatus, GossipStatus, LadderStatus, MemberStatus, OwnFigures, PlacementDetails, ReplicaStatus,
+    SingleCopy, StatusDocument, WireStatus, expert_key, record_of,
 };
 use crate::base::metrics::Metrics;
 use crate::base::system::Allowance;
 use crate::budget::Limits;
+use crate::catalog::imports::Imports;
 use crate::catalog::registry::ModelRegistry;
 use crate::deployment::hosting::Loaded;
+use crate::deployment::readiness::{self, ModelReadiness};
 use crate::deployment::{Deployment, Deployments};
 use crate::mesh::consensus::divergence::explain;
 use crate::mesh::membership::readmission::lost_decisions;
-use crate::mesh::{MeshView, Quorum};
-use crate::placement::Proposal;
+use crate::mesh::{MeshView, ModelView, Quorum};
 
-/// The handles from which the status document is built.
+/// The node's handles from which the status document is built.
 #[derive(Clone)]
-pub struct StatusView {
+pub(crate) struct StatusSource {
     /// This node's name.
     pub name: String,
     /// Its data folder.
     pub data: PathBuf,
     /// The base URL of its HTTP API.
     pub api: String,
-    /// The mesh.
     pub view: MeshView,
-    /// Model metadata, without tensors.
     pub registry: ModelRegistry,
-    /// The weights and engines loaded on this node.
-    pub loaded: Loaded,
-    /// Weights on disk.
     pub blobs: Arc<Blobs>,
-    /// Whether a request would be served.
-    pub readiness: ReadinessView,
-    /// Blob downloads and their sources.
     pub fetcher: Fetcher,
-    /// This node's metrics.
+    pub imports: Imports,
     pub metrics: Arc<Metrics>,
     /// The configured resource limits.
     pub limits: Limits,
+    /// The configured wire mode.
+    pub wire: WireMode,
     /// Resident memory after startup, in bytes.
     pub rss_before_bytes: u64,
+}
+
+/// The handles of the model that a document describes.
+#[derive(Clone, Copy)]
+pub(crate) struct Selected<'a> {
+    pub view: &'a ModelView,
+    pub loaded: &'a Loaded,
+    pub readiness: &'a ModelReadiness,
+}
+
+impl<'a> From<&'a ModelReadiness> for Selected<'a> {
+    fn from(readiness: &'a ModelReadiness) -> Self {
+        Self { view: &readiness.view, loaded: &readiness.loaded, readiness }
+    }
 }
 
 pub(super) fn model_info(state: &MeshState, id: ModelId) -> Option<ModelInfo> {
@@ -77,43 +87,32 @@ fn replica_table(placement: &Placement) -> BTreeMap<String, Vec<ReplicaStatus>> 
     table
 }
 
-impl StatusView {
-    /// This view, scoped to one model.
-    pub(crate) fn scoped(&self, deployment: &Deployment) -> Self {
-        Self {
-            view: deployment.limited_view(),
-            loaded: deployment.loaded.clone(),
-            readiness: deployment.limited_readiness(),
-            ..self.clone()
-        }
+impl StatusSource {
+    /// The document that `coel status` shows. `selected` is `None` while the mesh has no default model.
+    pub fn document(&self, deployments: &Deployments, selected: Option<&Deployment>) -> StatusDocument {
+        let all = AllModels::of(deployments, selected, &self.metrics);
+        self.build(selected.map(|deployment| Selected::from(&deployment.readiness)), all)
     }
 
-    /// The document that `coel status` shows for `selected`.
-    pub(crate) fn document(&self, deployments: &Deployments, selected: Option<&Deployment>) -> StatusDocument {
-        selected.map_or_else(|| self.clone(), |one| self.scoped(one)).build(AllModels::of(
-            deployments,
-            selected,
-            &self.metrics,
-        ))
+    /// The document of a node that serves only `model`.
+    pub fn document_of_one(&self, model: Option<Selected<'_>>) -> StatusDocument {
+        self.build(model, AllModels::of_one(model.map(|model| model.loaded), self.limits))
     }
 
-    /// The document of a node that serves only this view's model.
-    pub(crate) fn document_of_one(&self) -> StatusDocument {
-        self.build(AllModels::of_one(self))
-    }
-
-    fn build(&self, all: AllModels) -> StatusDocument {
+    fn build(&self, model: Option<Selected<'_>>, all: AllModels) -> StatusDocument {
         let view = &self.view;
         let state = view.mesh();
-        let whole = view.unscoped().mesh();
-        let agreed = view.unscoped().agreed();
-        let readiness = self.readiness.now();
-        let placement = state.placement();
-        let leader_report = self.readiness.leader_report();
-        let deployment = self.deployment();
-        let nodes = self.members(&state, &deployment, &all.member_budgets);
-        let own = self.own(&all);
-        let mut warnings = self.warnings_at(&whole);
+        let agreed = view.agreed();
+        let id = model.map(|model| model.view.id());
+        let record = record_of(&state, id);
+        let placement = record.placement.as_ref();
+        let readiness = self.readiness(model);
+        let leader_report = model.map(|model| model.readiness.leader_report()).unwrap_or_default();
+        let deployment = self.deployment(model);
+        let nodes = self.members(&state, model, &deployment, &all.member_budgets);
+        let adapters = model.and_then(|model| model.loaded.adapters().registry().ok());
+        let own = self.own(model, &all);
+        let mut warnings = self.warnings_at(&state, model);
         warnings.extend(all.warnings);
         StatusDocument {
             mesh: view.log().mesh_id().to_string(),
@@ -121,75 +120,59 @@ impl StatusView {
             name: self.name.clone(),
             peer_id: view.gossip().local_peer_id().to_string(),
             api: self.api.clone(),
-            device: self.loaded.model().map(|model| model.engine.class().to_string()),
+            device: model.and_then(|model| model.loaded.model()).map(|model| model.engine.class().to_string()),
             leader: view.leader(),
             term: view.log().term(),
             // Read from the same snapshot as `state_hash`, so that the two match.
             applied: agreed.applied.index,
             state_hash: state_hash(&agreed),
-            epoch: view.agreed().epoch().0,
+            epoch: record_of(&agreed, id).epoch().0,
             flips_last_hour: self.metrics.flips.get().cast_unsigned(),
-            models: whole.models.keys().filter_map(|id| model_info(&whole, *id)).collect(),
+            models: state.models.keys().filter_map(|id| model_info(&state, *id)).collect(),
             model: placement.and_then(|placement| model_info(&state, placement.model)),
-            precisions: state.precision().bounds,
-            preference: state.precision().preference,
+            precisions: record.precision.bounds,
+            preference: record.precision.preference,
             coverage: readiness.coverage,
-            replicas_min: placement.map_or(0, |placement| self.replicas_min(placement, &deployment)),
+            replicas_min: model
+                .zip(placement)
+                .map_or(0, |(model, placement)| model.replicas_min(placement, &deployment)),
             planner: leader_report.problem,
             awaited: leader_report.awaited.into_iter().collect(),
             warnings,
-            importing: self.readiness.imports.progress(),
+            importing: self.imports.progress(),
             readiness,
-            paging: self.paging_note(&nodes),
+            paging: model.and_then(|model| model.paging_note(&nodes)),
             nodes,
             own,
             placement: placement.map(replica_table).unwrap_or_default(),
-            planning: PlacementDetails::of(view),
+            planning: PlacementDetails::of(view, id),
             deployment,
-            adapters: self.loaded.adapters().registry().map(|adapters| adapters.statuses()).unwrap_or_default(),
+            adapters: adapters.map(|adapters| adapters.statuses()).unwrap_or_default(),
             selected_model: all.selected,
             model_details: all.summaries,
             removals: all.removals,
             local: view.is_local(),
             single_copies: SingleCopy::all(view),
             progress: view.work(),
-            ladder: LadderStatus::of(view),
+            ladder: model.and_then(|model| LadderStatus::of(model.view)),
             context_tokens: all.context_tokens,
-            notes: vote_note(&whole, &self.reported_quorum()).into_iter().collect(),
+            notes: vote_note(&state, &self.reported_quorum()).into_iter().collect(),
         }
     }
 
-    fn paging_note(&self, nodes: &[MemberStatus]) -> Option<String> {
-        if !nodes.iter().any(|node| node.paged_bytes > Some(0)) {
-            return None;
+    /// Whether a request for `model` would be served now.
+    pub fn readiness(&self, model: Option<Selected<'_>>) -> Readiness {
+        match model {
+            Some(model) => model.readiness.now(),
+            None => readiness::without_model(&self.view, &self.imports),
         }
-        self.loaded
-            .paging_forecast(&self.view.served())
-            .map(|forecast| format!("experts are paged from disk: {forecast}"))
     }
 
-    /// The current stages and this node's route.
-    pub(crate) fn deployment(&self) -> DeploymentStatus {
-        DeploymentStatus::of(&self.view, &self.loaded)
-    }
-
-    /// A proposal together with the settings, load and moves behind the current placement.
-    pub(crate) fn plan(&self, proposal: Proposal) -> FullPlan {
-        Extended { base: proposal, extra: PlacementDetails::of(&self.view) }
-    }
-
-    /// The smallest number of live replicas of any expert.
-    fn replicas_min(&self, placement: &Placement, deployment: &DeploymentStatus) -> usize {
-        let held = self.loaded.held();
-        let live_replicas = self.view.live_replicas(placement, &held);
-        if let Some(fewest) = live_replicas.into_values().min() {
-            return fewest;
-        }
-        // A dense model has no experts to count, so the replicas of its layers count instead.
-        if deployment.stages.is_empty() {
-            placement.trunk_ready.difference(&self.view.down()).count()
-        } else {
-            deployment.replicas_min()
+    /// The current stages of `model`, and this node's route.
+    pub fn deployment(&self, model: Option<Selected<'_>>) -> DeploymentStatus {
+        match model {
+            Some(model) => DeploymentStatus::of(model.view, model.loaded),
+            None => DeploymentStatus { split: self.view.mesh().settings.split, ..DeploymentStatus::default() },
         }
     }
 
@@ -200,8 +183,8 @@ impl StatusView {
         if applies { self.view.weakest_quorum() } else { Quorum::default() }
     }
 
-    /// Current problems and risks, each with its remedy. `state` has every model.
-    pub(crate) fn warnings_at(&self, state: &MeshState) -> Vec<String> {
+    /// Current problems and risks, each with its remedy. Only the warning about disk space depends on `model`.
+    pub fn warnings_at(&self, state: &MeshState, model: Option<Selected<'_>>) -> Vec<String> {
         let log = self.view.log();
         let labels = state.labels();
         let mut all = Vec::new();
@@ -219,7 +202,7 @@ impl StatusView {
             }
         }
         all.extend(full_disk(log.full_disk(), self.blobs.full_disk()));
-        all.extend(self.view.served().plan_facts().small_disks());
+        all.extend(model.and_then(|model| model.view.plan_facts().small_disks()));
         // An excluded node reports its exclusion instead of its log's standing.
         let standing = explain(*log.standing().borrow(), self.view.votes_alone());
         if let Some(exclusion) = self.view.exclusion() {
@@ -243,14 +226,15 @@ impl StatusView {
         all
     }
 
-    fn own(&self, all: &AllModels) -> OwnFigures {
+    fn own(&self, model: Option<Selected<'_>>, all: &AllModels) -> OwnFigures {
         let metrics = &self.metrics;
-        let held = self.loaded.held();
-        let devices = devices(&self.loaded);
+        let loaded = model.map(|model| model.loaded);
+        let held = loaded.map(Loaded::held).unwrap_or_default();
+        let devices = loaded.map(devices).unwrap_or_default();
         OwnFigures {
             experts: held.len(),
             precisions: Counts::of(held.values().copied()),
-            paged: self.loaded.paged().len(),
+            paged: loaded.map_or(0, |loaded| loaded.paged().len()),
             disk_bytes: self.blobs.usage().used_bytes,
             bytes_fetched: metrics.bytes_fetched.get(),
             blobs_repaired: metrics.blobs_repaired.get(),
@@ -267,8 +251,8 @@ impl StatusView {
             kv_tokens: devices.iter().map(|device| device.kv_tokens).min(),
             devices,
             gpu_fallbacks: all.gpu_fallbacks.clone(),
-            wire: self.wire(),
-            pressure_paged_experts: self.loaded.released().paged_experts,
+            wire: model.map_or_else(|| self.wire_without_model(), Selected::wire),
+            pressure_paged_experts: loaded.map_or(0, |loaded| loaded.released().paged_experts),
             adapter_bytes: all.adapter_bytes,
             encoder_bytes: all.encoder_bytes,
             memory: all.memory.clone(),
@@ -277,10 +261,38 @@ impl StatusView {
         }
     }
 
-    fn wire(&self) -> WireStatus {
-        let mode = self.view.served().resolve_wire(self.loaded.wire());
-        let assumed = self.view.mesh().default_record().details.awaits_calibration().then(WireCosts::assumed);
-        let costs = self.view.served().wire_costs().or(assumed);
+    fn wire_without_model(&self) -> WireStatus {
+        WireStatus { mode: self.view.wire_at(|| None, self.wire), ..WireStatus::default() }
+    }
+}
+
+impl Selected<'_> {
+    fn paging_note(self, nodes: &[MemberStatus]) -> Option<String> {
+        if !nodes.iter().any(|node| node.paged_bytes > Some(0)) {
+            return None;
+        }
+        self.loaded.paging_forecast(self.view).map(|forecast| format!("experts are paged from disk: {forecast}"))
+    }
+
+    /// The smallest number of live replicas of any expert.
+    fn replicas_min(self, placement: &Placement, deployment: &DeploymentStatus) -> usize {
+        let held = self.loaded.held();
+        let live_replicas = self.view.live_replicas(placement, &held);
+        if let Some(fewest) = live_replicas.into_values().min() {
+            return fewest;
+        }
+        // A dense model has no experts to count, so the replicas of its layers count instead.
+        if deployment.stages.is_empty() {
+            placement.trunk_ready.difference(&self.view.down()).count()
+        } else {
+            deployment.replicas_min()
+        }
+    }
+
+    fn wire(self) -> WireStatus {
+        let mode = self.view.resolve_wire(self.loaded.wire());
+        let assumed = self.view.snapshot().record().details.awaits_calibration().then(WireCosts::assumed);
+        let costs = self.view.wire_costs().or(assumed);
         let kl_nats = costs.map(|costs| costs.nats(mode));
         WireStatus { mode, kl_nats, costs: costs.map(|costs| costs.to_map()).unwrap_or_default() }
     }

@@ -30,7 +30,7 @@ impl SingleCopy {
     /// Finds every model that has parts with a single copy. A copy on an offline member counts as a copy.
     pub fn all(view: &MeshView) -> Vec<Self> {
         let census = view.census();
-        let state = view.unscoped().mesh();
+        let state = view.mesh();
         let facts = &census.facts;
         let labels = state.labels();
         let mut all = Vec::new();
