@@ -9,7 +9,6 @@ pub(crate) mod hosting;
 pub(crate) mod in_config;
 pub(crate) mod in_weights;
 pub(crate) mod inventory;
-mod limited;
 pub(crate) mod measurements;
 mod methods;
 pub(crate) mod readiness;

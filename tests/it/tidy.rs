@@ -361,6 +361,37 @@ fn core_code_does_not_read_the_released_views() {
     }
 }
 
+/// The name and the code of each file of these crates that is neither an adapter nor a test.
+fn core_code(crates: &[&str]) -> Vec<(String, String)> {
+    let all = crates.iter().flat_map(|name| sources(name)).map(|(path, text)| (relative(&path), code(&text)));
+    // Without white space, a call that spans several lines is found too.
+    let joined = all.map(|(name, code)| (name, code.split_whitespace().collect::<String>()));
+    joined.filter(|(name, _)| !name.contains(COMPAT) && !name.contains("tests")).collect()
+}
+
+#[test]
+fn only_adapters_limit_the_state_to_one_model() {
+    let limits = [".unscoped(", ".limited_to(", "log.for_model(", "log().for_model(", "view.served(", "view().served("];
+    for (name, code) in core_code(&["node", "store"]) {
+        assert_eq!(limits.iter().find(|call| code.contains(**call)), None, "{name}: take a ModelView");
+    }
+}
+
+#[test]
+fn code_for_one_model_does_not_read_the_default_model() {
+    let folders = ["node/src/deployment/", "node/src/training/", "node/calls/", "node/placement/"];
+    // These decide among all models, or own a file of the time before there were several.
+    let exceptions =
+        ["node/src/deployment/models/", "node/placement/src/models/", "node/src/deployment/hosting/predictor"];
+    let reads = ["state.default", "mesh().default", "snapshot().default", "whole.default", ".default_record("];
+    for (name, code) in core_code(&["node"]) {
+        let is_in = |folders: &[&str]| folders.iter().any(|folder| name.starts_with(folder));
+        if is_in(&folders) && !is_in(&exceptions) {
+            assert_eq!(reads.iter().find(|read| code.contains(**read)), None, "{name}: read the view's own model");
+        }
+    }
+}
+
 #[test]
 fn core_code_does_not_use_the_released_options_or_the_flat_config() {
     let options = ["EngineOptions", "EngineSetup", "LocalOptions", "Engine::start", "LocalModel::open_"];

@@ -42,7 +42,7 @@ pub struct Stock {
 impl Stock {
     fn view(stock: stock::Stock) -> Self {
         let stock::Stock { data, blobs, model, manifest, state, node, running } = stock;
-        Self { data, blobs, model, manifest, state: views(&state.only(Some(model))).state, node, running }
+        Self { data, blobs, model, manifest, state: views(&state.limited_to(Some(model))).state, node, running }
     }
 
     fn convert(&self) -> stock::Stock {

@@ -21,7 +21,7 @@ impl MeshView {
     /// The view of the model that is served now. A node of one model makes it the node-wide offer.
     pub(crate) fn served(&self) -> ModelView {
         let offer = self.log().model().map_or_else(|| self.offer().base(), |model| self.offer().for_model(model));
-        ModelView::new(self.unscoped(), self.served_id(), offer)
+        ModelView::new(self.clone(), self.served_id(), offer)
     }
 
     /// Resolves once a model other than `model` is served.
@@ -64,5 +64,36 @@ impl MeshView {
     /// A member's informational details.
     pub fn about(&self, node: NodeId, view: Option<&PeerView>) -> Option<About> {
         self.about_for(Some(self.served_id()), node, view)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_store::Update;
+    use tokio::sync::mpsc;
+
+    use crate::mesh::local::tests::{new_mesh, register};
+
+    #[tokio::test]
+    async fn a_released_task_starts_over_for_each_default_model() {
+        let folder = tempfile::tempdir().unwrap();
+        let view = new_mesh(folder.path()).await;
+        let (starts, mut started) = mpsc::unbounded_channel();
+        let task = view.follow_served(|model| {
+            starts.send(model.snapshot().registered_id()).unwrap();
+            std::future::pending::<()>()
+        });
+        let change_default = async {
+            assert_eq!(started.recv().await, Some(None));
+            let first = register(&view, 1, "first").await;
+            assert_eq!(started.recv().await, Some(Some(first)));
+            let second = register(&view, 2, "second").await;
+            view.update(Update::SetDefault(second)).await.unwrap();
+            assert_eq!(started.recv().await, Some(Some(second)));
+        };
+        tokio::select! {
+            () = task => unreachable!("the task never ends"),
+            () = change_default => {}
+        }
     }
 }

@@ -68,8 +68,7 @@ impl ModelReadiness {
         let progress = self.loaded.progress();
         let covered = self.loaded.coverage(&self.view, &state);
         let experts = state.placement().map_or(0, |placement| placement.replicas.len());
-        let model = state.registered_id();
-        let layers = self.layers(model);
+        let layers = self.layers();
         let waiting_for =
             self.waiting_for(&state, &progress, &layers, &covered).map(|why| self.view.with_progress(why));
         let is_dense = || self.view.meta().is_some_and(|meta| meta.sizes.is_dense());
@@ -117,19 +116,21 @@ impl ModelReadiness {
         self.view.offer_of(self.view.node(), None).is_some_and(|offer| offer.store_only)
     }
 
-    fn layers(&self, model: Option<ModelId>) -> Layers {
+    fn layers(&self) -> Layers {
         if self.loaded.whole().is_some() {
             return Layers::Running;
         }
         // An entry-only node also needs the tokenizer.
-        let Some(model) = model.filter(|id| self.view.model_meta(*id).is_some()) else { return Layers::Loading };
+        if self.view.meta().is_none() {
+            return Layers::Loading;
+        }
         let is_too_small = || self.view.too_small_for_trunk().contains(&self.view.node());
-        if !self.view.mesh().deployment(model).is_staged() && !is_too_small() {
+        if !self.view.snapshot().record().deployment.is_staged() && !is_too_small() {
             // A node uses its peers until it has loaded its own copy.
-            let has_peer = stages::route(&self.view, &self.loaded, model).is_ok();
+            let has_peer = stages::route(&self.view, &self.loaded).is_ok();
             return if has_peer { Layers::Running } else { Layers::Loading };
         }
-        match stages::route(&self.view, &self.loaded, model) {
+        match stages::route(&self.view, &self.loaded) {
             Ok(_) => Layers::Running,
             Err(gaps) => Layers::Missing(gaps.to_string()),
         }

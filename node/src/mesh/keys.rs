@@ -70,7 +70,6 @@ pub(crate) struct MeshKeys {
 
 impl MeshKeys {
     pub fn new(view: MeshView) -> Self {
-        let view = view.unscoped();
         Self { state: mesh_state(view.log()), view }
     }
 

@@ -262,7 +262,7 @@ impl ModelTraining<'_> {
         self.check_loaded().await?;
         let meta = self.meta()?;
         let can_start = |layer: u16| meta.sizes.spec().can_cut_before(layer.into());
-        let deployed = stages::topology(view, &self.node.loaded, job.model);
+        let deployed = stages::topology(view, &self.node.loaded);
         let mut nodes: Vec<_> = deployed.stages.iter().filter(|it| it.is_usable).map(|it| it.hop.slot.node).collect();
         // Prefer this node, since the data for its own layers does not leave the machine.
         nodes.sort_by_key(|node| (*node != view.node(), *node));

@@ -31,7 +31,7 @@ struct Buffers {
 
 impl View for Channels {
     fn new(whole: &MeshState, model: Option<ModelId>) -> Self {
-        let source = whole.only(model);
+        let source = whole.limited_to(model);
         let first = Replicated::of(&source);
         Self {
             model,
@@ -44,7 +44,7 @@ impl View for Channels {
 
     fn publish(&self, whole: &MeshState) {
         let Buffers { source, spare } = &mut *lock(&self.buffers);
-        let before = replace(source, whole.only(self.model));
+        let before = replace(source, whole.limited_to(self.model));
         let is_changed = !before.is_same(source);
         let mut next = self.replicated.borrow().clone();
         write_state(source, Arc::make_mut(&mut spare.state));

@@ -6,6 +6,7 @@
 mod channels;
 pub(crate) mod convert;
 pub(crate) mod extensions;
+mod limited;
 pub(crate) mod recovery;
 pub(crate) mod steps;
 pub(crate) mod views;

@@ -296,18 +296,8 @@ impl Log {
         self.0.identity.mesh
     }
 
-    /// A handle on the same log as if `model` were its only model.
-    ///
-    /// It reads the [projection](crate::Extensions::project), and is not woken by entries that leave that unchanged.
-    /// Commands and updates that name no model, such as `Ready` and `Freeze`, apply to `model` instead of the default
-    /// model.
-    pub fn for_model(&self, model: ModelId) -> Self {
-        Self(Arc::clone(&self.0), Some(model))
-    }
-
-    /// A handle on the whole log.
-    pub fn unscoped(&self) -> Self {
-        Self(Arc::clone(&self.0), None)
+    pub(crate) fn with_model(&self, model: Option<ModelId>) -> Self {
+        Self(Arc::clone(&self.0), model)
     }
 
     /// The model that this handle is [limited to](Self::for_model).

@@ -1,13 +1,12 @@
-//! Read-only queries on a [`MeshState`], and its projection to one model.
+//! Read-only queries on a [`MeshState`].
 
 use super::command::Origin;
 use super::extensions::{Deployment, ResidencyChange, Resident, Update, UpdateRefusal, Wish};
 use super::labels::NodeLabels;
-use super::mesh::{MeshState, ModelRecord, PrecisionSettings};
+use super::mesh::{MeshState, ModelRecord};
 use super::{Model, ModelDetails, Placement};
-use crate::ids::{Epoch, MeshId, ModelId, NodeId, Peer};
+use crate::ids::{MeshId, ModelId, NodeId, Peer};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 impl MeshState {
     /// The node id of a peer, if it is a member.
@@ -23,26 +22,6 @@ impl MeshState {
     /// The default model's record, or the settings for the first model if there is none.
     pub fn default_record(&self) -> &ModelRecord {
         self.default.and_then(|id| self.models.get(&id)).unwrap_or(&self.template)
-    }
-
-    /// The default model. In a state that is [limited](Self::only) to one model, it is that one.
-    pub fn default_model(&self) -> Option<(ModelId, &Model)> {
-        Some((self.default?, &self.default_record().registration))
-    }
-
-    /// The default model's placement.
-    pub fn placement(&self) -> Option<&Placement> {
-        self.default_record().placement.as_ref()
-    }
-
-    /// The default model's epoch.
-    pub fn epoch(&self) -> Epoch {
-        self.default_record().epoch()
-    }
-
-    /// The default model's precision settings.
-    pub fn precision(&self) -> &PrecisionSettings {
-        &self.default_record().precision
     }
 
     /// The record of `model`, or the one that it would start with if it is not registered.
@@ -132,35 +111,5 @@ impl MeshState {
         // The limit on models applies only to entries with an author.
         let origin = self.members.keys().next().map(|node| Origin { author: *node, leader: *node });
         self.clone().apply_update(&update, origin).map(drop)
-    }
-
-    /// The state without the other models, and with `model` as its default. If `model` is `None`, returns the whole
-    /// state.
-    pub fn only(&self, model: Option<ModelId>) -> Self {
-        let Some(model) = model else { return self.clone() };
-        let default = self.models.contains_key(&model).then_some(model);
-        let is_implied = self.default == Some(model) && self.implied.is_none();
-        let mut part = Self {
-            default,
-            implied: if is_implied { None } else { default },
-            loads: if is_implied { self.loads } else { 0 },
-            revision: 0,
-            removed: BTreeMap::new(),
-            tombstones: Arc::default(),
-            template: Arc::default(),
-            ..self.clone()
-        };
-        part.models.retain(|id, _| *id == model);
-        part.aliases.retain(|_, id| *id == model);
-        part
-    }
-
-    /// Whether the states are equal except for `applied`. Records that both states share are compared by pointer only.
-    pub(crate) fn is_same(&self, other: &Self) -> bool {
-        // Both sides get the same `applied`, so that it does not affect the comparison.
-        let without_models = |state: &Self| Self { models: BTreeMap::new(), applied: self.applied, ..state.clone() };
-        self.models.keys().eq(other.models.keys())
-            && self.models.values().zip(other.models.values()).all(|(a, b)| Arc::ptr_eq(a, b) || a == b)
-            && without_models(self) == without_models(other)
     }
 }

@@ -65,7 +65,7 @@ impl MeshFacts {
         let Self { node, leader, state, members, model, reports } = self.clone();
         let context = context.clone();
         let served = model_to_serve(&state).map(|(id, _)| id);
-        let mut mesh = gather(&state, &context.extensions).only(served);
+        let mut mesh = gather(&state, &context.extensions).limited_to(served);
         // `state` holds the default model's settings. Apply them to the served model, which may be a different one
         // before the first placement.
         for settings in mesh.models.values_mut().map(|record| &mut Arc::make_mut(record).precision) {

@@ -249,7 +249,7 @@ impl Completion {
         tokens: usize,
     ) -> Result<Option<StageReply>, ServiceError> {
         let outdone = staged.client.outdone.clone();
-        let mut reload = ReloadWatch::new(&self.node.view, self.meta.id);
+        let mut reload = ReloadWatch::new(&self.node.view);
         let receiving = reload.during(outdone.run_until_cancelled(staged.client.receive()));
         let received = self.node.admitter.unless_gone(receiving).await?;
         let reply = match received {
@@ -358,7 +358,7 @@ impl Completion {
         retries_left: &mut usize,
     ) -> Result<Recovery, ServiceError> {
         let is_window = matches!(step, Step::Window(_));
-        let fits_context = || self.node.context(&self.meta) >= Some(self.prompt.tokens().max(positions.end));
+        let fits_context = || self.node.context() >= Some(self.prompt.tokens().max(positions.end));
         match as_unavailable(error) {
             EngineError::Failed(why) if local.model.engine.health().has_fallback() => {
                 info!(why, "the GPU has failed; resuming the request");
@@ -396,7 +396,7 @@ impl Completion {
         self.stopwatch.pause();
         let _waiting = Counted::new(&self.node.metrics.answers_waiting);
         let waiting = wait::for_hosts(&mut self.waits, &self.node.view, &self.node.loaded, layer, experts);
-        let mut reload = ReloadWatch::new(&self.node.view, self.meta.id);
+        let mut reload = ReloadWatch::new(&self.node.view);
         let outcome = self.node.admitter.unless_gone(reload.during(waiting)).await?;
         if reload.check() {
             self.waits = ExpertWait::default();

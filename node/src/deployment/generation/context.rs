@@ -23,8 +23,8 @@ impl RequestHandles {
     }
 
     /// The current KV capacity of the largest route, in tokens.
-    pub(super) fn context(&self, meta: &ModelMeta) -> Option<usize> {
-        let routes = self.stages.as_ref().and_then(|_| stages::kv_tokens_max(&self.view, &self.loaded, meta.id));
+    pub(super) fn context(&self) -> Option<usize> {
+        let routes = self.stages.as_ref().and_then(|_| stages::kv_tokens_max(&self.view, &self.loaded));
         routes.max(self.own_context())
     }
 
@@ -38,7 +38,7 @@ impl RequestHandles {
     pub(super) fn limit(&self, meta: &ModelMeta) -> (Limit, KvHold) {
         let kv = self.loaded.hold_kv();
         // While the layout changes, the sizes of the new KV pools are unknown, so fall back to the configured size.
-        let pool = self.context(meta).unwrap_or_else(|| kv.limit(meta.sizes.kv_tokens(self.kv_tokens)));
+        let pool = self.context().unwrap_or_else(|| kv.limit(meta.sizes.kv_tokens(self.kv_tokens)));
         let limit = match meta.spec().max_position_embeddings() {
             context if context <= pool => Limit::Context(context),
             _ if self.own_context() == Some(pool) => Limit::Node(pool),
@@ -58,7 +58,7 @@ impl RequestHandles {
     pub(super) async fn wait_for_context(&self, meta: &ModelMeta, prompt_tokens: usize) {
         let began = Instant::now();
         let mut loading_at = Instant::now();
-        while self.context(meta).is_some_and(|tokens| tokens <= prompt_tokens)
+        while self.context().is_some_and(|tokens| tokens <= prompt_tokens)
             && self.expected_context(meta) > Some(prompt_tokens)
             && loading_at.elapsed() < ADVERT_DELAY
             && began.elapsed() < LOAD_WAIT_MAX

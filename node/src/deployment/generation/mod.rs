@@ -178,7 +178,7 @@ impl Requests {
     pub fn max_model_len(&self) -> Option<usize> {
         let meta = self.node.view.meta()?;
         // Clients read this value only once, so it must not depend on whether the model is loaded.
-        let pool = self.node.context(&meta).or_else(|| self.node.expected_context(&meta));
+        let pool = self.node.context().or_else(|| self.node.expected_context(&meta));
         let pool = pool.unwrap_or_else(|| meta.sizes.kv_tokens(self.node.kv_tokens));
         Some(pool.min(meta.spec().max_position_embeddings()))
     }

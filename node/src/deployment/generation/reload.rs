@@ -6,22 +6,19 @@
 
 use std::time::Duration;
 
-use coel_store::ModelId;
-
-use crate::mesh::MeshView;
+use crate::mesh::ModelView;
 
 const POLL: Duration = Duration::from_secs(1);
 
 /// Watches for a reload during one wait.
 pub(super) struct ReloadWatch<'a> {
-    view: &'a MeshView,
-    model: ModelId,
+    view: &'a ModelView,
     is_seen: bool,
 }
 
 impl<'a> ReloadWatch<'a> {
-    pub fn new(view: &'a MeshView, model: ModelId) -> Self {
-        Self { view, model, is_seen: false }
+    pub fn new(view: &'a ModelView) -> Self {
+        Self { view, is_seen: false }
     }
 
     /// Awaits `waiting`. A short wait reads no adverts, since every token takes this path.
@@ -37,7 +34,7 @@ impl<'a> ReloadWatch<'a> {
 
     /// Whether a reload is under way, or was at an earlier check.
     pub fn check(&mut self) -> bool {
-        self.is_seen |= self.view.is_reloading(self.model);
+        self.is_seen |= self.view.is_reloading(self.view.id());
         self.is_seen
     }
 }

@@ -2,20 +2,18 @@
 
 use std::path::Path;
 
-use coel_store::{AdapterVersion, BlobId, Model, ModelDetails, ModelId, Update};
+use coel_store::{AdapterVersion, BlobId, ModelId, Update};
 use futures::FutureExt;
 
 use super::reload::ReloadWatch;
 use super::*;
-use crate::mesh::local::tests::new_mesh;
+use crate::mesh::local::tests::{new_mesh, register};
 
 const MODEL: ModelId = ModelId([1; 32]);
 
 async fn view_of_model(folder: &Path) -> ModelView {
-    let (view, model) = (new_mesh(folder).await, Model { name: "tiny".into(), ..Model::default() });
-    view.update(Update::RegisterModel { id: MODEL, model, details: ModelDetails::default() }).await.unwrap();
-    view.watch_mesh().wait_for(|state| state.models.contains_key(&MODEL)).await.map(drop).unwrap();
-    view.model_view(MODEL)
+    let view = new_mesh(folder).await;
+    view.model_view(register(&view, MODEL.0[0], "tiny").await)
 }
 
 fn requests(view: &ModelView) -> Requests {
@@ -47,7 +45,7 @@ fn requests(view: &ModelView) -> Requests {
 async fn a_wait_starts_over_only_for_a_working_reload_of_its_model() {
     let folder = tempfile::tempdir().unwrap();
     let view = view_of_model(folder.path()).await;
-    let mut reload = ReloadWatch::new(&view, MODEL);
+    let mut reload = ReloadWatch::new(&view);
     view.offer().for_model(ModelId([2; 32])).set_changing_device(true);
     assert!(!reload.check());
     view.offer().set_changing_device(true);
@@ -57,7 +55,7 @@ async fn a_wait_starts_over_only_for_a_working_reload_of_its_model() {
     assert!(reload.check());
     view.offer().set_changing_device(false);
     assert!(reload.check(), "the new stage may not be known yet");
-    assert!(!ReloadWatch::new(&view, MODEL).check());
+    assert!(!ReloadWatch::new(&view).check());
 }
 
 #[tokio::test]
@@ -73,4 +71,13 @@ async fn a_request_waits_for_the_tasks_of_a_model_with_adapters() {
     view.update(Update::Adapter { model: MODEL, name: "poet".into(), expect: Vec::new(), versions }).await.unwrap();
     view.watch_mesh().wait_for(|state| !state.deployment(MODEL).adapters.is_empty()).await.map(drop).unwrap();
     assert!(requests.wait_for_tokenizer().now_or_never().is_none());
+}
+
+#[tokio::test]
+async fn a_model_that_is_gone_does_not_hide_the_others() {
+    let folder = tempfile::tempdir().unwrap();
+    let gone = view_of_model(folder.path()).await.model_view(ModelId([2; 32]));
+    gone.log().leader().wait_for(Option::is_some).await.map(drop).unwrap();
+    let requests = requests(&gone);
+    assert_eq!(requests.node().readiness.now().waiting_for.as_deref(), Some("the model has been removed"));
 }

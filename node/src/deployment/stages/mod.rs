@@ -162,7 +162,7 @@ impl Stages {
         let StageHandles { view, loaded, .. } = &self.0.node;
         // Read the topology while holding the lock, so that an older snapshot never replaces a newer one.
         let mut switchboard = self.switchboard();
-        switchboard.update(topology::of_served_model(view, loaded), &view.down());
+        switchboard.update(topology::of_model(view, loaded), &view.down());
     }
 }
 

@@ -258,7 +258,7 @@ impl Stages {
         };
         while located.topology.stages.iter().any(|stage| is_awaited(located, stage)) {
             sleep(ADVERT_POLL).await;
-            located.topology = topology::of_served_model(view, loaded);
+            located.topology = topology::of_model(view, loaded);
         }
     }
 
@@ -269,7 +269,7 @@ impl Stages {
             return None;
         }
         Some(Located {
-            topology: topology::of_served_model(view, loaded),
+            topology: topology::of_model(view, loaded),
             tokens: prompt.tokens.len(),
             nodes: [(view.node(), self.holdings(&self.tags(prompt), prompt.adapter))].into(),
         })

@@ -40,11 +40,11 @@ pub(crate) fn stays_home(view: &ModelView) -> bool {
     state.members.len() == 1 || state.settings.split == Split::Experts
 }
 
-/// The route that an idle node would give a short request for `model`.
-pub(crate) fn route(view: &ModelView, loaded: &Loaded, model: ModelId) -> Result<Route, NoRoute> {
+/// The route that an idle node would give a short request for the model.
+pub(crate) fn route(view: &ModelView, loaded: &Loaded) -> Result<Route, NoRoute> {
     let mut entry = Entry::new(view.node(), Settings::default());
     let now = Instant::now();
-    let mut topology = of_model(view, loaded, model);
+    let mut topology = of_model(view, loaded);
     if stays_home(view) && loaded.whole().is_some() {
         topology.stages.retain(|stage| stage.hop.slot.node == view.node());
     }
@@ -53,17 +53,14 @@ pub(crate) fn route(view: &ModelView, loaded: &Loaded, model: ModelId) -> Result
 }
 
 /// The current KV capacity of the largest route, in tokens.
-pub(crate) fn kv_tokens_max(view: &ModelView, loaded: &Loaded, model: ModelId) -> Option<usize> {
-    of_model(view, loaded, model).context()
+pub(crate) fn kv_tokens_max(view: &ModelView, loaded: &Loaded) -> Option<usize> {
+    of_model(view, loaded).context()
 }
 
-pub(super) fn of_served_model(view: &ModelView, loaded: &Loaded) -> Topology {
-    view.snapshot().registered_id().map(|model| of_model(view, loaded, model)).unwrap_or_default()
-}
-
-/// The stages of `model`, or the nodes that run all of its layers.
-pub(crate) fn of_model(view: &ModelView, loaded: &Loaded, model: ModelId) -> Topology {
-    let Some(meta) = view.model_meta(model) else { return Topology::default() };
+/// The model's stages, or the nodes that run all of its layers.
+pub(crate) fn of_model(view: &ModelView, loaded: &Loaded) -> Topology {
+    let Some(meta) = view.meta() else { return Topology::default() };
+    let model = view.id();
     let state = view.snapshot();
     let peers = view.peers();
     let peer = |node: NodeId| peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?);

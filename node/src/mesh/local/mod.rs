@@ -78,7 +78,7 @@ fn is_planning(update: &Update) -> bool {
 impl MeshView {
     /// The log's committed state, even if the view shows a fork.
     pub(crate) fn agreed(&self) -> Arc<MeshState> {
-        self.limit(mesh_state(self.log()).borrow().clone())
+        mesh_state(self.log()).borrow().clone()
     }
 
     /// Reads the state of local mode.
@@ -211,7 +211,7 @@ impl MeshView {
 
     /// Like [`Self::review_local`], for a caller that holds the turn. `must_plan_alone` can force planning alone.
     async fn review(&self, must_plan_alone: impl FnOnce(&Prospects) -> bool) -> bool {
-        let view = self.unscoped();
+        let view = self.clone();
         let (agreed, prospects) = run_blocking(move || {
             let is_loading = |model: ModelId, node: NodeId| {
                 let members = view.members_of(model);
@@ -315,7 +315,7 @@ impl MeshView {
         let needed = match update {
             Update::Wish { model, wish: Wish::Load } | Update::Pin { model, pinned: true } => Some(model),
             Update::Wish { wish: Wish::Unload, .. } | Update::Pin { .. } => None,
-            Update::Wish { model, wish: Wish::Remove } if !self.unscoped().agreed().models.contains_key(&model) => None,
+            Update::Wish { model, wish: Wish::Remove } if !self.agreed().models.contains_key(&model) => None,
             _ => return self.register_locally(update).await,
         };
         let is_possible = |prospects: &Prospects| needed.is_none_or(|model| prospects.get(model).is_servable);

@@ -58,7 +58,7 @@ impl MeshView {
     }
 
     fn show_unregistered(&self, fork: &mut Fork) {
-        fork.advance(&self.unscoped().agreed(), self.node(), fork.prospects.clone(), fork.is_alone);
+        fork.advance(&self.agreed(), self.node(), fork.prospects.clone(), fork.is_alone);
     }
 
     /// Saves a new model, a new alias, or an attachment in the data folder, until the quorum returns. Any other
@@ -81,9 +81,8 @@ impl MeshView {
 
     /// The record that keeps `update` until the quorum returns.
     fn record_after(&self, update: &Update) -> Result<Unregistered, ChangeError> {
-        let whole = self.unscoped();
-        let shown = whole.mesh();
-        let agreed = whole.agreed();
+        let shown = self.mesh();
+        let agreed = self.agreed();
         let mut next = (*shown).clone();
         apply(&mut next, self.node(), update).map_err(ChangeError::Refused)?;
         let stored = |id: ModelId| self.fork(|fork| fork.unregistered(id).cloned());
@@ -164,7 +163,7 @@ impl MeshView {
 
     /// The local-mode warnings for status, the dashboard and `coel doctor`.
     pub(crate) fn local_warnings(&self) -> Vec<String> {
-        let agreed = self.unscoped().agreed();
+        let agreed = self.agreed();
         let waiting = |model: &Unregistered| {
             let refusal = agreed.check_registration(model.id, &model.name_in(&agreed)).err();
             let fate = refusal.map_or("is registered when the quorum returns".to_owned(), |refusal| {

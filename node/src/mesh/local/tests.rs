@@ -38,12 +38,20 @@ pub(crate) async fn new_mesh(folder: &Path) -> MeshView {
     MeshView::new(log, gossip, OwnOffer::new(&LIMITS), ModelRegistry::new(fetcher, blobs))
 }
 
+/// Registers a chat model whose id repeats `byte`, and waits until the view shows it.
+pub(crate) async fn register(view: &MeshView, byte: u8, name: &str) -> ModelId {
+    let id = ModelId([byte; 32]);
+    let model = Model { name: name.into(), ..Model::default() };
+    view.update(Update::RegisterModel { id, model, details: ModelDetails::default() }).await.unwrap();
+    view.watch_mesh().wait_for(|state| state.models.contains_key(&id)).await.map(drop).unwrap();
+    id
+}
+
 #[tokio::test]
 async fn a_command_just_before_local_mode_ends_goes_to_the_log() {
     let folder = tempfile::tempdir().unwrap();
-    let (view, id) = (new_mesh(folder.path()).await, ModelId([1; 32]));
-    let model = Model { name: "tiny".into(), ..Model::default() };
-    view.update(Update::RegisterModel { id, model, details: ModelDetails::default() }).await.unwrap();
+    let view = new_mesh(folder.path()).await;
+    let id = register(&view, 1, "tiny").await;
     for unpin in [Update::Wish { model: id, wish: Wish::Unload }, Update::Pin { model: id, pinned: false }] {
         view.update(Update::Pin { model: id, pinned: true }).await.unwrap();
         view.review_local().await;

@@ -62,7 +62,7 @@ type Reports = Arc<BTreeMap<NodeId, HomeReport>>;
 /// Handles to this node's knowledge of the whole mesh. Cloning is cheap.
 #[derive(Clone)]
 pub struct MeshView {
-    pub(crate) log: Log,
+    log: Log,
     gossip: Handle,
     offer: OwnOffer,
     registry: ModelRegistry,
@@ -171,7 +171,7 @@ impl MeshView {
 
     /// The agreed state as this node has applied it, or its fork in local mode.
     pub(crate) fn mesh(&self) -> Arc<MeshState> {
-        self.limit(self.watch_mesh().borrow().clone())
+        self.watch_mesh().borrow().clone()
     }
 
     pub(crate) fn watch_mesh(&self) -> watch::Receiver<Arc<MeshState>> {

@@ -261,3 +261,30 @@ impl ModelView {
 fn model_facts(meta: &ModelMeta) -> ModelFacts {
     ModelFacts { id: meta.id, manifest: meta.manifest.clone(), sizes: meta.sizes.clone() }
 }
+
+#[cfg(test)]
+mod tests {
+    use coel_store::{Bounds, Preference, Update};
+
+    use super::*;
+    use crate::mesh::local::tests::{new_mesh, register};
+
+    #[tokio::test]
+    async fn a_view_changes_and_wakes_for_its_own_model_only() {
+        let folder = tempfile::tempdir().unwrap();
+        let whole = new_mesh(folder.path()).await;
+        let default = whole.model_view(register(&whole, 1, "first").await);
+        let other = whole.model_view(register(&whole, 2, "second").await);
+        // A sync returns only once the entries before it have been published.
+        whole.update(Update::Sync).await.unwrap();
+        let mut watches = [&default, &other].map(ModelView::watch_model);
+        watches.iter_mut().for_each(watch::Receiver::mark_unchanged);
+
+        other.propose(Command::Precisions { bounds: Bounds::AUTO, preference: Preference::Speed }).await.unwrap();
+        whole.update(Update::Sync).await.unwrap();
+        let preferences = [&default, &other].map(|view| view.snapshot().precision().preference);
+        assert_eq!(preferences, [Preference::Exact, Preference::Speed]);
+        assert_eq!(watches.map(|watch| watch.has_changed().unwrap()), [false, true]);
+        assert_eq!((other.mesh().default, other.mesh().models.len()), (Some(default.id()), 2));
+    }
+}

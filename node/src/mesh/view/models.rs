@@ -107,7 +107,7 @@ impl MeshView {
 
     /// The members that could run the encoder of `model`.
     pub(crate) fn encoder_nodes(&self, model: ModelId) -> Vec<EncoderNode> {
-        let state = self.unscoped().mesh();
+        let state = self.mesh();
         let round_trips = self.round_trips_us();
         let Some(entry) = state.record(model).details.encoder() else { return Vec::new() };
         let each = self.each_member(|node, peer| {
@@ -136,13 +136,13 @@ impl MeshView {
 
     /// Whether any member has requests for any model, or may have some that it has not advertised yet.
     pub(crate) fn has_requests(&self) -> bool {
-        let state = self.unscoped().mesh();
+        let state = self.mesh();
         state.models.keys().any(|model| self.members_of(*model).values().any(|member| member.is_in_use))
     }
 
     /// The inputs for deciding which models are loaded.
     pub(crate) fn model_inputs(&self) -> ResidencyFacts {
-        let state = self.unscoped().mesh().without_embedders();
+        let state = self.mesh().without_embedders();
         let mut facts = ResidencyFacts {
             node: self.node(),
             leader: self.leader(),
@@ -173,7 +173,7 @@ impl MeshView {
     /// Why the live members cannot serve a model alongside the pinned ones. `None` if they can, or if that is not known
     /// yet.
     pub(crate) fn obstacle_to_loading(&self, id: ModelId) -> Option<String> {
-        if self.registry().is_unread(id) || self.unscoped().mesh().is_embedder(id) {
+        if self.registry().is_unread(id) || self.mesh().is_embedder(id) {
             return None;
         }
         coel_placement::internal::obstacle(&self.inputs_for(id), id)

@@ -117,7 +117,7 @@ impl MeshView {
             None => Some(self.offer().work().steps()),
             Some(peer) => (liveness(peer) != Liveness::Down).then(|| self.heard().steps(node, peer)),
         });
-        let state = self.unscoped().mesh();
+        let state = self.mesh();
         let labels = state.labels();
         let status = |(node, step): (NodeId, Step)| {
             // A prefill is advertised as a background step.
@@ -148,7 +148,7 @@ impl MeshView {
     /// Describes an import that is running on any member. If the mesh already has models, only an import that may
     /// register the `asked` name counts.
     pub(crate) fn import_progress(&self, asked: Option<&str>) -> Option<String> {
-        let asked = asked.filter(|_| !self.unscoped().mesh().models.is_empty());
+        let asked = asked.filter(|_| !self.mesh().models.is_empty());
         let is_meant = |work: &WorkStatus| match asked {
             Some(name) => work.may_register(name),
             None => work.kind == WorkKind::Import,

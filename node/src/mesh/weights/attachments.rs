@@ -42,8 +42,7 @@ impl MeshView {
 
     /// Whether any model lacks slices. If so, a blob that no known manifest lists may be one of those slices.
     pub(crate) fn lacks_any_slices(&self) -> bool {
-        let whole = self.unscoped();
-        whole.mesh().models.keys().any(|model| whole.lacks_slices(*model))
+        self.mesh().models.keys().any(|model| self.lacks_slices(*model))
     }
 
     /// Whether the model lacks a calibration that its plan or a live member's lossy wire mode depends on.
@@ -133,10 +132,8 @@ impl MeshView {
 
     /// The problems that keep models from being sliced or calibrated.
     pub(crate) fn preparation_problems(&self) -> Vec<String> {
-        let whole = self.unscoped();
-        let state = whole.mesh();
-        let unprepared =
-            state.models.iter().filter(|(id, _)| whole.needs_calibration(**id) || whole.lacks_slices(**id));
+        let state = self.mesh();
+        let unprepared = state.models.iter().filter(|(id, _)| self.needs_calibration(**id) || self.lacks_slices(**id));
         unprepared.filter_map(|(_, record)| record.details.preparation.as_ref()?.problem.clone()).collect()
     }
 }

@@ -108,7 +108,7 @@ impl MeshView {
     /// Like [`Self::census`], but a large replan runs on a blocking thread.
     pub(crate) async fn take_census(&self) -> Arc<Census> {
         let (latest, updated) = self.census_changes();
-        let view = self.unscoped();
+        let view = self.clone();
         if updated.is_some() { scale::run(view.total_experts(), move || view.census()).await } else { latest }
     }
 
@@ -117,7 +117,7 @@ impl MeshView {
     fn census_changes(&self) -> (Arc<Census>, Option<Census>) {
         let latest = self.heard().census().borrow().clone();
         let mut remembered = latest.remembered.clone();
-        let facts = self.unscoped().disk_facts(&latest.facts, &mut remembered);
+        let facts = self.disk_facts(&latest.facts, &mut remembered);
         let has_changed = facts != latest.facts || remembered != latest.remembered;
         (latest, has_changed.then(|| Census { facts, plan: ReplicationPlan::default(), remembered }))
     }

@@ -90,12 +90,11 @@ fn is_lost(disks: &[Option<EncoderDisk>], has_source: bool) -> bool {
 impl MeshView {
     /// The problem of an embedding model or a tower that no live member has, in memory or on disk, or can download.
     pub(crate) fn why_encoder_is_lost(&self, model: ModelId) -> Option<String> {
-        let whole = self.unscoped();
-        let state = whole.mesh();
+        let state = self.mesh();
         let source = state.record(model).details.encoder()?.source.as_ref();
-        let live = whole.adverts(Some(model)).into_values().filter(|(liveness, _)| *liveness != Liveness::Down);
+        let live = self.adverts(Some(model)).into_values().filter(|(liveness, _)| *liveness != Liveness::Down);
         let disks: Vec<_> = live.map(|(_, advert)| advert?.encoder_disk).collect();
-        if !is_lost(&disks, source.is_some()) || whole.encoder_nodes(model).iter().any(|node| node.is_loaded) {
+        if !is_lost(&disks, source.is_some()) || self.encoder_nodes(model).iter().any(|node| node.is_loaded) {
             return None;
         }
         let what = if state.is_embedder(model) { "the embedding model" } else { "the vision tower, which images need" };
@@ -111,7 +110,7 @@ impl MeshView {
 
 impl EncoderStore {
     pub fn new(view: &MeshView, blobs: Arc<Blobs>, fetcher: Fetcher, cloud: CloudModels) -> Self {
-        Self { view: view.unscoped(), blobs, fetcher, cloud, failures: Arc::new(watch::Sender::new(BTreeMap::new())) }
+        Self { view: view.clone(), blobs, fetcher, cloud, failures: Arc::new(watch::Sender::new(BTreeMap::new())) }
     }
 
     /// Whether the weights are on this disk. An imported file that has changed is hashed again.

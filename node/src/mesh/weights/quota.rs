@@ -89,7 +89,7 @@ fn spare_bytes(spare: &[Judged]) -> u64 {
 
 impl Disk {
     pub fn new(view: MeshView, registry: ModelRegistry, blobs: Arc<Blobs>, fetcher: Fetcher) -> Self {
-        Self { view: view.unscoped(), registry, blobs, fetcher }
+        Self { view, registry, blobs, fetcher }
     }
 
     /// Like [`Self::new`], with the registry of `view`.

@@ -147,7 +147,7 @@ impl DeploymentStatus {
         let split = plan.state.settings.split;
         let Some(model) = state.registered_id() else { return Self { split, ..Self::default() } };
         let limit = view.model_meta(model).map(|meta| meta.spec().max_position_embeddings());
-        let context_tokens = stages::kv_tokens_max(view, loaded, model).min(limit);
+        let context_tokens = stages::kv_tokens_max(view, loaded).min(limit);
         let context_advice = context_tokens.and_then(|tokens| plan.context_advice(tokens));
         let facts = Facts {
             state: &state,
@@ -157,7 +157,7 @@ impl DeploymentStatus {
             down: view.down(),
         };
         let layers = view.model_meta(model).map_or(0, |meta| meta.spec().num_hidden_layers());
-        let status = facts.status(stages::route(view, loaded, model).ok().as_ref());
+        let status = facts.status(stages::route(view, loaded).ok().as_ref());
         let busy_nodes = view.busy_nodes(&Vec::from_iter(status.route.iter().map(|hop| hop.node)));
         Self { split, layers, context_tokens, context_advice, context_limit: limit, busy_nodes, ..status }
     }

@@ -244,7 +244,7 @@ fn a_model_s_channel_has_the_whole_state_and_wakes_only_for_that_model() {
         published.set(mesh.clone());
         for (id, channel) in &channels {
             let part = |state: &MeshState| {
-                let MeshState { mesh, members, settings, models, aliases, .. } = state.only(Some(*id));
+                let MeshState { mesh, members, settings, models, aliases, .. } = state.limited_to(Some(*id));
                 (mesh, members, settings, models, aliases)
             };
             let is_news = part(&before) != part(mesh);
