@@ -28,23 +28,19 @@ pub const PROBED_EXPERTS_MAX: usize = 64;
 const PROBE_TIME: Duration = Duration::from_millis(150);
 /// The most bytes of a burst, and so of the probe's buffers.
 const BURST_BYTES_MAX: u64 = 12 << 20;
-
-/// The most memory that the probe allocates before its buffers. A process first gets the system's scattered free pages,
-/// into which a virtual disk reads less than half as fast as into most pages of an expert cache.
-const SKIPPED_BYTES_MAX: u64 = 256 << 20;
+const HUGE_PAGE: usize = 2 << 20;
 
 /// The ranges of files that hold an expert.
 pub type StoredExpert = Vec<(PathBuf, Range<u64>)>;
 
 /// Measures the bytes per second at which `experts` are read for a model that uses `per_layer` of them in each layer.
-/// Reads for up to about 0.2 s, unless the disk needs longer for one layer's experts. Before that, it briefly uses
-/// some of the caller's `spare_bytes` of memory.
+/// Reads for up to about 0.2 s, unless the disk needs longer for one layer's experts.
 ///
 /// # Errors
 /// There is nothing to read, or a file cannot be read. The message names it.
-pub fn probe(experts: &[StoredExpert], per_layer: usize, spare_bytes: u64) -> io::Result<u64> {
+pub fn probe(experts: &[StoredExpert], per_layer: usize) -> io::Result<u64> {
     let bursts = bursts(experts, per_layer);
-    let mut reader = BurstReader::start(&bursts, spare_bytes.min(SKIPPED_BYTES_MAX))?;
+    let mut reader = BurstReader::start(&bursts)?;
     let start = Instant::now();
     let mut timed = Vec::new();
     for burst in bursts {
@@ -90,17 +86,18 @@ struct BurstReader {
 }
 
 impl BurstReader {
-    fn start(bursts: &[Vec<ReadPlan>], skipped_bytes: u64) -> io::Result<Self> {
-        let buffer_bytes = bursts.iter().flatten().map(ReadPlan::buffer_bytes).max().unwrap_or(0);
-        let skipped = skipped_bytes.checked_div(buffer_bytes).unwrap_or(0) as usize;
-        let mut buffers = Vec::new();
-        for _ in 0..skipped + bursts.first().map_or(0, Vec::len) {
-            let mut buffer = Buffer::new(buffer_bytes as usize)?;
+    /// The buffers lie in huge pages, like most of an expert cache. A virtual disk reads into scattered small pages at a
+    /// quarter of the rate.
+    fn start(bursts: &[Vec<ReadPlan>]) -> io::Result<Self> {
+        let largest_bytes = bursts.iter().flatten().map(ReadPlan::buffer_bytes).max().unwrap_or(0);
+        let buffer_bytes = (largest_bytes as usize).next_multiple_of(HUGE_PAGE);
+        let count = bursts.first().map_or(0, Vec::len);
+        // All are mapped before any is written, so that a huge page can span two of them.
+        let mut buffers: Vec<Buffer> = (0..count).map(|_| Buffer::new(buffer_bytes)).collect::<io::Result<_>>()?;
+        for buffer in &mut buffers {
             // A cache reuses its buffers, so their page faults are not part of a read.
             buffer.as_mut_slice().fill(1);
-            buffers.push(buffer);
         }
-        buffers.drain(..skipped);
         let (readers, loaded) = Readers::start(READERS, Piece::read)?;
         Ok(Self { readers, loaded, buffers })
     }
@@ -160,9 +157,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("weights.gguf");
         let experts = [0..5, 70_000..2 * MIB + 5, 9..4096].map(|range| vec![(file.clone(), range)]);
-        assert!(probe(&experts, 4, 0).unwrap_err().to_string().contains("weights.gguf: "));
+        assert!(probe(&experts, 4).unwrap_err().to_string().contains("weights.gguf: "));
         std::fs::write(&file, vec![1u8; 2 * MIB as usize + 5]).unwrap();
-        assert!(probe(&experts, 4, 8 * MIB).unwrap() > 0);
-        assert!(probe(&[], 4, 8 * MIB).is_err());
+        assert!(probe(&experts, 4).unwrap() > 0);
+        assert!(probe(&[], 4).is_err());
     }
 }

@@ -10,7 +10,7 @@ use coel_store::{Blobs, ExpertId, Precision, Segment};
 use tracing::debug;
 
 use super::{HeldExperts, ModelHosting, WantedPart};
-use crate::base::system::{resident_bytes, run_blocking};
+use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 
 /// The time between the end of a load and the probe. In it the node writes to its log that it is ready, and a request
@@ -54,10 +54,9 @@ impl ModelHosting {
         }
         let sample = spread_sample(&self.loaded.held());
         let blobs = self.blobs.clone();
-        let spare_bytes = self.limits.memory_bytes.saturating_sub(resident_bytes());
         let probed = run_blocking(move || {
             let stored = sample.into_iter().filter_map(|(expert, precision)| locate(&meta, &blobs, expert, precision));
-            disk_rate::probe(&Vec::from_iter(stored), meta.sizes.experts_per_token(), spare_bytes)
+            disk_rate::probe(&Vec::from_iter(stored), meta.sizes.experts_per_token())
         });
         let bytes_s = probed.await.inspect_err(|error| debug!(%error, "cannot measure the disk")).ok()?;
         self.is_disk_quiet().then_some(bytes_s)
