@@ -63,7 +63,9 @@ async fn two_nodes_each_serve_a_dense_model_whole() {
     for (command, expected) in [("status --verbose", "at least 2 of each layer"), ("plan", "each node holds all of it")]
     {
         let ended = coel_at(&data, command.split(' ')).await;
-        assert!(!ended.stdout.replace("split     experts", "").contains("expert"), "{ended:#?}");
+        // The row `split` shows the mesh's setting, whatever the model.
+        let mut rows = ended.stdout.lines().filter(|row| row.split_whitespace().next() != Some("split"));
+        assert!(rows.all(|row| !row.contains("expert")), "{ended:#?}");
         assert!(ended.printed().contains(expected) && !ended.stdout.contains("NaN"), "{ended:#?}");
     }
     coel_at(&data, ["model", "precision", "q4"]).await.refused(1, &["dense", "coel up --precision"]);

@@ -37,6 +37,13 @@ async fn json(model: &Path, words: &str) -> Value {
     serde_json::from_str(local(model, &format!("{words} --json")).await.printed()).unwrap()
 }
 
+/// The bytes of the largest size in a message, whatever its wording.
+fn largest_size(message: &str) -> u64 {
+    let words = Vec::from_iter(message.split([' ', ',', ';', '(', ')']));
+    let sizes = words.windows(2).filter_map(|pair| pair.join(" ").parse().ok());
+    sizes.map(|Size(bytes)| bytes).max().unwrap_or_else(|| panic!("no size in {message:?}"))
+}
+
 #[tokio::test]
 async fn a_predictor_is_trained_found_measured_and_checked() {
     let _turn = turn().await;
@@ -56,7 +63,7 @@ async fn a_predictor_is_trained_found_measured_and_checked() {
     let bench = "predictor bench --text @plays --prompt 8 --gen 8 --rounds 1";
     local(model, bench).await.refused(2, &["all experts fit", "--memory"]);
     let refusal = local(model, &format!("{bench} --memory 1MB")).await.stderr;
-    let Size(least) = refusal.split("at least ").nth(1).unwrap().split(" is needed").next().unwrap().parse().unwrap();
+    let least = largest_size(&refusal);
     let timed = json(model, &format!("{bench} --memory {}", least + 40 * EXPERT_BYTES)).await;
     assert_eq!(timed["file"], trained["file"]);
     assert!(["lookahead", "trained"].iter().all(|name| timed[name]["prefetch_used"].as_f64() > Some(0.0)), "{timed}");

@@ -73,7 +73,10 @@ pub(crate) fn load(changed: &[(&str, &str)], padding: usize) -> Result<TextModel
 pub(crate) fn published() -> impl Iterator<Item = (PathBuf, TextModel)> {
     let mut config = ModelConfig::parse(include_str!("../../../fixture/config.json")).unwrap();
     (config.vocab_size, config.eos_token_id) = (1 << 20, Vec::new());
-    std::fs::read_dir(std::env::var_os("COEL_TEXT_MODELS").expect("COEL_TEXT_MODELS")).unwrap().map(move |entry| {
+    let folder = std::env::var_os("COEL_TEXT_MODELS").expect("COEL_TEXT_MODELS");
+    let entries = Vec::from_iter(std::fs::read_dir(folder).unwrap());
+    assert!(!entries.is_empty(), "COEL_TEXT_MODELS names an empty folder");
+    entries.into_iter().map(move |entry| {
         let dir = entry.unwrap().path();
         let model = TextModel::from_paths(&config, coel_weights::model_files::files_beside(&dir)).unwrap();
         (dir, model)

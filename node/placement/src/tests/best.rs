@@ -1,4 +1,5 @@
-//! Compares plans with the optimum, on meshes small enough for exhaustive search.
+//! Compares plans with the optimum, on meshes small enough for exhaustive search. Both are timed without
+//! the planner's cost model, so a fault in that shows too.
 //!
 //! Placements with fewer replicas are excluded: a node computes every expert that it holds, so second replicas cost
 //! slow nodes time, but they are needed for fault tolerance.
@@ -7,7 +8,6 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::cost::predict::predict;
 
 const CHOSEN: usize = 2;
 const BYTES: u64 = 100;
@@ -49,13 +49,36 @@ impl Small {
         }
     }
 
-    /// Seconds per token, summed over the homes.
+    /// Seconds of a layer at `home` for a token that selects `pair`. Each absent expert is sent to its best host.
+    fn layer_s(&self, replicas: &Assignment, home: NodeId, pair: [ExpertId; CHOSEN]) -> f64 {
+        let speeds = &self.evidence.speeds;
+        let done_s = |host: NodeId, experts: f64| {
+            let round_trip_s = speeds.round_trip_s.get(&(home.min(host), home.max(host))).unwrap_or(&0.0);
+            round_trip_s + experts * BYTES as f64 / speeds.bytes_s[&host]
+        };
+        let [firsts, seconds] = pair.map(|expert| {
+            let hosts = &replicas[&expert];
+            hosts.keys().copied().filter(move |&host| host == home || !hosts.contains_key(&home))
+        });
+        let choices = firsts.flat_map(|first| seconds.clone().map(move |second| (first, second)));
+        let both_s = |(a, b)| if a == b { done_s(a, 2.0) } else { done_s(a, 1.0).max(done_s(b, 1.0)) };
+        choices.map(both_s).fold(f64::INFINITY, f64::min)
+    }
+
+    /// Expected seconds per token, summed over the homes. A token draws its experts by popularity, without replacement.
     fn seconds(&self, replicas: &Assignment) -> f64 {
-        let homes = self.nodes.iter().map(|host| (host.node, 0)).collect();
-        predict(replicas, &self.experts, &homes, &self.evidence, &self.evidence.speeds, &BTreeMap::new())
-            .values()
-            .map(|home| home.token_s)
-            .sum()
+        let weight = |expert: &ExpertId| f64::from(self.evidence.popularity.of(*expert));
+        let mut total_s = 0.0;
+        for first in self.experts.keys() {
+            let others = self.experts.keys().filter(|other| other.layer == first.layer && *other != first);
+            let rest: f64 = others.clone().map(weight).sum();
+            for second in others {
+                let probability = weight(first) / (weight(first) + rest) * weight(second) / rest;
+                let homes_s = self.nodes.iter().map(|home| self.layer_s(replicas, home.node, [*first, *second]));
+                total_s += probability * homes_s.sum::<f64>();
+            }
+        }
+        total_s
     }
 
     /// The lowest time of any placement that fits, covers every expert, and has at least `replicas_min` replicas in
@@ -103,6 +126,6 @@ fn plans_are_close_to_the_optimum() {
         println!(
             "{nodes} nodes: {mean:.3} times the best one's time on average over {meshes} meshes, {worst:.3} at worst"
         );
-        assert!(mean < 1.1, "{ratios:?}");
+        assert!(mean < 1.1 && worst < 1.4, "{ratios:?}");
     }
 }
