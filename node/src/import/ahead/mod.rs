@@ -173,10 +173,11 @@ impl Ahead {
         let bytes = part.header().len() as u64 + part.data_bytes();
         let is_loaded = self.own.get(index) == Some(&true);
         loop {
-            let (peers, backlog) = match self.backlog() {
-                Some(backlog) => (self.receivers(index).count(), backlog),
-                None => (0, 0),
+            let Some(backlog) = self.backlog() else {
+                // This node can load its part while the slow peers download theirs, or it serves from its disk until then.
+                return PartDigest { ahead: self, index, hasher: PreloadHasher::default() };
             };
+            let peers = self.receivers(index).count();
             let is_outbox_full = peers > 0 && backlog >= OUTBOX_BYTES_MAX;
             let hasher = if is_outbox_full { None } else { self.preload.hasher(bytes, is_loaded, peers) };
             // Without a backlog, waiting frees no memory, so the part is hashed without being kept.

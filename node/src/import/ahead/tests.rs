@@ -60,6 +60,24 @@ fn parts_come_from_memory_if_it_suffices_and_otherwise_from_the_file() {
 }
 
 #[test]
+fn nothing_is_kept_once_the_peers_are_too_slow() {
+    let data = tempfile::tempdir().unwrap();
+    let checkpoint = fixture();
+    let blobs = Blobs::open(data.path()).unwrap();
+    let cut = Cut::new(&checkpoint, &blobs).unwrap();
+    let preload = Preload::of(&blobs);
+    let _guard = preload.enable();
+    preload.set_limit(u64::MAX);
+    let now = Instant::now();
+    let mut pace = Pace::new(true, now);
+    pace.wait(Duration::from_secs(60), now);
+    let (ahead, _lists) = split(cut.parts(), 80, preload);
+    let ahead = Ahead { pace: Mutex::new(pace), ..ahead };
+    cut.run(&ahead, &mut |_, _, _| (), &|| false).unwrap();
+    assert_eq!(preload.bytes(), 0);
+}
+
+#[test]
 fn a_file_that_changes_while_it_is_hashed_leaves_no_copy() {
     let (data, checkpoint) = (tempfile::tempdir().unwrap(), fixture());
     let (blobs, paths) = (Blobs::open(data.path()).unwrap(), [data.path().join("weights")]);
