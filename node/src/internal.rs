@@ -3,7 +3,8 @@
 pub use crate::base::median::{median, upper_median};
 pub use crate::catalog::inventory::leaving::last_copies;
 pub use crate::compat::requests::add_model;
-pub use crate::control::handover::{Takeover, has_same_weights};
+pub use crate::control::handover::Takeover;
+pub use crate::control::leave::order::{LeaveSteps, leave_in_order};
 pub use crate::control::models::{await_model, locate_model};
 pub use crate::control::stored::{StoredModel, StoredPart};
 pub use crate::deployment::encoders::wire::{encoder_calls, is_encoder_call};

@@ -23,7 +23,7 @@ mod heap;
 pub(crate) mod history;
 mod invites;
 pub(crate) mod keys;
-mod leave;
+pub(crate) mod leave;
 pub(crate) mod losses;
 pub(crate) mod models;
 mod node_file;

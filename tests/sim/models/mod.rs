@@ -11,6 +11,7 @@ mod disk;
 mod drivers;
 mod hosting;
 mod ladder;
+mod leaving;
 mod rest;
 mod servable;
 mod users;

@@ -1,33 +1,27 @@
-//! Client and operator actions on a node: requests, commands, imports and `coel leave`.
+//! Client and operator actions on a node: requests, commands and imports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coel_node::internal::hosting::Hosts;
-use coel_node::internal::inventory::Checks;
 use coel_node::internal::readiness::{Conditions, Layers};
 use coel_node::internal::updates::successor;
-use coel_node::internal::{Takeover, has_same_weights};
 use coel_node::placement::internal::{expected_kv_tokens, is_starved, obstacle, requeue};
 use coel_pipeline::{Candidate, Entry, Settings, Topology};
-use coel_store::internal::{MeshState, stranded_by_leaving};
-use coel_store::{Command, ModelId, NodeId, Outcome, Slot, Update, Wish};
+use coel_store::internal::MeshState;
+use coel_store::{ModelId, NodeId, Slot, Update, Wish};
 
 use super::Bug;
 use super::catalog::{self, LAYERS};
 use super::checks::Request;
 use super::drivers::{Deployment, Driver, TICK};
-use crate::node::{Ended, PROPOSE_DEADLINE};
+use crate::node::PROPOSE_DEADLINE;
 
 /// The interval at which a waiting request checks whether its model can be loaded at all.
 const REFUSAL_PERIOD: Duration = Duration::from_secs(2);
 /// Readiness is the route of an empty request, which fits any pool.
 const ROUTE_KV_TOKENS: usize = 4096;
-const HANDOVER_DEADLINE: Duration = Duration::from_secs(60);
-/// How long `coel leave` waits for an import that started during its last handover.
-const LATE_IMPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Driver {
     /// The product's readiness decision for this node.
@@ -202,63 +196,5 @@ impl Driver {
                 this.take_inventory(model);
             }
         });
-    }
-
-    /// `coel leave`.
-    pub fn leave(&self) {
-        let this = self.clone();
-        self.setup.simulation.spawn_in(self.setup.process, async move {
-            if this.node.departs.swap(true, Ordering::Relaxed) {
-                return;
-            }
-            if this.hand_over_and_leave().await.is_none() && this.whole().members.contains_key(&this.log.node_id()) {
-                return this.node.departs.store(false, Ordering::Relaxed);
-            }
-            this.log.vote_passed_on().await;
-            this.setup.ended.lock().unwrap().push((this.setup.machine, this.setup.process, Ended::Left));
-        });
-    }
-
-    async fn hand_over_and_leave(&self) -> Option<()> {
-        let (node, began) = (self.log.node_id(), self.now());
-        let (since, mut checks) = (self.scene.edits(), Checks::default());
-        self.scene.truth().machines[self.machine()].leaves_since = since;
-        self.note(format_args!("begins to leave"));
-        let strands_nobody = || stranded_by_leaving(&self.log, &self.members().up()).is_empty().then_some(());
-        strands_nobody()?;
-        self.facts().can_spare(node).ok()?;
-        self.hand_over_last_copies(&mut checks).await?;
-        let state = self.whole();
-        let mut takeovers = Vec::from_iter(state.models.keys().map(|model| Takeover::new(&state, node, *model)));
-        self.log.propose(Command::Leaving { node, leaving: true }, PROPOSE_DEADLINE).await.ok()?;
-        loop {
-            let down = self.members().down();
-            takeovers.retain_mut(|takeover| !takeover.is_done(&self.whole(), Some(LAYERS.into()), &down));
-            if takeovers.is_empty() {
-                break;
-            }
-            (self.now() - began < HANDOVER_DEADLINE).then_some(())?;
-            self.sleep(TICK).await;
-        }
-        let is_importing = || self.guards().is_importing() && !self.scene.has(Bug::LeavesDuringAPull);
-        while is_importing() {
-            self.sleep(TICK).await;
-        }
-        strands_nobody()?;
-        loop {
-            let before = self.whole();
-            self.hand_over_last_copies(&mut checks).await?;
-            if is_importing() {
-                let since = self.now();
-                while is_importing() {
-                    (self.now() - since < LATE_IMPORT_TIMEOUT).then_some(())?;
-                    self.sleep(TICK).await;
-                }
-            } else if has_same_weights(&before, &self.whole()) {
-                break;
-            }
-        }
-        let left = self.log.propose(Command::Leave { node }, PROPOSE_DEADLINE).await.ok()?;
-        matches!(left, Outcome::Done | Outcome::Epoch(_)).then_some(())
     }
 }
