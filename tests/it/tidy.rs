@@ -357,7 +357,8 @@ fn core_code_does_not_read_the_released_views() {
                 assert!(is_core || !views.contains(&named.as_str()), "{name} imports {prefix}{named}");
             }
         }
-        assert_eq!(readers.iter().find(|reader| code.contains(**reader)), None, "{name}");
+        let joined: String = code.split_whitespace().collect();
+        assert_eq!(readers.iter().find(|reader| joined.contains(**reader)), None, "{name}");
     }
 }
 
@@ -469,22 +470,23 @@ fn every_module_has_a_doc_comment() {
     }
 }
 
-/// The modules of `node` by level, as in the table of its `lib.rs`.
-const NODE: [&[&str]; 7] = [
-    &["base", "catalog", "config"],
-    &["mesh"],
-    &["deployment", "import"],
-    &["monitor", "perception", "training"],
-    &["control"],
-    &["runtime"],
-    &["cli"],
-];
+/// The level of each module of `node`, from the table in its `lib.rs`.
+fn node_levels() -> BTreeMap<String, u32> {
+    let text = std::fs::read_to_string(root().join("node/src/lib.rs")).unwrap();
+    let row = |line: &str| {
+        let mut cells = line.strip_prefix("//! |")?.split('|').map(str::trim);
+        let level = cells.next()?.parse().ok()?;
+        Some((cells.next()?.trim_matches(['[', ']', '`']).to_owned(), level))
+    };
+    text.lines().filter_map(row).collect()
+}
 
 #[test]
 fn the_modules_of_a_node_import_only_lower_levels() {
-    let level = |module: &str| NODE.iter().position(|level| level.contains(&module));
+    let levels = node_levels();
+    let level = |module: &str| levels.get(module);
     for (module, named) in imports("node") {
-        let own = level(&module).unwrap_or_else(|| panic!("{module} is not among the modules listed here"));
+        let own = level(&module).unwrap_or_else(|| panic!("{module} is not in the table of node/src/lib.rs"));
         // `budget` and `placement` are re-exports of the planner's crate. Any other re-export would hide the level of
         // an import.
         for other in named.iter().filter(|other| !["budget", "placement", COMPAT].contains(&other.as_str())) {
