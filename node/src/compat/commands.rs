@@ -1,5 +1,7 @@
 //! The released [`CommandHandles`] and the tasks that take them. They follow the [served](super::served) model.
 
+use std::sync::Arc;
+
 use coel_gossip::Incoming;
 use coel_store::BlobId;
 use tokio::sync::mpsc;
@@ -48,11 +50,12 @@ impl CommandHandles {
         Some(ModelHandles { view, loaded: readiness.loaded.clone(), readiness, measurements, deployment: None })
     }
 
-    /// The handles for the model that is served now.
+    /// The node's handles, whose model is always the one that is served.
     pub(super) fn current(&self) -> NodeHandles {
         let Self { view, status, importer, answers, parts, complain, departure, lifecycle, .. } = self.clone();
         let view = view.served().whole().clone();
-        let models = Models::One(self.served().map(Box::new));
+        let handles = self.clone();
+        let models = Models::One(Arc::new(move || handles.served()));
         NodeHandles { view, models, status: status.source(), importer, answers, parts, complain, departure, lifecycle }
     }
 }

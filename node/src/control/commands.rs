@@ -20,6 +20,7 @@ use crate::catalog::progress::Report;
 pub use crate::compat::commands::{CommandHandles, converse};
 pub use crate::compat::views::member_named;
 use crate::mesh::membership::members::FAREWELL;
+use crate::mesh::view::Changes;
 use crate::mesh::{MeshView, ModelView, PROPOSE_DEADLINE, ProposalError, now_ms};
 use crate::placement::Unplaceable;
 use crate::placement::models::Unloadable;
@@ -263,11 +264,14 @@ fn to_forget(state: &MeshState, own: NodeId, down: &BTreeSet<NodeId>, name: &str
     }
 }
 
-/// Runs the check `asked`. If the check lacks information about the mesh, it is repeated whenever the view changes, for
+/// Runs the check `asked`. If the check lacks information about the mesh, it is repeated whenever `changes` fires, for
 /// up to [`PROPOSE_DEADLINE`].
-pub(super) async fn once_known(view: &MeshView, asked: impl Fn() -> Result<(), Unplaceable>) -> anyhow::Result<()> {
+pub(super) async fn once_known(
+    view: &MeshView,
+    mut changes: Changes,
+    asked: impl Fn() -> Result<(), Unplaceable>,
+) -> anyhow::Result<()> {
     let deadline = Instant::now() + PROPOSE_DEADLINE;
-    let mut changes = view.changes();
     loop {
         let missing = match asked() {
             Ok(()) => return Ok(()),
@@ -307,9 +311,10 @@ pub(super) async fn precision(
     // An unloaded model has no memory share, and the share of one among several can change. In both cases, check
     // against the memory that the model could get.
     if deployment.is_some() && view.resident().is_none_or(|resident| resident.shares.is_some()) {
-        once_known(view, || view.model_inputs().can_hold(view.id(), bounds).map_err(unplaceable)).await?;
+        once_known(view, view.changes(), || view.model_inputs().can_hold(view.id(), bounds).map_err(unplaceable))
+            .await?;
     } else {
-        once_known(view, || view.plan_facts().can_hold(bounds)).await?;
+        once_known(view, view.changes(), || view.plan_facts().can_hold(bounds)).await?;
     }
     propose_for(view, command).await
 }

@@ -203,7 +203,7 @@ impl Target {
         let status = &self.node.status;
         json(&match &self.node.models {
             Models::All(all) => status.document(all, all.find_or_default(self.asked.as_deref())?.as_ref()),
-            Models::One(only) => status.document_of_one(only.as_ref().map(|model| Selected::from(&model.readiness))),
+            Models::One(only) => status.document_of_one(only().as_ref().map(|model| Selected::from(&model.readiness))),
         })
     }
 

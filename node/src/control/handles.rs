@@ -1,5 +1,7 @@
 //! The handles that control requests use: those of the node, and those of each model.
 
+use std::sync::Arc;
+
 use coel_store::{BlobId, ModelId};
 use tokio::sync::mpsc;
 
@@ -60,8 +62,9 @@ impl From<Deployment> for ModelHandles {
 #[derive(Clone)]
 pub(crate) enum Models {
     All(Deployments),
-    /// The only model of a node that a program has assembled from the released API, if it has one yet.
-    One(Option<Box<ModelHandles>>),
+    /// Looks up the only model of a node that a program has assembled from the released API. It may get one while a
+    /// request runs.
+    One(Arc<dyn Fn() -> Option<ModelHandles> + Send + Sync>),
 }
 
 impl Models {
@@ -75,7 +78,7 @@ impl Models {
     pub fn all(&self) -> Vec<ModelHandles> {
         match self {
             Self::All(deployments) => deployments.all().into_iter().map(ModelHandles::from).collect(),
-            Self::One(only) => Vec::from_iter(only.as_deref().cloned()),
+            Self::One(only) => Vec::from_iter(only()),
         }
     }
 
@@ -83,7 +86,7 @@ impl Models {
     pub fn find(&self, asked: Option<&str>) -> anyhow::Result<Option<ModelHandles>> {
         match self {
             Self::All(deployments) => Ok(deployments.find_or_default(asked)?.map(ModelHandles::from)),
-            Self::One(only) => Ok(only.as_deref().cloned()),
+            Self::One(only) => Ok(only()),
         }
     }
 

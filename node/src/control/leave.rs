@@ -79,11 +79,11 @@ async fn check_capacity(view: &MeshView, models: &[ModelHandles]) -> anyhow::Res
     for ModelHandles { view, .. } in models {
         check_not_upgrading(view)?;
         if view.resident().is_some_and(|resident| resident.shares.is_none()) {
-            once_known(view, || view.plan_facts().can_spare(node)).await?;
+            once_known(view, view.changes(), || view.plan_facts().can_spare(node)).await?;
         }
     }
     if models.iter().any(|model| model.view.resident().is_some_and(|resident| resident.shares.is_some())) {
-        once_known(view, || view.model_inputs().can_spare(node).map_err(unplaceable)).await?;
+        once_known(view, view.changes(), || view.model_inputs().can_spare(node).map_err(unplaceable)).await?;
     }
     Ok(())
 }

@@ -305,8 +305,8 @@ pub(crate) async fn run_named(
     talk: &Talk,
 ) -> anyhow::Result<serde_json::Value> {
     if let Models::One(only) = &node.models {
-        let model = only.as_deref().ok_or(stock::StockError::NoModel)?;
-        return run_one(&stock::Stock::of(node, model).await?, task, talk).await;
+        let model = only().ok_or(stock::StockError::NoModel)?;
+        return run_one(&stock::Stock::of(node, &model).await?, task, talk).await;
     }
     let done = run_here(node, asked, task.clone(), talk).await?;
     // Only a full `gc` of all models also sweeps the other members.

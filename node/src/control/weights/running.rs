@@ -21,7 +21,7 @@ use crate::catalog::imports::Imports;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::deployment::hosting::{Loaded, ModelHosting, PartStore, WantedPart};
-use crate::mesh::{MeshView, ModelOffer, ModelView};
+use crate::mesh::{MeshView, ModelView, OwnOffer};
 use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source, SourceFault};
 
@@ -105,7 +105,7 @@ pub struct Running {
     pub fetcher: Fetcher,
     pub parts: PartStore,
     pub loaded: Loaded,
-    pub(crate) offer: ModelOffer,
+    pub offer: OwnOffer,
     pub imports: Imports,
     pub cloud: CloudModels,
     /// Queues a damaged blob for repair.
@@ -232,6 +232,6 @@ impl Running {
         let fetcher = self.fetcher.clone();
         let id = meta.id;
         let (complete, holds) = run_blocking(move || fetcher.inventory(meta.id, &meta.manifest)).await;
-        self.offer.set_inventory(id, complete, holds);
+        self.model.offer().set_inventory(id, complete, holds);
     }
 }

@@ -42,7 +42,7 @@ impl Shares {
     /// This node's assignment, including its part of a pending layout.
     pub fn own(&self, stock: &Stock) -> DiskShare {
         let assigned = stock.assigned();
-        let stores_only = stock.running.as_ref().is_some_and(|running| running.offer.get().store_only);
+        let stores_only = stock.running.as_ref().is_some_and(|running| running.model.offer().get().store_only);
         match stock.node {
             Some(node) if !stores_only => self.assigned(stock, node, assigned.trunk),
             _ => DiskShare::whole(&stock.manifest, &assigned),

@@ -90,7 +90,7 @@ impl Stock {
             fetcher: importer.fetcher.clone(),
             parts: node.parts.clone(),
             loaded: handles.loaded.clone(),
-            offer: view.offer().clone(),
+            offer: view.whole().offer().clone(),
             imports: importer.imports.clone(),
             cloud: importer.cloud.clone(),
             complain: node.complain.clone(),
@@ -226,7 +226,7 @@ impl Stock {
     pub fn assigned(&self) -> Assigned {
         let nesting = Nesting::of(&self.manifest);
         let default = stored_precision(&self.manifest);
-        if self.running.as_ref().is_some_and(|running| running.offer.get().store_only) {
+        if self.running.as_ref().is_some_and(|running| running.model.offer().get().store_only) {
             let has = |blob: &BlobEntry| self.blobs.has(&blob.id);
             // If an expert's exact weights were no longer available, the node stores its Q8 slices instead.
             let stored = |slices: &Slices| match &slices.base {
@@ -243,7 +243,7 @@ impl Stock {
             });
             parts.flatten().all(|(_, blob)| self.blobs.has(&blob.id))
         };
-        let offered = self.running.as_ref().and_then(|running| running.offer.trunk());
+        let offered = self.running.as_ref().and_then(|running| running.model.offer().trunk());
         // A stopped node's trunk precision is not recorded, so infer it from the blobs on disk.
         let trunk = offered.or_else(|| Precision::ALL.into_iter().rev().find(has_trunk_at)).unwrap_or(default);
         Assigned { experts: self.node.map(|node| self.placed(node)).unwrap_or_default(), trunk }

@@ -232,6 +232,9 @@ impl Requests {
 
     /// Waits for the model's tokenizer and its current chat template, unless no live source has them.
     async fn wait_for_tokenizer(&self) {
+        if !self.node.admitter.is_supervised() {
+            return;
+        }
         let view = &self.node.view;
         let model = view.id();
         // An adapter may bring the template, so wait for the adapters' task. A new version of a model gets requests
@@ -284,7 +287,7 @@ impl Requests {
     }
 
     fn not_ready(&self) -> RequestError {
-        match self.node.view.why_not_loadable() {
+        match self.node.view.why_not_loadable().filter(|_| self.node.admitter.is_supervised()) {
             Some(obstacle) => ServiceError::NotReady(obstacle).into(),
             None => RequestError::NotReady(self.node.readiness.now()),
         }

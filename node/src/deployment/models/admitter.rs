@@ -141,6 +141,11 @@ impl Admitter {
         Self(Arc::new(Inner { is_supervised: false, ..Inner::new(readiness, lifecycle) }))
     }
 
+    /// Whether the model is loaded on demand, so that a request may wait for it.
+    pub fn is_supervised(&self) -> bool {
+        self.0.is_supervised
+    }
+
     fn view(&self) -> &ModelView {
         &self.0.readiness.view
     }
