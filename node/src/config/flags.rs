@@ -282,6 +282,17 @@ pub(crate) struct Flags {
     pub draft: Option<PathBuf>,
 }
 
+/// A value for every flag that a node remembers.
+#[cfg(test)]
+pub(super) const EVERY_FLAG: &str = "--name laptop --listen /ip4/127.0.0.1/tcp/0,/ip4/127.0.0.1/udp/0/quic-v1 --announce /dns4/a.test/tcp/1 \
+     --peer /ip4/127.0.0.1/tcp/9 --mdns false --relay false --load-threshold 3 --upload-limit 12.5MB/s \
+     --api 127.0.0.1:0 --api-name a.test --cors http://a.test --strict-api --memory 63963137 --vram 1GiB \
+     --disk 101MiB --store-only=false --kv-tokens 99 --kv q8 --precision q8.. --trunk ..q8 --device cuda:1,cuda:0 \
+     --priority normal --gate-bias 0.5,1 --quality int8 --shed false --executor burn --standby false \
+     --predictor off --api-pull --threads 3 --cache-disk 0 --auto-paging false --check-token-ids false \
+     --fuse 0.98 --prune auto --gate-kl 0 --train-memory 0 --speculate false --draft org/name \
+     --require-key --tls-cert /a/cert.pem --tls-key /a/key.pem --keep-reasoning false";
+
 impl Flags {
     /// The settings that all of the node's engines share. Hosting adds the layers and sizes of each.
     pub fn engine(&self) -> EngineSettings {
