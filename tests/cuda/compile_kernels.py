@@ -42,6 +42,7 @@ INSTRUCTIONS = {
     "mma": [WIDE_LOAD, f"{MMA}.u8.s8.s32"],
     "packed_mma": [WIDE_LOAD, f"{MMA}.s8.s8.s32"],
     "run_mma": ["mma.sync.aligned.m16n8k16.row.col.f32.f16.f16.f32"],
+    "wide_mma": [WIDE_LOAD, f"{MMA}.s8.s8.s32"],
     "tiled": ["ld.shared", "fma.rn.f32"],
 }
 # Tests also generate variants of these kernels that emulate an instruction. Their source lacks this text.

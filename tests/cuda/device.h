@@ -197,6 +197,17 @@ MOCK_INLINE void convert_half(unsigned& word) {
     word = bits<unsigned>(float(bits<_Float16>(static_cast<unsigned short>(word))));
 }
 
+// `prmt.b32`, in place. A selector's top bit replicates the sign of its byte.
+MOCK_INLINE void permute(unsigned& a, unsigned b, unsigned selectors) {
+    unsigned long long bytes = static_cast<unsigned long long>(b) << 32 | a;
+    a = 0;
+    for (unsigned index = 0; index < 4; index++) {
+        unsigned selector = selectors >> 4 * index & 15;
+        unsigned byte = bytes >> 8 * (selector & 7) & 0xFF;
+        a |= (selector < 8 ? byte : byte / 128 * 0xFF) << 8 * index;
+    }
+}
+
 // Adds the dot product of four bytes of type A and four signed bytes to `sum`.
 template <class A, class Sum>
 MOCK_INLINE void dp4a(Sum& sum, unsigned a, unsigned b) {

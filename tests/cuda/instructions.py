@@ -20,10 +20,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 NVIDIA = Path(sysconfig.get_path("purelib")) / "nvidia"
-# The most instructions of a specialized kernel: for `packed` per 32 weights, and for `packed_mma` per `mma`.
-LIMITS = {("packed", "Q4_K"): 100, ("packed_mma", "Q4_K"): 35}
-# A round of `packed` loads this many groups for each thread, and a group of one row takes this many `dp4a`.
-ROUND_GROUPS = 4
+# The most instructions of a specialized kernel: for `packed` per 32 weights, and for `wide_mma` per `mma`.
+LIMITS = {("packed", "Q4_K"): 100, ("wide_mma", "Q4_K"): 32}
+# The `dp4a` of 32 weights and one row.
 GROUP_DOTS = 8
 # The most instructions of prefill attention on tensor cores, as a share of the portable kernel's.
 ATTENTION_LIMIT = 0.1
@@ -143,14 +142,14 @@ def print_loops(source: Path) -> None:
 
 
 def per_group(found: list[Loop]) -> float:
-    """The instructions of `packed` for 32 weights and one row, with their share of a round's loads."""
+    """The instructions of `packed` for 32 weights and one row, in the inner loop. The outer one loads the weights."""
     [outer, inner] = [loop for loop in found if loop.opcodes["IDP"]]
     assert outer.contains(inner) and inner.opcodes["IDP"] == GROUP_DOTS
-    return inner.opcodes.total() + (outer.opcodes.total() - inner.opcodes.total()) / ROUND_GROUPS
+    return inner.opcodes.total()
 
 
 def per_mma(found: list[Loop]) -> float:
-    """The instructions of `packed_mma` for each `mma` of a full tile, with its loads and decoding."""
+    """The instructions of `wide_mma` for each `mma` of a full tile, with its loads and decoding."""
     [loop] = [loop for loop in found if loop.opcodes["IMMA"]]
     assert not any(loop.contains(other) for other in found)
     return loop.opcodes.total() / loop.opcodes["IMMA"]
@@ -160,7 +159,8 @@ def check_matmuls(folder: Path) -> bool:
     """Prints the count of each specialized kernel, the highest among its variants. Returns whether all limits hold."""
     counts: dict[tuple[str, str], float] = {}
     # A file is NAME.FINGERPRINT.ARCHITECTURE.cu.
-    sources = {file.name.rsplit(".", 2)[0]: file for file in sorted(folder.glob("packed*.cu"))}
+    files = sorted([*folder.glob("packed.*.cu"), *folder.glob("wide_mma.*.cu")])
+    sources = {file.name.rsplit(".", 2)[0]: file for file in files}
     for source in sources.values():
         text = source.read_text()
         kernel = source.name.split(".")[0]

@@ -156,6 +156,10 @@ class Mock(unittest.TestCase):
         dot = 'asm("dp4a.s32.s32 %0, %1, %2, %0;" : "+r"(t) : "r"(0x80FF0203), "r"(0x7FFEFD04));'
         self.assert_computes(f"{dot}\nout[threadIdx.x] = t;", expected)
 
+    def test_a_permutation_of_bytes(self) -> None:
+        permute = 'asm("prmt.b32 %0, %0, %1, %2;" : "+r"(word) : "r"(0x77669544), "r"(0x1D70));'
+        self.assert_computes(f"unsigned word = 0x33221109;\n{permute}\nout[t] = word;", [0x11FF7709] * THREADS)
+
     def test_the_conversion_of_a_half(self) -> None:
         convert = 'asm("{.reg .b16 low, high; mov.b32 {low, high}, %0; cvt.f32.f16 %0, low;}" : "+r"(word));'
         self.assert_computes(f"unsigned word = 0xABCD3C00;\n{convert}\nout[t] = word;", [0x3F800000] * THREADS)

@@ -116,6 +116,7 @@ Translation translate(std::string source, const std::string& kernel, int capabil
     replace(source, "__launch_bounds__(", ")", "");
     replace_instruction(source, "{.reg .b16 low, high; mov.b32 {low, high}, %0; cvt.f32.f16 ", "mock::convert_half");
     replace_instruction(source, "dp4a.s32.s32 %0, %1, %2, %0;", "mock::dp4a<signed char>");
+    replace_instruction(source, "prmt.b32 %0, %0, %1, %2;", "mock::permute");
     if (capability >= 80) {
         std::string instruction = "asm volatile(\"mma.sync.aligned.m16n8k32.row.col.s32.";
         std::string operands = "({reg_a_0, reg_a_1, reg_a_2, reg_a_3, reg_b_0, reg_b_1}, "

@@ -21,7 +21,7 @@ use crate::{
     launch::cubes,
     matrix::{self, Form, GpuMatrix, MatrixPart, Store},
     ranges::{self, ALIGNED},
-    tables::{Bias, Entry, Table},
+    tables::{Bias, Division, Entry, Table},
 };
 
 /// The size limit of a part, which bounds the copies that an upload makes in host memory.
@@ -50,7 +50,8 @@ fn lay_out(weight: &Weight, mut visit: impl FnMut(u32, &[&[u8]])) -> GpuMatrix {
 fn table(layout: &GpuMatrix, part: &MatrixPart) -> Vec<u32> {
     let mut matrix = layout.share();
     matrix.parts = vec![part.clone()];
-    Table::new(&[vec![Entry { matrix: &matrix, bias: Bias::None, offset: 0, heads: 1 }]], 1).words
+    let division = Division { slabs_max: 1, specializes: false };
+    Table::new(&[vec![Entry { matrix: &matrix, bias: Bias::None, offset: 0, heads: 1 }]], division).words
 }
 
 fn upload_words<R: CubeRuntime>(words: Vec<u32>, device: &R::Device) -> CubeTensor<R> {

@@ -1,8 +1,8 @@
 //! Builds the matrix descriptors and work plans that the matmul kernels read (see `device::product`).
 //!
 //! A [`Table`] gives each matrix's location and the launch that computes it, and a [`plan`] assigns rows to experts.
-//! One launch covers all matrices of one form in as many slabs as it can bind, so a layer's experts usually need a
-//! single launch. The division of work changes no result. Nothing here touches the device.
+//! One launch covers all matrices of one form and decoder in as many slabs as it can bind, so a layer's experts usually
+//! need a single launch. The division of work changes no result. Nothing here touches the device.
 
 use std::ops::Range;
 
@@ -13,6 +13,7 @@ use crate::{
         AT, BIAS, BLOCK_BYTES, BLOCK_GROUPS, COLUMNS, ENCODING, ENTRY, FIRST, GLOBAL_SCALE, HEAD, HEADS, LAUNCH, NONE,
         OFFSET, OUTPUTS, OWN_BIAS, REFINE_AT, SCALE_COLUMNS, SCALE_ROWS, SCALES_AT, SKIPPED, SLAB, UNIT_HEAD, WIDTH,
     },
+    device::specialized::{Common, Decoder},
     matrix::{Form, GpuMatrix, MatrixPart},
 };
 
@@ -55,10 +56,30 @@ impl Entry<'_> {
     }
 }
 
+/// How a device divides a matmul into launches.
+#[derive(Clone, Copy)]
+pub(crate) struct Division {
+    /// The most slabs that one launch binds.
+    pub(crate) slabs_max: usize,
+    /// Whether each [`Common`] block type has launches of its own.
+    pub(crate) specializes: bool,
+}
+
+impl Division {
+    fn decoder(self, matrix: &GpuMatrix) -> Decoder {
+        match Common::of(matrix.blocks().code) {
+            Some(common) if self.specializes && matrix.form == Form::Packed => Decoder::Specialized(common),
+            _ => Decoder::Portable,
+        }
+    }
+}
+
 /// One kernel launch of a matmul.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Launch {
     pub(crate) form: Form,
+    /// The best decoder for its block types. The portable one can always take its place.
+    pub(crate) decoder: Decoder,
     pub(crate) slabs: Vec<usize>,
     /// The output count of its largest part.
     pub(crate) outputs: usize,
@@ -80,8 +101,8 @@ impl<W> Table<W> {
 }
 
 impl Table<Vec<u32>> {
-    /// Builds the table of `experts`. An absent expert has no entries. A launch binds at most `slabs_max` slabs.
-    pub(crate) fn new(experts: &[Vec<Entry<'_>>], slabs_max: usize) -> Self {
+    /// Builds the table of `experts`. An absent expert has no entries.
+    pub(crate) fn new(experts: &[Vec<Entry<'_>>], division: Division) -> Self {
         let piece_count = |entries: &Vec<Entry<'_>>| entries.iter().map(|entry| entry.pieces().count()).sum::<usize>();
         let parts = experts.iter().map(piece_count).max().unwrap_or(0).max(1);
         let mut words = vec![NONE; experts.len() * parts * ENTRY];
@@ -90,6 +111,7 @@ impl Table<Vec<u32>> {
             let mut at = expert * parts * ENTRY;
             for entry in entries {
                 let Entry { matrix, bias, offset, heads } = entry;
+                let decoder = division.decoder(matrix);
                 // A given bias is appended after all entries.
                 let mut bias_at = NONE as usize;
                 if let Bias::Given(values) = bias {
@@ -97,7 +119,8 @@ impl Table<Vec<u32>> {
                     words.extend(values.iter().map(|value| value.to_bits()));
                 }
                 for (part, head, rows) in entry.pieces() {
-                    let (launch, slab) = bind(&mut launches, matrix.form, part.place.slab(), slabs_max);
+                    let (launch, slab) =
+                        bind(&mut launches, matrix.form, decoder, part.place.slab(), division.slabs_max);
                     launches[launch].outputs = launches[launch].outputs.max(rows.len());
                     let own_bias = if matches!(bias, Bias::Own) { matrix.bias_at(part) } else { None };
                     let blocks = matrix.blocks();
@@ -141,9 +164,10 @@ impl Table<Vec<u32>> {
 }
 
 /// Assigns a matrix to a launch. Returns the launch index, and the slab's index among that launch's bindings.
-fn bind(launches: &mut Vec<Launch>, form: Form, slab: usize, slabs_max: usize) -> (usize, usize) {
-    // Only the last launch of a form can have free bindings, so a slab that an earlier launch binds is found first.
-    for (index, launch) in launches.iter_mut().enumerate().filter(|(_, launch)| launch.form == form) {
+fn bind(launches: &mut Vec<Launch>, form: Form, decoder: Decoder, slab: usize, slabs_max: usize) -> (usize, usize) {
+    let is_alike = |launch: &Launch| launch.form == form && launch.decoder == decoder;
+    // Only the last such launch can have free bindings, so a slab that an earlier launch binds is found first.
+    for (index, launch) in launches.iter_mut().enumerate().filter(|(_, launch)| is_alike(launch)) {
         if !launch.slabs.contains(&slab) && launch.slabs.len() < slabs_max {
             launch.slabs.push(slab);
         }
@@ -151,7 +175,7 @@ fn bind(launches: &mut Vec<Launch>, form: Form, slab: usize, slabs_max: usize) -
             return (index, place);
         }
     }
-    launches.push(Launch { form, slabs: vec![slab], outputs: 0 });
+    launches.push(Launch { form, decoder, slabs: vec![slab], outputs: 0 });
     (launches.len() - 1, 0)
 }
 
@@ -201,7 +225,7 @@ mod tests {
         let [q4, q8] = [false, true].map(|refined| Form::Sliced { refined });
         let mut launches = Vec::new();
         let matrices = [(q4, 5), (q4, 7), (q8, 5), (q4, 9), (q4, 7), (q4, 1)];
-        let bound = matrices.map(|(form, slab)| bind(&mut launches, form, slab, 2));
+        let bound = matrices.map(|(form, slab)| bind(&mut launches, form, Decoder::Portable, slab, 2));
         assert_eq!(bound, [(0, 0), (0, 1), (1, 0), (2, 0), (0, 1), (2, 1)]);
     }
 

@@ -286,7 +286,7 @@ fn a_fault_is_planted_in_every_kernel() {
     let declared = text.split("#[cube(launch").skip(1).flat_map(|rest| rest.split_once("fn ")?.1.split('(').next());
     // The kernels for tensor cores have a fallback, and are tested with it. burn's are tested in tests/cuda.
     let planted = KERNELS.iter().flat_map(|(_, kernels)| kernels.split(' ')).chain(["mma", "packed_mma", "tiled"]);
-    let planted = planted.chain(["run_mma", "widen_blocks", "widen_floats"]);
+    let planted = planted.chain(["run_mma", "wide_mma", "widen_blocks", "widen_floats"]);
     assert_eq!(BTreeSet::from_iter(planted), BTreeSet::from_iter(declared));
 }
 

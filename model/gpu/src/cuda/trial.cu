@@ -22,6 +22,7 @@ extern "C" __global__ void __launch_bounds__(128) trial(unsigned* __restrict__ w
     unsigned a = shared[scalars.count];
     unsigned b = __shfl_xor_sync(-1, a, 1);
     asm("{.reg .b16 low, high; mov.b32 {low, high}, %0; cvt.f32.f16 %0, low;}" : "+r"(b));
+    asm("prmt.b32 %0, %0, %1, %1;" : "+r"(b) : "r"(a));
     float x = fma(exp(__uint_as_float(a)), sqrt(__uint_as_float(b)), __half2float(__ushort_as_half(a)));
     asm("prmt.b32 %0, %0, %1, %1;" : "+r"(a) : "r"(b));
     asm("ex2.approx.ftz.f32 %0, %0;" : "+f"(x));

@@ -1,5 +1,5 @@
 //! Single instructions: the dot product of four signed bytes (`dp4a` in CUDA, `dot4I8Packed` in WGSL), and CUDA's
-//! conversion of an f16 within a word.
+//! conversion of an f16 within a word and its permutation of bytes.
 //!
 //! CubeCL 0.10 has no such operations and no inline source. It does copy comments into its output, so the statement is
 //! emitted inside a comment, between a closing and an opening delimiter. This relies on the names that the pinned
@@ -32,6 +32,27 @@ pub fn cuda_half_to_f32(bits: u32) -> u32 {
         let bits = bits.into_mut(scope);
         emit_conversion(scope, *bits.expand);
         bits
+    })
+}
+
+/// Emits `a = permute(a, b, selectors)` for three mutable variables.
+fn emit_permutation(scope: &mut Scope, variables: [cubecl::ir::Variable; 3]) {
+    let [a, b, selectors] = variables.map(name);
+    let operands = format!("\"+r\"({a}) : \"r\"({b}), \"r\"({selectors})");
+    cube_comment::expand(scope, &format!("*/\nasm(\"prmt.b32 %0, %0, %1, %2;\" : {operands});\n/*"));
+}
+
+/// Four of the eight bytes of `a` and `b`. The low four nibbles of `selectors` index them, and must be below 8. Only for
+/// [`Language::Cuda`].
+#[cube]
+#[allow(unused_variables)] // Only the macro expansion reads the arguments.
+pub fn cuda_permute(a: u32, b: u32, selectors: u32) -> u32 {
+    intrinsic!(|scope| {
+        let a = a.into_mut(scope);
+        let b = b.into_mut(scope);
+        let selectors = selectors.into_mut(scope);
+        emit_permutation(scope, [*a.expand, *b.expand, *selectors.expand]);
+        a
     })
 }
 

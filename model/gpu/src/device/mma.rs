@@ -4,7 +4,7 @@
 //! One `mma.m16n8k32` exactly multiplies a cell (16 outputs by 32 columns) by one group of eight rows. A warp adds its
 //! groups in ascending order, in registers. For sliced matrices, a warp handles all groups of one block of outputs. For
 //! ggml's block types, which are first decoded to cells, it computes one of the eight partial sums for two blocks of
-//! outputs.
+//! outputs. The common block types take the [`wide`] tile instead.
 //!
 //! Thread `4 g + t` of a warp supplies word `t` of outputs `g` and `g + 8`, and the same eight columns of row `g`. It
 //! receives those two outputs for rows `2 t` and `2 t + 1`. The instruction permutes the columns, but equally in both
@@ -13,13 +13,15 @@
 use cubecl::prelude::*;
 
 use super::{
-    blocks::{OFFSET, ONES, SPAN, decode, fetch_groups, layout, total},
+    blocks::{HALF_OFFSETS, HALF_SCALES, OFFSET, ONES, SPAN, decode, fetch_groups, layout, total},
     product::{AT, BLOCK, COLUMNS, OUTPUTS, Product, REFINE_AT, Tile, bias, fetch, field, locate, store},
     quantize::{GROUP, GROUP_WORDS, STEP, SUM},
     sliced::{BASE, REFINE, accumulate, constants, int8_input},
+    specialized::{Decoder, is_among},
+    wide,
 };
 
-const WARP: usize = 32;
+pub const WARP: usize = 32;
 /// Output blocks and threads per cube, for sliced matrices.
 pub const BLOCKS: usize = 4;
 pub const THREADS: usize = BLOCKS * WARP;
@@ -30,7 +32,7 @@ pub const PACKED_THREADS: usize = SPAN * WARP;
 pub const ROWS: usize = 32;
 /// Groups in shared memory at a time, and the row stride there. Padding here and below avoids bank conflicts.
 const ROUND: usize = SPAN;
-const ROW_WORDS: usize = ROUND * GROUP_WORDS + 4;
+pub const ROW_WORDS: usize = ROUND * GROUP_WORDS + 4;
 /// Words of shared memory for an output's undecoded span. This fits Q8_0, the largest type, at any byte offset within a
 /// 16-byte quad.
 const SPAN_WORDS: usize = 73;
@@ -81,12 +83,10 @@ fn levels(cells: &Cells, cell: usize, term: usize, output: usize, t: usize, #[co
     both
 }
 
-/// One MMA instruction: multiplies `weights`, with byte type `A`, by the eight rows at `at`. Returns this thread's four
-/// sums, each plus [`FLOAT`].
+/// One MMA instruction: multiplies this thread's four words of `weights`, with byte type `A`, by two words of
+/// `inputs`. Returns its four sums, each plus `start`.
 #[cube]
-fn instruction<A: Scalar>(weights: &Array<u32>, x: &SharedMemory<u32>, at: usize) -> Array<i32> {
-    let g = UNIT_POS as usize % WARP / 4usize;
-    let t = UNIT_POS as usize % 4usize;
+pub fn instruction<A: Scalar>(weights: &Array<u32>, inputs: &Array<u32>, #[comptime] start: i32) -> Array<i32> {
     let mut a = Array::<Vector<A, Const<4>>>::new(4usize);
     let mut b = Array::<Vector<i8, Const<4>>>::new(2usize);
     let mut c = Array::<Vector<i32, Const<2>>>::new(2usize);
@@ -94,8 +94,8 @@ fn instruction<A: Scalar>(weights: &Array<u32>, x: &SharedMemory<u32>, at: usize
     for half in 0..2usize {
         a[half] = Vector::<A, Const<4>>::reinterpret(weights[half]);
         a[half + 2usize] = Vector::<A, Const<4>>::reinterpret(weights[half + 2usize]);
-        b[half] = Vector::<i8, Const<4>>::reinterpret(x[at + g * ROW_WORDS + 2usize * t + half]);
-        c[half] = Vector::<i32, Const<2>>::new(FLOAT);
+        b[half] = Vector::<i8, Const<4>>::reinterpret(inputs[half]);
+        c[half] = Vector::<i32, Const<2>>::new(start);
     }
     let d = cmma::MmaDefinition::<A, i8, i32>::new(16usize, 8usize, 32usize).execute(&a, &b, &c);
     let mut sums = Array::<i32>::new(4usize);
@@ -179,12 +179,17 @@ fn add_cell(
     for row_block in 0..ROWS / 8 {
         if 8usize * row_block < tile.rows {
             let at = 8usize * row_block * ROW_WORDS + group * GROUP_WORDS;
+            let mut inputs = Array::<u32>::new(2usize);
+            #[unroll]
+            for half in 0..2usize {
+                inputs[half] = x[at + g * ROW_WORDS + 2usize * t + half];
+            }
             let dots = if comptime!(emulated) {
                 emulation(cells, cell, term, x, at, kind)
             } else if comptime!(kind == Kind::Decoded) {
-                instruction::<i8>(&weights, x, at)
+                instruction::<i8>(&weights, &inputs, FLOAT)
             } else {
-                instruction::<u8>(&weights, x, at)
+                instruction::<u8>(&weights, &inputs, FLOAT)
             };
             #[unroll]
             for index in 0..4usize {
@@ -281,9 +286,46 @@ pub fn mma(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #
     }
 }
 
-/// The tensor core matmul kernel for ggml's block types.
+/// Adds up the warps' partial `sums` for 32 outputs from `first_output` on, and stores the results. A thread's sums
+/// start at index `first_sum`. Overwrites `x`.
+#[cube]
+pub fn store_totals(
+    product: &Product,
+    tile: &Tile,
+    sums: &Array<f32>,
+    first_output: usize,
+    x: &mut SharedMemory<u32>,
+    out: &mut Array<f32>,
+    #[comptime] first_sum: usize,
+) {
+    let warp = UNIT_POS as usize / WARP;
+    let lane = UNIT_POS as usize % WARP;
+    let g = lane / 4usize;
+    let t = lane % 4usize;
+    let output = first_output + lane;
+    let bias = bias(product, tile, output);
+    // Each warp reduces and stores one of every eight rows.
+    #[unroll]
+    for row_block in 0..ROWS / 8 {
+        if 8usize * row_block < tile.rows {
+            let to = (8usize * warp + 2usize * t) * SUM_WORDS + g;
+            sync_cube();
+            #[unroll]
+            for index in 0..8usize {
+                let sum = sums[comptime!(first_sum + index / 4 * ROWS / 2 + 4 * row_block + index % 4)];
+                x[to + comptime!(index % 2 * SUM_WORDS + index / 2 * 8)] = u32::reinterpret(sum);
+            }
+            sync_cube();
+            let sum = total(x, warp * SUM_WORDS + lane, 8 * SUM_WORDS);
+            store(product, tile, 8usize * row_block + warp, output, sum, bias, out);
+        }
+    }
+}
+
+/// The tensor core matmul kernel for any of ggml's block types.
 #[cube(launch_unchecked)]
 pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32>, #[comptime] emulated: bool) {
+    let decoder = comptime!(Decoder::Portable);
     let tile = locate(product, ROWS, WARP);
     if tile.rows > 0usize {
         let mut words = SharedMemory::<u32>::new(WARP * SPAN_WORDS);
@@ -296,9 +338,11 @@ pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32
         let groups = field(product, &tile, COLUMNS) / GROUP;
         let thread = UNIT_POS as usize;
         let warp = thread / WARP;
-        let g = thread % WARP / 4usize;
-        let t = thread % 4usize;
-        let layout = layout(product, &tile, CUBE_POS_X as usize * WARP + thread / SPAN);
+        let layout = layout(product, &tile, CUBE_POS_X as usize * WARP + thread / SPAN, thread % SPAN, decoder);
+        let mut terms = 1usize;
+        if is_among(layout.encoding, HALF_SCALES, decoder) {
+            terms = select(is_among(layout.encoding, HALF_OFFSETS, decoder), 3usize, 2usize);
+        }
         let source = int8_input(product, &tile, min(thread / SPAN, tile.rows - 1usize));
 
         let mut sums = Array::<f32>::new(ROWS);
@@ -309,12 +353,12 @@ pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32
         let mut first = 0usize;
         while first < groups {
             let count = min(groups - first, SPAN);
-            let span = fetch_groups(product, &tile, &layout, first, count, &mut words, SPAN_WORDS);
+            let span = fetch_groups(product, &tile, &layout, first, count, &mut words, SPAN_WORDS, decoder);
             // This barrier also waits for the previous round's reads of cells and inputs.
             sync_cube();
             copy_row(product, &tile, source + first * GROUP_WORDS, count, &mut x, SPAN);
             if thread % SPAN < count {
-                let (levels, constants) = decode(&words, codebooks, &layout, span);
+                let (levels, constants) = decode(&words, codebooks, &layout, span, decoder);
                 let to = thread % SPAN * WARP_WORDS + thread / SPAN * DECODED;
                 #[unroll]
                 for index in 0..4usize {
@@ -324,7 +368,7 @@ pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32
                 }
             }
             sync_cube();
-            for term in 0..select(warp < count, layout.terms, 0usize) {
+            for term in 0..select(warp < count, terms, 0usize) {
                 #[unroll]
                 for block in 0..PACKED_BLOCKS {
                     let cell = warp * WARP_WORDS + comptime!(block * BLOCK * DECODED);
@@ -333,23 +377,12 @@ pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32
             }
             first += SPAN;
         }
-        // Each warp reduces and stores one of every eight rows.
-        let output = CUBE_POS_X as usize * WARP + thread % WARP;
-        let bias = bias(product, &tile, output);
-        #[unroll]
-        for row_block in 0..ROWS / 8 {
-            if 8usize * row_block < tile.rows {
-                let to = (8usize * warp + 2usize * t) * SUM_WORDS + g;
-                sync_cube();
-                #[unroll]
-                for index in 0..8usize {
-                    let sum = sums[comptime!(index / 4 * ROWS / 2 + 4 * row_block + index % 4)];
-                    x[to + comptime!(index % 2 * SUM_WORDS + index / 2 * 8)] = u32::reinterpret(sum);
-                }
-                sync_cube();
-                let sum = total(&x, warp * SUM_WORDS + thread % WARP, 8 * SUM_WORDS);
-                store(product, &tile, 8usize * row_block + warp, output, sum, bias, out);
-            }
-        }
+        store_totals(product, &tile, &sums, CUBE_POS_X as usize * WARP, &mut x, out, 0usize);
     }
+}
+
+/// The tensor core matmul kernel for the block type of a specialized `decoder`.
+#[cube(launch_unchecked)]
+pub fn wide_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32>, #[comptime] decoder: Decoder) {
+    wide::multiply(product, codebooks, out, decoder);
 }

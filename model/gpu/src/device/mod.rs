@@ -44,8 +44,10 @@ pub(crate) mod route;
 pub(crate) mod shortlist;
 pub(crate) mod side;
 pub(crate) mod sliced;
+pub(crate) mod specialized;
 pub(crate) mod streams;
 pub(crate) mod tiled;
+pub(crate) mod wide;
 pub(crate) mod widen;
 
 /// The source text of every kernel, which is part of the kernel cache's key.
@@ -77,8 +79,10 @@ pub(crate) const SOURCES: &[&str] = &[
     include_str!("shortlist.rs"),
     include_str!("side.rs"),
     include_str!("sliced.rs"),
+    include_str!("specialized.rs"),
     include_str!("streams.rs"),
     include_str!("tiled.rs"),
+    include_str!("wide.rs"),
     include_str!("widen.rs"),
 ];
 

@@ -2,16 +2,17 @@
 //!
 //! A cube computes one block of sixteen outputs over a tile of rows. Eight neighbouring threads share an output: they
 //! load its bytes together, each multiplies every eighth group, and shuffles add their sums. [`blocks`](super::blocks)
-//! defines the order.
+//! defines the order. The kernel is portable, or [specialized](super::specialized) for one type.
 
 use cubecl::prelude::*;
 
 use super::{
-    blocks::{OFFSET, ONES, SPAN, decode, fetch_groups, layout, total},
+    blocks::{HALF_OFFSETS, HALF_SCALES, OFFSET, ONES, SPAN, decode, fetch_groups, layout, total},
     dot::{Language, dot4},
-    product::{BLOCK, COLUMNS, Product, bias, field, locate, store},
+    product::{BLOCK, COLUMNS, Product, bias, bounded, field, locate, store},
     quantize::{GROUP, GROUP_WORDS, STEP, SUM},
     sliced::{accumulate, int8_input},
+    specialized::{Decoder, announce, is_among},
 };
 
 pub const THREADS: usize = BLOCK * SPAN;
@@ -20,16 +21,30 @@ const ROUND_BYTES: usize = 640;
 /// Words that hold [`ROUND_BYTES`] at any byte offset within a 16-byte quad. The number is odd to avoid bank conflicts.
 const HELD: usize = ROUND_BYTES / 4 + 5;
 
-/// `sum` plus the `terms` of a decoded group times the inputs at word `at`.
+/// The spans of a specialized kernel's round. Four divide the common row lengths.
+const ROUND_SPANS: usize = 4;
+
+/// The words of shared memory for each output.
+fn held_words(decoder: Decoder) -> usize {
+    match decoder {
+        Decoder::Portable => HELD,
+        // Quads are read and written whole, which avoids conflicts at any stride.
+        Decoder::Specialized(common) if decoder.alignment() == 16 => 4 * common.quads(ROUND_SPANS),
+        Decoder::Specialized(common) => 4 * common.quads(ROUND_SPANS) + 1,
+    }
+}
+
+/// `sum` plus the terms of a decoded group times the inputs at word `at`.
 #[cube]
 fn add_group(
     sum: f32,
     levels: &Array<u32>,
     constants: &Array<f32>,
-    terms: usize,
+    encoding: usize,
     x: &Array<u32>,
     at: usize,
     #[comptime] language: Language,
+    #[comptime] decoder: Decoder,
 ) -> f32 {
     let mut first = 0i32;
     let mut second = 0i32;
@@ -42,10 +57,10 @@ fn add_group(
     let inputs = f32::reinterpret(x[at + SUM]);
     let mut result =
         accumulate(sum, f32::cast_from(first + second), constants[0usize], constants[OFFSET], step, inputs);
-    if terms > 1usize {
+    if is_among(encoding, HALF_SCALES, decoder) {
         result = accumulate(result, f32::cast_from(first), constants[1usize], 0.0f32, step, inputs);
     }
-    if terms > 2usize {
+    if is_among(encoding, HALF_OFFSETS, decoder) {
         let mut half = 0i32;
         #[unroll]
         for word in 0..4usize {
@@ -66,16 +81,22 @@ pub fn packed(
     #[comptime] rows: usize,
     #[comptime] language: Language,
     #[comptime] shuffles: bool,
+    #[comptime] decoder: Decoder,
 ) {
     let tile = locate(product, rows, BLOCK);
     if tile.rows > 0usize {
-        let mut words = SharedMemory::<u32>::new(BLOCK * HELD);
+        let held = comptime!(held_words(decoder));
+        let mut words = SharedMemory::<u32>::new_aligned(comptime!(BLOCK * held), 16usize);
         let thread = UNIT_POS as usize;
         let output = CUBE_POS_X as usize * BLOCK + thread / SPAN;
         let lane = thread % SPAN;
-        let layout = layout(product, &tile, output);
+        let layout = layout(product, &tile, output, lane, decoder);
         let groups = field(product, &tile, COLUMNS) / GROUP;
-        let round = ROUND_BYTES / layout.span_bytes * SPAN;
+        let mut round = ROUND_BYTES / layout.span_bytes * SPAN;
+        if comptime!(decoder.is_specialized()) {
+            announce(comptime!(decoder.common()));
+            round = ROUND_SPANS * SPAN;
+        }
         // Unrolling keeps these arrays in registers. For WGSL it is left to the driver, since compile time is quadratic
         // in the source length.
         let unrolled = comptime!(language == Language::Cuda);
@@ -89,16 +110,25 @@ pub fn packed(
         let mut first = 0usize;
         while first < groups {
             let count = min(groups - first, round);
-            let start = fetch_groups(product, &tile, &layout, first, count, &mut words, HELD);
+            let start = fetch_groups(product, &tile, &layout, first, count, &mut words, held, decoder);
             sync_cube();
             for span in 0..(count + (SPAN - 1) - lane) / SPAN {
-                let (levels, constants) = decode(&words, codebooks, &layout, start + span * layout.span_bytes);
+                let (levels, constants) = decode(&words, codebooks, &layout, start + span * layout.span_bytes, decoder);
                 let group = first + span * SPAN + lane;
                 #[unroll(unrolled)]
                 for row in 0..rows {
                     if row < tile.rows {
-                        let at = sources[row] + group * GROUP_WORDS;
-                        sums[row] = add_group(sums[row], &levels, &constants, layout.terms, &product.x, at, language);
+                        let at = bounded(sources[row] + group * GROUP_WORDS);
+                        sums[row] = add_group(
+                            sums[row],
+                            &levels,
+                            &constants,
+                            layout.encoding,
+                            &product.x,
+                            at,
+                            language,
+                            decoder,
+                        );
                     }
                 }
             }

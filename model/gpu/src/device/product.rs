@@ -233,3 +233,71 @@ pub fn fetch(
         }
     }
 }
+
+/// The first half of a [`fetch`] of at most `count_max` quads: loads this thread's share into `quads`, without waiting
+/// for one load before the next.
+#[cube]
+pub fn load_quads(
+    product: &Product,
+    tile: &Tile,
+    from: usize,
+    count: usize,
+    quads: &mut Array<Quad>,
+    #[comptime] threads: usize,
+    #[comptime] count_max: usize,
+) {
+    let slab = field(product, tile, SLAB);
+    let lane = UNIT_POS as usize % threads;
+    let first = bounded(from + lane);
+    let steps = comptime!(count_max.div_ceil(threads));
+    #[unroll]
+    for index in 0..product.slabs.len() {
+        if slab == index {
+            let slab = product.slabs.index(index);
+            #[unroll]
+            for step in 0..steps {
+                if lane + comptime!(step * threads) < count {
+                    quads[step] = slab[first + comptime!(step * threads)];
+                }
+            }
+        }
+    }
+}
+
+/// The second half: writes what [`load_quads`] has loaded to shared memory from word `to` on. The words beyond its
+/// `count` get undefined values.
+#[cube]
+pub fn put_quads(
+    quads: &Array<Quad>,
+    shared: &mut SharedMemory<u32>,
+    to: usize,
+    #[comptime] threads: usize,
+    #[comptime] count_max: usize,
+) {
+    let lane = UNIT_POS as usize % threads;
+    let first = bounded_shared(to + 4usize * lane);
+    let steps = comptime!(count_max.div_ceil(threads));
+    #[unroll]
+    for step in 0..steps {
+        if lane + comptime!(step * threads) < count_max {
+            let quad = quads[step];
+            #[unroll]
+            for word in 0..4usize {
+                shared[first + comptime!(4 * step * threads + word)] = quad[word];
+            }
+        }
+    }
+}
+
+/// `index`, which must be below 2^31. Once the compiler knows that, a constant that is then added cannot wrap, and
+/// becomes part of the load or store instruction.
+#[cube]
+pub fn bounded(index: usize) -> usize {
+    index & 0x7FFF_FFFFusize
+}
+
+/// The same for an index into shared memory. The compiler would drop the wider mask as redundant, and lose its effect.
+#[cube]
+pub fn bounded_shared(index: usize) -> usize {
+    index & 0xFFFFusize
+}

@@ -22,6 +22,8 @@ fn budget(kernel: &str) -> u32 {
         "sliced" | "mma" | "run" => 80,
         // It keeps its queries and their sums in registers. Only heads of 256 values take them all.
         "run_mma" => 255,
+        // Half of these hold sums, and the next span waits in others.
+        "wide_mma" => 255,
         _ => 128,
     }
 }

@@ -13,6 +13,7 @@ use super::{
         slab_word,
     },
     quantize::GROUP,
+    specialized::Decoder,
 };
 
 pub const THREADS: usize = BLOCK * SPAN;
@@ -25,14 +26,16 @@ pub fn widen_blocks(product: &Product, codebooks: &Array<u32>, out: &mut Array<f
     let tile = locate(product, 1usize, BLOCK);
     let mut words = SharedMemory::<u32>::new(BLOCK * HELD);
     let row = CUBE_POS_X as usize * BLOCK + UNIT_POS as usize / SPAN;
-    let layout = layout(product, &tile, first as usize + row);
+    let decoder = comptime!(Decoder::Portable);
+    let layout = layout(product, &tile, first as usize + row, UNIT_POS as usize % SPAN, decoder);
     let groups = field(product, &tile, COLUMNS) / GROUP;
     let first_group = CUBE_POS_Y as usize * SPAN;
-    let start = fetch_groups(product, &tile, &layout, first_group, min(groups - first_group, SPAN), &mut words, HELD);
+    let start =
+        fetch_groups(product, &tile, &layout, first_group, min(groups - first_group, SPAN), &mut words, HELD, decoder);
     sync_cube();
     let group = first_group + UNIT_POS as usize % SPAN;
     if row < count as usize && group < groups {
-        let (levels, constants) = decode(&words, codebooks, &layout, start);
+        let (levels, constants) = decode(&words, codebooks, &layout, start, decoder);
         let global_scale = f32::reinterpret(field(product, &tile, GLOBAL_SCALE) as u32);
         let at = ((to as usize + row) * groups + group) * GROUP;
         #[unroll]

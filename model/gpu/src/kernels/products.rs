@@ -1,7 +1,8 @@
 //! Launches the matmuls of projections and experts.
 //!
 //! Any number of projections of the same rows take one launch. All experts of a layer take three: gate and up,
-//! activation, and down. A matmul needs one more launch for each additional [`Form`] among its matrices.
+//! activation, and down. A matmul needs one more launch for each additional [`Form`] among its matrices, and
+//! on CUDA for each additional common block type.
 
 use std::ops::Range;
 
@@ -22,11 +23,13 @@ use crate::{
         exact, mma, packed,
         product::{BLOCK, DOWN, GATE_UP, LINEAR, ProductLaunch},
         quantize, sliced,
+        specialized::Decoder,
+        wide,
     },
     launch::launch,
     matrix::{Form, GpuMatrix, GpuVector},
     queue::{MatmulInput, Words, cubes},
-    tables::{self, Bias, Entry, Launch, Table},
+    tables::{self, Bias, Division, Entry, Launch, Table},
     vulkan::Opened,
 };
 
@@ -89,7 +92,11 @@ enum Stage<'a> {
 }
 
 /// The tables of `experts` over rows of `d` values.
-pub(super) fn expert_tables(experts: &[Option<&Gated<GpuMatrix>>], d: usize, slabs_max: usize) -> [Table<Vec<u32>>; 2] {
+pub(super) fn expert_tables(
+    experts: &[Option<&Gated<GpuMatrix>>],
+    d: usize,
+    division: Division,
+) -> [Table<Vec<u32>>; 2] {
     for Gated { gate, up, down } in experts.iter().flatten() {
         assert!([gate.cols, up.cols, down.rows] == [d; 3] && down.cols == up.rows);
         // The empty gate of an ungated expert has no parts, and so no entries.
@@ -101,15 +108,15 @@ pub(super) fn expert_tables(experts: &[Option<&Gated<GpuMatrix>>], d: usize, sla
             let matrices = expert.iter().flat_map(|expert| indices.clone().map(|index| expert.each()[index]));
             matrices.zip(0..).map(|(matrix, offset)| Entry { matrix, bias: Bias::Own, offset, heads: 1 }).collect()
         });
-        Table::new(&entries.collect::<Vec<_>>(), slabs_max)
+        Table::new(&entries.collect::<Vec<_>>(), division)
     })
 }
 
 impl<R: CubeRuntime> GpuKernels<R> {
-    /// The most slabs that one launch binds.
-    pub(super) fn slabs_max(&self) -> usize {
+    pub(super) fn division(&self) -> Division {
         let bindings = self.queue.client().properties().hardware.max_bindings as usize;
-        bindings.saturating_sub(OTHER_BINDINGS).clamp(1, SLABS_MANY)
+        let slabs_max = bindings.saturating_sub(OTHER_BINDINGS).clamp(1, SLABS_MANY);
+        Division { slabs_max, specializes: self.instructions.language == Language::Cuda }
     }
 
     /// Rows per unit, when a matrix of `table` gets up to `rows` rows. Tensor cores are used only above [`TILE_ROWS`]
@@ -143,10 +150,10 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let out = self.queue.empty(rows * out_width);
         let outputs = entries.iter().map(|entry| out.part(rows * entry.offset, rows * entry.matrix.rows)).collect();
         let place = &matrices[0].0.parts[0].place;
-        let slabs_max = self.slabs_max();
+        let division = self.division();
         let ids = matrices.iter().flat_map(|(matrix, bias)| [Some(matrix.id), bias.map(|bias| bias.id)]).collect();
         let table = self.projections.entry((place.slab(), place.at(), heads)).or_default().get(ids, |_| {
-            let table = Table::new(&[entries], slabs_max);
+            let table = Table::new(&[entries], division);
             let words = self.queue.upload(&table.words);
             table.at(words)
         });
@@ -166,7 +173,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let [n, d] = x.dims();
         assert!(work.iter().flat_map(|work| work.rows).all(|row| (*row as usize) < n));
         let experts: Vec<_> = work.iter().map(|work| Some(work.expert)).collect();
-        let [gate_up, down] = expert_tables(&experts, d, self.slabs_max());
+        let [gate_up, down] = expert_tables(&experts, d, self.division());
         let counts = work.iter().map(|work| work.rows.len());
         let unit_rows = self.unit_rows(counts.clone().max().unwrap_or(0), &gate_up);
         let host_plan = tables::plan(counts, unit_rows);
@@ -325,9 +332,9 @@ impl<R: CubeRuntime> GpuKernels<R> {
         };
         let arena = self.arena.borrow();
         let emulated = self.tensor_cores == TensorCores::Emulated;
-        for (Launch { form, slabs, outputs }, launch) in table.launches.iter().zip(0..) {
+        for (Launch { form, decoder, slabs, outputs }, launch) in table.launches.iter().zip(0..) {
             let slab_count = if slabs.len() <= SLABS_FEW { SLABS_FEW } else { SLABS_MANY };
-            let bindings = self.slabs_max().min(slab_count);
+            let bindings = self.division().slabs_max.min(slab_count);
             let product = ProductLaunch::new(
                 // Slabs are repeated to fill the spare bindings.
                 slabs.iter().cycle().take(bindings).map(|slab| arena.slab(*slab).arg()).collect(),
@@ -363,6 +370,16 @@ impl<R: CubeRuntime> GpuKernels<R> {
                             [kind, tile]
                         );
                     }
+                    Form::Packed if unit_rows == mma::ROWS && decoder.is_specialized() && !emulated => {
+                        launch!(
+                            mma::wide_mma::WideMma,
+                            self.queue,
+                            grid(wide::OUTPUTS / BLOCK, mma::ROWS),
+                            mma::PACKED_THREADS,
+                            [product, self.codebooks.arg(), out],
+                            [*decoder]
+                        );
+                    }
                     Form::Packed if unit_rows == mma::ROWS => {
                         launch!(
                             mma::packed_mma::PackedMma,
@@ -374,13 +391,16 @@ impl<R: CubeRuntime> GpuKernels<R> {
                         );
                     }
                     Form::Packed => {
+                        // Turning subgroups off is how the self-check falls back to the portable kernel.
+                        let shuffles = self.instructions.shuffles && !emulated;
+                        let decoder = if shuffles { *decoder } else { Decoder::Portable };
                         launch!(
                             packed::packed::Packed,
                             self.queue,
                             grid(1, tile),
                             packed::THREADS,
                             [product, self.codebooks.arg(), out],
-                            [tile, self.instructions.language, self.instructions.shuffles && !emulated]
+                            [tile, self.instructions.language, shuffles, decoder]
                         );
                     }
                     Form::Sliced { refined } if unit_rows == mma::ROWS => {

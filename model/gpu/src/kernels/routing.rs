@@ -284,13 +284,13 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         self.tag.check(&([x, &routes.words], experts));
         let [n, d] = x.dims();
         let top_k = routes.top_k;
-        let slabs_max = self.slabs_max();
+        let division = self.division();
         assert_eq!(n, routes.rows());
         let experts: Vec<_> = experts.iter().map(|expert| expert.map(DeviceExpert::get::<Self>)).collect();
         // The id of its gate matrix identifies an expert.
         let ids = experts.iter().map(|expert| expert.map(|expert| expert.gate.id)).collect();
         let tables = self.layers.entry(layer).or_default().get(ids, |_| {
-            let [gate_up, down] = expert_tables(&experts, d, slabs_max);
+            let [gate_up, down] = expert_tables(&experts, d, division);
             let [gate_up_words, down_words] = self.queue.upload_all([&gate_up.words, &down.words]);
             [gate_up.at(gate_up_words), down.at(down_words)]
         });

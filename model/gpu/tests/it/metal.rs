@@ -31,8 +31,8 @@ fn declared_kernels() -> BTreeSet<String> {
     let text: String = files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
     let name = |rest: &str| Some(rest.split_once("fn ")?.1.split_once('(')?.0.to_owned());
     let declared = text.split("#[cube(launch").skip(1).map(|rest| name(rest).unwrap());
-    // Attention on tensor cores is only for CUDA.
-    declared.filter(|name| name != "run_mma").chain(["count_submission".into()]).collect()
+    let only_on_cuda = ["run_mma", "wide_mma"];
+    declared.filter(|name| !only_on_cuda.contains(&name.as_str())).chain(["count_submission".into()]).collect()
 }
 
 /// The kernel's name and its MSL.

@@ -1,6 +1,6 @@
 //! Checks packed matrices, per-head matrices, and experts with biases and other activations against the CPU.
 
-use coel_gpu::kernels::TensorCores;
+use coel_gpu::{cuda, kernels::TensorCores};
 use coel_kernels::{
     DynKernels, Gated,
     low_rank::{LowRank, Term},
@@ -94,6 +94,78 @@ fn tensor_cores_and_shuffles_change_no_bit_of_any_encoding() {
     }
 }
 
+/// The types that have kernels of their own on CUDA.
+const COMMON: [Encoding; 8] = [
+    Encoding::Q4_0,
+    Encoding::Q5_0,
+    Encoding::Q8_0,
+    Encoding::MXFP4,
+    Encoding::Q4_K,
+    Encoding::Q5_K,
+    Encoding::Q6_K,
+    Encoding::IQ4_XS,
+];
+
+/// The portable kernels without tensor cores, and the specialized ones. `None` without CUDA.
+fn portable_and_specialized() -> Option<[Box<dyn DynKernels>; 2]> {
+    cuda::probe(0).ok()?;
+    let mut portable = gpu()?;
+    let device = portable.routing()?;
+    let mut variant = device.offered_variant();
+    variant.subgroups = false;
+    variant.tensor_cores = false;
+    device.set_variant(variant);
+    Some([portable, gpu()?])
+}
+
+#[test]
+fn specialized_kernels_have_the_bits_of_the_portable_one() {
+    let Some([mut portable, mut specialized]) = portable_and_specialized() else { return };
+    let mut rng = rng(34);
+    for encoding in COMMON {
+        // The last tile of outputs, the last round and the last span are partial, and rows start anywhere in a quad.
+        let cols = if encoding.block_cols() == 256 { 5 * 256 } else { 43 * 32 };
+        let outputs = 128 + 45;
+        let weight = packed(encoding, outputs, cols);
+        let mut x = rows(41, cols, &mut rng);
+        // The sum of this group overflows, although its values do not.
+        x[3 * cols..][..32].fill(1e38);
+        let expected = linear(&mut *portable, &x, &weight);
+        for n in [1, 5, 41] {
+            let found = linear(&mut *specialized, &x[..n * cols], &weight);
+            let is_same = |(a, b): (&f32, &f32)| a.to_bits() == b.to_bits() || (a.is_nan() && b.is_nan());
+            assert!(found.len() == n * outputs && found.iter().zip(&expected).all(is_same), "{encoding}, {n} rows");
+        }
+    }
+}
+
+#[test]
+fn specialized_kernels_find_experts_in_many_slabs() {
+    let matrix = |encoding, seed| Weight::from(Matrix::random(encoding, 256, 256, seed).unwrap());
+    let x = rows(9, 256, &mut rng(35));
+    for pair in COMMON.chunks(2) {
+        let Some([mut portable, mut specialized]) = portable_and_specialized() else { return };
+        // Once the first slab is full, each matrix gets its own after an empty reservation.
+        let _filler = specialized.matrix(packed(Encoding::Q8_0, 3850, 4096));
+        specialized.reserve(0);
+        let layer = [0, 3, 6, 9, 12].map(|seed| Gated {
+            gate: matrix(pair[0], seed),
+            up: matrix(pair[0], seed + 1),
+            down: matrix(pair[1], seed + 2),
+        });
+        for n in [1, 3, 9] {
+            let work = [0, 1, 2, 3, 4].map(|expert| (expert, Vec::from_iter(0..n)));
+            let [(expected, few), (found, more)] = [&mut portable, &mut specialized].map(|kernels| {
+                let before = kernels.routing().unwrap().counts();
+                let outputs = experts(&mut **kernels, &x, &layer, &work).concat();
+                (outputs, (kernels.routing().unwrap().counts() - before).launches)
+            });
+            check(&found, &expected, &format!("{pair:?}, {n} rows"));
+            assert!(more > few, "{pair:?}: ten slabs take two launches");
+        }
+    }
+}
+
 #[test]
 fn a_low_rank_term_is_added_to_its_own_rows() {
     let Some(mut kernels) = gpu() else { return };
@@ -107,9 +179,9 @@ fn a_low_rank_term_is_added_to_its_own_rows() {
 }
 
 #[test]
-fn matrices_of_different_encodings_share_a_launch() {
+fn matrices_of_different_portable_encodings_share_a_launch() {
     let Some(mut kernels) = gpu() else { return };
-    let weights = [packed(Encoding::Q4_K, 20, 256), packed(Encoding::Q6_K, 7, 256), packed(Encoding::MXFP4, 33, 256)];
+    let weights = [packed(Encoding::Q2_K, 20, 256), packed(Encoding::Q3_K, 7, 256), packed(Encoding::Q4_1, 33, 256)];
     let (x, bias) = (rows(3, 256, &mut rng(21)), rows(1, 7, &mut rng(22)));
     let [found, expected] = [&mut *kernels, &mut oracle()].map(|kernels| {
         // Projections ignore the bias that a weight carries.
