@@ -26,7 +26,9 @@ use coel_weights::{
 pub use super::kv_cache::KvCache;
 use super::{
     adapter::{BatchAdapters, block_rows},
-    batch::{Batch, BatchInput, CHUNK_ROWS, DecodeError, SequenceChunk, Step, check_advance, row_coordinates},
+    batch::{
+        Batch, BatchInput, CHUNK_ROWS, DecodeError, SequenceChunk, Step, WIDE_ROWS, check_advance, row_coordinates,
+    },
     blocks::{ExpertResults, Sequences, Stream, gated},
     expert_call::{ExpertCall, Pair},
     images::BatchImages,
@@ -70,7 +72,9 @@ impl ForwardContext<'_> {
     pub(crate) fn enter(&mut self, input: BatchInput) -> Result<Batch, DecodeError> {
         // With bidirectional attention, an image's rows must all be in one batch, which may therefore be longer.
         let is_bidirectional = matches!(&input.images.layouts[..], [only] if only.style().bidirectional);
-        self.check(&input, if is_bidirectional { WHOLE_ROWS_MAX } else { CHUNK_ROWS })?;
+        let rows_max = if is_bidirectional { WHOLE_ROWS_MAX } else { CHUNK_ROWS };
+        let is_on_gpu = self.kernels.routing().is_some();
+        self.check(&input, if is_on_gpu { WIDE_ROWS } else { rows_max })?;
         self.enter_checked(input)
     }
 

@@ -258,6 +258,7 @@ impl Batches {
             }
             Ok(outputs)
         });
+        let is_wide = batch.tiles.is_none() && executor.is_wide(batch.batch.rows());
         match stepped {
             Ok(None) => {
                 self.report_progress(&batch);
@@ -272,11 +273,11 @@ impl Batches {
                 self.complete(executor, batch, logits, clock());
             }
             // An ordinary batch can get the expert from the disk or from a peer.
-            Err(EngineError::NotHeld(_)) if batch.tiles.is_some() => self.retry_long_chunk(executor, batch),
+            Err(EngineError::NotHeld(_)) if batch.tiles.is_some() || is_wide => self.retry_long_chunk(executor, batch),
             Err(error) => {
                 let is_streamed = batch.stream.is_some();
                 executor.end(&mut batch);
-                let is_retried = is_streamed && self.retry_shorter(&batch.entries[0], &error);
+                let is_retried = (is_streamed || is_wide) && self.retry_shorter(&batch.entries[0], &error);
                 if !is_retried {
                     self.fail(batch.entries, error);
                 }
@@ -577,6 +578,7 @@ impl Batches {
             };
         }
         let stream = long.as_ref().and_then(|long| long.loan_bytes).map(|bytes| executor.begin_stream(bytes));
+        let is_wide = long.is_none() && executor.is_wide(scheduled[0].rows);
         let begun = match long {
             Some(long) => {
                 let snapshots = self.admission.begin_snapshots(entries[0].session, &long.snapshots);
@@ -594,7 +596,7 @@ impl Batches {
                 if let Some(stream) = &stream {
                     executor.end_stream(stream);
                 }
-                let is_retried = stream.is_some() && self.retry_shorter(&entries[0], &error);
+                let is_retried = (stream.is_some() || is_wide) && self.retry_shorter(&entries[0], &error);
                 if !is_retried {
                     self.fail(entries, error);
                 }

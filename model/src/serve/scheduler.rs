@@ -348,9 +348,14 @@ impl Scheduler {
 
     /// Makes the only chunk in flight a long one. Between its steps, other batches may use the buffers of its tile.
     pub(crate) fn lengthen(&mut self, chunk: &mut ScheduledChunk, rows: usize) {
+        self.widen(chunk, rows);
+        self.in_flight[0].reserved = self.limits.rows - TILE_ROWS;
+    }
+
+    /// Makes the only batch in flight a wide one, whose buffers are planned apart from the others'.
+    pub(crate) fn widen(&mut self, chunk: &mut ScheduledChunk, rows: usize) {
         chunk.rows = rows;
         self.in_flight[0].chunk = *chunk;
-        self.in_flight[0].reserved = self.limits.rows - TILE_ROWS;
     }
 
     /// Whether the other batches leave the buffers for a long chunk in place of the batch that was just `formed`.

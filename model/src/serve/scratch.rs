@@ -18,7 +18,7 @@ use crate::{
         gpu::{GpuMemory, KV_TOKENS_USUAL},
         streaming::stream_device_bytes,
     },
-    nn::batch::CHUNK_ROWS,
+    nn::batch::{CHUNK_ROWS, WIDE_ROWS},
 };
 
 /// Bounds on the size of the slabs in which the tuned GPU kernels store weights.
@@ -58,9 +58,9 @@ pub fn gpu_memory(device: Device, executor: ExecutorKind, model: Option<&ModelSp
     })
 }
 
-/// The size of the tuned GPU kernels' scratch buffer, which the layers use in turn.
-pub(super) fn scratch_buffer_bytes(spec: &ModelSpec) -> u64 {
-    (0..spec.layers().len()).map(|layer| scratch_bytes(&tuned_buffers(spec, layer))).max().unwrap_or(0)
+/// The size of the tuned GPU kernels' scratch buffer for batches of `rows`, which the layers use in turn.
+pub(super) fn scratch_buffer_bytes(spec: &ModelSpec, rows: usize) -> u64 {
+    (0..spec.layers().len()).map(|layer| scratch_bytes(&tuned_buffers(spec, layer, rows))).max().unwrap_or(0)
 }
 
 /// GPU memory needed beyond the ledger and [`executor_bytes`].
@@ -70,8 +70,10 @@ pub(crate) fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &Model
         ExecutorKind::Tuned => {
             let upload = (spec.vocab_size() * spec.hidden_size() * spec.dtype().size()) as u64;
             // Pool pages are reused, so one layer's pages serve the next.
-            let pooled = (0..spec.layers().len()).map(|layer| pooled_bytes(pools, &tuned_buffers(spec, layer), upload));
-            let temporary = scratch_buffer_bytes(spec) + pooled.max().unwrap_or(0);
+            let pooled = (0..spec.layers().len())
+                .map(|layer| pooled_bytes(pools, &tuned_buffers(spec, layer, CHUNK_ROWS), upload));
+            let scratch = scratch_buffer_bytes(spec, CHUNK_ROWS);
+            let temporary = scratch + pooled.max().unwrap_or(0);
             let experts = spec.experts().count() as u64 * footprint.expert_bytes;
             let weights = footprint.trunk_bytes + experts;
             // Allow for the weight arena's last slab, which may be nearly empty. The arena grows by 50% at a time, so
@@ -80,7 +82,9 @@ pub(crate) fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &Model
             // With offload, the experts' reservation fills that slab, so the same allowance serves their copies.
             let offload =
                 if experts > 0 { reservation_slack_bytes(2 * experts) + stream_device_bytes(spec) } else { 0 };
-            temporary.saturating_sub(footprint.buffer_bytes(CHUNK_ROWS)) + slab.max(offload)
+            // Wide batches run only without offload.
+            let wide = if experts > 0 { scratch_buffer_bytes(spec, WIDE_ROWS) - scratch } else { 0 };
+            temporary.saturating_sub(footprint.buffer_bytes(CHUNK_ROWS)) + (slab + wide).max(offload)
         }
         ExecutorKind::Burn => {
             let context = KV_TOKENS_USUAL.min(spec.max_position_embeddings());
@@ -90,11 +94,11 @@ pub(crate) fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &Model
     }
 }
 
-/// The temporary buffers of the tuned kernels for the largest batch in `layer`, in bytes.
-fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
+/// The temporary buffers of the tuned kernels for a batch of `rows` in `layer`, in bytes.
+fn tuned_buffers(spec: &ModelSpec, layer: usize, rows: usize) -> Vec<u64> {
     let layer = &spec.layers()[layer];
     let floats = |values: usize| 4 * values as u64;
-    let per_row = |values: usize| floats(CHUNK_ROWS * values);
+    let per_row = |values: usize| floats(rows * values);
     // The input of a matmul also has an int8 copy, with a scale for each group.
     let input = |values: usize| per_row(values) / 16 * 21;
     let (ffn_width, ffn_outputs) = match &layer.feed_forward {
@@ -117,7 +121,7 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
         let heads_per_kv_head = heads / kv_heads;
         // The fewest rows whose queries for one KV head are a multiple of eight.
         let rows_min = 8 >> heads_per_kv_head.trailing_zeros().min(3);
-        row.saturating_mul(CHUNK_ROWS as u64).min(ATTENTION_MAX).max(row.saturating_mul(rows_min))
+        row.saturating_mul(rows as u64).min(ATTENTION_MAX).max(row.saturating_mul(rows_min))
     };
     buffers.extend(vec![input(spec.residual_width()); stream_buffers(layer)]);
     if layer.pools().next().is_some() {
@@ -143,7 +147,7 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize) -> Vec<u64> {
         Mixer::Compressed(attention) => {
             let seen = attention.window + attention.pool.map_or(0, |pool| spec.max_position_embeddings() / pool.block);
             // The windows of a batch cover its own rows too, and can start in the middle of a run.
-            let runs = (seen + CHUNK_ROWS).div_ceil(ATTENTION_RUN) + 1;
+            let runs = (seen + rows).div_ceil(ATTENTION_RUN) + 1;
             let partial = per_row(attention.heads * (attention.head_dim + 2)).saturating_mul(runs as u64);
             buffers.extend([partial.min(ATTENTION_MAX), input(attention.output_width())]);
             buffers.extend([input(attention.q_width()); 3]);

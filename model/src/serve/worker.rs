@@ -259,7 +259,7 @@ fn answer<T>(reply: JobReply<T>, result: Result<T, EngineError>) {
 impl Worker {
     fn new(mut kernels: Box<dyn DynKernels>, state: Arc<EngineState>) -> Self {
         if let Some(routing) = kernels.routing() {
-            routing.plan_scratch(super::scratch::scratch_buffer_bytes(&state.spec));
+            routing.plan_scratch(super::scratch::scratch_buffer_bytes(&state.spec, coel_common::CHUNK_ROWS));
         }
         let batches = Batches::new(state.clone());
         Self {

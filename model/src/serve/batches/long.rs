@@ -6,6 +6,9 @@
 //! borrows memory from their cache, and is not cut short for snapshots, images or other sessions. A chunk is also
 //! streamed on a GPU that lacks some experts. Its rows then wait in GPU memory, and the host's copy of them is
 //! [tallied](crate::nn::tiles::Tiles::tally_host_rows), so the cache lends only what the chunk needs beside them.
+//!
+//! A GPU that holds all experts takes no long chunks, which need a round trip in each layer. It computes a lone prompt in
+//! [wide](WIDE_ROWS) batches instead.
 
 use std::time::Instant;
 
@@ -19,6 +22,7 @@ use coel_kernels::fault::DeviceFault;
 use super::{Batches, OpenRequest, row_limit::RowLimit};
 use crate::{
     budget::streaming,
+    nn::batch::WIDE_ROWS,
     serve::{
         batch::{BatchEntry, InFlightBatch},
         error::EngineError,
@@ -51,7 +55,7 @@ pub(super) struct LongChunks {
     lendable_bytes: Option<u64>,
     /// Whether experts are streamed to a GPU.
     to_device: bool,
-    /// The row limit if experts are streamed to a GPU.
+    /// The row limit of wide batches, and if experts are streamed to a GPU.
     pub(super) device_limit: RowLimit,
     /// A request whose long chunk was given up. Its next batch is an ordinary one.
     retried: Option<RequestId>,
@@ -122,7 +126,7 @@ impl Batches {
         self.retry_entry(&batch.entries[0]);
     }
 
-    /// If a streamed chunk has run out of GPU memory, retries its rows and halves later chunks. Returns whether it did.
+    /// If a streamed chunk or a wide batch has run out of GPU memory, retries its rows and halves later chunks. Returns whether it did.
     pub(super) fn retry_shorter(&mut self, entry: &BatchEntry, error: &EngineError) -> bool {
         let is_full = matches!(error, EngineError::Fault(DeviceFault::Full { .. }));
         if is_full {
@@ -142,7 +146,7 @@ impl Batches {
         self.long.retried = Some(entry.chunk.request);
     }
 
-    /// Turns a new batch into a long chunk if possible.
+    /// Turns a new batch into a long chunk, or else widens it, if possible.
     pub(super) fn lengthen(&mut self, executor: &Executor, chunks: &mut Vec<ScheduledChunk>) -> Option<LongChunk> {
         let is_retry = self.long.retried.take_if(|id| *id == chunks[0].request).is_some();
         if is_retry || self.in_flight.iter().any(|batch| batch.tiles.is_some()) {
@@ -154,32 +158,32 @@ impl Batches {
             self.scheduler.stream(chunks, chunk);
             *chunks = vec![chunk];
             long
+        } else if executor.can_tile() {
+            let rows = self.cover_longer(&chunks[0], self.long.rows_max)?;
+            self.scheduler.lengthen(&mut chunks[0], rows);
+            LongChunk::default()
         } else {
-            self.lengthen_in_memory(executor, &mut chunks[0])?
+            if executor.can_widen()
+                && let Some(rows) = self.cover_longer(&chunks[0], WIDE_ROWS.min(self.long.device_limit.rows()))
+            {
+                self.scheduler.widen(&mut chunks[0], rows);
+            }
+            return None;
         };
         self.long.runs_until = None;
         Some(long)
     }
 
-    fn lengthen_in_memory(&mut self, executor: &Executor, chunk: &mut ScheduledChunk) -> Option<LongChunk> {
-        let allowed_rows = self.scheduler.long_rows(self.long.rows_max)?;
+    /// The rows, up to `rows_max`, to which a lone `chunk` can grow with all experts in memory. Takes its window pages.
+    fn cover_longer(&mut self, chunk: &ScheduledChunk, rows_max: usize) -> Option<usize> {
+        let allowed_rows = self.scheduler.long_rows(rows_max)?;
         let request = &self.requests[&chunk.request];
         let session = request.session;
         let rows_left = request.long_end().saturating_sub(request.position);
         let rows = self.admission.chunk_rows(session, allowed_rows.min(rows_left));
-        let is_eligible = rows > chunk.rows
-            && self.admission.journal_start(session).is_none()
-            && executor.can_tile()
-            && self.state.has_resident_experts();
-        if !is_eligible {
-            return None;
-        }
-        let is_covered = self.admission.cover_long_chunk(session, rows);
-        if !is_covered {
-            return None;
-        }
-        self.scheduler.lengthen(chunk, rows);
-        Some(LongChunk::default())
+        let is_eligible =
+            rows > chunk.rows && self.admission.journal_start(session).is_none() && self.state.has_resident_experts();
+        (is_eligible && self.admission.cover_long_chunk(session, rows)).then_some(rows)
     }
 
     /// The streamed chunk that replaces an ordinary `chunk`, if it is longer. Takes its window pages.

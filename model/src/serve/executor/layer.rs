@@ -12,7 +12,7 @@ use super::{Executor, cpu_offload::phase_of_rows, on_device::FEW_ROWS};
 use crate::{
     lossy::ReducedCall,
     nn::{
-        batch::{Batch, BatchInput, DecodeError, Step},
+        batch::{Batch, BatchInput, CHUNK_ROWS, DecodeError, Step, WIDE_ROWS},
         expert_call::by_expert,
         forward::ForwardContext,
         journal::{Journal, Journaled},
@@ -25,6 +25,7 @@ use crate::{
         },
         error::EngineError,
         expert_source::{ExpertOutputs, ExpertRequest, SourceError},
+        scratch::scratch_buffer_bytes,
     },
 };
 
@@ -35,6 +36,7 @@ impl Executor {
         self.tick();
         self.choose_predictor();
         self.gate_bias = self.state.gate_bias();
+        self.fit_scratch(input.chunks.iter().map(|chunk| chunk.tokens.len()).sum());
         self.queue(|context| {
             let mut batch = context.enter(input)?;
             batch.journals = journals;
@@ -56,6 +58,16 @@ impl Executor {
             context.replay(journal, rows, slots);
             Ok(())
         })
+    }
+
+    /// Plans a GPU's scratch buffer for a batch of `rows`. It grows when a wide batch first needs it, and keeps its size.
+    fn fit_scratch(&mut self, rows: usize) {
+        let is_wide = self.is_wide(rows);
+        if std::mem::replace(&mut self.is_scratch_wide, is_wide) != is_wide
+            && let Some(routing) = self.kernels.routing()
+        {
+            routing.plan_scratch(scratch_buffer_bytes(&self.state.spec, if is_wide { WIDE_ROWS } else { CHUNK_ROWS }));
+        }
     }
 
     /// Whether anything can be computed for a batch now.
@@ -219,7 +231,8 @@ impl Executor {
         let has_bad_input = batch.has_bad_input;
         let batch = &batch.batch;
         let missing = ExpertId { layer: batch.layer(), index: *first };
-        let source = self.state.source().ok_or(EngineError::NotHeld(missing))?;
+        let source =
+            self.state.source().filter(|_| !self.is_wide(batch.rows())).ok_or(EngineError::NotHeld(missing))?;
         let mut call = self.context()?.call(batch);
         if !has_bad_input {
             self.state.check_outputs(&call.rows)?;

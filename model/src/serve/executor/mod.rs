@@ -86,6 +86,8 @@ pub(crate) struct Executor {
     gate_bias: Option<Arc<GateBias>>,
     /// Whether the trained predictor runs.
     is_trained: bool,
+    /// Whether a GPU's scratch buffer is planned for a wide batch.
+    is_scratch_wide: bool,
     attention_times: crate::offload::predict::AttentionTimes,
 }
 
@@ -149,6 +151,7 @@ impl Executor {
             computing: false,
             gate_bias: None,
             is_trained: false,
+            is_scratch_wide: false,
             attention_times: Default::default(),
         }
     }

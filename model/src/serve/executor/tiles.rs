@@ -1,5 +1,6 @@
 //! Steps a long chunk, one tile or a few experts at a time.
 
+use coel_common::{CHUNK_ROWS, internal::WHOLE_ROWS_MAX};
 use coel_weights::layout::ExpertId;
 
 use super::Executor;
@@ -26,6 +27,18 @@ impl Executor {
     /// Whether long chunks run on the CPU alone.
     pub(crate) fn can_tile(&self) -> bool {
         self.supports_tiles() && self.cpu.is_none() && self.kernels.class().starts_with("cpu")
+    }
+
+    /// Whether a GPU may compute [wide](crate::nn::batch::WIDE_ROWS) batches while it holds all experts.
+    pub(crate) fn can_widen(&self) -> bool {
+        let is_gpu = !self.kernels.class().starts_with("cpu");
+        let has_buffers = self.state.settings.rows_max >= CHUNK_ROWS;
+        is_gpu && has_buffers && self.state.routed_experts() > 0 && self.supports_tiles() && !self.streams_to_device()
+    }
+
+    /// Whether a batch of `rows` without tiles is a wide one. It is then too long for a call to a peer.
+    pub(crate) fn is_wide(&self, rows: usize) -> bool {
+        rows > CHUNK_ROWS && rows > self.state.whole_rows_max().min(WHOLE_ROWS_MAX)
     }
 
     /// Whether long chunks stream experts to a GPU.

@@ -9,6 +9,10 @@ use crate::{nn::kv_cache::CachePool, serve::lineage::kernels_name};
 
 /// A tiny checkpoint with a context and a KV pool of `kv_tokens`.
 pub(super) fn bench_of(family: &str, kv_tokens: usize) -> (Bench, tempfile::TempDir) {
+    bench_on(Box::new(CpuKernels::default()), family, kv_tokens)
+}
+
+pub(super) fn bench_on(kernels: Box<dyn DynKernels>, family: &str, kv_tokens: usize) -> (Bench, tempfile::TempDir) {
     let (from, dir) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families").join(family), tempfile::tempdir());
     let dir = dir.unwrap();
     let mut config: serde_json::Value = serde_json::from_slice(&fs::read(from.join("config.json")).unwrap()).unwrap();
@@ -16,7 +20,7 @@ pub(super) fn bench_of(family: &str, kv_tokens: usize) -> (Bench, tempfile::Temp
     text["max_position_embeddings"] = kv_tokens.into();
     fs::write(dir.path().join("config.json"), config.to_string()).unwrap();
     fs::copy(from.join("model.safetensors"), dir.path().join("model.safetensors")).unwrap();
-    (Bench::over(dir.path(), Box::new(CpuKernels::default()), None, kv_tokens), dir)
+    (Bench::over(dir.path(), kernels, None, kv_tokens), dir)
 }
 
 pub(super) fn prompt(count: usize, salt: u32) -> Vec<u32> {

@@ -1,9 +1,12 @@
 //! Chunks that are longer than a batch.
 
+use std::sync::mpsc;
+
 use super::{
-    families::{bench_of, prompt},
+    families::{bench_of, bench_on, prompt},
     *,
 };
+use crate::serve::{device, drivers};
 
 fn long_bench(family: &str) -> (Bench, tempfile::TempDir) {
     let (mut bench, dir) = bench_of(family, 4096);
@@ -76,4 +79,57 @@ fn prompts_that_share_the_engine_take_ordinary_batches() {
     let _requests = [1, 2].map(|salt| bench.ask(bench.open(600), &prompt(600, salt)));
     bench.round();
     assert_eq!(bench.engine.activity().rows, 256);
+}
+
+fn gpu_bench(family: &str) -> Option<(Bench, tempfile::TempDir)> {
+    Some(bench_on(device::open(drivers::vulkan_or_skip()?, 1).unwrap(), family, 4096))
+}
+
+#[test]
+#[ignore = "slow; run by .ci/full slow"]
+fn a_gpu_computes_a_lone_prompt_in_wide_batches_with_the_same_bits() {
+    for family in ["qwen3_5-moe-text", "gpt-oss", "deepseek-v4"] {
+        let Some((mut wide, _dir)) = gpu_bench(family) else { return };
+        let tokens = prompt(1000, 1);
+        let (logits, _) = wide.alone(&tokens);
+        assert_eq!(wide.engine.activity().batches, 2, "{family}");
+        // A prompt that shares the engine takes ordinary batches.
+        let (mut shared, _dir) = gpu_bench(family).unwrap();
+        let [mut request, _other] = [tokens, prompt(1000, 2)].map(|tokens| shared.ask(shared.open(1000), &tokens));
+        shared.rest();
+        assert!(shared.engine.activity().batches >= 8, "{family}");
+        assert!(poll(&mut request).unwrap().1.unwrap().0.logits == logits, "{family}");
+    }
+}
+
+/// Reports the rows of each call, and fails it.
+struct CountingSource(mpsc::Sender<usize>);
+
+impl ExpertSource for CountingSource {
+    fn ask(&self, request: ExpertRequest) {
+        self.0.send(request.call.rows.len() / request.call.hidden).unwrap();
+    }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
+    }
+}
+
+#[test]
+#[ignore = "slow; run by .ci/full slow"]
+fn a_wide_batch_that_loses_its_experts_calls_peers_in_ordinary_batches() {
+    let Some((mut bench, _dir)) = gpu_bench("gpt-oss") else { return };
+    let (sender, calls) = mpsc::channel();
+    bench.engine.set_source(Arc::new(CountingSource(sender)));
+    let _request = bench.ask(bench.open(500), &prompt(500, 1));
+    while bench.engine.activity().rows == 0 {
+        bench.round();
+    }
+    assert_eq!(bench.engine.activity().rows, 500);
+    for id in bench.worker.executor.on_device() {
+        bench.drop_expert(id.layer, id.index);
+    }
+    bench.rest();
+    let rows_max = calls.try_iter().max();
+    assert!(rows_max.is_some_and(|rows| rows <= 256), "{rows_max:?}");
 }
