@@ -371,6 +371,14 @@ fn core_code(crates: &[&str]) -> Vec<(String, String)> {
 }
 
 #[test]
+fn a_mutex_is_locked_in_one_way() {
+    for (name, code) in core_code(&CRATES) {
+        let is_spelled_out = code.contains(".lock().unwrap_or_else(") || code.contains(".lock().unwrap()");
+        assert_eq!(is_spelled_out, name == "node/os/src/sync.rs", "{name}: use coel_os::sync::lock");
+    }
+}
+
+#[test]
 fn only_adapters_limit_the_state_to_one_model() {
     let limits = [".unscoped(", ".limited_to(", "log.for_model(", "log().for_model(", "view.served(", "view().served("];
     for (name, code) in core_code(&["node", "store"]) {

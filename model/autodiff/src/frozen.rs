@@ -2,10 +2,11 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, Weak},
 };
 
 use coel_adapters::{Target, internal::Piece};
+use coel_os::sync::lock;
 use coel_weights::{
     config::ModelSpec, error::LoadError, layer_weights, layout::Role, slices::Weight, tensors::Tensors,
 };
@@ -75,12 +76,12 @@ impl<M> Frozen<M> {
     #[must_use]
     pub(crate) fn lend(&self, matrices: Matrices<M>) -> Arc<Matrices<M>> {
         let matrices = Arc::new(matrices);
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&matrices);
+        *lock(&self.0) = Arc::downgrade(&matrices);
         matrices
     }
 
     pub(crate) fn get(&self) -> Arc<Matrices<M>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).upgrade().expect("matrices are lent during a pass")
+        lock(&self.0).upgrade().expect("matrices are lent during a pass")
     }
 }
 

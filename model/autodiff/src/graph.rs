@@ -2,7 +2,7 @@
 
 use std::{
     fmt,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     thread,
 };
 
@@ -18,6 +18,7 @@ use burn_autodiff::{
 };
 use coel_adapters::{LayerAdapter, internal::Piece};
 use coel_burn::internals::Array;
+use coel_os::sync::lock;
 
 /// A value in a graph.
 pub(crate) type Var<B> = Array<Autodiff<B>>;
@@ -201,8 +202,7 @@ impl<B: Backend> Graph<B> {
     pub(crate) fn finish(&mut self, output: Var<B>) -> Array<B> {
         if is_tracked(&output) {
             let seed = self.seed.clone();
-            let derivative =
-                move |_| seed.lock().unwrap_or_else(PoisonError::into_inner).take().expect("backward sets the seed");
+            let derivative = move |_| lock(&seed).take().expect("backward sets the seed");
             self.root = Some(unary(&output, Array::new(vec![0.0], [1], &self.device), derivative));
         }
         value(&output)
@@ -214,7 +214,7 @@ impl<B: Backend> Graph<B> {
         let input = self.input.take();
         let leaves = std::mem::take(&mut self.leaves);
         self.anchor = None;
-        *self.seed.lock().unwrap_or_else(PoisonError::into_inner) = Some(gradient);
+        *lock(&self.seed) = Some(gradient);
         let mut gradients = root.0.backward();
         let mut gradient_of =
             |leaf: Var<B>| Array(leaf.0.grad_remove(&mut gradients).expect("the output depends on every leaf"));

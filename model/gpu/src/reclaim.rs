@@ -4,8 +4,9 @@
 //! although no other thread reuses it. A thread's pinned and staging buffers in host memory cannot be freed at all, so
 //! the next thread on the device takes over its stream and reuses them.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use coel_os::sync::lock;
 use cubecl::{
     Runtime,
     client::ComputeClient,
@@ -34,7 +35,7 @@ type Cleaned = Arc<Mutex<Vec<StreamId>>>;
 
 fn cleaned(gpu: Gpu) -> Cleaned {
     static ALL: Mutex<Vec<(Gpu, Cleaned)>> = Mutex::new(Vec::new());
-    let mut all = ALL.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut all = lock(&ALL);
     if let Some((_, streams)) = all.iter().find(|(device, _)| *device == gpu) {
         return streams.clone();
     }
@@ -46,7 +47,7 @@ fn cleaned(gpu: Gpu) -> Cleaned {
 /// Records that the calling thread has dropped all of its buffers on `gpu`. It does not call the driver, because the
 /// process may already be exiting.
 pub fn retire_this_thread(gpu: Gpu) {
-    RETIRED.lock().unwrap_or_else(PoisonError::into_inner).push((gpu, StreamId::current()));
+    lock(&RETIRED).push((gpu, StreamId::current()));
 }
 
 /// Returns the memory of [retired](retire_this_thread) threads to the driver, and waits until it is free.
@@ -63,9 +64,8 @@ pub fn reclaim(gpu: Gpu) {
         watch::forget(stream);
     }
     let cleaned = cleaned(gpu);
-    let mut cleaned = cleaned.lock().unwrap_or_else(PoisonError::into_inner);
-    let retired: Vec<_> =
-        RETIRED.lock().unwrap_or_else(PoisonError::into_inner).extract_if(.., |(device, _)| *device == gpu).collect();
+    let mut cleaned = lock(&cleaned);
+    let retired: Vec<_> = lock(&RETIRED).extract_if(.., |(device, _)| *device == gpu).collect();
     for (_, stream) in retired {
         match gpu {
             Gpu::Cuda(index) => clean(CudaRuntime::client(&CudaDevice::new(index)), stream),
@@ -86,7 +86,7 @@ pub fn reclaim(gpu: Gpu) {
 /// device yet.
 pub fn reuse_stream(gpu: Gpu) {
     if !watch::has_started()
-        && let Some(stream) = cleaned(gpu).lock().unwrap_or_else(PoisonError::into_inner).pop()
+        && let Some(stream) = lock(&cleaned(gpu)).pop()
     {
         // SAFETY: the stream's thread has ended its work, and this thread has queued no work on its own stream.
         unsafe { StreamId::swap(stream) };

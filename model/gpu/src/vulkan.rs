@@ -6,9 +6,10 @@
 use std::{
     collections::BTreeMap,
     panic::AssertUnwindSafe,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, Mutex, OnceLock},
 };
 
+use coel_os::sync::lock;
 use cubecl::{
     future::block_on,
     wgpu::{RuntimeOptions, WgpuDevice, WgpuSetup, init_device},
@@ -168,7 +169,7 @@ pub fn gpu() -> Option<usize> {
 /// Opens device `number`, or returns it if it is already open.
 pub fn open(number: usize) -> Result<Opened, String> {
     static OPEN: Mutex<BTreeMap<usize, Opened>> = Mutex::new(BTreeMap::new());
-    let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut open = lock(&OPEN);
     if let Some(opened) = open.get(&number) {
         return Ok(opened.clone());
     }

@@ -7,7 +7,7 @@ use std::{
     panic::{self, AssertUnwindSafe},
     pin::pin,
     sync::{
-        Arc, LazyLock, Mutex, Once, OnceLock, PoisonError,
+        Arc, LazyLock, Mutex, Once, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
     task::{Context, Poll, Wake},
@@ -16,6 +16,7 @@ use std::{
 };
 
 use coel_kernels::fault::DeviceFault;
+use coel_os::sync::lock;
 use cubecl::{Runtime, client::ComputeClient, stream_id::StreamId};
 
 use crate::compiler_log::first_error;
@@ -44,7 +45,7 @@ pub(crate) fn has_started() -> bool {
 
 /// Drops the unreported failure of a stream whose thread has ended.
 pub(crate) fn forget(stream: StreamId) {
-    PANICS.lock().unwrap_or_else(PoisonError::into_inner).remove(&stream);
+    lock(&PANICS).remove(&stream);
 }
 
 /// Makes [`attempt`] see the failures of this client's device. Call it before any other work.
@@ -71,7 +72,7 @@ fn watch_this_thread() {
                 return previous_hook(panic);
             }
             let why = || panic.payload_as_str().unwrap_or("no message").to_owned();
-            PANICS.lock().unwrap_or_else(PoisonError::into_inner).entry(StreamId::current()).or_insert_with(why);
+            lock(&PANICS).entry(StreamId::current()).or_insert_with(why);
         }));
     });
 }
@@ -108,7 +109,7 @@ pub(crate) fn block_on<T, E>(work: impl Future<Output = Result<T, E>>, lost: &Lo
 /// Runs a call that waits for the device thread. Fails if the call or any earlier work has failed.
 pub fn attempt<T, E: Display>(call: impl FnOnce() -> Result<T, E>) -> Result<T, String> {
     let result = panic::catch_unwind(AssertUnwindSafe(call));
-    let earlier = PANICS.lock().unwrap_or_else(PoisonError::into_inner).remove(&StreamId::current());
+    let earlier = lock(&PANICS).remove(&StreamId::current());
     let why = match (earlier, result) {
         (None, Ok(Ok(value))) => return Ok(value),
         (Some(why), _) => why,

@@ -1,9 +1,8 @@
 //! Remembers which files could be decoded, because clients send a conversation's images again on every turn.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::VecDeque, sync::Mutex};
+
+use coel_os::sync::lock;
 
 use crate::file::{Image, ImageError};
 
@@ -18,7 +17,7 @@ static VERDICTS: Mutex<VecDeque<([u8; 32], Verdict)>> = Mutex::new(VecDeque::new
 impl Image {
     /// Whether the pixels can be decoded, if this process has learned that recently.
     pub fn verdict(&self) -> Option<Verdict> {
-        let verdicts = VERDICTS.lock().unwrap_or_else(PoisonError::into_inner);
+        let verdicts = lock(&VERDICTS);
         verdicts.iter().find(|(hash, _)| *hash == self.hash()).map(|(_, verdict)| verdict.clone())
     }
 
@@ -36,7 +35,7 @@ impl Image {
     }
 
     fn record(&self, verdict: Verdict) {
-        let mut verdicts = VERDICTS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut verdicts = lock(&VERDICTS);
         verdicts.truncate(VERDICTS_MAX - 1);
         verdicts.push_front((self.hash(), verdict));
     }

@@ -8,10 +8,11 @@ use std::{
     array,
     collections::BTreeMap,
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard},
 };
 
 use coel_kernels::{DeviceRows, DynKernels, kv::Span, recurrent::StateSpan};
+use coel_os::sync::lock;
 
 /// The projections that [`DynKernels::delta_net`] takes.
 pub(super) type Inputs = [DeviceRows; 4];
@@ -34,7 +35,7 @@ pub(crate) struct Journaled {
 
 impl Journal {
     fn layers(&self) -> MutexGuard<'_, Layers> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// The inputs of `layer` at `positions`, which must be journaled.

@@ -3,11 +3,9 @@
 //! The compute thread shares its [`OffloadStats`] with its handles through a [`Meter`]. Counters only grow: to measure
 //! an interval, subtract two readings with [`OffloadStats::since`]. No decision here depends on them.
 
-use std::{
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Mutex, time::Duration};
 
+use coel_os::sync::lock;
 use serde::Serialize;
 
 /// Counts of a router's choices and of how many were predicted.
@@ -195,11 +193,11 @@ pub(crate) struct Meter(Mutex<OffloadStats>);
 
 impl Meter {
     pub(crate) fn read(&self) -> OffloadStats {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.0).clone()
     }
 
     pub(crate) fn update(&self, update: impl FnOnce(&mut OffloadStats)) {
-        update(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        update(&mut lock(&self.0));
     }
 }
 

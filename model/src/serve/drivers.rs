@@ -1,7 +1,7 @@
 //! Queries the GPU drivers and opens devices. Every query has a timeout.
 
 use std::{
-    sync::{Mutex, OnceLock, PoisonError},
+    sync::{Mutex, OnceLock},
     time::Duration,
 };
 
@@ -20,6 +20,7 @@ use coel_kernels::{
     cpu::{CpuKernels, isa::Isa},
     emulated::EmulatedKernels,
 };
+use coel_os::sync::lock;
 
 use super::{
     device_name::Device,
@@ -58,7 +59,7 @@ impl<K: PartialEq, V: Clone> Memo<K, V> {
 
     /// The value for `key`, which `find` computes on first use.
     pub(super) fn get(&self, key: K, find: impl FnOnce() -> V) -> V {
-        let mut answers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut answers = lock(&self.0);
         if let Some((_, answer)) = answers.iter().find(|(known, _)| *known == key) {
             return answer.clone();
         }
@@ -181,7 +182,7 @@ pub(crate) fn retire_this_thread(device: Device) {
 pub fn memory(device: Device) -> Option<DeviceMemory> {
     /// Devices whose query timed out. Querying them again would leak a thread each time.
     static UNRESPONSIVE: Mutex<Vec<Device>> = Mutex::new(Vec::new());
-    let unresponsive = || UNRESPONSIVE.lock().unwrap_or_else(PoisonError::into_inner);
+    let unresponsive = || lock(&UNRESPONSIVE);
     let gpu = device.gpu()?;
     if probe(device).is_err() || unresponsive().contains(&device) {
         return None;

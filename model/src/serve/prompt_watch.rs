@@ -1,6 +1,8 @@
 //! Reports on a running prompt: the result of its cache lookup, and its prefill progress.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use coel_os::sync::lock;
 
 /// The fewest computed tokens for which a prompt counts as a long miss.
 pub const LONG_MISS_TOKENS: usize = 256;
@@ -62,7 +64,7 @@ struct Watched {
 
 impl PromptWatch {
     fn lock(&self) -> MutexGuard<'_, Watched> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Records that the session starts to compute at `position`. Only its first lookup is kept.

@@ -10,7 +10,7 @@ use std::{
     io,
     pin::pin,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, Ordering},
         mpsc::{self, RecvTimeoutError},
     },
@@ -20,6 +20,7 @@ use std::{
 };
 
 use coel_kernels::fault::DeviceFault;
+use coel_os::sync::lock;
 use tokio::sync::Notify;
 
 /// The environment variable that overrides every timeout, in seconds.
@@ -144,7 +145,7 @@ pub(crate) struct Watchdog {
 
 impl Watchdog {
     fn step(&self) -> MutexGuard<'_, Option<Step>> {
-        self.step.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.step)
     }
 
     /// Starts timing a step, which may exceed the limit by `grace`.

@@ -13,10 +13,11 @@ use std::{
     borrow::Cow,
     collections::BTreeMap,
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
 };
 
 use chrono::Local;
+use coel_os::sync::lock;
 use serde_json::Value;
 
 use crate::text::{
@@ -181,7 +182,7 @@ impl TextModel {
     }
 
     fn grammars(&self) -> Result<Arc<Grammars>, GrammarError> {
-        let mut grammars = self.grammars.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut grammars = lock(&self.grammars);
         grammars
             .entry(self.tokenizer.adapter_end)
             .or_insert_with(|| Grammars::new(&self.tokenizer).map(Arc::new))
@@ -200,7 +201,7 @@ impl TextModel {
         // The first search for user messages encodes sample chats, which would bring the tables back, so do it now.
         self.user_messages(&[]);
         self.tokenizer.lazy_model().free_tables();
-        self.grammars.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        lock(&self.grammars).clear();
     }
 
     /// Makes an adapter's `eos_token` end replies too, if the model has it. The vocabulary stays shared.

@@ -4,10 +4,11 @@
 //! keep the large buffers of prefill frames.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use bytes::{BufMut, BytesMut};
 use coel_gossip::Frame;
+use coel_os::sync::lock;
 use coel_store::cbor;
 use serde::Serialize;
 
@@ -24,7 +25,7 @@ static POOL: Mutex<VecDeque<BytesMut>> = Mutex::new(VecDeque::new());
 
 /// Builds a frame from `header` and the payload that `write` appends. `payload_bytes` is a capacity hint.
 pub(crate) fn frame(header: &impl Serialize, payload_bytes: usize, write: impl FnOnce(&mut BytesMut)) -> Frame {
-    let lock_pool = || POOL.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock_pool = || lock(&POOL);
     let bytes = HEADER_BYTES + payload_bytes;
     let free = {
         let mut pool = lock_pool();

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
 
 use coel_gossip::Frame;
@@ -20,6 +20,7 @@ use coel_model::tools::eval::RemoteExperts;
 use coel_model::tools::local::{LocalError, LocalModel};
 use coel_model::weights::folder::ModelFolder;
 use coel_model::weights::slices::Precision;
+use coel_os::sync::lock;
 use coel_placement::ids;
 use coel_store::{ModelId, NodeId};
 
@@ -48,7 +49,7 @@ struct Link {
 
 impl Link {
     fn reduction(&self) -> (Reduction, u64) {
-        *self.reduction.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.reduction)
     }
 }
 
@@ -108,7 +109,7 @@ impl RemoteExperts for Loopback {
     }
 
     fn set_reduction(&self, reduction: Reduction) {
-        let mut current = self.link.reduction.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = lock(&self.link.reduction);
         let (_, changes) = *current;
         *current = (reduction, changes + 1);
     }

@@ -1,14 +1,16 @@
 //! Readings through `sysinfo`, for systems without `/proc`. They are compiled everywhere, so that tests on Linux can
 //! compare them with `/proc`.
 
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{LazyLock, Mutex, MutexGuard};
 use std::time::Duration;
 
 use sysinfo::{CpuRefreshKind, MemoryRefreshKind, Pid, ProcessRefreshKind, ProcessesToUpdate, RefreshKind, System};
 
+use crate::sync::lock;
+
 fn system() -> MutexGuard<'static, System> {
     static SYSTEM: LazyLock<Mutex<System>> = LazyLock::new(Mutex::default);
-    SYSTEM.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&SYSTEM)
 }
 
 /// Total and available bytes.

@@ -5,10 +5,11 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::{fs, io};
 
 use crate::durable::rename;
+use crate::sync::lock;
 #[cfg(windows)]
 use crate::windows::is_in_use;
 
@@ -22,7 +23,7 @@ fn is_in_use(_: &io::Error) -> bool {
 /// The files that were moved aside and await deletion, keyed by their former path.
 fn pending() -> MutexGuard<'static, BTreeMap<PathBuf, Vec<PathBuf>>> {
     static PENDING: Mutex<BTreeMap<PathBuf, Vec<PathBuf>>> = Mutex::new(BTreeMap::new());
-    PENDING.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&PENDING)
 }
 
 /// Removes a file's name. Its mappings stay readable.

@@ -3,8 +3,9 @@
 //! Only the first fatal error is kept. This module does not track tasks: each task watches the cancellation token.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use coel_os::sync::lock;
 use tokio_util::sync::CancellationToken;
 
 use super::removed::Removed;
@@ -68,7 +69,7 @@ impl Lifecycle {
     }
 
     fn first_fatal(&self) -> MutexGuard<'_, Option<Fatal>> {
-        self.0.fatal.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.fatal)
     }
 
     /// Stops the node so that it restarts in this process.

@@ -1,6 +1,8 @@
 //! Keeps a computed value for as long as its inputs stay the same.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
+
+use coel_os::sync::lock;
 
 /// A cache key that compares `Arc`s by pointer. It does not keep the value alive. A change through [`Arc::make_mut`]
 /// gives the value a new version.
@@ -31,7 +33,7 @@ impl<K, V> Default for Memo<K, V> {
 
 impl<K: PartialEq, V> Memo<K, V> {
     pub fn get(&self, key: K, compute: impl FnOnce(&K) -> V) -> Arc<V> {
-        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = lock(&self.0);
         if let Some((_, value)) = latest.as_ref().filter(|(known, _)| *known == key) {
             return value.clone();
         }

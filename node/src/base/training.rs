@@ -1,8 +1,9 @@
 //! Tracks the resources that training uses, so that `perception` does not count them as load from other programs.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use coel_os::sync::lock;
 use tokio_util::sync::CancellationToken;
 
 /// Training's use of this machine. Cloning is cheap.
@@ -34,7 +35,7 @@ pub(crate) struct Counted {
 
 impl TrainingLoad {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     pub fn count(&self, share: TrainingShare) -> Counted {

@@ -4,9 +4,10 @@
 //! node, the mesh's tasks run on their own runtime with a single worker. The separation also keeps tokenizing and
 //! sampling from delaying heartbeats.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use coel_os::sync::lock;
 use futures::TryFutureExt;
 use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinHandle;
@@ -18,7 +19,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn for_clients() -> MutexGuard<'static, Option<Handle>> {
     static RUNTIME: Mutex<Option<Handle>> = Mutex::new(None);
-    RUNTIME.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&RUNTIME)
 }
 
 /// Runs `command` in the mesh's runtime.

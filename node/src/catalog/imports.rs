@@ -4,8 +4,9 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
+use coel_os::sync::lock;
 use coel_store::ModelId;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, OwnedMutexGuard, mpsc, oneshot, watch};
@@ -164,13 +165,13 @@ impl Imports {
     /// The orders of [`Self::drain`] from now on.
     pub(crate) fn drain_orders(&self) -> mpsc::UnboundedReceiver<DrainOrder> {
         let (sender, orders) = mpsc::unbounded_channel();
-        *self.0.drains.lock().unwrap_or_else(PoisonError::into_inner) = Some(sender);
+        *lock(&self.0.drains) = Some(sender);
         orders
     }
 
     /// Waits for the running requests of an embedding model. Returns at once if nothing takes the order.
     pub(crate) async fn drain(&self, model: ModelId) {
-        let Some(orders) = self.0.drains.lock().unwrap_or_else(PoisonError::into_inner).clone() else { return };
+        let Some(orders) = lock(&self.0.drains).clone() else { return };
         let (done, drained) = oneshot::channel();
         if orders.send(DrainOrder { model, done }).is_ok() {
             let _ = drained.await;
@@ -211,7 +212,7 @@ impl Imports {
 
     /// Registers this node as a helper of a member's pull of `total` bytes from `source`.
     pub(crate) fn help(&self, source: &str, total: u64) -> HelpGuard {
-        let mut helped = self.0.helped.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut helped = lock(&self.0.helped);
         let guard = HelpGuard(helped.upgrade().unwrap_or_else(|| {
             Arc::new(Help { task: self.0.work.begin(Purpose::Help(source.to_owned())), done: 0.into(), total })
         }));

@@ -7,13 +7,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 
 use coel_base::internal::{MemoryLedger, MemoryUse};
 use coel_model::internal::USER_TEMPLATE;
 use coel_model::text::model::{TextError, TextModel};
 use coel_model::weights::config::{ConfigError, ModelConfig, ModelSpec};
 use coel_model::weights::model_files::is_extra;
+use coel_os::sync::lock;
 use coel_store::internal::{Ladder, MeshState};
 use coel_store::manifest::MANIFEST_BYTES_MAX;
 use coel_store::{
@@ -402,7 +403,7 @@ impl ModelRegistry {
 
     /// Combines `registered` with its latest ladder, and makes the result the model's entry.
     fn publish(&self, registered: Arc<ModelMeta>, basis: Basis, details: &ModelDetails) -> Arc<ModelMeta> {
-        let _turn = self.combining.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = lock(&self.combining);
         let id = registered.id;
         let ladder = self.latest_ladder(id, details);
         let before = self.bases.borrow().get(&id).filter(|it| Arc::ptr_eq(&it.registered, &registered)).cloned();

@@ -6,8 +6,9 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use coel_os::sync::lock;
 use coel_store::internal::{EncoderEntry, MeshState};
 use coel_store::{Blobs, MeshId, ModelId};
 use tracing::debug;
@@ -51,7 +52,7 @@ pub(crate) fn record(data: &Path, blobs: &Blobs, log: &MeshState) -> Vec<OnDisk>
     if is_scanned(data) {
         return Vec::new();
     }
-    let _scanning = SCANNING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _scanning = lock(&SCANNING);
     if is_scanned(data) || blobs.list().is_err() {
         return Vec::new();
     }

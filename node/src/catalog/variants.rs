@@ -4,9 +4,10 @@
 //! it, and `coel model restore` adds it.
 
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::{fs, io};
 
+use coel_os::sync::lock;
 use coel_store::internal::MeshState;
 use coel_store::{AttachedManifest, BlobId, Blobs, Manifest, ModelId, cbor, replace_file};
 
@@ -40,7 +41,7 @@ fn is_variant(own: &Record, listed: &Record) -> bool {
 /// Must succeed before the records of `state` replace those of another mesh. Blocks.
 pub(crate) fn set_aside(data: &Path, blobs: &Blobs, state: &MeshState) -> io::Result<()> {
     unrecorded::record(data, blobs, state);
-    let _writing = WRITING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _writing = lock(&WRITING);
     for (id, listed) in records::of_state(state) {
         let is_foreign = |own: &Record| own.mesh != state.mesh && !state.follows(own.mesh);
         let Some(own) = records::read(data, id).filter(is_foreign) else { continue };

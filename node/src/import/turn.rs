@@ -1,11 +1,13 @@
 //! Holds the node's import lock, and reports the running import's progress.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
+
+use coel_os::sync::lock;
 
 use crate::catalog::imports::{BeginError, ImportGuard, Imports};
 use crate::catalog::progress::{Phase, Report};
 
-type Listener = dyn FnMut(Report) + Send;
+type Listener = Box<dyn FnMut(Report) + Send>;
 
 /// The import lock. No other import starts until every clone is dropped, including those on other threads.
 #[derive(Clone)]
@@ -22,7 +24,7 @@ impl Turn {
         mut listener: impl FnMut(Report) + Send + 'static,
     ) -> Result<Self, BeginError> {
         let guard = imports.begin(source, |same| listener(Report::step(&same.what, same.done, same.total))).await?;
-        Ok(Self { guard, listener: Arc::new(Mutex::new(listener)) })
+        Ok(Self { guard, listener: Arc::new(Mutex::new(Box::new(listener))) })
     }
 
     /// Reports a step to the command and in the node's status.
@@ -33,7 +35,7 @@ impl Turn {
 
     /// Sends a report to the command alone.
     pub fn tell(&self, report: Report) {
-        self.listener.lock().unwrap_or_else(PoisonError::into_inner)(report);
+        lock(&self.listener)(report);
     }
 
     /// [`Self::set`] as a closure.

@@ -5,11 +5,12 @@
 //! machine read those flags, so the protocols need no priority field. See `docs/design/guest.md`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use coel_model::internal::Foreground;
 use coel_os::beacon::Beacon;
+use coel_os::sync::lock;
 use coel_store::internal::MeshState;
 use coel_store::{BlobId, ModelId, Peer};
 use tokio::sync::watch;
@@ -112,7 +113,7 @@ impl Waiters {
 
 impl Shared {
     fn needs(&self) -> MutexGuard<'_, BTreeMap<Need, Tracked>> {
-        self.needs.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.needs)
     }
 
     fn is_awaited(&self, need: Need) -> bool {

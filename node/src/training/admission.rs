@@ -1,7 +1,9 @@
 //! Admits training stages on a node, and sizes their memory.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
+
+use coel_os::sync::lock;
 
 use super::gate::Gate;
 use super::wire::Fault;
@@ -80,7 +82,7 @@ impl Run {
 
 impl Runs {
     fn current(&self) -> MutexGuard<'_, Run> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Fails if any training stage is running on this node.

@@ -4,11 +4,12 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coel_gossip::{Frame, FrameStream, Handle, PeerId};
+use coel_os::sync::lock;
 use coel_store::internal::Nesting;
 use coel_store::manifest::MANIFEST_BYTES_MAX;
 use coel_store::{BlobEntry, BlobError, BlobId, Blobs, CHUNK_BYTES, Holdings, Manifest, ModelId};
@@ -261,7 +262,7 @@ impl Fetcher {
     }
 
     fn query_turns(&self, peer: PeerId) -> Arc<Semaphore> {
-        let mut queries = self.queries.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut queries = lock(&self.queries);
         queries.entry(peer).or_insert_with(|| Arc::new(Semaphore::new(1))).clone()
     }
 
@@ -347,7 +348,7 @@ impl Fetcher {
     }
 
     pub(crate) fn damaged(&self) -> MutexGuard<'_, BTreeMap<BlobId, String>> {
-        self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.damaged)
     }
 
     /// The blobs that were found damaged and are not repaired yet.

@@ -4,9 +4,10 @@
 //! token, so chunks wait for them. The wait is bounded, so a busy node still uploads, more slowly. While calls keep
 //! coming, chunks are sent one at a time so that little data is queued ahead of the next call.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use coel_os::sync::lock;
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::{sleep, timeout};
 
@@ -52,7 +53,7 @@ impl Uploads {
     /// Waits until a chunk of `bytes` may be sent. Hold the returned permit while sending.
     pub async fn turn(&self, bytes: usize) -> Option<SemaphorePermit<'_>> {
         if let Some(limiter) = &self.0.limiter {
-            let wait = limiter.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now(), bytes);
+            let wait = lock(limiter).take(Instant::now(), bytes);
             sleep(wait).await;
         }
         if !self.is_called() {

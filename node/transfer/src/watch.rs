@@ -3,9 +3,10 @@
 //! The download task writes it. Status and progress reports and peers' status queries read it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
+use coel_os::sync::lock;
 use coel_store::BlobId;
 
 use super::schedule::DISTRUST;
@@ -61,7 +62,7 @@ impl Drop for CloudClaim {
 
 impl DownloadWatch {
     fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     pub(super) fn set_arrived(&self, blob: BlobId, bytes: u64) {

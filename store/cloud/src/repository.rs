@@ -16,12 +16,13 @@ use crate::retry::Limits;
 use crate::stores::{Folder, get_local};
 use crate::waits::Waits;
 use bytes::Bytes;
+use coel_os::sync::lock;
 use futures::{StreamExt, TryStreamExt, stream};
 use hub::HubSource;
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio::sync::OnceCell;
 use url::Url;
 
@@ -271,7 +272,7 @@ impl Repository {
             // The commit in the location identifies the version already.
             return Some(String::new());
         }
-        let first_versions = self.0.first_versions.lock().unwrap_or_else(PoisonError::into_inner);
+        let first_versions = lock(&self.0.first_versions);
         let FileVersion { total, version } = first_versions.get(name)?;
         Some(format!("{} bytes, {}", (*total)?, version.as_ref()?))
     }
@@ -340,7 +341,7 @@ impl Repository {
         if seen.total.zip(self.listed_bytes(name)).is_some_and(|(total, listed)| total != listed) {
             return Err(Problem::Changed);
         }
-        let mut first_versions = self.0.first_versions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut first_versions = lock(&self.0.first_versions);
         let is_same = first_versions.get(name).is_none_or(|first| first.is_compatible(&seen));
         first_versions.entry(name.to_owned()).or_insert(seen);
         if is_same { Ok(body) } else { Err(Problem::Changed) }

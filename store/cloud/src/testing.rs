@@ -7,6 +7,7 @@ use crate::files::files_below;
 use crate::http::asked_range;
 use crate::location::is_inside;
 use coel_os::file::FileExt;
+use coel_os::sync::lock;
 use serde_json::json;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
@@ -15,7 +16,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -266,7 +267,7 @@ impl Answer {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn answer(&self, request: &Request) -> Answer {

@@ -1,8 +1,9 @@
 //! Reports the pauses between attempts, to the log and to subscribers, so that a waiting download is never silent.
 
 use crate::error::Problem;
+use coel_os::sync::lock;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::time::Instant;
@@ -98,14 +99,14 @@ impl Reporter {
 
     /// Subscribes to the waits. If one is in progress at `now`, its remainder is delivered first.
     pub(crate) fn subscribe(&self, now: Instant) -> Waits {
-        let current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = lock(&self.current);
         let first = current.clone().filter(|(_, end)| now < *end).map(|(wait, end)| Wait { pause: end - now, ..wait });
         Waits { first, receiver: Some(self.sender.subscribe()) }
     }
 
     /// Reports a wait that begins at `now`, unless the previous report covers it.
     pub(crate) fn report(&self, wait: Wait, now: Instant) {
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = lock(&self.current);
         let end = now + wait.pause;
         let is_covered =
             current.as_ref().is_some_and(|(_, reported_end)| now < *reported_end && end < *reported_end + SAME_WAIT);

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
@@ -14,6 +14,7 @@ use coel_node::control::{self, Request};
 use coel_node::internal::invite_verifier;
 use coel_node::mesh::admission::invite::Invite;
 use coel_node::status::Status;
+use coel_os::sync::lock;
 use coel_store::{Recovery, TokenHash};
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -113,8 +114,7 @@ impl Writes {
                 twice.push(mesh.nodes()[copy].name().trim_end_matches("-copy").to_owned());
             }
         }
-        let Count { given, acknowledged } =
-            std::mem::take(&mut *self.count.lock().unwrap_or_else(PoisonError::into_inner));
+        let Count { given, acknowledged } = std::mem::take(&mut *lock(&self.count));
         let mut kept = acknowledged.clone();
         for index in 0..nodes {
             let node = mesh.node(index);
@@ -129,7 +129,7 @@ impl Writes {
 }
 
 async fn write(data: PathBuf, count: Arc<Mutex<Count>>) {
-    let count = || count.lock().unwrap_or_else(PoisonError::into_inner);
+    let count = || lock(&count);
     count().given += 1;
     let answer = control::ask::<String>(&data, &Request::Invite { uses: 1, ttl_s: TTL_S }, |_, _, _| ()).await;
     if let Some(invite) = answer.ok().and_then(|line| line.parse::<Invite>().ok()) {

@@ -5,11 +5,12 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coel_node::control::NodeFile;
 use coel_os::process::{Memory, ProgramPages, memory};
+use coel_os::sync::lock;
 
 const PERIOD: Duration = Duration::from_millis(20);
 /// Samples between scans for new nodes.
@@ -55,7 +56,7 @@ impl Peaks {
         std::thread::spawn(move || {
             for (round, peaks) in std::iter::from_fn(|| shared.upgrade()).enumerate() {
                 let found = if round.is_multiple_of(DISCOVER_EVERY) { pids(&folder) } else { Vec::new() };
-                let mut peaks = peaks.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut peaks = lock(&peaks);
                 for pid in found {
                     peaks.entry(pid).or_default();
                 }
@@ -71,7 +72,7 @@ impl Peaks {
 
     /// The peak of a process so far; `None` once it has ended.
     pub fn of(&self, pid: u32) -> Option<u64> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(pid).or_default().sample(pid, true)
+        lock(&self.0).entry(pid).or_default().sample(pid, true)
     }
 }
 

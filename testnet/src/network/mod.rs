@@ -9,10 +9,11 @@ use std::fs::File;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
+use coel_os::sync::lock;
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
@@ -52,7 +53,7 @@ pub struct Links(Arc<Mutex<Switch>>);
 impl Links {
     /// Gives access to the links. Forwarding pauses while the lock is held.
     pub fn lock(&self) -> MutexGuard<'_, Switch> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -9,8 +9,10 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
+
+use coel_os::sync::lock;
 
 use super::switch::Switch;
 use crate::system::priority::prioritize_thread;
@@ -80,7 +82,7 @@ fn forward(devices: &[File], switch: &Weak<Mutex<Switch>>) {
         let next = in_flight.peek().map_or(POLL_INTERVAL, |entry| entry.due.saturating_duration_since(Instant::now()));
         wait(&mut polls, next.min(POLL_INTERVAL));
         let Some(switch) = switch.upgrade() else { return };
-        let mut switch = switch.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut switch = lock(&switch);
         for (from, poll) in polls.iter_mut().enumerate().filter(|(_, poll)| poll.revents != 0) {
             if poll.revents != libc::POLLIN {
                 // The machine is gone. ppoll ignores negative descriptors.

@@ -1,11 +1,9 @@
 //! A thread pool whose caller takes part in the work, and which combines results in a fixed order.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Mutex};
 
 use coel_os::priority;
+use coel_os::sync::lock;
 use rayon::{ThreadPool, ThreadPoolBuildError, ThreadPoolBuilder};
 
 /// The calling thread and its helpers.
@@ -36,7 +34,7 @@ impl Threads {
             _ => return items.for_each(task),
         };
         let items = Mutex::new(items);
-        let next = || items.lock().unwrap_or_else(PoisonError::into_inner).next();
+        let next = || lock(&items).next();
         let work = || std::iter::from_fn(next).for_each(&task);
         pool.in_place_scope(|scope| {
             (0..helpers).for_each(|_| scope.spawn(|_| work()));
@@ -56,7 +54,7 @@ impl Threads {
         let state = Mutex::new((0, BTreeMap::new(), combine));
         self.each(items.enumerate(), |(index, item)| {
             let result = task(item);
-            let (next, waiting, combine) = &mut *state.lock().unwrap_or_else(PoisonError::into_inner);
+            let (next, waiting, combine) = &mut *lock(&state);
             waiting.insert(index, result);
             while let Some(result) = waiting.remove(next) {
                 combine(*next, result);

@@ -6,9 +6,10 @@
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use coel_kernels::{cpu::threads::Pool, internal::LANES};
+use coel_os::sync::lock;
 use coel_weights::isa::Isa;
 
 pub(crate) use self::{
@@ -62,7 +63,7 @@ impl Cpu {
         let items: Vec<_> = items.into_iter().map(|item| Mutex::new(Some(item))).collect();
         self.pool.each(items.len(), 1, |worker, index| {
             let item = items[index].lock().ok().and_then(|mut item| item.take()).expect("each item is taken once");
-            task(item, &mut self.scratch[worker].lock().unwrap_or_else(PoisonError::into_inner));
+            task(item, &mut lock(&self.scratch[worker]));
         });
     }
 }

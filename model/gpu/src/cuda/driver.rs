@@ -3,9 +3,10 @@
 use std::{
     collections::BTreeMap,
     fs,
-    sync::{Mutex, OnceLock, PoisonError},
+    sync::{Mutex, OnceLock},
 };
 
+use coel_os::sync::lock;
 use cudarc::driver::{
     result::{self, DriverError},
     sys::{self, CUdevice_attribute as Attribute, CUresult},
@@ -126,7 +127,7 @@ impl Card {
     pub(super) fn make_current(self) -> Result<(), CardError> {
         // Contexts are stored as addresses, because raw pointers are not `Send`.
         static CONTEXTS: Mutex<BTreeMap<sys::CUdevice, usize>> = Mutex::new(BTreeMap::new());
-        let contexts = || CONTEXTS.lock().unwrap_or_else(PoisonError::into_inner);
+        let contexts = || lock(&CONTEXTS);
         let known = contexts().get(&self.0).copied();
         let context = match known {
             Some(address) => address as sys::CUcontext,

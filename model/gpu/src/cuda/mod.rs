@@ -5,10 +5,11 @@
 
 use std::{
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex},
     time::SystemTime,
 };
 
+use coel_os::sync::lock;
 use cubecl::config::{CubeClRuntimeConfig, RuntimeConfig, cache::CacheConfig};
 
 use self::{
@@ -67,7 +68,7 @@ fn prepare(device: usize) -> Result<(), ProbeError> {
         return Err(ProbeError::OldDriver(target.driver));
     }
     {
-        let mut chosen = TOOLCHAIN.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut chosen = lock(&TOOLCHAIN);
         match &*chosen {
             Some(toolchain) => toolchain.suits(target)?,
             None => {
@@ -102,7 +103,7 @@ pub(crate) fn architecture(device: usize) -> Option<u32> {
 pub fn with_kernel_cache<T>(device: usize, start: impl FnOnce() -> T) -> T {
     // CubeCL has one configuration for the process, and reads it when a device opens.
     static OPENING: Mutex<()> = Mutex::new(());
-    let _alone = OPENING.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = lock(&OPENING);
     let mut config = CubeClRuntimeConfig::clone(&CubeClRuntimeConfig::get());
     config.compilation.cache = cache_folder(device).map(CacheConfig::File);
     *CubeClRuntimeConfig::storage().lock() = Some(Arc::new(config));
@@ -113,7 +114,7 @@ pub fn with_kernel_cache<T>(device: usize, start: impl FnOnce() -> T) -> T {
 /// hash of the device architecture, driver version, compiler and kernel sources.
 fn cache_folder(device: usize) -> Option<PathBuf> {
     prepare(device).ok()?;
-    let compiler = TOOLCHAIN.lock().unwrap_or_else(PoisonError::into_inner).as_ref()?.to_string();
+    let compiler = lock(&TOOLCHAIN).as_ref()?.to_string();
     let folder = cache::folder((Card::get(device).ok()?.target().ok()?, compiler, SOURCES))?;
     let prepared = kernel_cache::prepare(&folder, SystemTime::now());
     prepared.inspect_err(|error| tracing::debug!(%error, "compiled kernels are not cached")).ok()?;

@@ -8,8 +8,9 @@
 // Loops over tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use coel_os::sync::lock;
 use coel_weights::{
     matrix::{DType, Matrix},
     slices::{BLOCK_ROWS, GROUP, Weight},
@@ -104,7 +105,7 @@ impl Piece<'_> {
         }
         for Piece { job, terms } in pieces {
             let b = job.pair.factors()[1].matrix(narrow);
-            expand(isa, b, &shrunk, stride, &mut terms.lock().unwrap_or_else(PoisonError::into_inner));
+            expand(isa, b, &shrunk, stride, &mut lock(terms));
         }
     }
 }

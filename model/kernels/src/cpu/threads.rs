@@ -24,6 +24,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use coel_os::sync::lock;
+
 use super::{
     profile::{Pieces, Profile, Recorder},
     rows::RowPool,
@@ -168,7 +170,7 @@ impl Pool {
             }
             state = self.shared.state.load(Ordering::Acquire);
         }
-        let helper_panic = self.shared.panic.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let helper_panic = lock(&self.shared.panic).take();
         if let Some(panic) = caller_result.err().or(helper_panic) {
             resume_unwind(panic);
         }
@@ -224,7 +226,7 @@ impl Pool {
             let start = Instant::now();
             chunk(worker, pieces);
             let took = start.elapsed();
-            times[worker].0.lock().unwrap_or_else(PoisonError::into_inner).add(Pieces { total: took, longest: took });
+            lock(&times[worker].0).add(Pieces { total: took, longest: took });
         });
         let mut all = Pieces::default();
         times.into_iter().for_each(|own| all.add(own.0.into_inner().unwrap_or_else(PoisonError::into_inner)));
@@ -336,7 +338,7 @@ impl Shared {
             // SAFETY: this helper is inside the region, so the caller waits for it and does not write the cell.
             let task = unsafe { *self.task.get() }.expect("an open region has a task");
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| task(index + 1))) {
-                self.panic.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(panic);
+                lock(&self.panic).get_or_insert(panic);
             }
             self.state.fetch_sub(1, Ordering::Release);
             spin = (entered.elapsed() / SPIN_DIVISOR).clamp(SPIN_MIN, SPIN_MAX);

@@ -8,10 +8,12 @@
 use std::{
     env, io,
     num::NonZeroU64,
-    sync::{LazyLock, Mutex, PoisonError},
+    sync::{LazyLock, Mutex},
     thread,
     time::{Duration, Instant},
 };
+
+use coel_os::sync::lock;
 
 const VARIABLE: &str = "COEL_TEST_DISK_SPEED";
 
@@ -45,7 +47,7 @@ impl EmulatedDisk {
     /// Queues a read that starts `now`, and returns when it ends.
     pub(super) fn schedule(&self, bytes: u64, now: Instant) -> Instant {
         let transfer = Duration::from_nanos(bytes * 1_000_000_000 / self.bytes_per_second);
-        let mut busy_until = self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut busy_until = lock(&self.busy_until);
         let end = busy_until.unwrap_or(now).max(now + self.latency) + transfer;
         *busy_until = Some(end);
         end

@@ -1,10 +1,11 @@
 //! Measures the read rate of the disk that holds the weights, from the reads of experts.
 
 use std::{
-    sync::{LazyLock, Mutex, MutexGuard, PoisonError},
+    sync::{LazyLock, Mutex, MutexGuard},
     time::{Duration, Instant},
 };
 
+use coel_os::sync::lock;
 use coel_weights::memory::ReadError;
 
 use super::piece::Piece;
@@ -32,7 +33,7 @@ pub(super) fn read_observed(piece: &Piece, into: &mut [u8]) -> Result<u64, ReadE
 
 fn history() -> MutexGuard<'static, History> {
     static HISTORY: LazyLock<Mutex<History>> = LazyLock::new(Mutex::default);
-    HISTORY.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&HISTORY)
 }
 
 pub(super) fn per_second(bytes: u64, time: Duration) -> u64 {

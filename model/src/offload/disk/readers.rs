@@ -11,6 +11,7 @@ use std::{
     thread::{self, JoinHandle},
 };
 
+use coel_os::sync::lock;
 use tokio::sync::mpsc;
 
 use coel_weights::memory::{Buffer, ReadError};
@@ -67,7 +68,7 @@ struct State {
 impl Pool {
     /// Locks the state. No critical section can panic midway, so a poisoned state is still consistent.
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn run(&self) {

@@ -7,10 +7,11 @@ use std::{
     fs::{self, File},
     io::{self, BufReader, BufWriter, ErrorKind},
     path::Path,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Mutex, MutexGuard},
 };
 
 use coel_os::durable;
+use coel_os::sync::lock;
 use coel_weights::input::target;
 
 use super::{
@@ -73,7 +74,7 @@ impl PredictorHandle {
 
     /// Ignores poisoning: the weights affect only speed, so they are still usable after a panic.
     fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// The memory that the trained predictor takes while it is in use.

@@ -1,8 +1,9 @@
 //! Runs the [self-check](SelfCheck) while a GPU loads weights.
 
-use std::{sync::PoisonError, time::Duration};
+use std::time::Duration;
 
 use coel_kernels::{DynKernels, Gated};
+use coel_os::sync::lock;
 use coel_weights::{layout::ExpertId, slices::Weight, tensors::Tensors};
 
 use super::Executor;
@@ -46,7 +47,7 @@ impl Executor {
         self.compute(|Self { self_check, kernels, state, .. }| {
             let Some(check) = self_check else { return Ok(()) };
             run(check, &mut **kernels, state)?;
-            *state.simpler_kernels.lock().unwrap_or_else(PoisonError::into_inner) = check.simpler();
+            *lock(&state.simpler_kernels) = check.simpler();
             if check.has_invalid_weights() {
                 state.health.excuse_non_finite();
             }

@@ -6,12 +6,13 @@
 use std::{
     env, fmt, fs, io,
     path::{Path, PathBuf},
-    sync::{LazyLock, Mutex, MutexGuard, PoisonError},
+    sync::{LazyLock, Mutex, MutexGuard},
     time::{Duration, SystemTime},
 };
 
 use blake3::Hash;
 use coel_kernels::internal::Variant;
+use coel_os::sync::lock;
 use coel_os::{folders, machine};
 use serde::{Deserialize, Serialize};
 
@@ -49,7 +50,7 @@ struct Reached {
 /// The verdicts that this process has reached, oldest first.
 fn reached() -> MutexGuard<'static, Vec<Reached>> {
     static REACHED: Mutex<Vec<Reached>> = Mutex::new(Vec::new());
-    REACHED.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&REACHED)
 }
 
 /// The size and time of the executable. Unlike the version, they change with every build.

@@ -17,6 +17,7 @@ use std::{
 };
 
 use coel_os::file::Stamp;
+use coel_os::sync::lock;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -62,13 +63,12 @@ pub fn verify(dir: &Path, files: Vec<(&str, &str)>) -> Result<(), LoadError> {
     }
     let next = AtomicUsize::new(0);
     let found = Mutex::new(Ok(Vec::new()));
-    let lock = || found.lock().unwrap_or_else(PoisonError::into_inner);
     thread::scope(|scope| {
         for _ in 0..thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
                 while let Some((name, checksum)) = unknown.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let checked = check(dir, name, checksum);
-                    match (&mut *lock(), checked) {
+                    match (&mut *lock(&found), checked) {
                         (Ok(seen), Ok(now)) => seen.push(((*name).to_owned(), now)),
                         (whole, Err(error)) => {
                             *whole = Err(error);

@@ -5,12 +5,13 @@
 //! fault. The exception is a stream whose model is slow to load: its response has already started, in order to send
 //! keep-alives, so it ends with an error chunk.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::Response;
 use coel_model::internal::ChatImages;
 use coel_model::text::grammar::Form;
+use coel_os::sync::lock;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -456,7 +457,7 @@ pub(super) fn check_ignored(app: &App, ignored: &[Entry]) -> Result<(), ApiError
         let message = format!("this API does not know `{name}`: check its spelling, or leave it out");
         return Err(ApiError::field(name, message).code("unknown_parameter"));
     }
-    let mut logged = app.ignored.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut logged = lock(&app.ignored);
     for name in unknown {
         if logged.len() < IGNORED_LOGGED_MAX && logged.insert(name.to_owned()) {
             tracing::info!(name, "ignoring request fields that this API does not know");

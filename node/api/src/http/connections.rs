@@ -12,7 +12,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use axum::extract::Request;
 use axum::http::Uri;
 use axum::http::uri::PathAndQuery;
 use coel_os::net;
+use coel_os::sync::lock;
 use futures::FutureExt;
 use futures::future::{self, BoxFuture};
 use hyper::body::{Frame, Incoming, SizeHint};
@@ -461,7 +462,7 @@ impl Open {
     /// Takes a slot. If none is free, it evicts the oldest connection without a request in progress, and also returns a
     /// token that is cancelled once that connection is closed. `None` if no connection can be evicted.
     fn enter(self: &Arc<Self>, connections_max: usize) -> Option<(Slot, Option<CancellationToken>)> {
-        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = lock(&self.0);
         let mut closed = None;
         if slots.taken.len() >= connections_max {
             let (&idle, _) = slots.taken.iter().find(|(_, state)| !state.answering.has(Answering::RECEIVED))?;
@@ -479,7 +480,7 @@ impl Open {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.open.0.lock().unwrap_or_else(PoisonError::into_inner).taken.remove(&self.number);
+        lock(&self.open.0).taken.remove(&self.number);
         self.state.closed.cancel();
     }
 }

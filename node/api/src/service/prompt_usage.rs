@@ -1,8 +1,9 @@
 //! The size and progress of a prompt, for replies that report them before the completion has ended.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use coel_os::sync::lock;
 use serde::{Deserialize, Serialize};
 
 /// The progress of a running prefill.
@@ -48,13 +49,13 @@ impl PromptUsage {
     }
 
     pub(crate) fn progress(&self) -> Option<PrefillProgress> {
-        *self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.progress)
     }
 
     /// `None` means that no prefill is running.
     #[doc(hidden)]
     pub fn set_progress(&self, progress: Option<PrefillProgress>) {
-        *self.progress.lock().unwrap_or_else(PoisonError::into_inner) = progress;
+        *lock(&self.progress) = progress;
     }
 
     /// Records the hits in the prefix cache.

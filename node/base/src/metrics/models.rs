@@ -1,9 +1,10 @@
 //! Metrics with one series for each registered model.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::sync::atomic::Ordering;
-use std::sync::{Mutex, PoisonError};
 
+use coel_os::sync::lock;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -81,7 +82,7 @@ impl ModelMetrics {
     }
 
     pub fn set(&self, models: &[ModelFigures]) {
-        let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = lock(&self.names);
         let gauges = [&self.share_bytes, &self.memory_bytes, &self.requests_running, &self.requests_waiting];
         let counters = [&self.requests, &self.loads];
         let current: BTreeSet<_> = models.iter().map(|model| model.name.clone()).collect();

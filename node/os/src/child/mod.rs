@@ -7,7 +7,9 @@ mod system;
 use std::collections::BTreeMap;
 use std::io;
 use std::process::{Child, Command, ExitStatus};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
+
+use crate::sync::lock;
 
 pub(crate) use system::without_console;
 pub use system::{ending_signal, finish_detaching, spawn_detached, terminate_detached};
@@ -27,7 +29,7 @@ pub enum Signal {
 /// The children that have not been reaped. Their ids cannot have been reused.
 fn groups() -> MutexGuard<'static, BTreeMap<u32, system::Group>> {
     static GROUPS: Mutex<BTreeMap<u32, system::Group>> = Mutex::new(BTreeMap::new());
-    GROUPS.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&GROUPS)
 }
 
 /// Kills every [`Tied`] child and its descendants.

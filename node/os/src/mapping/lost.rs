@@ -5,9 +5,11 @@
 //! using the result. A SIGBUS at any other address goes to the previous handler.
 
 use std::sync::{
-    Mutex, MutexGuard, Once, OnceLock, PoisonError,
+    Mutex, MutexGuard, Once, OnceLock,
     atomic::{AtomicBool, AtomicUsize, Ordering},
 };
+
+use crate::sync::lock;
 
 /// The most mappings that can be watched. Each expert stored in its own files needs one.
 const RANGES: usize = 1 << 16;
@@ -33,7 +35,7 @@ static ANY_LOST: AtomicBool = AtomicBool::new(false);
 /// The free list of entries in `WATCHED`.
 fn free_list() -> MutexGuard<'static, Vec<usize>> {
     static FREE: Mutex<Vec<usize>> = Mutex::new(Vec::new());
-    FREE.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&FREE)
 }
 
 /// A mapping is watched until this is dropped, which must happen before it is unmapped.

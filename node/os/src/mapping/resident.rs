@@ -30,9 +30,9 @@ impl Resident {
 
     #[cfg(target_os = "linux")]
     pub fn new(len: usize) -> io::Result<Self> {
-        use std::sync::{Mutex, PoisonError};
+        use std::sync::Mutex;
         static SLAB: Mutex<Option<Pages>> = Mutex::new(None);
-        Self::cut(&mut SLAB.lock().unwrap_or_else(PoisonError::into_inner), len)
+        Self::cut(&mut crate::sync::lock(&SLAB), len)
     }
 
     #[cfg(target_os = "linux")]

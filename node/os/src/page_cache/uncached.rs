@@ -7,9 +7,11 @@ use std::fs::File;
 use std::io::{self, IoSliceMut};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use rustix::fs::{OFlags, fcntl_setfl};
+
+use crate::sync::lock;
 
 /// The minimum length for direct I/O. Shorter reads benefit more from readahead.
 const BYTES_MIN: usize = 128 << 10;
@@ -93,9 +95,7 @@ fn read_aligned(file: &File, offset: u64, target: &mut [u8]) -> bool {
         return fill(target);
     }
     let free = BUFFERS.iter().find_map(|buffer| buffer.try_lock().ok());
-    let mut buffer = free.unwrap_or_else(|| {
-        BUFFERS[file.as_raw_fd() as usize % BUFFERS.len()].lock().unwrap_or_else(PoisonError::into_inner)
-    });
+    let mut buffer = free.unwrap_or_else(|| lock(&BUFFERS[file.as_raw_fd() as usize % BUFFERS.len()]));
     if buffer.is_none() {
         *buffer = huge_page();
     }

@@ -14,13 +14,14 @@ pub mod standalone;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use bytes::Bytes;
 use coel_cloud::{Cloud, Environment, Limits, Location, Problem, Repository, Waits};
 use coel_model::weights::hub_cache;
 use coel_model::weights::parts::PartKind;
+use coel_os::sync::lock;
 use coel_store::internal::{EncoderEntry, Ladder, Rung};
 use coel_store::{BlobEntry, BlobId, CHUNK_BYTES, Manifest, ModelId};
 use futures::future::BoxFuture;
@@ -217,7 +218,7 @@ impl CloudModels {
     }
 
     fn opened(&self) -> MutexGuard<'_, HashMap<Location, Opening>> {
-        self.client.opened.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.client.opened)
     }
 
     /// Records a registered model's origin, from which its blobs can then be read.
@@ -264,7 +265,7 @@ impl CloudModels {
     }
 
     fn origins(&self) -> MutexGuard<'_, HashMap<blake3::Hash, Vec<Arc<CloudModel>>>> {
-        self.node.origins.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.node.origins)
     }
 
     /// Adds a temporary location for the model's blobs, until the result is dropped.
@@ -276,7 +277,7 @@ impl CloudModels {
     }
 
     fn places(&self) -> MutexGuard<'_, HashMap<Place, Arc<CloudModel>>> {
-        self.node.places.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.node.places)
     }
 
     async fn read_chunk(self, place: Place, entry: BlobEntry, chunk: u32) -> Result<Option<Bytes>, OriginError> {

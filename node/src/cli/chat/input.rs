@@ -5,9 +5,10 @@
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use coel_os::access::{Open, open_private};
+use coel_os::sync::lock;
 use rustyline::error::ReadlineError;
 use rustyline::{Behavior, Config, DefaultEditor};
 use tokio::sync::oneshot;
@@ -52,7 +53,7 @@ impl LineEditor {
         let history = self.history.clone();
         let mode = TerminalMode::save();
         let line = on_thread(move || {
-            let mut editor = editor.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut editor = lock(&editor);
             let line = editor.readline("> ");
             let _ = editor.append_history(&history);
             line

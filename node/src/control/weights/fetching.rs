@@ -4,11 +4,12 @@
 //! interrupted fetch resumes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use coel_base::internal::shell_word;
+use coel_os::sync::lock;
 use coel_store::{BlobError, BlobId, Blobs, Command, ExpertId, Precision, Preference, Slice, free_disk_bytes};
 use futures::stream::{self, StreamExt};
 use tokio::time::interval;
@@ -306,13 +307,13 @@ struct Meter<'a> {
 impl Meter<'_> {
     async fn did(&self, step: Step, blob: BlobId) {
         if step.did != Did::Failed {
-            self.settled.lock().unwrap_or_else(PoisonError::into_inner).insert(blob);
+            lock(&self.settled).insert(blob);
         }
         self.talk.did(step).await;
     }
 
     fn show(&self) {
-        let settled = self.settled.lock().unwrap_or_else(PoisonError::into_inner);
+        let settled = lock(&self.settled);
         let watch = self.running.fetcher.watch();
         let done = self
             .wanted

@@ -33,10 +33,11 @@ pub(crate) mod stocks;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 use anyhow::{Context, anyhow, bail};
 use coel_cloud::Location;
+use coel_os::sync::lock;
 use coel_store::{Blobs, Bounds, Deployment, Precision, Slice};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -250,7 +251,7 @@ impl Talk {
     /// Reports a step. It is counted even if the receiver is gone.
     async fn did(&self, step: Step) {
         {
-            let mut report = self.report.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut report = lock(&self.report);
             let tally = report.did.entry(step.did).or_default();
             *tally = Tally { blobs: tally.blobs + 1, bytes: tally.bytes + step.bytes };
         }
@@ -264,7 +265,7 @@ impl Talk {
 
     /// The totals so far, with `fault`.
     fn report(&self, fault: Option<String>) -> Report {
-        let report = self.report.lock().unwrap_or_else(PoisonError::into_inner);
+        let report = lock(&self.report);
         Report { fault, ..report.clone() }
     }
 }

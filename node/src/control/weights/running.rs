@@ -3,10 +3,11 @@
 //! Invariants: downloaded data is kept however a task ends; the cloud is read only for blobs that no peer has, and by
 //! only one node if several want the same blob.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use coel_os::sync::lock;
 use coel_store::internal::MeshState;
 use coel_store::{BlobEntry, BlobId, NodeId, Precision, Slice};
 use tokio::sync::mpsc;
@@ -91,7 +92,7 @@ impl Sources {
     }
 
     fn silent(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.silent.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.silent)
     }
 }
 

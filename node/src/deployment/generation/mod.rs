@@ -31,13 +31,14 @@ mod usage;
 mod windows;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use coel_api::internal::{RequestError, Tokenizing, take_callable_names};
 use coel_api::service::{AdapterInfo, ModelInfo, Prompt, Selected, ServiceError, TracedAnswer, take_final_message};
 use coel_model::internal::{ChatImages, DraftModel};
 use coel_model::nn::rounding::WireMode;
+use coel_os::sync::lock;
 use coel_store::Precision;
 use coel_store::internal::MeshState;
 use futures::future::BoxFuture;
@@ -131,7 +132,7 @@ struct SharedHitLog(Arc<Mutex<HitLog>>);
 
 impl SharedHitLog {
     fn lock(&self) -> MutexGuard<'_, HitLog> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

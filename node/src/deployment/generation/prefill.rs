@@ -4,7 +4,7 @@
 //! failover or a preemption.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use coel_api::internal::PrefillProgress;
@@ -12,6 +12,7 @@ use coel_api::service::PromptUsage;
 use coel_model::internal::{Lookup, PromptWatch};
 use coel_model::serve::pages::PAGE_TOKENS;
 use coel_model::serve::session::SessionOptions;
+use coel_os::sync::lock;
 use coel_store::ModelId;
 
 use crate::catalog::progress::Phase;
@@ -46,7 +47,7 @@ impl Prefill {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Sets the number of tokens that the backend must hold.

@@ -8,13 +8,14 @@
 //! the cloud is the sole source.
 
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use coel_model::weights::internal::{Resident, table_layer};
 use coel_model::weights::memory::WeightBytes;
 use coel_model::weights::parts::PartKind;
 use coel_model::weights::slices::PartBlobs;
 use coel_model::weights::tensors::Tensors;
+use coel_os::sync::lock;
 use coel_store::internal::{MeshState, Nesting, Preload};
 use coel_store::{BlobEntry, BlobError, BlobId, Blobs, ExpertId, Manifest, PartEntry, Precision, Slice, Slices};
 use futures::future::join_all;
@@ -317,7 +318,7 @@ impl PartStore {
     }
 
     fn lock_of(&self, exact: &BlobId) -> Arc<RwLock<()>> {
-        self.claims.lock().unwrap_or_else(PoisonError::into_inner).entry(*exact).or_default().clone()
+        lock(&self.claims).entry(*exact).or_default().clone()
     }
 
     /// Protects a part from being discarded while this node looks it up and fetches it to keep.

@@ -6,8 +6,9 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
+use coel_os::sync::lock;
 use coel_store::internal::{blob_changes, standing};
 use coel_store::{BlobId, Blobs, Holdings, Manifest};
 use coel_transfer::fetch::Fetcher;
@@ -75,7 +76,7 @@ pub(super) struct Inventory {
 impl Inventory {
     /// Returns the latest scan if it is still valid, and otherwise rescans. Does blocking I/O.
     pub fn take(&self, meta: &ModelMeta, blobs: &Blobs, fetcher: &Fetcher) -> Arc<Found> {
-        let (latest, turn) = &mut *self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let (latest, turn) = &mut *lock(&self.latest);
         *turn += 1;
         let current = latest.take().filter(|found| {
             found.manifest == Version::of(&meta.manifest)

@@ -5,11 +5,12 @@
 //! notified. The next message opens a new link.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coel_gossip::{Frame, FrameStream, Incoming, OpenError, PeerId, StreamError};
+use coel_os::sync::lock;
 use coel_pipeline::internal::{ANNEXES_MAX, read_annex, write_annex};
 use coel_pipeline::{Message, WireError};
 use coel_store::{ModelId, NodeId};
@@ -69,7 +70,7 @@ struct Queue {
 
 impl Queue {
     fn outbox(&self) -> MutexGuard<'_, Outbox> {
-        self.outbox.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.outbox)
     }
 }
 

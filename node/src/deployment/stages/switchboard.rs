@@ -4,10 +4,11 @@
 //! are delivered before the lock is released.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 use coel_model::internal::PromptWatch;
+use coel_os::sync::lock;
 use coel_pipeline::internal::{Images, occupancy};
 use coel_pipeline::{
     AdapterVersion, Advance, Body, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Message, Outcome, Reply,
@@ -90,7 +91,7 @@ pub(super) struct Locked<'a> {
 
 impl Stages {
     pub(super) fn switchboard(&self) -> Locked<'_> {
-        let board = self.0.switchboard.lock().unwrap_or_else(PoisonError::into_inner);
+        let board = lock(&self.0.switchboard);
         Locked { stages: self, board, now: Instant::now() }
     }
 }

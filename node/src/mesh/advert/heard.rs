@@ -1,11 +1,12 @@
 //! The latest advert of each member, decoded once however many models read it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coel_gossip::PeerView;
+use coel_os::sync::lock;
 use coel_store::{ModelId, NodeId};
 use tokio::sync::watch;
 
@@ -54,7 +55,7 @@ impl Member {
 
 impl Heard {
     fn members(&self) -> MutexGuard<'_, BTreeMap<NodeId, Member>> {
-        self.0.members.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.members)
     }
 
     fn read<T>(&self, node: NodeId, view: &PeerView, read: impl FnOnce(&Member) -> T) -> T {

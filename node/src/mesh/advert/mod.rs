@@ -17,10 +17,11 @@ mod publisher;
 pub(super) mod work;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use coel_base::text::{abridged, single_line};
 use coel_gossip::{FACTS_BYTES_MAX, Multiaddr, PeerView};
+use coel_os::sync::lock;
 use coel_store::{Bounds, MeshId, ModelId, NodeId, Progress, cbor};
 use serde::{Deserialize, Serialize};
 
@@ -198,7 +199,7 @@ fn decoded(view: &PeerView) -> Option<Arc<Advert>> {
     const KEPT: usize = 32;
     static LATEST: Mutex<VecDeque<(bytes::Bytes, Arc<Advert>)>> = Mutex::new(VecDeque::new());
     let bytes = view.facts.as_ref()?;
-    let mut latest = LATEST.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut latest = lock(&LATEST);
     // The cache keeps its buffers alive, so the same address means the same advert.
     if let Some((_, facts)) = latest.iter().find(|(known, _)| known.as_ptr_range() == bytes.as_ptr_range()) {
         return Some(facts.clone());

@@ -5,9 +5,10 @@
 //! and does not advise the operator to run a recovery.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use coel_gossip::{GOSSIP_PROTOCOL, Handle, Liveness, PeerId, PeerView, Peers};
+use coel_os::sync::lock;
 
 use crate::base::system;
 use crate::mesh::admission::formats;
@@ -92,7 +93,7 @@ impl Releases {
     }
 
     pub fn split(&self, peers: Peers) -> SplitPeers {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.last);
         let (cached_peers, cached_split) = &mut *last;
         if !Arc::ptr_eq(cached_peers, &peers) {
             let running = peers.iter().filter(|(_, view)| view.liveness != Liveness::Down);

@@ -6,12 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::future::ready;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use coel_gossip::{Frame, Incoming, PeerId, Protocol};
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::router::Route;
+use coel_os::sync::lock;
 use coel_store::{Deployment, ExpertId, ModelId, NodeId, Split, cbor};
 
 use crate::base::beat::sleep;
@@ -83,7 +84,7 @@ impl OwnTraffic {
     }
 
     fn lock(&self) -> MutexGuard<'_, Own> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Gives access to the routing counts that are not in the log yet.

@@ -15,9 +15,10 @@ mod speeds;
 pub mod stats;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use coel_os::sync::lock;
 use coel_store::internal::MeshState;
 use coel_store::{ModelId, NodeId};
 use tokio::sync::{Notify, watch};
@@ -73,7 +74,7 @@ impl Dashboard {
     }
 
     fn picked(&self) -> MutexGuard<'_, BTreeMap<ModelId, Channel>> {
-        self.0.picked.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.picked)
     }
 
     /// Waits until the next update is due.

@@ -7,11 +7,12 @@ use super::{Http, Part, REDIRECTS_MAX, check_response, redirect, too_many_redire
 use crate::cache::is_hash;
 use crate::environment::Secret;
 use crate::error::{Kind, Problem};
+use coel_os::sync::lock;
 use reqwest::header::HeaderMap;
 use reqwest::{Method, Url};
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 
@@ -44,7 +45,7 @@ struct Slot {
 
 impl Targets {
     fn lock(&self) -> MutexGuard<'_, HashMap<Url, Arc<Slot>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     fn slot(&self, url: &Url) -> Arc<Slot> {

@@ -8,12 +8,13 @@ use super::{Repository, Source};
 use crate::cache::{Cache, usable};
 use crate::error::{Error, Problem};
 use coel_os::durable;
+use coel_os::sync::lock;
 use futures::{StreamExt, TryStreamExt, stream};
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use std::fs::TryLockError;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::fs::{self, File};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
@@ -65,7 +66,7 @@ impl Repository {
         let state = &Mutex::new((vec![0; missing.len()], progress));
         let downloads = missing.into_iter().enumerate().map(|(index, (name, bytes))| async move {
             let progress = |done| {
-                let (done_by_file, report) = &mut *state.lock().unwrap_or_else(PoisonError::into_inner);
+                let (done_by_file, report) = &mut *lock(state);
                 done_by_file[index] = done;
                 report(done_by_file.iter().sum(), total);
             };
@@ -93,7 +94,7 @@ impl Download<'_> {
         let id = hash.clone().unwrap_or_else(unhashed);
         let blob = cache.blob(&id);
         let lock_file = cache.lock(&id);
-        let _lock = lock(&lock_file).await.map_err(self.io(&lock_file))?;
+        let _lock = lock_download(&lock_file).await.map_err(self.io(&lock_file))?;
         if usable(&blob, Some(self.bytes)).is_none() {
             let partial = cache.blob(&format!("{id}.incomplete"));
             for attempt in 1..=ATTEMPTS {
@@ -160,7 +161,7 @@ async fn blocking(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> io:
 }
 
 /// Takes an exclusive lock, which is released when the file is dropped.
-async fn lock(path: &Path) -> io::Result<std::fs::File> {
+async fn lock_download(path: &Path) -> io::Result<std::fs::File> {
     fs::create_dir_all(path.parent().unwrap_or(path)).await?;
     let file = File::options().create(true).write(true).truncate(false).open(path).await?.into_std().await;
     let mut has_warned = false;

@@ -7,11 +7,12 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use coel_base::internal::{Charge, MemoryLedger, MemoryUse};
+use coel_os::sync::lock;
 use coel_store::TokenHash;
 use serde_json::Value;
 
@@ -241,7 +242,7 @@ impl Store {
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.entries)
     }
 
     fn response_key(&self, id: &str) -> Option<String> {

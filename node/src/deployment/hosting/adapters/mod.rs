@@ -26,11 +26,12 @@ mod versions;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use coel_adapters::stored::Manifest;
 use coel_model::nn::adapter::LoadedAdapter;
+use coel_os::sync::lock;
 use coel_store::BlobId;
 use coel_store::blobs::Pinned;
 use tokio::sync::watch;
@@ -109,7 +110,7 @@ impl Adapters {
 
     /// The problem of an adapter that no live member has.
     pub fn why_lost(&self) -> Option<String> {
-        self.0.lost.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        lock(&self.0.lost).clone()
     }
 
     /// The memory of the loaded adapters.
@@ -158,10 +159,10 @@ impl Adapters {
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache<LoadedAdapter>> {
-        self.0.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.cache)
     }
 
     fn manifests(&self) -> MutexGuard<'_, BTreeMap<BlobId, Arc<Manifest>>> {
-        self.0.manifests.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0.manifests)
     }
 }

@@ -6,9 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::sync::PoisonError;
 use std::time::Duration;
 
+use coel_os::sync::lock;
 use coel_store::{AdapterVersion, BlobId};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
@@ -106,7 +106,7 @@ impl Registry {
             }
             outcome = outcome.and(result);
         }
-        *self.adapters.0.lost.lock().unwrap_or_else(PoisonError::into_inner) = lost;
+        *lock(&self.adapters.0.lost) = lost;
         outcome
     }
 
