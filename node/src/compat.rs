@@ -67,8 +67,8 @@ pub mod admission {
 #[doc(hidden)]
 #[deprecated(note = "moved to `registry`")]
 pub mod library {
-    pub use crate::base::system::run_blocking;
     pub use crate::catalog::registry::{ModelMeta as Known, ModelRegistry as Library, RegistryError as LibraryError};
+    pub use crate::util::system::run_blocking;
 }
 
 #[doc(hidden)]
@@ -210,7 +210,7 @@ pub(crate) mod in_hosting {
     #[doc(hidden)]
     #[deprecated(note = "moved to `system`")]
     pub fn resident_bytes() -> u64 {
-        crate::base::system::resident_bytes()
+        crate::util::system::resident_bytes()
     }
 
     #[doc(hidden)]

@@ -1,6 +1,5 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
-pub use crate::base::median::{median, upper_median};
 pub use crate::catalog::inventory::leaving::last_copies;
 pub use crate::compat::requests::add_model;
 pub use crate::control::handover::Takeover;
@@ -14,6 +13,7 @@ pub use crate::import::reuse::reuse_calibrations;
 pub use crate::mesh::admission::verifier::{Signature as InviteSignature, invite_verifier};
 pub use crate::mesh::keys::KeyReport;
 pub use crate::perception::shares::part_of;
+pub use crate::util::median::{median, upper_median};
 pub use coel_api::internal::set_history_switches;
 pub use coel_base::internal::{shell_path, shell_word};
 pub use coel_calls::internal::plant_wrong_sums;

@@ -9,7 +9,7 @@
 //!
 //! | level | module | responsibility |
 //! |---|---|---|
-//! | 1 | `base` | [`ids`], [`system`], [`metrics`], and shutdown ([`lifecycle`]) |
+//! | 1 | `util` | [`ids`], [`system`], [`metrics`], and shutdown ([`lifecycle`]) |
 //! | 1 | [`config`] | flags, file and environment, validated once |
 //! | 1 | `catalog` | known models ([`registry`]), their checkpoints in the [`cloud`], and the holders of each part |
 //! | 2 | [`mesh`] | admission, the log's network, this node's view of the mesh, the leader's driver |
@@ -27,7 +27,6 @@
 // These macros panic if the write fails; use `cli::console::note` or `writeln!`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-mod base;
 mod catalog;
 pub mod cli;
 mod compat;
@@ -43,13 +42,14 @@ pub mod perception;
 pub mod runtime;
 #[doc(hidden)]
 pub mod training;
+mod util;
 
-pub use base::{ids, lifecycle, metrics, system};
 pub use catalog::{cloud, registry};
 #[doc(inline)]
 pub use coel_api::{http, service};
 pub use deployment::{experts, hosting};
 pub use monitor::{dashboard, status};
+pub use util::{ids, lifecycle, metrics, system};
 
 /// Requests, from a prompt to a completion.
 pub mod generation {

@@ -33,11 +33,6 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::base::lifecycle::Lifecycle;
-use crate::base::removed::Removed;
-use crate::base::system::{open_files_max, raise_open_files, run_blocking};
-use crate::base::workers::spawn_for_clients;
-use crate::base::{beat, test_variables};
 pub use crate::compat::in_runtime::*;
 use crate::config::{Limits, NodeConfig, Size, TlsFiles};
 use crate::control::{Listener, NodeFile, dispatch};
@@ -52,6 +47,11 @@ use crate::mesh::membership::identity::{self, IdentityError};
 use crate::mesh::membership::readmission::Readmitted;
 use crate::mesh::membership::{duplicate, removal};
 use crate::mesh::{MeshView, prompt_cache};
+use crate::util::lifecycle::Lifecycle;
+use crate::util::removed::Removed;
+use crate::util::system::{open_files_max, raise_open_files, run_blocking};
+use crate::util::workers::spawn_for_clients;
+use crate::util::{beat, test_variables};
 use coel_api::http;
 use coel_api::internal::{Protection, Tls, api_url, serve_protected};
 #[doc(hidden)]

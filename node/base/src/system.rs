@@ -36,9 +36,12 @@ pub fn release() -> &'static str {
     RELEASE.get().map_or(env!("CARGO_PKG_VERSION"), String::as_str)
 }
 
+/// The released name of [`ProcessLimits`].
+pub use ProcessLimits as Allowance;
+
 /// The resource limits of this process. In a container or service, they may be lower than the machine's.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Allowance {
+pub struct ProcessLimits {
     /// The memory available to this process.
     pub memory_bytes: u64,
     /// Memory of the machine.
@@ -51,7 +54,7 @@ pub struct Allowance {
     pub open_files: usize,
 }
 
-impl Allowance {
+impl ProcessLimits {
     /// Reads the current limits.
     pub fn now() -> Self {
         Self {

@@ -26,8 +26,8 @@ use serde_json::Value;
 use self::bound::Bound;
 use super::local::LocalArgs;
 use super::{Failure, Output, print};
-use crate::base::median::median;
 use crate::config::Size;
+use crate::util::median::median;
 
 /// Buffer size for measuring memory bandwidth; far larger than any CPU cache.
 const READ_BYTES: usize = 1 << 30;
@@ -471,7 +471,7 @@ impl BenchArgs {
             memory_gb_s,
             read_gb_s,
             memory_share: memory_gb_s / read_gb_s,
-            resident_bytes: crate::base::system::resident_bytes(),
+            resident_bytes: crate::util::system::resident_bytes(),
             peak_rss_bytes: peak_rss_bytes(),
             packed_bytes: ledger.trunk_bytes
                 + ledger.expert_bytes

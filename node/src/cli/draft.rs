@@ -10,9 +10,9 @@ use coel_model::tools::local::LocalError;
 use super::console::note;
 use super::model_arg::model_dir;
 use super::{Failure, interruptible};
-use crate::base::system::run_blocking;
 use crate::config::{Limits, NodeConfig, Settings, Size};
 use crate::control::Scope;
+use crate::util::system::run_blocking;
 
 const FLAG: &str = "--draft";
 const HOW_TO_RESET: &str = "To start without a draft model, leave it out and pass `--reset draft`";

@@ -58,9 +58,9 @@ use coel_model::weights::input::fault::without_errno;
 use coel_os::signals::{Stop, StopSignals, is_stdout_closed};
 use futures::future::LocalBoxFuture;
 
-use crate::base::system::end_on_closed_pipe;
 use crate::config::{DataArgs, StartArgs, spelling};
 use crate::control::Scope;
+use crate::util::system::end_on_closed_pipe;
 use telemetry::{CHAT_FILTER, COMMAND_FILTER, LogFormat, NODE_FILTER};
 
 /// Prefix of a command's final error message.
@@ -68,7 +68,7 @@ const ERROR_PREFIX: &str = "coel: ";
 
 /// Mixture-of-Experts language models, served by the machines you already have.
 #[derive(Debug, Parser)]
-#[command(name = "coel", version = crate::base::system::release(), arg_required_else_help = true)]
+#[command(name = "coel", version = crate::util::system::release(), arg_required_else_help = true)]
 struct Cli {
     /// Format of log lines on stderr; RUST_LOG sets the level.
     #[arg(long, global = true, env = "COEL_LOG_FORMAT", value_enum, default_value_t)]

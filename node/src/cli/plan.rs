@@ -19,7 +19,6 @@ use super::console::{note, single_line};
 use super::model_arg::open_headers;
 use super::paths::{self, FileForNode};
 use super::{ClientArgs, Failure, print};
-use crate::base::rung_names::{self, RungNames};
 use crate::budget::{Limits, ModelSizes};
 use crate::config::toml_file::{self, Document};
 use crate::config::{KV_TOKENS, Rate, Size, keys, size, spelling};
@@ -27,6 +26,7 @@ use crate::control::{ControlRequest, Scope, request};
 use crate::import::ladder_sizes;
 use crate::monitor::status::{Extended, FullPlan, ModelState};
 use crate::placement::{Machine, PipelinePlan, Proposal};
+use crate::util::rung_names::{self, RungNames};
 
 /// Maximum number of machines in a `--nodes` file.
 const MACHINES_MAX: u64 = 64;

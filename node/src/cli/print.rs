@@ -20,11 +20,11 @@ use serde::Serialize;
 
 use super::Failure;
 use super::console::{abridged, cell, message, note, printable_json, single_line};
-use crate::base::rung_names::RungNames;
 use crate::catalog::progress::{Phase, Report};
 use crate::catalog::work::{Pace, time_left};
 use crate::mesh::now_ms;
 use crate::monitor::status::PlacementDetails;
+use crate::util::rung_names::RungNames;
 pub use description::description;
 pub use plan::proposal;
 pub(crate) use plan::{label_machines, relabel_plan, staged_proposal};

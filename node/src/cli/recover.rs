@@ -7,11 +7,11 @@ use coel_store::internal::{MeshState, Recovery, make_logs_private};
 use coel_store::{LogEnd, NodeId, drop_ballast};
 
 use super::{Failure, console};
-use crate::base::ids;
 use crate::config::stored_formats;
 use crate::mesh::membership::readmission::Readmitted;
 use crate::mesh::membership::{identity, orphan, removal};
 use crate::runtime;
+use crate::util::ids;
 
 /// Describes the recovery of the mesh in the data folder `data`, and applies it if `yes`.
 pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {

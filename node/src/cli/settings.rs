@@ -12,11 +12,11 @@ use serde_json::json;
 use super::console::{note, single_line};
 use super::plan::Stages;
 use super::{ClientArgs, Failure, ScopedArgs, print};
-use crate::base::rung_names::RungNames;
 use crate::config::spelling;
 use crate::control::request::Plan;
-use crate::control::settings::MeshSettings;
+use crate::control::settings::SettingsReply;
 use crate::control::{ControlRequest, Scope};
+use crate::util::rung_names::RungNames;
 
 /// The arguments of `coel model precision`.
 #[derive(Debug, clap::Args)]
@@ -74,7 +74,7 @@ impl Precision {
             false
         } else {
             // A node of an older release does not support freezing.
-            scope.ask_if_known(ControlRequest::Settings).await?.is_some_and(|settings: MeshSettings| settings.frozen)
+            scope.ask_if_known(ControlRequest::Settings).await?.is_some_and(|settings: SettingsReply| settings.frozen)
         };
         let mut settings = PrecisionSettings { bounds: current_bounds, preference, frozen, rungs };
         if sets_bounds {
@@ -168,7 +168,7 @@ pub struct Replicas {
 impl Replicas {
     pub async fn run(self) -> Result<(), Failure> {
         let request = self.count.map_or(ControlRequest::Settings, |count| ControlRequest::Replicas { count });
-        let MeshSettings { replicas, nodes, .. } = send(self.client.data.dir.as_path().into(), request).await?;
+        let SettingsReply { replicas, nodes, .. } = send(self.client.data.dir.as_path().into(), request).await?;
         if self.client.output.json {
             print::json(&json!({ "replicas": replicas, "nodes": nodes }))?;
         } else {
@@ -184,7 +184,7 @@ impl Replicas {
     }
 }
 
-async fn send(scope: Scope<'_>, request: ControlRequest) -> Result<MeshSettings, Failure> {
+async fn send(scope: Scope<'_>, request: ControlRequest) -> Result<SettingsReply, Failure> {
     let settings = scope.ask_if_known(request).await?;
     settings.ok_or_else(|| Failure::new("the node runs an older release without this setting; restart it to upgrade"))
 }

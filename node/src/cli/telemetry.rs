@@ -17,18 +17,19 @@ pub const CHAT_FILTER: &str = "off,coel=warn,coel_node::deployment::generation=e
 pub const COMMAND_FILTER: &str = "warn";
 
 /// Log targets of earlier releases, each with its current target.
-const MOVED: [(&str, &str); 26] = [
+const MOVED: [(&str, &str); 27] = [
     ("coel_node", "coel_api"),
     ("coel_node", "coel_base"),
     ("coel_node", "coel_pipeline"),
     ("coel_node", "coel_transfer"),
+    ("coel_node::base", "coel_node::util"),
     ("coel_node::cloud", "coel_node::catalog::cloud"),
     ("coel_node::dashboard", "coel_node::monitor::dashboard"),
     ("coel_node::experts", "coel_node::deployment::experts"),
     ("coel_node::generation", "coel_node::deployment::generation"),
     ("coel_node::hosting", "coel_node::deployment::hosting"),
     ("coel_node::http", "coel_api::http"),
-    ("coel_node::lifecycle", "coel_node::base::lifecycle"),
+    ("coel_node::lifecycle", "coel_node::util::lifecycle"),
     ("coel_node::mesh::attachments", "coel_node::mesh::weights::attachments"),
     ("coel_node::mesh::census", "coel_node::mesh::weights::census"),
     ("coel_node::mesh::disk", "coel_node::mesh::weights::quota"),

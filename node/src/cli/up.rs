@@ -17,7 +17,6 @@ use super::console::note;
 use super::detach::{self, DetachArgs, Role};
 use super::provision::{self, WantedModel};
 use super::{Failure, draft, interruptible, joined};
-use crate::base::workers;
 use crate::config::spelling::unquote;
 use crate::config::{
     DataArgs, FILE_NAME, Flags, Limits, NodeConfig, Settings, Size, StartArgs, Startup, remember_has_api_key,
@@ -25,6 +24,7 @@ use crate::config::{
 use crate::control::{ControlError, NodeFile, Scope};
 use crate::mesh::admission::invite::Invite;
 use crate::runtime::{self, Exit, Origin, RunError, Shutdown};
+use crate::util::workers;
 
 /// A failure within this period counts as a failed start. Budgets are checked against the model only after the node has
 /// begun to listen.

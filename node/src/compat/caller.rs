@@ -10,12 +10,12 @@ use coel_model::nn::rounding::WireMode;
 use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource};
 use coel_store::{ModelId, NodeId};
 
-use crate::base::memo::Memo;
-use crate::base::metrics::Metrics;
 use crate::deployment::experts::caller::{ModelCaller, ModelCallerHandles};
 use crate::deployment::hosting::WeakLoaded;
 use crate::mesh::MeshView;
 use crate::placement::WayReport;
+use crate::util::memo::Memo;
+use crate::util::metrics::Metrics;
 
 /// The node handles that a [`Caller`] uses.
 pub struct CallerHandles {

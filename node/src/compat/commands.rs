@@ -8,7 +8,6 @@ use tokio::sync::mpsc;
 
 use super::measurements::OwnMeasurements;
 use super::status::StatusView;
-use crate::base::lifecycle::Lifecycle;
 use crate::control::Conversation;
 use crate::control::dispatch::converse_with;
 use crate::control::handles::{ModelHandles, Models, NodeHandles};
@@ -18,6 +17,7 @@ use crate::deployment::hosting::PartStore;
 use crate::import::Importer;
 use crate::mesh::MeshView;
 use crate::mesh::membership::members::Departure;
+use crate::util::lifecycle::Lifecycle;
 
 /// The node's handles that control requests use.
 #[derive(Clone)]

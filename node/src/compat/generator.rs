@@ -15,9 +15,6 @@ use futures::{FutureExt, TryFutureExt};
 use tokio::sync::{mpsc, watch};
 
 use super::readiness::ReadinessView;
-use crate::base::lifecycle::Lifecycle;
-use crate::base::memo::Memo;
-use crate::base::metrics::Metrics;
 use crate::deployment::Admitter;
 use crate::deployment::generation::{AnswerGate, RequestHandles, Requests, meter, registered_models};
 use crate::deployment::hosting::Loaded;
@@ -26,6 +23,9 @@ use crate::mesh::advert::api_address;
 use crate::mesh::planning::reports::OwnTraffic;
 use crate::monitor::dashboard::Dashboard;
 use crate::monitor::status::{update_loaded, update_placement};
+use crate::util::lifecycle::Lifecycle;
+use crate::util::memo::Memo;
+use crate::util::metrics::Metrics;
 
 /// A node's [`Service`].
 pub struct Generator {

@@ -8,8 +8,6 @@ use coel_store::Blobs;
 use coel_transfer::fetch::Fetcher;
 use tokio_util::sync::CancellationToken;
 
-use crate::base::lifecycle::Lifecycle;
-use crate::base::metrics::Metrics;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::ModelRegistry;
@@ -19,6 +17,8 @@ use crate::deployment::hosting::budget::Request;
 use crate::deployment::hosting::{Loaded, ModelHosting, PartStore, Settings, keep, run_until};
 use crate::mesh::planning::reports::OwnTraffic;
 use crate::mesh::{MeshView, OwnOffer};
+use crate::util::lifecycle::Lifecycle;
+use crate::util::metrics::Metrics;
 
 /// The node handles that hosting uses.
 #[derive(Clone)]

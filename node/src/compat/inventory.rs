@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use coel_store::{BlobEntry, BlobId, ExpertId, Manifest, Precision, Slice};
 
 use crate::catalog::inventory::copies::{Copies, Holders, Way};
-use crate::catalog::inventory::ledger::{Ledger, Tenant};
+use crate::catalog::inventory::ledger::{DiskLedger, Tenant};
 use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, Selection};
 use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::inventory::spare::{Verdict, WeightFile};
@@ -32,7 +32,7 @@ pub fn judge(disk: &Disk<'_>, files: &[WeightFile]) -> Vec<(WeightFile, Verdict)
     let is_importing = disk.importing;
     let tenants = vec![Tenant { manifest, ladder: None, needed, used_at: 0 }];
     let here = files.iter().filter(|file| file.is_whole).map(|file| file.id).collect();
-    let mut ledger = Ledger { tenants, is_importing, here, ..Ledger::default() };
+    let mut ledger = DiskLedger { tenants, is_importing, here, ..DiskLedger::default() };
     ledger.reserved.ids.insert(BlobId(disk.copies.model.0));
     Holders::from(disk.copies).add_claims(manifest, &mut ledger.claims);
     let mut judged = ledger.judge(files);

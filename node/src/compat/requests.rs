@@ -87,7 +87,7 @@ impl From<Request> for ControlRequest {
 }
 
 /// Reads or changes a mesh setting. The node replies with the resulting
-/// [`MeshSettings`](crate::control::settings::MeshSettings).
+/// [`SettingsReply`](crate::control::settings::SettingsReply).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
 #[non_exhaustive]

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use coel_gossip::Incoming;
 use coel_store::NodeId;
 
-use crate::base::metrics::Metrics;
 use crate::deployment::hosting::Loaded;
 use crate::mesh::MeshView;
 use crate::mesh::planning::reports::OwnTraffic;
 use crate::monitor::dashboard::stats::{ModelStats, NodeStats, StatsSource, serve_from};
+use crate::util::metrics::Metrics;
 
 /// The sources of this node's statistics.
 #[derive(Clone)]

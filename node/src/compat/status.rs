@@ -11,8 +11,6 @@ use coel_transfer::fetch::Fetcher;
 use serde::{Deserialize, Serialize};
 
 use super::readiness::ReadinessView;
-use crate::base::metrics::Metrics;
-use crate::base::system::Allowance;
 use crate::budget::Limits;
 use crate::catalog::imports::ImportProgress;
 use crate::catalog::registry::ModelRegistry;
@@ -25,6 +23,8 @@ use crate::monitor::status::{
     MemberStatus, MemoryStatus, ModelSummary, OwnFigures, PlacementDetails, RemovalStatus, ReplicaStatus, Selected,
     SingleCopy, StatusDocument, StatusSource, WireStatus,
 };
+use crate::util::metrics::Metrics;
+use crate::util::system::ProcessLimits;
 
 /// The document of `coel status --json`.
 pub type FullStatus = Extended<Status, StatusDetails>;
@@ -268,7 +268,7 @@ pub struct OwnStatus {
     pub host_budget_bytes: u64,
     /// The process's resource limits.
     #[serde(default)]
-    pub allowance: Allowance,
+    pub allowance: ProcessLimits,
     /// (row, expert) pairs this home computed itself.
     pub rows_local: u64,
     /// (row, expert) pairs that peers computed for this home.

@@ -8,8 +8,6 @@ use coel_gossip::Incoming;
 use coel_transfer::uploads::Uploads;
 use tokio::sync::watch;
 
-use crate::base::lifecycle::Lifecycle;
-use crate::base::metrics::Metrics;
 use crate::deployment::experts::host::{self, Hosts};
 use crate::deployment::experts::wait::{ExpertWait, for_hosts};
 use crate::deployment::hosting::{Loaded, claims};
@@ -17,6 +15,8 @@ use crate::mesh::MeshView;
 use crate::mesh::membership::exclusion;
 use crate::mesh::planning::leader;
 use crate::placement::LeaderReport;
+use crate::util::lifecycle::Lifecycle;
+use crate::util::metrics::Metrics;
 
 /// Runs the leader's tasks for a single-model mesh whenever this node leads, until the node stops. The leader's reports
 /// are published on `report`.

@@ -20,11 +20,11 @@ use super::commands::check_quorum;
 use super::error::Disconnected;
 use super::handles::ModelHandles;
 use super::{Conversation, Reply};
-use crate::base::system::run_blocking;
 pub(crate) use crate::deployment::adapters::Published;
 use crate::deployment::adapters::{Adapted, AdapterStatus, Registry};
 use crate::import::Importer;
 use crate::mesh::ModelView;
+use crate::util::system::run_blocking;
 pub(crate) use client::{download, list, model_spec, pinned_id, publish, remove, roll_back};
 
 /// The longest that a command waits for a starting node to read a model that has adapters.

@@ -10,7 +10,7 @@ use crate::catalog::encoders::owner;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::inventory::replicas::Contents;
 use crate::catalog::inventory::succession::LocalPlace;
-use crate::deployment::{Deployment, ModelSummary};
+use crate::deployment::{LocalDeployment, ModelSummary};
 use crate::mesh::MeshView;
 
 /// A model's entry in `coel ls`, and more. The facts from its files are absent until this node has fetched them.
@@ -46,7 +46,7 @@ pub(crate) struct Holder {
 }
 
 impl Description {
-    pub(super) fn of(deployment: &Deployment) -> Self {
+    pub(super) fn of(deployment: &LocalDeployment) -> Self {
         let id = deployment.model;
         let state = deployment.view.mesh();
         let summary = deployment.summary();

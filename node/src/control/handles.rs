@@ -5,16 +5,16 @@ use std::sync::Arc;
 use coel_store::{BlobId, ModelId};
 use tokio::sync::mpsc;
 
-use crate::base::lifecycle::Lifecycle;
 use crate::deployment::generation::AnswerGate;
 use crate::deployment::hosting::{Loaded, PartStore};
 use crate::deployment::readiness::ModelReadiness;
-use crate::deployment::{Deployment, Deployments};
+use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::import::Importer;
 use crate::mesh::membership::members::Departure;
 use crate::mesh::planning::reports::ModelMeasurements;
 use crate::mesh::{MeshView, ModelView};
 use crate::monitor::status::StatusSource;
+use crate::util::lifecycle::Lifecycle;
 
 /// The handles of the whole node.
 #[derive(Clone)]
@@ -43,11 +43,11 @@ pub(crate) struct ModelHandles {
     pub readiness: ModelReadiness,
     pub measurements: ModelMeasurements,
     /// `None` for the model of [`Models::One`], which is never unloaded and has all of the node's memory.
-    pub deployment: Option<Deployment>,
+    pub deployment: Option<LocalDeployment>,
 }
 
-impl From<Deployment> for ModelHandles {
-    fn from(deployment: Deployment) -> Self {
+impl From<LocalDeployment> for ModelHandles {
+    fn from(deployment: LocalDeployment) -> Self {
         Self {
             view: deployment.view.clone(),
             loaded: deployment.loaded.clone(),
@@ -61,14 +61,14 @@ impl From<Deployment> for ModelHandles {
 /// The models of a node.
 #[derive(Clone)]
 pub(crate) enum Models {
-    All(Deployments),
+    All(LocalDeployments),
     /// Looks up the only model of a node that a program has assembled from the released API. It may get one while a
     /// request runs.
     One(Arc<dyn Fn() -> Option<ModelHandles> + Send + Sync>),
 }
 
 impl Models {
-    pub fn deployments(&self) -> Option<&Deployments> {
+    pub fn deployments(&self) -> Option<&LocalDeployments> {
         match self {
             Self::All(deployments) => Some(deployments),
             Self::One(_) => None,

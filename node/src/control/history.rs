@@ -11,8 +11,8 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 
 use super::client::broken;
 use super::{ControlError, ControlRequest, Conversation, Scope, explain_older};
-use crate::base::system::run_blocking;
 use crate::monitor::history::HistoryEntry;
+use crate::util::system::run_blocking;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

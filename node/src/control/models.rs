@@ -15,14 +15,14 @@ use super::error::Disconnected;
 use super::stored::StoredModel;
 use super::template::{self, ModelTemplate};
 use super::{ControlError, ControlRequest, Conversation, Scope};
-use crate::base::system::run_blocking;
 use crate::catalog::blob_users::manifest_blobs;
 use crate::catalog::progress::Report;
-use crate::deployment::{Deployment, Deployments, ModelState, ModelSummary};
+use crate::deployment::{LocalDeployment, LocalDeployments, ModelState, ModelSummary};
 use crate::import::Importer;
 use crate::mesh::MeshView;
 use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::q8_gain::Q8Gain;
+use crate::util::system::run_blocking;
 
 /// Names that always mean the default model.
 const RESERVED: [&str; 2] = ["default", "coel"];
@@ -59,12 +59,12 @@ pub(crate) fn unknown_alias(alias: &str) -> String {
 /// The handlers, for the model that a request names.
 pub(super) struct ModelCommands<'a> {
     pub importer: &'a Importer,
-    pub deployments: &'a Deployments,
+    pub deployments: &'a LocalDeployments,
     pub asked: Option<&'a str>,
 }
 
 impl ModelCommands<'_> {
-    fn find(&self) -> anyhow::Result<Deployment> {
+    fn find(&self) -> anyhow::Result<LocalDeployment> {
         Ok(self.deployments.find(self.asked.context("the request names no model")?)?)
     }
 
@@ -197,8 +197,8 @@ impl ModelCommands<'_> {
 /// Loads the model. It is pinned first, so that it cannot be evicted in between. A failed load undoes the new pin.
 async fn load(
     conversation: &mut Conversation,
-    deployments: &Deployments,
-    deployment: &Deployment,
+    deployments: &LocalDeployments,
+    deployment: &LocalDeployment,
     pin: Option<bool>,
 ) -> anyhow::Result<()> {
     let view = deployments.view();
@@ -231,7 +231,7 @@ async fn commit(view: &MeshView, update: Update) -> anyhow::Result<()> {
 /// Reports the model's progress until `work` is done. Fails if the client disconnects first.
 async fn with_progress<T>(
     conversation: &mut Conversation,
-    deployment: &Deployment,
+    deployment: &LocalDeployment,
     work: impl Future<Output = T>,
 ) -> Result<T, Disconnected> {
     tokio::pin!(work);

@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 
 use super::handles::ModelHandles;
 use super::request::Plan;
-use crate::base::system::run_blocking;
 use crate::mesh::ModelView;
 use crate::mesh::planning::reports::gather_for;
 use crate::monitor::status::{Extended, PlacementDetails};
 use crate::placement::{Liveness, Machine, PipelinePlan, Proposal};
+use crate::util::system::run_blocking;
 
 /// Runs the planner for `model` without applying the result.
 pub(super) async fn plan(model: Option<ModelHandles>, Plan { trace, answers, split }: Plan) -> anyhow::Result<Value> {

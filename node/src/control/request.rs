@@ -82,7 +82,7 @@ pub(crate) enum ControlRequest {
     /// Registers the models on this node's disk after the log was lost, and returns the same as an import.
     Restore { name: Option<String> },
 
-    /// Returns the [`MeshSettings`](super::settings::MeshSettings), as the next three requests do.
+    /// Returns the [`SettingsReply`](super::settings::SettingsReply), as the next three requests do.
     Settings,
     /// Sets the target number of replicas per expert.
     Replicas { count: u8 },

@@ -8,11 +8,12 @@ use coel_store::{Bounds, Preference, Update};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
+pub use self::SettingsReply as MeshSettings;
 use super::error::NoLogYet;
-use crate::base::ids;
 pub use crate::compat::requests::SettingsRequest;
 use crate::mesh::{MeshView, ModelView};
 use crate::monitor::status::record_of;
+use crate::util::ids;
 
 /// Time to wait for a change to appear in the local log state. It may never appear if another change overwrote it.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -20,7 +21,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 /// The reply to a request that reads or changes a setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct MeshSettings {
+pub struct SettingsReply {
     /// The target number of replicas per expert.
     pub replicas: usize,
     /// Members that can host experts, up or down: those that are neither leaving nor known to only store weights.
@@ -32,7 +33,7 @@ pub struct MeshSettings {
     pub context_floor: u32,
 }
 
-pub(super) fn read(view: &MeshView, model: Option<&ModelView>) -> anyhow::Result<MeshSettings> {
+pub(super) fn read(view: &MeshView, model: Option<&ModelView>) -> anyhow::Result<SettingsReply> {
     if !view.is_member(&view.mesh()) {
         bail!(NoLogYet);
     }
@@ -43,26 +44,26 @@ pub(super) async fn set_replicas(
     view: &MeshView,
     model: Option<&ModelView>,
     count: u8,
-) -> anyhow::Result<MeshSettings> {
+) -> anyhow::Result<SettingsReply> {
     let before = current(view, model);
     commit(view, Update::Replicas(count), |now| now.settings.replicas == Some(count)).await?;
-    Ok(MeshSettings { replicas: count.into(), ..before })
+    Ok(SettingsReply { replicas: count.into(), ..before })
 }
 
 pub(super) async fn set_frozen(
     view: &MeshView,
     model: Option<&ModelView>,
     frozen: bool,
-) -> anyhow::Result<MeshSettings> {
+) -> anyhow::Result<SettingsReply> {
     let before = current(view, model);
     model.map_or(Ok(()), check_has_experts)?;
     let id = model.map(ModelView::id);
     let update = id.map_or(Update::Freeze(frozen), |model| Update::FreezeModel { model, frozen });
     commit(view, update, |now| record_of(now, id).precision.frozen.is_some() == frozen).await?;
-    Ok(MeshSettings { frozen, ..before })
+    Ok(SettingsReply { frozen, ..before })
 }
 
-pub(super) async fn set_context(view: &ModelView, tokens: u32) -> anyhow::Result<MeshSettings> {
+pub(super) async fn set_context(view: &ModelView, tokens: u32) -> anyhow::Result<SettingsReply> {
     let before = current(view, Some(view));
     let model = view.id();
     let meta = view.model_meta(model).context("this node does not know the model yet; try again in a moment")?;
@@ -71,10 +72,10 @@ pub(super) async fn set_context(view: &ModelView, tokens: u32) -> anyhow::Result
         bail!("the model supports a context of at most {limit} tokens, not {tokens}");
     }
     commit(view, Update::Context { model, tokens }, |now| now.deployment(model).context_floor == tokens).await?;
-    Ok(MeshSettings { context_floor: tokens, ..before })
+    Ok(SettingsReply { context_floor: tokens, ..before })
 }
 
-fn current(view: &MeshView, model: Option<&ModelView>) -> MeshSettings {
+fn current(view: &MeshView, model: Option<&ModelView>) -> SettingsReply {
     let state = view.mesh();
     let peers = view.peers();
     let id = model.map(ModelView::id);
@@ -84,7 +85,7 @@ fn current(view: &MeshView, model: Option<&ModelView>) -> MeshSettings {
         let stores_only = view.offer_for(id, **node, peer).is_some_and(|offer| offer.store_only);
         !member.leaving && !stores_only
     });
-    MeshSettings {
+    SettingsReply {
         replicas: state.settings.replicas(),
         nodes: hosts.count(),
         frozen: record.precision.frozen.is_some(),

@@ -6,9 +6,9 @@ use coel_model::internal::{USER_TEMPLATE, template_source};
 use coel_store::{ModelDetails, ModelId, Update};
 use serde::{Deserialize, Serialize};
 
-use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelRegistry;
 use crate::mesh::MeshView;
+use crate::util::system::run_blocking;
 
 /// The chat template that a model uses.
 #[derive(Debug, Serialize, Deserialize)]

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::request::{Import, RequestLine};
-use super::settings::MeshSettings;
+use super::settings::SettingsReply;
 use super::{ControlError, ControlRequest, Listener, NodeFile, Reply, Request, Scope, ask};
 use crate::catalog::progress::Report;
 use crate::import::Until;
@@ -60,7 +60,7 @@ async fn a_refusal_is_distinguished_from_a_closed_connection() {
 async fn a_node_without_settings_requests_is_recognized() {
     let data = tempfile::tempdir().unwrap();
     let older = node(data.path(), vec![]).await;
-    let settings = Scope::from(data.path()).ask_if_known::<MeshSettings>(ControlRequest::Settings).await;
+    let settings = Scope::from(data.path()).ask_if_known::<SettingsReply>(ControlRequest::Settings).await;
     assert_eq!(settings.unwrap(), None);
     assert_eq!(older.await.unwrap(), None);
 }

@@ -1,6 +1,6 @@
 //! This node's part in serving models: the weights it hosts, its stages, its expert calls and its requests.
 //!
-//! Each registered model has a [`Deployment`], which reads the mesh through a [`ModelView`]. [`Deployments`] holds all
+//! Each registered model has a [`LocalDeployment`], which reads the mesh through a [`ModelView`]. [`LocalDeployments`] holds all
 //! of them. All state of the serving path is reached through these handles, and none of it is global. Status and the
 //! dashboard read that state, but this module does not depend on them.
 
@@ -24,21 +24,21 @@ use coel_transfer::fetch::Fetcher;
 
 use coel_model::internal::{VocabularyMismatch, Yields};
 
-use crate::base::lifecycle::Lifecycle;
-use crate::base::metrics::Metrics;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::ModelRegistry;
 use crate::config::{Limits, NodeConfig};
 use crate::mesh::planning::reports::{ModelMeasurements, OwnTraffic};
 use crate::mesh::{MeshView, ModelOffer, ModelView};
+use crate::util::lifecycle::Lifecycle;
+use crate::util::metrics::Metrics;
 use encoders::Encoders;
 use experts::caller::{ModelCaller, ModelCallerHandles};
 use gate::OwnGate;
 use generation::{AnswerGate, RequestHandles, Requests};
 pub(crate) use hosting::adapters;
 use hosting::{Broker, Loaded, ModelHosting, PartStore};
-pub(crate) use models::{Admitter, Deployments, Hold, Supervisor};
+pub(crate) use models::{Admitter, Hold, LocalDeployments, Supervisor};
 pub use models::{ModelShare, ModelState, ModelSummary};
 use readiness::ModelReadiness;
 use stages::{StageHandles, Stages};
@@ -68,7 +68,7 @@ pub(crate) struct DeploymentHandles {
 
 /// The serving path of one model on this node, whether or not it is loaded. Cloning is cheap.
 #[derive(Clone)]
-pub(crate) struct Deployment {
+pub(crate) struct LocalDeployment {
     pub model: ModelId,
     pub view: ModelView,
     pub offer: ModelOffer,
@@ -93,7 +93,7 @@ struct Wiring {
     broker: Broker,
 }
 
-impl Deployment {
+impl LocalDeployment {
     /// Nothing is loaded or served until the tasks run.
     fn new(node: &DeploymentHandles, model: ModelId) -> Self {
         let DeploymentHandles { config, limits, imports, metrics, lifecycle, .. } = node;

@@ -16,9 +16,8 @@ use coel_transfer::fetch::Fetcher;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
-use super::Deployments;
+use super::LocalDeployments;
 use super::hosting::{PartStore, predictor};
-use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{UsedBlobs, adapter_layers, manifest_blobs, manifest_of, slices_key};
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::encoders::note_path;
@@ -28,6 +27,7 @@ use crate::catalog::registry::{ModelRegistry, extra_files_path};
 use crate::catalog::{records, unrecorded, variants};
 use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::weights::quota::Disk;
+use crate::util::system::run_blocking;
 
 /// The pause after a purge that could not finish. It doubles up to the maximum, since each attempt is a log entry.
 const RETRY_MIN: Duration = Duration::from_millis(50);
@@ -61,7 +61,7 @@ enum PurgeError {
 /// The node handles that a purge uses.
 #[derive(Clone)]
 pub(crate) struct PurgeHandles {
-    pub deployments: Deployments,
+    pub deployments: LocalDeployments,
     pub data: PathBuf,
     pub registry: ModelRegistry,
     pub blobs: Arc<Blobs>,

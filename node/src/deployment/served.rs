@@ -10,15 +10,15 @@ use coel_transfer::uploads::Uploads;
 use super::experts::host::{self, Hosts};
 use super::experts::wire::{self, model_tag};
 use super::hosting::{LoadProgress, watch_space};
-use super::{Deployment, DeploymentHandles, Deployments, encoders, stages};
-use crate::base::metrics::Metrics;
+use super::{DeploymentHandles, LocalDeployment, LocalDeployments, encoders, stages};
 use crate::mesh::advert::{self, direct};
 use crate::mesh::planning::{leader, reports, residency, routing};
 use crate::mesh::rpc::server::{BoxTask, Calls};
+use crate::util::metrics::Metrics;
 
 /// Passes the node-wide tasks to `spawn`, with their names. None of them ends while the node runs.
 pub(crate) fn start(
-    deployments: &Deployments,
+    deployments: &LocalDeployments,
     calls: &Calls,
     metrics: Arc<Metrics>,
     uploads: Uploads,
@@ -75,7 +75,7 @@ pub(crate) fn start(
 
 /// Runs a registered model's mesh tasks, most of which sleep while the model is not loaded. Dropping it closes the
 /// model's streams.
-pub(crate) async fn run(deployment: Deployment, uploads: Uploads) {
+pub(crate) async fn run(deployment: LocalDeployment, uploads: Uploads) {
     let view = &deployment.view;
     let own = deployment.measurements();
     let stages = async {
@@ -109,7 +109,7 @@ pub(crate) async fn run(deployment: Deployment, uploads: Uploads) {
     std::future::pending().await
 }
 
-async fn publish_progress(deployment: &Deployment) {
+async fn publish_progress(deployment: &LocalDeployment) {
     let mut changes = deployment.loaded.progress_changes();
     loop {
         let LoadProgress { bytes_assigned, bytes_held, problem } = changes.borrow_and_update().clone();

@@ -1,4 +1,4 @@
-//! The background tasks of a [`Deployment`].
+//! The background tasks of a [`LocalDeployment`].
 
 use std::sync::Arc;
 
@@ -7,11 +7,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::hosting::budget::Request;
 use super::hosting::{self, Settings};
-use super::{Deployment, served};
+use super::{LocalDeployment, served};
 use crate::mesh::prompt_cache::Caches;
 use crate::mesh::rpc::server::BoxTask;
 
-impl Deployment {
+impl LocalDeployment {
     /// Passes the tasks that run for as long as the model is registered to `spawn`, with their names. None ends by
     /// itself.
     pub(super) fn start_tasks(&self, uploads: Uploads, mut spawn: impl FnMut(&'static str, BoxTask)) {

@@ -18,11 +18,11 @@ use coel_transfer::exact::{mapped_tensors, verify_if_changed};
 
 use super::workspace::{WorkError, Workspace};
 use super::{Registration, reuse};
-use crate::base::ids;
-use crate::base::system::trim_heap;
 use crate::budget::ModelSizes;
 use crate::catalog::progress::{Phase, Unit};
 use crate::catalog::registry::ModelMeta;
+use crate::util::ids;
+use crate::util::system::trim_heap;
 
 pub(super) const STEP: &Phase = &Phase::counting("calibrating", Unit::Layers);
 // The planner and the calibration must use the same reference error, since the planner scales losses relative to it.

@@ -17,8 +17,8 @@ use coel_store::{BlobEntry, BlobError, Blobs, CHUNK_BYTES, Manifest, NewPart, Ne
 use super::OnStep;
 use super::ahead::Ahead;
 use super::hash::hash_parts;
-use crate::base::ids;
 use crate::catalog::progress::Phase;
+use crate::util::ids;
 
 /// Limits of a commit batch. Each batch costs one index sync, but larger ones lose more work on interruption.
 const BATCH_BYTES: u64 = 128 << 20;

@@ -23,11 +23,11 @@ use super::registration::{id_of, put, put_manifest};
 use super::staging::stage;
 use super::turn::Turn;
 use super::{ImportError, Importer, names};
-use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::encoder_files::{EncoderError, Files, FoundEncoder, projector_beside};
 use crate::catalog::inventory::succession::predecessor;
 use crate::catalog::progress::Phase;
 use crate::config::Size;
+use crate::util::system::{run_blocking, trim_heap};
 
 /// Hashes the weights in place. Blocks.
 fn hash(importer: &Importer, found: &FoundEncoder, turn: &Turn) -> Result<EncoderEntry, CutError> {

@@ -19,11 +19,11 @@ use super::encoders::find_tower;
 use super::ollama::OllamaModel;
 use super::turn::Turn;
 use super::{Importer, mtp};
-use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, CloudError, WeightFile};
 use crate::catalog::encoder_files::FoundEncoder;
 use crate::catalog::frame::{Layout, OriginalFile};
 use crate::config::Size;
+use crate::util::system::run_blocking;
 
 /// Leaves room for tensors that coel skips, such as an audio tower.
 const FRAME_BYTES_MAX: u64 = 2 << 30;

@@ -53,7 +53,6 @@ pub(crate) use error::{ImportError, ImportFailure};
 pub(crate) use ladder::listing::ladder_sizes;
 pub use source::default_name;
 
-use crate::base::system::run_blocking;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::encoder_files::FoundEncoder;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
@@ -61,6 +60,7 @@ use crate::config::Limits;
 use crate::mesh::local::ChangeError;
 use crate::mesh::weights::quota::Disk;
 use crate::mesh::{MeshView, OwnOffer};
+use crate::util::system::run_blocking;
 use admission::ImportContext;
 use ahead::Ahead;
 use coel_api::service::ModelInfo;

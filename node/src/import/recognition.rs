@@ -13,7 +13,7 @@ use super::files::read_files;
 use super::identity::Tower;
 use super::registration::{describe, present};
 use super::{ImportError, Importer, usable_path};
-use crate::base::system::run_blocking;
+use crate::util::system::run_blocking;
 
 /// The chat model that was imported from `dir`, if its files are unchanged and it has their tower. Anything else must
 /// be imported to find out. Changes nothing.

@@ -30,9 +30,9 @@ use super::staging::stage;
 use super::turn::Turn;
 use super::workspace::OnNode;
 use super::{ImportError, Importer, OnStep, Until, names};
-use crate::base::ids;
-use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::registry::ModelMeta;
+use crate::util::ids;
+use crate::util::system::{run_blocking, trim_heap};
 
 /// Time that an update waits for the old version to be removed. Requests that are still running then continue on the
 /// old version.

@@ -16,7 +16,6 @@ use super::Importer;
 use super::admission::check_fit;
 use super::ladder::note::restored;
 use super::slices::{SliceBytes, announce, kinds};
-use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{OnDisk, has_weights, manifest_of, models_on_disk};
 use crate::catalog::encoders::{UNKNOWN_GGUF_TOWER, read_note};
 use crate::catalog::inventory::fate::Fate;
@@ -26,6 +25,7 @@ use crate::catalog::unregistered::Unregistered;
 use crate::catalog::variants;
 use crate::mesh::local::ChangeError;
 use crate::mesh::weights::quota::Disk;
+use crate::util::system::run_blocking;
 use coel_api::service::ModelInfo;
 
 /// The name of a model that has no [`Record`].

@@ -17,11 +17,11 @@ use coel_transfer::exact::ExactBlob;
 use tracing::warn;
 
 use super::workspace::{WorkError, Workspace};
-use crate::base::ids;
-use crate::base::system::free_disk_bytes;
 use crate::catalog::blob_users::slices_key;
 use crate::catalog::progress::{Phase, Unit};
 use crate::config::Size;
+use crate::util::ids;
+use crate::util::system::free_disk_bytes;
 
 /// The size of a batch. Larger batches need fewer index syncs, but lose more work when they are interrupted.
 const BATCH_BYTES: u64 = 64 << 20;

@@ -25,11 +25,11 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::pull::wire::{MalformedMessage, encode, parse};
 use super::turn::Turn;
 use super::{ImportError, Importer};
-use crate::base::ids;
-use crate::base::system::run_blocking;
 use crate::catalog::inventory::staging::{Stager, StagingStep, next_step, share_of, small_disks, with_weights};
 use crate::catalog::progress::Phase;
 use crate::mesh::rpc::starting;
+use crate::util::ids;
+use crate::util::system::run_blocking;
 
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/update/1", MANIFEST_BYTES_MAX as u32 + 64);
 /// Maximum number of streams that a member serves at once. An update has at most five open.

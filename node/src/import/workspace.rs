@@ -15,8 +15,8 @@ use tokio::sync::OwnedRwLockWriteGuard;
 
 use super::cut::CutError;
 use super::{Importer, OnStep};
-use crate::base::ids;
 use crate::catalog::progress::Phase;
+use crate::util::ids;
 
 /// Why slicing or calibration has failed.
 #[derive(Debug, thiserror::Error)]

@@ -20,8 +20,8 @@ use tracing::warn;
 
 use super::rpc::fan_out;
 use super::{MeshView, now_ms};
-use crate::base::beat;
-use crate::base::system::run_blocking;
+use crate::util::beat;
+use crate::util::system::run_blocking;
 
 /// A request is empty, and the reply is a [`KeyReport`].
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/keys/1", REPORT_BYTES_MAX as u32 + 64);

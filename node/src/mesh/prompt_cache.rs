@@ -24,8 +24,8 @@ use tracing::{info, warn};
 use super::advert::clears::Clears;
 use super::rpc::fan_out;
 use super::{MeshView, now_ms};
-use crate::base::system::run_blocking;
-use crate::base::{beat, ids};
+use crate::util::system::run_blocking;
+use crate::util::{beat, ids};
 
 /// A request is the number of the latest clear. The reply is a [`Report`], once that clear has been carried out.
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/cache/1", REPORT_BYTES_MAX as u32 + 64);

@@ -11,7 +11,7 @@ use coel_store::{Bounds, NodeId, Preference};
 use serde::{Deserialize, Serialize};
 
 use super::status::{DeploymentStatus, HopStatus};
-use crate::deployment::Deployment;
+use crate::deployment::LocalDeployment;
 
 /// Minimum speedup worth reporting. `--prefer speed` uses the same threshold to lower the precision.
 const GAIN_MIN: f64 = 1.1;
@@ -42,7 +42,7 @@ struct Cost {
 impl Q8Gain {
     /// Predicts the speedup. `None` if it is small or unknown, if some weights are not exact, if the user has chosen a
     /// precision, or if the model is a ladder.
-    pub fn of(Deployment { view, loaded, .. }: &Deployment) -> Option<Self> {
+    pub fn of(LocalDeployment { view, loaded, .. }: &LocalDeployment) -> Option<Self> {
         let facts = view.plan_facts();
         let round_trips_us = view.round_trips_us();
         let meta = view.meta()?;

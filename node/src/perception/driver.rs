@@ -13,12 +13,12 @@ use super::imposed::ImposedLoad;
 use super::readings::{Gpu, Memory, Readings, Usage};
 use super::sensor::Sensor;
 use super::shares::part_of;
-use crate::base::beat;
-use crate::base::system::run_blocking;
-use crate::base::training::TrainingLoad;
 use crate::config::{Limits, Size};
-use crate::deployment::{Deployment, Deployments};
+use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::placement::{Allowance, Governor};
+use crate::util::beat;
+use crate::util::system::run_blocking;
+use crate::util::training::TrainingLoad;
 
 /// How long an evicted training run gets to free its memory. After that, serving has to release memory too.
 const EVICTION_TIME: Duration = Duration::from_secs(1);
@@ -35,7 +35,7 @@ pub(crate) struct PerceptionHandles {
     /// The threads that the node computes on.
     pub cpu_threads: usize,
     pub gossip: Handle,
-    pub deployments: Deployments,
+    pub deployments: LocalDeployments,
     pub training: TrainingLoad,
 }
 
@@ -145,7 +145,7 @@ pub(crate) async fn run(handles: PerceptionHandles) {
     }
 }
 
-fn is_computing(model: &Deployment) -> bool {
+fn is_computing(model: &LocalDeployment) -> bool {
     model.loaded.in_use().iter().any(|(_, engine)| engine.as_ref().is_some_and(Engine::is_busy))
 }
 
@@ -159,7 +159,7 @@ struct NodeUsage {
     budgets: Vec<Option<u64>>,
 }
 
-fn node_usage(whole: Limits, models: &[Deployment], cpu_threads: usize) -> NodeUsage {
+fn node_usage(whole: Limits, models: &[LocalDeployment], cpu_threads: usize) -> NodeUsage {
     let mut all = Usage::new(0, 0, 0);
     let mut gpus = Vec::<(Device, Usage)>::new();
     let mut budgets = Vec::new();
@@ -177,7 +177,7 @@ fn node_usage(whole: Limits, models: &[Deployment], cpu_threads: usize) -> NodeU
     }
     // Unless a single model has the whole budget, use at least the node's total. The governor's limit is a fraction of
     // this budget, so it must not change whenever a model is loaded.
-    let has_share = |model: &Deployment| model.offer.basis().is_some_and(|basis| basis.share_bytes.is_some());
+    let has_share = |model: &LocalDeployment| model.offer.basis().is_some_and(|basis| basis.share_bytes.is_some());
     let one_model_has_whole_budget = budgets.iter().flatten().count() == 1 && !models.iter().any(has_share);
     if !one_model_has_whole_budget {
         let (whole, _) = device_usage(&whole, None, cpu_threads);

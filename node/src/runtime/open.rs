@@ -13,7 +13,6 @@ use coel_store::{Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Peer, Timing,
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use crate::base::ids;
 use crate::catalog::records;
 use crate::config::{NodeConfig, stored_formats};
 use crate::mesh::admission::handshake::{Greeted, Newcomer};
@@ -21,6 +20,7 @@ use crate::mesh::admission::protocol::{self, Admitted, JoinError};
 use crate::mesh::consensus::raft_network;
 use crate::mesh::membership::readmission::{Readmitted, remove_note};
 use crate::mesh::membership::{bootstrap, members, orphan, removal};
+use crate::util::ids;
 
 use super::{Origin, RunError, forget_mesh, io};
 

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, watch};
 use super::api_pull::ApiPuller;
 use crate::config::NodeConfig;
 use crate::deployment::generation::{Requests, Resubmit, node_is_leaving, registered_models, unknown_model};
-use crate::deployment::{self, Deployment, Deployments};
+use crate::deployment::{self, LocalDeployment, LocalDeployments};
 use crate::mesh::advert::api_address;
 use crate::mesh::foreground::Need;
 use crate::monitor::dashboard::Dashboard;
@@ -28,7 +28,7 @@ use crate::monitor::status::update_node_metrics;
 /// A node's [`Service`].
 #[derive(Clone)]
 pub(super) struct NodeService {
-    deployments: Deployments,
+    deployments: LocalDeployments,
     dashboard: Dashboard,
     /// Present with `--api-pull`.
     puller: Option<Arc<ApiPuller>>,
@@ -38,7 +38,7 @@ pub(super) struct NodeService {
 
 impl NodeService {
     pub(super) fn new(
-        deployments: Deployments,
+        deployments: LocalDeployments,
         dashboard: Dashboard,
         puller: Option<ApiPuller>,
         config: &NodeConfig,
@@ -48,7 +48,7 @@ impl NodeService {
     }
 
     /// The deployment of a model or an adapter.
-    fn deployment(&self, asked: &str) -> Option<Deployment> {
+    fn deployment(&self, asked: &str) -> Option<LocalDeployment> {
         let state = self.deployments.view().mesh();
         let of_adapter = || {
             let models = self.models();
@@ -104,7 +104,7 @@ impl NodeService {
         })
     }
 
-    fn registered(&self, asked: &str) -> Result<Deployment, ServiceError> {
+    fn registered(&self, asked: &str) -> Result<LocalDeployment, ServiceError> {
         self.deployment(asked).ok_or_else(|| unknown_model(&self.deployments.view().mesh(), asked))
     }
 }
@@ -170,7 +170,7 @@ impl Service for NodeService {
         }
         let meta = deployment.requests.adapted(model).or_else(|| deployment.view.meta())?;
         let mut details = ModelDetails::new(meta.sizes.spec(), &meta.text);
-        details.weight_type = crate::base::rung_names::source_type(&meta.sizes).unwrap_or(details.weight_type);
+        details.weight_type = crate::util::rung_names::source_type(&meta.sizes).unwrap_or(details.weight_type);
         details.size_bytes = deployment.size_bytes()?;
         details.memory_bytes = deployment.loaded.ledger_bytes();
         details.memory_bytes += deployment.encoders.memory_bytes(deployment.model);

@@ -17,13 +17,11 @@ use tokio::task::JoinSet;
 use super::keep_ballast;
 use super::service::NodeService;
 use super::wiring::{Node, Parts};
-use crate::base::ids;
-use crate::base::metrics::Metrics;
 use crate::control::handles::NodeHandles;
 use crate::control::weights::pushing;
 use crate::deployment::hosting::repair::{self, RepairHandles};
 use crate::deployment::hosting::{preload, reclaim};
-use crate::deployment::{Deployments, Supervisor, purge, served};
+use crate::deployment::{LocalDeployments, Supervisor, purge, served};
 use crate::import::background::Background;
 use crate::import::pull::helper::{self, HelperHandles};
 use crate::import::pull::wire as pull_wire;
@@ -39,12 +37,14 @@ use crate::monitor::dashboard::stats;
 use crate::monitor::dashboard::{self, Dashboard};
 use crate::perception::{self, PerceptionHandles};
 use crate::training::{self, Training};
+use crate::util::ids;
+use crate::util::metrics::Metrics;
 
 /// A started node's tasks, and the handles that its commands and its shutdown need.
 pub(super) struct Running {
     pub training: Training,
     pub tasks: Tasks,
-    pub deployments: Deployments,
+    pub deployments: LocalDeployments,
     pub view: MeshView,
     pub commands: NodeHandles,
 }
@@ -123,7 +123,7 @@ struct Starter<'a> {
     calls: Calls,
     tasks: Tasks,
     view: MeshView,
-    deployments: Deployments,
+    deployments: LocalDeployments,
     metrics: Arc<Metrics>,
     commands: NodeHandles,
 }

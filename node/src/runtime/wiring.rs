@@ -12,9 +12,6 @@ use tokio::sync::mpsc;
 
 use super::api_pull::ApiPuller;
 use super::service::NodeService;
-use crate::base::lifecycle::Lifecycle;
-use crate::base::metrics::Metrics;
-use crate::base::system::resident_bytes;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::registry::ModelRegistry;
 use crate::config::{Limits, NodeConfig};
@@ -24,7 +21,7 @@ use crate::deployment::generation::AnswerGate;
 use crate::deployment::hosting::repair::RepairHandles;
 use crate::deployment::hosting::{Broker, PartStore};
 use crate::deployment::purge::PurgeHandles;
-use crate::deployment::{DeploymentHandles, Deployments, Supervisor};
+use crate::deployment::{DeploymentHandles, LocalDeployments, Supervisor};
 use crate::import::pull::helper::HelperHandles;
 use crate::import::pull::part::PartPuller;
 use crate::import::{Importer, Imports};
@@ -37,6 +34,9 @@ use crate::mesh::weights::quota::Disk;
 use crate::mesh::{MeshView, OwnOffer};
 use crate::monitor::dashboard::Dashboard;
 use crate::monitor::status::{StatusSource, data_bytes_at_start};
+use crate::util::lifecycle::Lifecycle;
+use crate::util::metrics::Metrics;
+use crate::util::system::resident_bytes;
 use coel_transfer::derive::Derived;
 use coel_transfer::downloads::Downloads;
 use coel_transfer::fetch::Fetcher;
@@ -62,7 +62,7 @@ pub(super) struct Node {
 /// The handles of one node, wired once.
 pub(super) struct Parts {
     pub view: MeshView,
-    pub deployments: Deployments,
+    pub deployments: LocalDeployments,
     pub supervisor: Supervisor,
     pub metrics: Arc<Metrics>,
     pub purge: PurgeHandles,
@@ -95,7 +95,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let (shared, downloads) = Shared::new(node, api);
     connect_draft_model(node, &shared);
     let repairs = shared.repair_handles();
-    let (deployments, supervisor) = Deployments::new(shared.deployment_handles(node));
+    let (deployments, supervisor) = LocalDeployments::new(shared.deployment_handles(node));
     let purge = shared.purge_handles(node, &deployments);
     let importer = shared.importer(node);
     let helper = shared.helper_handles(&importer);
@@ -189,7 +189,7 @@ impl Shared {
         Encoders::new(&node.config, self.view.clone(), store, loans, self.metrics.clone(), stopping)
     }
 
-    fn purge_handles(&self, node: &Node, deployments: &Deployments) -> PurgeHandles {
+    fn purge_handles(&self, node: &Node, deployments: &LocalDeployments) -> PurgeHandles {
         PurgeHandles {
             deployments: deployments.clone(),
             data: node.config.data.clone(),

@@ -17,12 +17,12 @@ use super::plan::{self, Ranges};
 use super::weights::trunk_part;
 use super::wire::{self, Capacity, Fault, HEARTBEAT, HELLO_BYTES_MAX, Hello, Job, Open, PROTOCOL, Packet};
 use super::{ModelTraining, Training};
-use crate::base::ids;
-use crate::base::system::run_blocking;
-use crate::base::training::TrainingShare;
 use crate::catalog::registry::text_files;
 use crate::deployment::hosting::on_disk::DiskProgress;
 use crate::deployment::{ModelState, stages};
+use crate::util::ids;
+use crate::util::system::run_blocking;
+use crate::util::training::TrainingShare;
 
 /// Time that a run waits for nodes that are down or loading. The leader reassigns a dead node's layers within this
 /// time.

@@ -22,13 +22,13 @@ use super::link::Link;
 use super::weights::{self, StoredPart};
 use super::wire::{self, Capacity, Fault, HELLO_BYTES_MAX, Hello, Job, Open, Packet, Ready};
 use super::{ModelTraining, Training};
-use crate::base::metrics::Metrics;
-use crate::base::system::{run_blocking, trim_heap};
-use crate::base::training::{Counted, TrainingShare};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::deployment::hosting::LoadProgress;
 use crate::deployment::hosting::on_disk::DiskProgress;
+use crate::util::metrics::Metrics;
+use crate::util::system::{run_blocking, trim_heap};
+use crate::util::training::{Counted, TrainingShare};
 
 const SERVING_POLL: Duration = Duration::from_millis(20);
 

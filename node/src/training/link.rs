@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::wire::{Assembler, Fault, HEARTBEAT, Packet, SILENCE};
-use crate::base::metrics::Metrics;
+use crate::util::metrics::Metrics;
 
 /// Size of the length prefix of a packet on a command link.
 const PREFIX_BYTES: usize = 4;

@@ -24,13 +24,13 @@ use tokio::task::JoinSet;
 
 use coel_model::internal::Foreground;
 
-use crate::base::ids;
-use crate::base::training::TrainingLoad;
 use crate::catalog::registry::ModelMeta;
 use crate::config::NodeConfig;
 use crate::deployment::hosting::ModelHosting;
-use crate::deployment::{Deployment, Deployments};
+use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::mesh::foreground::{Need, Waiters};
+use crate::util::ids;
+use crate::util::training::TrainingLoad;
 use admission::Runs;
 use link::Link;
 use wire::Fault;
@@ -40,7 +40,7 @@ pub use wire::{accepts, samples};
 /// This node's part in training. Cloning is cheap.
 #[derive(Clone)]
 pub(crate) struct Training {
-    deployments: Deployments,
+    deployments: LocalDeployments,
     /// `--train-memory`.
     memory_bytes: Option<u64>,
     threads: usize,
@@ -53,12 +53,12 @@ pub(crate) struct Training {
 struct ModelTraining<'a> {
     all: &'a Training,
     model: ModelId,
-    deployment: Deployment,
+    deployment: LocalDeployment,
     node: ModelHosting,
 }
 
 impl Training {
-    pub fn new(deployments: Deployments, config: &NodeConfig) -> Self {
+    pub fn new(deployments: LocalDeployments, config: &NodeConfig) -> Self {
         let memory_bytes = config.train_memory_bytes();
         let data = config.data.clone();
         Self {

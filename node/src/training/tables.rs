@@ -14,10 +14,10 @@ use super::host::with_progress;
 use super::link::Link;
 use super::weights::{self, StoredPart, trunk_part};
 use super::wire::{self, Fault, Job, Packet};
-use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::WantedPart;
 use crate::deployment::hosting::on_disk::DiskProgress;
+use crate::util::system::run_blocking;
 
 /// The arguments of [`look_up`]. The reply is [`Rows`].
 #[derive(Debug, Serialize, Deserialize)]

@@ -11,9 +11,9 @@ use coel_transfer::exact::mapped_tensors;
 use super::ModelTraining;
 use super::link::Link;
 use super::wire::{Capacity, Fault, Job, Packet};
-use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::{HostingError, WantedPart};
+use crate::util::system::run_blocking;
 
 /// The blobs of one part, the base slice before its refinement.
 pub(super) struct StoredPart {

@@ -13,7 +13,7 @@ use coel_node::placement::{Allowance, Liveness};
 use coel_store::internal::ModelSnapshot;
 use coel_store::{Bounds, ModelId, NodeId};
 
-use super::drivers::{Deployment, Driver};
+use super::drivers::{Driver, LocalDeployment};
 use super::weights::DiskAdvert;
 use super::{Bug, catalog};
 
@@ -79,7 +79,7 @@ impl Driver {
         Limits { disk_bytes: may_page.then_some(AUTO_DISK_BYTES), ..self.broker.limits() }
     }
 
-    fn demand(&self, deployment: &mut Deployment) -> Demand {
+    fn demand(&self, deployment: &mut LocalDeployment) -> Demand {
         let now = self.setup.simulation.now();
         let age_ms = |since: Instant| (now - since).as_millis() as u64;
         deployment.started.retain(|started| age_ms(*started) < 60_000);

@@ -27,7 +27,7 @@ const PLAN_PERIOD: Duration = Duration::from_millis(500);
 
 /// One model on one node.
 #[derive(Default)]
-pub struct Deployment {
+pub struct LocalDeployment {
     pub admission: Admission,
     pub engine: Option<EngineState>,
     pub running: Option<RunningStage>,
@@ -51,7 +51,7 @@ pub struct Deployment {
     pub busy_until: Option<Instant>,
 }
 
-impl Deployment {
+impl LocalDeployment {
     pub fn is_whole(&self) -> bool {
         self.engine.as_ref().is_some_and(|engine| engine.is_serving && engine.role == Role::Whole)
     }
@@ -69,7 +69,7 @@ pub struct Shared {
     pub has_disks: bool,
     /// The models that may occur in the history.
     models: Vec<ModelId>,
-    deployments: [Mutex<Deployment>; catalog::COUNT],
+    deployments: [Mutex<LocalDeployment>; catalog::COUNT],
     guards: Mutex<Guards>,
     is_stopping: AtomicBool,
 }
@@ -165,7 +165,7 @@ impl Driver {
         self.setup.simulation.now()
     }
 
-    pub fn with<T>(&self, id: ModelId, look: impl FnOnce(&mut Deployment) -> T) -> T {
+    pub fn with<T>(&self, id: ModelId, look: impl FnOnce(&mut LocalDeployment) -> T) -> T {
         look(&mut self.deployments[usize::from(id.0[0])].lock().unwrap())
     }
 

@@ -15,7 +15,7 @@ use coel_store::{ModelId, NodeId, Slot, Update, Wish};
 use super::Bug;
 use super::catalog::{self, LAYERS};
 use super::checks::Request;
-use super::drivers::{Deployment, Driver, TICK};
+use super::drivers::{Driver, LocalDeployment, TICK};
 use crate::node::PROPOSE_DEADLINE;
 
 /// The interval at which a waiting request checks whether its model can be loaded at all.
@@ -95,7 +95,7 @@ impl Driver {
 
     async fn serve(self, number: u64, mut model: ModelId, name: String, duration: Duration, timeout: Option<Duration>) {
         let (began, mut asked) = (self.now(), self.now());
-        let arrive = |deployment: &mut Deployment| {
+        let arrive = |deployment: &mut LocalDeployment| {
             let ticket = deployment.admission.arrive();
             deployment.waiting_since.insert(ticket, began);
             ticket
@@ -114,8 +114,9 @@ impl Driver {
                 truth.requests.entry(number).and_modify(|request| request.model = new);
                 truth.count("requests moved to a new version");
             }
-            let start =
-                |it: &mut Deployment| (it.is_ready && it.admission.start(ticket)).then(|| it.admission.residence());
+            let start = |it: &mut LocalDeployment| {
+                (it.is_ready && it.admission.start(ticket)).then(|| it.admission.residence())
+            };
             if let Some(residence) = self.with(model, start) {
                 break residence.load();
             }

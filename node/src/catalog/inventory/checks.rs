@@ -73,7 +73,7 @@ impl Checks {
 
 #[cfg(test)]
 mod tests {
-    use super::super::ledger::{Ledger, Tenant};
+    use super::super::ledger::{DiskLedger, Tenant};
     use super::super::parts::tests::{id, manifest};
     use super::super::share::DiskShare;
     use super::super::spare::WeightFile;
@@ -85,7 +85,7 @@ mod tests {
         let tenants =
             vec![Tenant { manifest: &manifest, ladder: None, needed: DiskShare::files(&manifest), used_at: 0 }];
         let claims = [2, 3].map(|node| (NodeId(node), [exact, base].into())).into();
-        let ledger = Ledger { tenants, claims, ..Ledger::default() };
+        let ledger = DiskLedger { tenants, claims, ..DiskLedger::default() };
         let mut judged =
             ledger.judge(&[(exact, 16), (base, 5)].map(|(id, bytes)| WeightFile { id, bytes, is_whole: true }));
         let mut checks = Checks::default();

@@ -34,7 +34,7 @@ pub struct Tenant<'a> {
 
 /// The inputs for deciding which files on one node's disk may be deleted.
 #[derive(Default)]
-pub struct Ledger<'a> {
+pub struct DiskLedger<'a> {
     /// The models whose parts may be deleted.
     pub tenants: Vec<Tenant<'a>>,
     /// All other blobs in use: those of other models, manifests and adapters.
@@ -91,7 +91,7 @@ impl Judged {
     }
 }
 
-impl Ledger<'_> {
+impl DiskLedger<'_> {
     /// The verdict on each file, most deletable first, then largest first.
     pub fn judge(&self, files: &[WeightFile]) -> Vec<Judged> {
         let files: BTreeMap<_, _> = files.iter().map(|file| (file.id, *file)).collect();
@@ -190,7 +190,7 @@ mod tests {
 
     fn evictable(tenants: &[Tenant<'_>], files: &BTreeMap<BlobId, u64>, claims: &Claims) -> Vec<Judged> {
         let files = Vec::from_iter(files.iter().map(|(&id, &bytes)| WeightFile { id, bytes, is_whole: true }));
-        Ledger { tenants: tenants.into(), claims: claims.clone(), ..Ledger::default() }.evictable(&files)
+        DiskLedger { tenants: tenants.into(), claims: claims.clone(), ..DiskLedger::default() }.evictable(&files)
     }
 
     /// The evictable blobs among [`NAMES`] while another node has `theirs`.

@@ -57,7 +57,7 @@ mod tests {
 
     use super::super::copies::tests::{MODEL, others, placement};
     use super::super::copies::{Copies, Holders};
-    use super::super::ledger::{Ledger, Tenant};
+    use super::super::ledger::{DiskLedger, Tenant};
     use super::super::parts::tests::{assigned, id, manifest};
     use super::super::ranges::tests::three_rungs;
     use super::super::share::DiskShare;
@@ -83,7 +83,7 @@ mod tests {
         files: &[WeightFile],
     ) -> Vec<(WeightFile, Verdict)> {
         let tenants = vec![Tenant { manifest, ladder: None, needed: needed.clone(), used_at: 0 }];
-        let mut ledger = Ledger { tenants, ..Ledger::default() };
+        let mut ledger = DiskLedger { tenants, ..DiskLedger::default() };
         others.add_claims(manifest, &mut ledger.claims);
         let mut judged = ledger.judge(files);
         judged.iter_mut().for_each(|it| it.keep_replicas(None, 1));

@@ -6,11 +6,11 @@ use std::path::Path;
 use coel_model::tools::report::{DeviceReport, SYNTHETIC_BYTES, SYNTHETIC_NAME, start_synthetic};
 use coel_model::weights::folder::ModelFolder;
 
-use crate::base::system::release;
 use crate::cli::console::note;
 use crate::cli::local::LocalArgs;
 use crate::cli::{Failure, print};
 use crate::config::Size;
+use crate::util::system::release;
 
 /// The placeholder value of `--model` when the user gave no model.
 pub(super) const NO_MODEL: &str = "(synthetic)";

@@ -13,7 +13,7 @@ use rustyline::error::ReadlineError;
 use rustyline::{Behavior, Config, DefaultEditor};
 use tokio::sync::oneshot;
 
-use crate::base::system::TerminalMode;
+use crate::util::system::TerminalMode;
 
 const HISTORY_FILE: &str = "chat_history";
 const HISTORY_LINES: usize = 1000;

@@ -17,9 +17,9 @@ use humantime::format_duration;
 use serde::Serialize;
 
 use super::reach::{Endpoint, Reply, Transport};
-use crate::base::system::Allowance;
 use crate::config::{Size, TlsFiles};
 use crate::monitor::status::{DeploymentStatus, GpuFallback, MemberStatus, ModelSummary, StageStatus, StatusDocument};
+use crate::util::system::ProcessLimits;
 
 /// Free disk space below which a node soon stops accepting weights.
 const DISK_BYTES_MIN: u64 = 1 << 30;
@@ -84,8 +84,8 @@ pub fn disk(data: &Path, free_bytes: io::Result<u64>) -> Finding {
 }
 
 /// Checks that the memory `budget` for models, in bytes, is within the process's limit.
-pub fn memory(allowance: &Allowance, budget: u64) -> Finding {
-    let Allowance { memory_bytes: allowed, machine_memory_bytes: machine, .. } = *allowance;
+pub fn memory(allowance: &ProcessLimits, budget: u64) -> Finding {
+    let ProcessLimits { memory_bytes: allowed, machine_memory_bytes: machine, .. } = *allowance;
     let mut found = format!("{} of {} for models", Size(budget), Size(allowed));
     if allowed < machine {
         found += &format!("; the machine has {}, but a cgroup (container or service) limits it", Size(machine));
@@ -97,13 +97,13 @@ pub fn memory(allowance: &Allowance, budget: u64) -> Finding {
 }
 
 /// Reports the available processors.
-pub fn processors(allowance: &Allowance) -> Finding {
-    let Allowance { processors, machine_processors, .. } = allowance;
+pub fn processors(allowance: &ProcessLimits) -> Finding {
+    let ProcessLimits { processors, machine_processors, .. } = allowance;
     passed("processors", format!("{processors} of {machine_processors} available"))
 }
 
 /// Checks the limit on open files.
-pub fn open_files(allowance: &Allowance) -> Finding {
+pub fn open_files(allowance: &ProcessLimits) -> Finding {
     let found = format!("limit of {} open files and connections", allowance.open_files);
     if allowance.open_files < OPEN_FILES_MIN {
         return failed("files", found, "Raise it: `ulimit -n 65536`, or LimitNOFILE=65536 in a systemd unit");
@@ -405,7 +405,8 @@ mod tests {
 
     #[test]
     fn a_budget_above_the_cgroup_limit_fails() {
-        let allowance = Allowance { memory_bytes: 2 * GIB, machine_memory_bytes: 24 * GIB, ..Allowance::default() };
+        let allowance =
+            ProcessLimits { memory_bytes: 2 * GIB, machine_memory_bytes: 24 * GIB, ..ProcessLimits::default() };
         let fits = memory(&allowance, GIB);
         assert!(fits.remedy.is_none() && fits.found.contains("the machine has 24.0 GiB"), "{fits}");
         assert!(memory(&allowance, 3 * GIB).remedy.unwrap().contains("--memory"));
@@ -417,7 +418,7 @@ mod tests {
         assert_eq!(disk(data, Ok(40 * GIB)).remedy, None);
         assert!(disk(data, Ok(GIB / 2)).to_string().contains("✗ disk: 512.0 MiB free for /data. Free some space"));
         assert!(disk(data, Err(io::ErrorKind::PermissionDenied.into())).remedy.is_some());
-        let few = Allowance { open_files: 64, ..Allowance::default() };
+        let few = ProcessLimits { open_files: 64, ..ProcessLimits::default() };
         assert!(open_files(&few).remedy.unwrap().contains("ulimit -n"));
         assert_eq!(device(Ok("cpu".into())).remedy, None);
         assert_eq!(skipped(Device::Cuda(0), "no driver", false).to_string(), "✓ cuda:0: skipped: no driver");

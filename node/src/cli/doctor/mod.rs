@@ -17,13 +17,13 @@ use futures::future::join_all;
 
 use super::console::single_line;
 use super::{ClientArgs, Failure, print};
-use crate::base::system::{Allowance, free_disk_bytes, raise_open_files};
-use crate::base::test_variables;
 use crate::config::{NodeConfig, StartArgs, Startup};
 use crate::control::request::Plan;
 use crate::control::{ControlError, ControlRequest, Scope};
 use crate::monitor::status::{ModelState, StatusDocument};
 use crate::placement::Proposal;
+use crate::util::system::{ProcessLimits, free_disk_bytes, raise_open_files};
+use crate::util::test_variables;
 use checks::{Finding, Idle};
 use reach::{Endpoint, Transport, endpoints, probe};
 
@@ -78,8 +78,9 @@ impl Doctor {
 fn machine(config: &NodeConfig, status: Option<&StatusDocument>) -> Vec<Finding> {
     raise_open_files();
     // A node of an older release does not report its allowance.
-    let allowance = status.map(|status| status.own.allowance).filter(|allowance| *allowance != Allowance::default());
-    let allowance = allowance.unwrap_or_else(Allowance::now);
+    let allowance =
+        status.map(|status| status.own.allowance).filter(|allowance| *allowance != ProcessLimits::default());
+    let allowance = allowance.unwrap_or_else(ProcessLimits::now);
     let budget = status.map_or(config.limits.host_bytes(), |status| status.own.host_budget_bytes);
     // The folder may not exist yet.
     let folder = config.data.ancestors().find(|folder| folder.exists()).unwrap_or(&config.data);

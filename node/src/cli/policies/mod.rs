@@ -24,11 +24,11 @@ use serde::Serialize;
 use super::local::LocalArgs;
 use super::print::{self, Progress};
 use super::{Failure, Output};
-use crate::base::ids;
 use crate::budget::{ExpertSizes, SizeByPrecision};
 use crate::catalog::progress::{Phase, Unit};
 use crate::import::measurements;
 use crate::placement::Popularity;
+use crate::util::ids;
 use rules::{Measured, Policy, bytes_at};
 
 /// The inputs and settings of a comparison.

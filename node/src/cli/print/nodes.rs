@@ -3,9 +3,9 @@
 use std::io::{self, Write};
 
 use super::{age, ago, line, narrow, table};
-use crate::base::rung_names::RungNames;
 use crate::config::Size;
 use crate::monitor::status::{Counts, MemberStatus, ModelState, StatusDocument};
+use crate::util::rung_names::RungNames;
 
 /// A table of the members, with each one's part of the selected model.
 pub fn list(out: &mut impl Write, status: &StatusDocument) -> io::Result<()> {

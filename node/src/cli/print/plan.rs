@@ -7,12 +7,12 @@ use coel_store::{NodeId, NodeLabels, Precision};
 use comfy_table::ColumnConstraint;
 
 use super::table;
-use crate::base::rung_names::RungNames;
 use crate::cli::Failure;
 use crate::cli::console::{single_line, stdout};
 use crate::config::Size;
 use crate::monitor::status::Counts;
 use crate::placement::{Alternative, Change, JudgedBy, Machine, PipelinePlan, Proposal, Share, StagePlan};
+use crate::util::rung_names::RungNames;
 
 /// The column "prefill tokens/s" in the plan of a model that is not split by layers.
 const PREFILL_COLUMN: usize = 6;

@@ -5,9 +5,9 @@ use std::io::{self, Write};
 use coel_store::NodeId;
 
 use super::narrow;
-use crate::base::rung_names::RungNames;
 use crate::cli::console::single_line;
 use crate::monitor::status::{DeploymentStatus, HopStatus, StageStatus};
+use crate::util::rung_names::RungNames;
 
 /// Prints one line each for the split, the route, the entry-only nodes and a pending layout, where they apply.
 pub(super) fn summary<'a>(

@@ -12,9 +12,9 @@ use coel_os::access::create_private_folder;
 use coel_store::{AdapterVersion, BlobId, ModelId, replace_file};
 use coel_transfer::sources::SourceFault;
 
-use crate::base::system::run_blocking;
 use crate::deployment::adapters::read_stored;
 use crate::import::Importer;
+use crate::util::system::run_blocking;
 
 /// The folder for the adapters of removed models, within the data folder.
 pub(crate) const SAVED: &str = "removed-adapters";

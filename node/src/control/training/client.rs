@@ -20,12 +20,12 @@ use coel_train::internal::{Tables, with_tables};
 use coel_train::{Base, Device, MESSAGE_BYTES_MAX, Pipeline, Request, Rows, Stage, StageError};
 use serde::de::DeserializeOwned;
 
-use crate::base::ids;
 use crate::control::request::RequestLine;
 use crate::control::{ControlError, ControlRequest, NodeFile, Reply, Scope};
 use crate::training::entry::{Ask, ModelFiles, TrainingPlan};
 use crate::training::tables::Lookup;
 use crate::training::wire::{self, Assembler, Fault, Hello, Job, Packet, Ready, SILENCE};
+use crate::util::ids;
 
 /// Maximum number of attempts to open a route. An attempt is repeated if a node is lost before training begins.
 const OPEN_TRIES: u32 = 3;

@@ -11,12 +11,12 @@ use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, M
 
 use super::stock::Stock;
 use super::{Did, FetchFrom, Report, Step, Stocks, Talk, count};
-use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::progress::Phase;
 use crate::deployment::hosting::corruption::is_corrupt;
 use crate::deployment::hosting::make_slices;
 use crate::mesh::prompt_cache::clear_stopped;
+use crate::util::system::run_blocking;
 
 /// Verification results that are recorded in one write.
 const RESULTS_PER_WRITE: usize = 64;

@@ -12,7 +12,6 @@ use tokio::time::Instant;
 use super::leftovers::{keep_unknown, unlisted_notice};
 use super::stock::Stock;
 use super::{Did, Report, Step, Stocks, Talk};
-use crate::base::system::run_blocking;
 use crate::catalog::blob_users::stored_files;
 use crate::catalog::inventory::checks::Checks;
 use crate::catalog::inventory::ledger::{Judged, enough};
@@ -21,6 +20,7 @@ use crate::catalog::inventory::replicas::Worth;
 use crate::catalog::inventory::spare::{Verdict, WeightFile};
 use crate::config::Size;
 use crate::mesh::weights::quota::Disk;
+use crate::util::system::run_blocking;
 
 /// Bytes verified and deleted per batch. A batch must end before the peers' promises to keep their copies expire.
 const BATCH_BYTES: u64 = 4 << 30;

@@ -34,12 +34,12 @@ use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Precision, Slice, free_disk_byte
 use self::originals::Originals;
 use super::stock::Stock;
 use super::{Did, FetchFrom, Report, Step, Talk};
-use crate::base::system::run_blocking;
 use crate::catalog::encoders::{UNKNOWN_GGUF_TOWER, read_note};
 use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of};
 use crate::catalog::progress::Phase;
 use crate::catalog::registry::held_extra_files;
 use crate::config::Size;
+use crate::util::system::run_blocking;
 
 /// Suffix of an incomplete weight file.
 const PARTIAL: &str = ".partial";

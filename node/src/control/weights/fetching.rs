@@ -17,12 +17,12 @@ use tokio::time::interval;
 use super::running::{Running, Sources};
 use super::stock::Stock;
 use super::{Did, FetchFrom, Report, Shares, Step, Talk, count};
-use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::Way;
 use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of, slot_of};
 use crate::catalog::progress::Phase;
 use crate::config::Size;
 use crate::mesh::weights::quota::Disk;
+use crate::util::system::run_blocking;
 use coel_transfer::fetch::FETCHES_MAX;
 
 /// Interval between progress reports.

@@ -9,12 +9,11 @@ use tracing::info;
 use super::Talk;
 use super::pushing::{PARTS_MAX, push_parts};
 use super::stock::{Stock, StockError};
-use crate::base::system::run_blocking;
 use crate::catalog::blob_users::manifest_of;
 use crate::catalog::imports::rungs_path;
 use crate::catalog::inventory::checks::Checks;
 use crate::catalog::inventory::leaving::last_copies;
-use crate::catalog::inventory::ledger::{Judged, Ledger, Tenant};
+use crate::catalog::inventory::ledger::{DiskLedger, Judged, Tenant};
 use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::inventory::spare::WeightFile;
@@ -22,6 +21,7 @@ use crate::catalog::progress::Phase;
 use crate::config::Size;
 use crate::control::handles::{ModelHandles, NodeHandles};
 use crate::mesh::weights::quota::Disk;
+use crate::util::system::run_blocking;
 
 /// Maximum handover rounds. Another round is needed if a peer has dropped the copies or is leaving too.
 const ATTEMPTS: usize = 3;
@@ -83,8 +83,11 @@ async fn hand_over_stock(node: &NodeHandles, stock: &Stock, checks: &mut Checks,
     let mut attempts = 0;
     let mut fault = None;
     let stranded = loop {
-        let ledger =
-            Ledger { tenants: vec![tenant.clone()], claims: disk.held_by_peers(&ids).await, ..Ledger::default() };
+        let ledger = DiskLedger {
+            tenants: vec![tenant.clone()],
+            claims: disk.held_by_peers(&ids).await,
+            ..DiskLedger::default()
+        };
         checks.forget_failures();
         confirm(&disk, checks, &ledger.judge(&files), talk).await;
         // Sync the log, and start over if one of the peers is leaving too. A peer that starts to leave after this entry

@@ -14,13 +14,13 @@ use super::cleaning::delete;
 use super::pushing::{Sweep, converse};
 use super::stock::NO_MODEL;
 use super::{Did, Report, Step, Talk, Task};
-use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{UsedBlobs, models_on_disk, stored_files};
-use crate::catalog::inventory::ledger::{Ledger, enough};
+use crate::catalog::inventory::ledger::{DiskLedger, enough};
 use crate::catalog::inventory::spare::WeightFile;
 use crate::config::Size;
 use crate::import::Importer;
 use crate::mesh::MeshView;
+use crate::util::system::run_blocking;
 
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -32,7 +32,7 @@ pub(super) async fn catch_up(view: &MeshView) -> bool {
 
 /// Protects the complete files that belong to no known model from deletion, and returns a notice if there are any. If
 /// this node's log is stale, they may be the only copy of a newer model that it helped to pull.
-pub(super) fn keep_unknown(files: &[WeightFile], ledger: &mut Ledger<'_>) -> Option<String> {
+pub(super) fn keep_unknown(files: &[WeightFile], ledger: &mut DiskLedger<'_>) -> Option<String> {
     let mut known = UsedBlobs::default();
     known.ids.extend(ledger.tenants.iter().flat_map(|it| it.manifest.blobs()).map(|blob| blob.id));
     let mut bytes = 0u64;
@@ -117,7 +117,8 @@ pub(super) async fn run(
     let store = blobs.clone();
     let found = run_blocking(move || {
         let files = stored_files(&store)?;
-        let mut ledger = Ledger { reserved: used_on_disk(&data, &store, &log), is_importing, ..Ledger::default() };
+        let mut ledger =
+            DiskLedger { reserved: used_on_disk(&data, &store, &log), is_importing, ..DiskLedger::default() };
         let notice = if is_stale { keep_unknown(&files, &mut ledger) } else { None };
         Ok::<_, BlobError>((ledger.judge(&files), notice))
     });

@@ -8,13 +8,13 @@ use serde::{Deserialize, Serialize};
 
 use super::stock::Stock;
 use super::{Shares, Stocks};
-use crate::base::system::run_blocking;
 use crate::catalog::blob_users::stored_files;
 use crate::catalog::encoders::census_id;
 use crate::catalog::inventory::copies::{Holders, Way};
 use crate::catalog::inventory::parts::{ModelPart, PartName, Selection, slice_name, stored_precision};
 use crate::catalog::inventory::share::DiskShare;
 use crate::monitor::status::SingleCopy;
+use crate::util::system::run_blocking;
 
 /// The output of `coel weights ls`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -44,13 +44,13 @@ use tokio::sync::mpsc;
 
 use super::Reply;
 use super::handles::{ModelHandles, Models, NodeHandles};
-use crate::base::rung_names::RungNames;
-use crate::base::system::run_blocking;
 use crate::budget::Unmet;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
 use crate::catalog::inventory::succession::successor;
 use crate::catalog::progress::{self, Phase};
 use crate::mesh::foreground::Need;
+use crate::util::rung_names::RungNames;
+use crate::util::system::run_blocking;
 
 pub use crate::compat::in_weights::{Stock, run};
 pub(crate) use leaving::hand_over;

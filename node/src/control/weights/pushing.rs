@@ -19,7 +19,6 @@ use tracing::{debug, info};
 use super::fetching::{fetch, fetch_tower};
 use super::stock::Stock;
 use super::{FetchFrom, Report, Shares, Talk, leftovers, until_removed};
-use crate::base::ids;
 use crate::catalog::inventory::parts::{ModelPart, Selection};
 use crate::catalog::progress::Phase;
 pub use crate::compat::commands::serve_pushes as serve;
@@ -27,6 +26,7 @@ pub use crate::compat::in_weights::push;
 use crate::control::Reply;
 use crate::control::handles::NodeHandles;
 use crate::mesh::MeshView;
+use crate::util::ids;
 
 /// Sent in every request. Other versions are refused.
 const VERSION: u32 = 1;

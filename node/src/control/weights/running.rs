@@ -15,14 +15,14 @@ use tokio::time::sleep;
 
 use super::FetchFrom;
 use super::stock::Stock;
-use crate::base::ids;
-use crate::base::system::run_blocking;
 use crate::catalog::cloud::{BorrowedCloud, CloudModels};
 use crate::catalog::imports::Imports;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::deployment::hosting::{Loaded, ModelHosting, PartStore, WantedPart};
 use crate::mesh::{MeshView, ModelView, OwnOffer};
+use crate::util::ids;
+use crate::util::system::run_blocking;
 use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source, SourceFault};
 

@@ -6,12 +6,12 @@ use coel_model::weights::config::ModelSpec;
 use coel_store::{Deployment, NodeId, Precision, Stage};
 
 use super::stock::Stock;
-use crate::base::system::run_blocking;
 use crate::catalog::inventory::copies::Holders;
 use crate::catalog::inventory::layouts::Layouts;
 use crate::catalog::inventory::replicas::Contents;
 use crate::catalog::inventory::share::DiskShare;
 use crate::deployment::adapters::AdapterBlobs;
+use crate::util::system::run_blocking;
 
 /// The model's deployment, as `coel weights` needs it. An encoder's is empty.
 #[derive(Clone, Default)]

@@ -15,9 +15,6 @@ use coel_store::{
 
 use super::running::Running;
 
-use crate::base::ids;
-use crate::base::rung_names::RungNames;
-use crate::base::system::run_blocking;
 use crate::budget::Offer;
 use crate::catalog::blob_users::manifest_of;
 use crate::catalog::inventory::copies::Copies;
@@ -29,6 +26,9 @@ use crate::control::commands::{MemberError, find_member};
 use crate::control::handles::{ModelHandles, NodeHandles};
 use crate::deployment::hosting::HeldExperts;
 use crate::placement::Liveness;
+use crate::util::ids;
+use crate::util::rung_names::RungNames;
+use crate::util::system::run_blocking;
 
 /// Something that a task needs and this node lacks.
 #[derive(Debug, thiserror::Error)]

@@ -12,10 +12,10 @@ use tracing::warn;
 
 use super::stock::{Stock, StockError};
 use super::{Shares, Step};
-use crate::base::system::run_blocking;
 use crate::catalog::blob_users::{OnDisk, UsedBlobs, has_weights, manifest_blobs, manifest_of, models_on_disk};
-use crate::catalog::inventory::ledger::{Ledger, Tenant};
+use crate::catalog::inventory::ledger::{DiskLedger, Tenant};
 use crate::catalog::unregistered::{self, Unregistered};
+use crate::util::system::run_blocking;
 
 /// One or more models on one node's disk.
 #[derive(Clone)]
@@ -176,11 +176,11 @@ impl Stocks {
 
     /// Builds the ledger of the blobs that this disk must keep. The caller adds the local and the peers' copies. Reads
     /// files.
-    pub fn ledger(&self) -> Ledger<'_> {
+    pub fn ledger(&self) -> DiskLedger<'_> {
         // Check for imports before reading the log: an import that has ended by then has already registered its model.
         let is_importing =
             self.any().running.as_ref().is_some_and(|it| it.imports.is_running() || it.view.has_unlisted_blobs());
-        let mut ledger = Ledger { reserved: self.others(), is_importing, ..Ledger::default() };
+        let mut ledger = DiskLedger { reserved: self.others(), is_importing, ..DiskLedger::default() };
         // The encoders of these models are judged as tenants, unless another model shares them. They are noted here,
         // and taken out of `reserved` after the loop has added to it.
         let encoders = self.models.iter().filter_map(|(stock, _)| Some(stock.encoder()?.weights.id));

@@ -17,7 +17,7 @@ use super::Encoders;
 use super::job::{Fault, Job, Registered};
 use super::queue::JobQueue;
 use super::wire::{Call, PROTOCOL, read_reply};
-use crate::base::ids;
+use crate::util::ids;
 
 /// This node's concurrent calls to one lane of one host. The limit leaves streams to the other lanes.
 const CALLS_MAX: usize = 4;

@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::job::{Config, Job};
 use super::{Encoders, Record};
-use crate::base::system::run_blocking;
 use crate::mesh::ModelOffer;
+use crate::util::system::run_blocking;
 
 /// Bounds the memory of token ids. A reranking repeats its query for each document, so a small body can have many.
 const TOKENS_MAX: usize = 1 << 23;

@@ -19,13 +19,13 @@ use super::Encoders;
 use super::job::{Fault, Job, Registered, Weights};
 use super::lanes::Work;
 use super::wire::{Call, reply_frame};
-use crate::base::beat;
-use crate::base::system::{run_blocking, trim_heap};
-use crate::base::workers::spawn_for_clients;
 use crate::config::Size;
 use crate::deployment::hosting::loans::Loan;
 use crate::mesh::advert::EncoderAdvert;
 use crate::mesh::foreground::Need;
+use crate::util::beat;
+use crate::util::system::{run_blocking, trim_heap};
+use crate::util::workers::spawn_for_clients;
 
 /// The longest wait for memory. A KV pool shrinks only after the requests that could outgrow it have ended.
 const FREEING_MAX: Duration = Duration::from_secs(600);

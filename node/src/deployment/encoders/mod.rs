@@ -46,11 +46,11 @@ use self::lanes::Lanes;
 use self::queue::JobQueue;
 use self::tokenizers::{ChargedTokenizer, TokenizerQueue};
 use super::hosting::loans::Loans;
-use crate::base::metrics::Metrics;
 use crate::config::NodeConfig;
 use crate::mesh::MeshView;
 use crate::mesh::weights::encoders::EncoderStore;
 use crate::placement::Counts;
+use crate::util::metrics::Metrics;
 
 /// The longest wait for the adverts to show a load or an unload.
 const ADVERT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -18,10 +18,10 @@ use coel_placement::internal::LossShares;
 use coel_store::internal::{MeshState, ModelSnapshot};
 use coel_store::{Bounds, NodeId, Precision, Replica};
 
-use crate::base::ids;
-use crate::base::memo::{Memo, Version};
 use crate::budget::ModelSizes;
 use crate::config::Limits;
+use crate::util::ids;
+use crate::util::memo::{Memo, Version};
 
 /// The number of remembered arrangements. It exceeds the number of changes expected during one batch.
 const RECENT_MAX: usize = 32;

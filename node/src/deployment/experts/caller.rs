@@ -24,14 +24,14 @@ use super::arrangement::KnownArrangement;
 #[doc(hidden)]
 pub use super::call::CallError;
 use super::watch::watch_replicas;
-use crate::base::ids;
-use crate::base::memo::{Memo, Version};
-use crate::base::metrics::Metrics;
 pub use crate::compat::caller::{Caller, CallerHandles};
 use crate::deployment::hosting::{Loaded, WeakLoaded};
 use crate::mesh::ModelView;
 use crate::mesh::advert::ModelAdvert;
 use crate::placement::WayReport;
+use crate::util::ids;
+use crate::util::memo::{Memo, Version};
+use crate::util::metrics::Metrics;
 
 type PeersVersion = Version<BTreeMap<PeerId, PeerView>>;
 

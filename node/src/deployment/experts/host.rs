@@ -11,10 +11,10 @@ use coel_transfer::uploads::Uploads;
 use futures::future::BoxFuture;
 
 use super::wire::model_tag;
-use crate::base::metrics::Metrics;
 pub use crate::compat::tasks::{HostHandles, serve_experts as serve};
 use crate::deployment::adapters::AdapterError;
 use crate::deployment::hosting::Loaded;
+use crate::util::metrics::Metrics;
 
 /// The node handles for serving expert calls.
 #[derive(Clone)]

@@ -15,9 +15,9 @@ use tracing::{info, warn};
 use self::samples::Samples;
 use super::experts::caller::ModelCaller;
 use super::hosting::Loaded;
-use crate::base::metrics::Metrics;
-use crate::base::{beat, scale};
 use crate::mesh::view::serving::ServingSignal;
+use crate::util::metrics::Metrics;
+use crate::util::{beat, scale};
 
 const PERIOD: Duration = Duration::from_secs(1);
 

@@ -7,10 +7,10 @@ use coel_model::nn::adapter::LoadedAdapter;
 use coel_store::blobs::Pinned;
 use coel_store::{AdapterVersion, BlobId};
 
-use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::adapters::{Adapted, AdapterError, Adapters};
 use crate::deployment::hosting::LoadedModel;
+use crate::util::system::run_blocking;
 
 /// A pinned adapter version, shared by the completions of one request.
 pub(super) struct RequestAdapter {

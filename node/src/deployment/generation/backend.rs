@@ -24,12 +24,12 @@ use super::completion::Completion;
 use super::overflow::Limit;
 use super::reload::ReloadWatch;
 use super::{Counted, internal};
-use crate::base::system::run_blocking;
 use crate::deployment::experts::unreadable::as_unavailable;
 use crate::deployment::experts::wait::{self, ExpertWait};
 use crate::deployment::hosting::{KvNeed, LoadedModel};
 use crate::deployment::stages::prefixes::Prompt;
 use crate::deployment::stages::{self, RouteHints, StageClient, StageFailure, StageReply};
+use crate::util::system::run_blocking;
 
 /// The maximum number of times that one forward pass is retried because an expert was evicted during it.
 const DROPPED_RETRIES_MAX: usize = 64;

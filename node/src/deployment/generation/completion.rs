@@ -25,13 +25,13 @@ use super::images::RequestImages;
 use super::prefill::Prefill;
 use super::stopwatch::Stopwatch;
 use super::{Queue, RequestHandles, Resubmit, SharedHitLog, Submission, internal, usage};
-use crate::base::ids;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::experts::wait::ExpertWait;
 use crate::deployment::hosting::LoadedModel;
 use crate::deployment::stages::StageReply;
 use crate::mesh::now_ms;
 use crate::mesh::planning::routing;
+use crate::util::ids;
 
 /// One completion of a request.
 pub(super) struct Completion {

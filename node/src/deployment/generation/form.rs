@@ -14,8 +14,8 @@ use coel_model::text::sequence::Emitted;
 
 use super::completion::End;
 use super::prompt::Encoding;
-use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
+use crate::util::system::run_blocking;
 use coel_api::service::{GenerateRequest, Prompt, ServiceError, SubmitOptions};
 
 /// Constraints up to this length compile in milliseconds; longer ones may take seconds.

@@ -12,8 +12,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::internal;
 use super::overflow::Limit;
-use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
+use crate::util::system::run_blocking;
 use coel_api::service::{Prompt, ServiceError};
 
 /// The longest text that counts as short.

@@ -29,11 +29,11 @@ use super::prefill::Prefill;
 use super::prompt::{self, Encoded};
 use super::stopwatch::Stopwatch;
 use super::{Answering, RequestHandles, Requests, Resubmit, SharedHitLog, node_is_leaving};
-use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::Hold;
 use crate::deployment::experts::wait::ExpertWait;
 use crate::deployment::hosting::KvHold;
+use crate::util::system::run_blocking;
 
 /// The capacity of a completion's event channel. It holds all events of a scored prompt, so a stalled client cannot
 /// block the scoring of the next prompt.

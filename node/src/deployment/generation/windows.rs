@@ -8,7 +8,7 @@ use coel_model::text::query::Verdict;
 use super::backend::{Backend, Local, Staged, Step};
 use super::completion::Completion;
 use super::internal;
-use crate::base::system::run_blocking;
+use crate::util::system::run_blocking;
 
 /// The number of (row, expert) pairs that a draft window computed.
 #[derive(Default)]

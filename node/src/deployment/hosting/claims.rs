@@ -14,10 +14,10 @@ use tracing::debug;
 
 use super::Loaded;
 use super::machine::reports::Holding;
-use crate::base::scale;
 pub use crate::compat::tasks::follow_claims as follow;
 pub use crate::compat::views::correction;
 use crate::mesh::ModelView;
+use crate::util::scale;
 
 /// The time for which changes are coalesced into one log entry.
 const GATHER: Duration = Duration::from_millis(200);

@@ -14,11 +14,11 @@ use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
 use super::ModelHosting;
-use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::mesh::weights::census::Census;
+use crate::util::system::run_blocking;
 
 /// Copying starts once no member has loaded weights for this long. A load may make the copy unnecessary, and adverts
 /// take time to arrive.

@@ -5,8 +5,8 @@ use coel_store::ModelId;
 use tracing::warn;
 
 use super::ModelHosting;
-use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
+use crate::util::system::run_blocking;
 
 impl ModelHosting {
     /// Offers the disk for paging the model's experts, if the node allows that without `--disk`.

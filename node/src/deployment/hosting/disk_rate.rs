@@ -10,8 +10,8 @@ use coel_store::{Blobs, ExpertId, Precision, Segment};
 use tracing::debug;
 
 use super::{HeldExperts, ModelHosting, WantedPart};
-use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
+use crate::util::system::run_blocking;
 
 /// The time between the end of a load and the probe. In it the node writes to its log that it is ready, and a request
 /// that has waited for the load begins.

@@ -12,18 +12,18 @@ use tracing::{info, warn};
 use super::ModelHosting;
 use super::adapters::AdapterBlobs;
 use super::machine::short_members;
-use crate::base::scale::FEW_EXPERTS;
-use crate::base::system::run_blocking;
 use crate::catalog::blob_users::stored_files;
 use crate::catalog::inventory::checks::Checks;
 use crate::catalog::inventory::eviction::{ORDER, Reach, Shortage, Victim};
 use crate::catalog::inventory::layouts::Layouts;
-use crate::catalog::inventory::ledger::{Claims, Judged, Ledger, Tenant, enough};
+use crate::catalog::inventory::ledger::{Claims, DiskLedger, Judged, Tenant, enough};
 use crate::catalog::inventory::spare::Verdict;
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
 use crate::mesh::weights::census::Census;
 use crate::mesh::weights::quota::{Disk, STEPS};
+use crate::util::scale::FEW_EXPERTS;
+use crate::util::system::run_blocking;
 use coel_transfer::fetch::FETCHES_MAX;
 
 /// Concurrent part downloads under a disk budget. Each needs its own space.
@@ -264,7 +264,7 @@ impl ModelHosting {
             is_cut_off && files.iter().any(|it| it.is_whole && !own.contains(&it.id) && !reserved.has(&it.id));
         let may_have_unlisted_blobs = is_importing || adapters.has_unknown || keeps_unknown;
         let mut judged =
-            Ledger { tenants, reserved, is_importing: may_have_unlisted_blobs, claims, here: BTreeSet::new() }
+            DiskLedger { tenants, reserved, is_importing: may_have_unlisted_blobs, claims, here: BTreeSet::new() }
                 .judge(&files);
         if !spares_last_copies && !keeps_unknown {
             let is_in_cloud = state.registration(model).is_some_and(|it| it.source.is_some());

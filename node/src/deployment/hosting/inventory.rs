@@ -14,8 +14,8 @@ use coel_store::{BlobId, Blobs, Holdings, Manifest};
 use coel_transfer::fetch::Fetcher;
 use tokio::sync::watch;
 
-use crate::base::memo::Version;
 use crate::catalog::registry::ModelMeta;
+use crate::util::memo::Version;
 
 const SAMPLE_BLOBS: usize = 512;
 

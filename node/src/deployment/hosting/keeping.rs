@@ -13,9 +13,9 @@ use tracing::debug;
 
 use super::inventory::Found;
 use super::{HostingError, ModelHosting};
-use crate::base::system::run_blocking;
-use crate::base::{beat, scale};
 use crate::catalog::registry::{ModelMeta, RegistryError};
+use crate::util::system::run_blocking;
+use crate::util::{beat, scale};
 
 /// The minimum interval between two scans of a disk that keeps changing.
 const PERIOD: Duration = Duration::from_secs(2);

@@ -24,13 +24,13 @@ use super::kv_holds::{KvHold, KvHolds};
 use super::machine::LastTrunk;
 use super::reservations::Reservations;
 use super::roles::Role;
-use crate::base::memo::{Memo, Version};
 use crate::budget::{DeviceOffer, ModelSizes};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Limits;
 use crate::mesh::ModelView;
 use crate::placement::SpeedReport;
 use crate::placement::models::NodeBudget;
+use crate::util::memo::{Memo, Version};
 
 /// A model with one device's engine. The trunk of the engine's layers is loaded, while its experts may change.
 #[derive(Clone)]

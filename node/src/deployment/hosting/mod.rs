@@ -68,10 +68,6 @@ pub(crate) use tasks::keep;
 use self::budget::Request;
 use self::loaded::Hosted;
 use self::machine::{Fault, RETRY, roles};
-use crate::base::lifecycle::Lifecycle;
-use crate::base::metrics::Metrics;
-#[doc(hidden)]
-pub use crate::base::system::trim_heap;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::{ModelMeta, ModelRegistry, RegistryError};
@@ -81,6 +77,10 @@ use crate::config::Limits;
 use crate::mesh::planning::reports::OwnTraffic;
 use crate::mesh::prompt_cache::Caches;
 use crate::mesh::{ModelOffer, ModelView, ProposalError};
+use crate::util::lifecycle::Lifecycle;
+use crate::util::metrics::Metrics;
+#[doc(hidden)]
+pub use crate::util::system::trim_heap;
 use coel_transfer::fetch::{FetchError, Fetcher};
 
 /// The interval at which download progress is counted.

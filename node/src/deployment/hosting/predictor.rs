@@ -21,9 +21,9 @@ use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::Loaded;
-use crate::base::beat;
-use crate::base::system::run_blocking;
 use crate::mesh::MeshView;
+use crate::util::beat;
+use crate::util::system::run_blocking;
 
 /// Suffix of the file that records which model owns the predictor files whose names have no model id.
 const OWNER_SUFFIX: &str = "model";

@@ -12,9 +12,9 @@ use super::loans::Loans;
 use super::machine::{Action, Role};
 use super::reclaim::displaced_preload_bytes;
 use super::{Hosted, ModelHosting, RETRY};
-use crate::base::ids;
-use crate::base::system::run_blocking;
 use crate::mesh::MeshView;
+use crate::util::ids;
+use crate::util::system::run_blocking;
 
 /// Adjusts the limit to the node's models, its encoders and memory pressure, and keeps the weights for as long as a
 /// model is loading. Runs until the task is dropped.

@@ -20,11 +20,11 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep};
 
 use super::{HostingError, ModelHosting, RETRY};
-use crate::base::system::run_blocking;
-use crate::base::{ids, scale};
 use crate::catalog::cloud::OriginError;
 use crate::catalog::registry::ModelMeta;
 use crate::config::Size;
+use crate::util::system::run_blocking;
+use crate::util::{ids, scale};
 
 /// The number of parts that are claimed together. Each has two open files while it is downloaded.
 const GROUP_PARTS: usize = 32;

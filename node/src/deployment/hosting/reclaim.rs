@@ -12,9 +12,9 @@ use coel_placement::internal::encoders::sufficient_budget;
 use tokio::sync::Notify;
 
 use super::loans::Loans;
-use crate::base::beat;
-use crate::base::system::{run_blocking, trim_heap};
 use crate::mesh::MeshView;
+use crate::util::beat;
+use crate::util::system::{run_blocking, trim_heap};
 
 /// The interval between passes. Only a charge that lasts for two passes takes memory from a model.
 const PERIOD: Duration = Duration::from_secs(1);

@@ -12,11 +12,11 @@ use tokio::time::{Instant, interval, sleep};
 use tracing::{debug, info, warn};
 
 use super::blobs::{PartStore, WantedPart};
-use crate::base::system::run_blocking;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::inventory::ranges::disposable;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::mesh::MeshView;
+use crate::util::system::run_blocking;
 use coel_transfer::fetch::Fetcher;
 use coel_transfer::sources::Priority;
 

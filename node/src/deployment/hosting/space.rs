@@ -14,11 +14,11 @@ use super::blobs::{WantedPart, trunk_parts};
 use super::inventory::Found;
 use super::roles::Role;
 use super::{HostingError, ModelHosting, steps};
-use crate::base::beat;
-use crate::base::system::run_blocking;
 use crate::catalog::registry::{ModelMeta, RegistryError};
 use crate::config::Limits;
 use crate::mesh::OwnOffer;
+use crate::util::beat;
+use crate::util::system::run_blocking;
 
 /// The interval between two readings of the free space, each of which is one system call.
 const PERIOD: Duration = Duration::from_secs(5);

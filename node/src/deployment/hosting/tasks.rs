@@ -8,7 +8,7 @@ use coel_model::serve::scratch::{executor_bytes, gpu_memory};
 
 use super::budget::Request;
 use super::{Broker, ModelHosting, prefetch};
-use crate::base::system::run_blocking;
+use crate::util::system::run_blocking;
 
 /// Maintains a registered model's adapters and advertises its scratch memory, whether or not the model is loaded. Never
 /// returns.

@@ -11,11 +11,11 @@ use coel_store::internal::MeshState;
 use coel_store::{ModelId, NodeId, Update, Wish};
 use tokio::time::timeout;
 
-use super::Deployments;
-use crate::base::system::run_blocking;
-use crate::deployment::Deployment;
+use super::LocalDeployments;
+use crate::deployment::LocalDeployment;
 use crate::mesh::local::ChangeError;
 use crate::placement::Residence;
+use crate::util::system::run_blocking;
 
 /// The interval at which a wait checks the quorum and which members are down.
 const POLL: Duration = Duration::from_millis(250);
@@ -49,7 +49,7 @@ pub(crate) enum ActionError {
     Stopping,
 }
 
-impl Deployments {
+impl LocalDeployments {
     /// Loads a model, evicting others if necessary, and waits until it serves.
     pub async fn load(&self, id: ModelId) -> Result<(), ActionError> {
         let deployment = self.registered(id)?;
@@ -90,7 +90,7 @@ impl Deployments {
         Ok(())
     }
 
-    async fn unload_engines(&self, id: ModelId, deployment: &Deployment) -> Result<(), ActionError> {
+    async fn unload_engines(&self, id: ModelId, deployment: &LocalDeployment) -> Result<(), ActionError> {
         self.wish(id, Wish::Unload).await?;
         let load_in = |log: &MeshState| log.resident(id).map(|resident| resident.load);
         let is_pending = |log: &MeshState| matches!(log.record(id).wish, Some(Wish::Unload | Wish::Remove));
@@ -143,7 +143,7 @@ impl Deployments {
         requested.await.ok().flatten().ok_or(ActionError::RemovalInterrupted)?
     }
 
-    fn registered(&self, id: ModelId) -> Result<Deployment, ActionError> {
+    fn registered(&self, id: ModelId) -> Result<LocalDeployment, ActionError> {
         self.get(id).ok_or(ActionError::Removed)
     }
 

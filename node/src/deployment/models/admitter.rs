@@ -13,13 +13,13 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
 use super::waiting::{Cause, Observed, WaitTimers};
-use crate::base::lifecycle::Lifecycle;
-use crate::base::system::run_blocking;
 use crate::deployment::readiness::ModelReadiness;
 use crate::mesh::local::LOCAL_NUMBERS;
 use crate::mesh::view::progress::WorkStatus;
 use crate::mesh::{ModelMember, ModelView};
 use crate::placement::{Admission, Duty, Residence, Ticket, Turn};
+use crate::util::lifecycle::Lifecycle;
+use crate::util::system::run_blocking;
 
 /// The interval at which a waiting request polls conditions that have no notification.
 const POLL: Duration = Duration::from_millis(250);

@@ -7,8 +7,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
-use super::{Deployments, Hold};
-use crate::deployment::Deployment;
+use super::{Hold, LocalDeployments};
+use crate::deployment::LocalDeployment;
 use crate::mesh::local::LOCAL_NUMBERS;
 use crate::mesh::planning::residency::Inputs;
 
@@ -20,7 +20,7 @@ const RETRY: Duration = Duration::from_millis(250);
 /// After local mode ends, the longest that this node keeps a model in memory while waiting for the leader to load it.
 const HANDOVER_MAX: Duration = Duration::from_secs(30);
 
-impl Deployments {
+impl LocalDeployments {
     /// Runs until the node stops.
     pub async fn follow_quorum(self) {
         let view = self.view();
@@ -78,9 +78,9 @@ impl Deployments {
 
     /// Takes a hold on each model that this node loaded in local mode, unless a peer has used another model more
     /// recently.
-    fn hold_local_loads(&self) -> Vec<(Deployment, Hold)> {
+    fn hold_local_loads(&self) -> Vec<(LocalDeployment, Hold)> {
         let facts = self.view().model_inputs();
-        let hold = |deployment: Deployment| {
+        let hold = |deployment: LocalDeployment| {
             let model = deployment.model;
             let is_local_load = facts.state.resident(model)?.load >= LOCAL_NUMBERS;
             if !is_local_load {

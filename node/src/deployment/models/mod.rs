@@ -1,4 +1,4 @@
-//! The [`Deployment`] of every registered model.
+//! The [`LocalDeployment`] of every registered model.
 //!
 //! - [`admitter`]: admits requests to a model, or queues them until it is loaded.
 //! - [`waiting`]: the timeouts of a queued request.
@@ -26,12 +26,12 @@ use coel_store::{ModelId, Wish};
 use tokio::sync::{mpsc, watch};
 
 use super::generation::registered_models;
-use super::{Broker, Deployment, DeploymentHandles, Encoders, readiness};
-use crate::base::lifecycle::Lifecycle;
-use crate::base::metrics::Metrics;
+use super::{Broker, DeploymentHandles, Encoders, LocalDeployment, readiness};
 use crate::catalog::inventory::succession::successor;
 use crate::config::Limits;
 use crate::mesh::MeshView;
+use crate::util::lifecycle::Lifecycle;
+use crate::util::metrics::Metrics;
 pub(crate) use admitter::{Admitter, Hold};
 pub use summary::{ModelShare, ModelState, ModelSummary};
 pub(crate) use supervisor::Supervisor;
@@ -44,7 +44,7 @@ const DEFAULT_NAMES: [&str; 2] = ["default", "coel"];
 /// Why a name or an id selects no registered model.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UnknownModel {
-    /// It was removed or replaced. `why` is from [`Deployments::why_gone`].
+    /// It was removed or replaced. `why` is from [`LocalDeployments::why_gone`].
     #[error("{why}")]
     Gone { why: String },
     #[error("unknown model '{asked}' (not registered yet); {progress}")]
@@ -57,20 +57,20 @@ pub(crate) enum UnknownModel {
 
 /// One deployment for each registered model, loaded or not. Cloning is cheap.
 #[derive(Clone)]
-pub(crate) struct Deployments(Arc<Inner>);
+pub(crate) struct LocalDeployments(Arc<Inner>);
 
 struct Inner {
     node: DeploymentHandles,
-    registered: watch::Sender<BTreeMap<ModelId, Deployment>>,
-    /// Deployments of removed models whose tasks have not ended yet.
-    retired: watch::Sender<Vec<Deployment>>,
+    registered: watch::Sender<BTreeMap<ModelId, LocalDeployment>>,
+    /// LocalDeployments of removed models whose tasks have not ended yet.
+    retired: watch::Sender<Vec<LocalDeployment>>,
     /// The name of every model that this process has seen registered. The log forgets the name of a replaced model.
     names: watch::Sender<BTreeMap<ModelId, String>>,
     /// New deployments, for the supervisor. The log limits the number of models.
-    created: mpsc::UnboundedSender<Deployment>,
+    created: mpsc::UnboundedSender<LocalDeployment>,
 }
 
-impl Deployments {
+impl LocalDeployments {
     /// Nothing is loaded or served until the supervisor runs.
     pub fn new(node: DeploymentHandles) -> (Self, Supervisor) {
         let (created, unsupervised) = mpsc::unbounded_channel();
@@ -124,19 +124,19 @@ impl Deployments {
         self.0.node.answers.is_closed()
     }
 
-    pub fn get(&self, id: ModelId) -> Option<Deployment> {
+    pub fn get(&self, id: ModelId) -> Option<LocalDeployment> {
         self.follow_log();
         self.0.registered.borrow().get(&id).cloned()
     }
 
     /// The model with this name, alias, id or id prefix.
-    pub fn find(&self, asked: &str) -> Result<Deployment, UnknownModel> {
+    pub fn find(&self, asked: &str) -> Result<LocalDeployment, UnknownModel> {
         let log = self.view().mesh();
         resolve(&log, asked).and_then(|id| self.get(id)).ok_or_else(|| self.why_unknown(&log, asked))
     }
 
     /// The model that is [asked for](Self::find), or else the default model if there is one.
-    pub fn find_or_default(&self, asked: Option<&str>) -> Result<Option<Deployment>, UnknownModel> {
+    pub fn find_or_default(&self, asked: Option<&str>) -> Result<Option<LocalDeployment>, UnknownModel> {
         asked.map_or_else(|| Ok(self.default()), |asked| self.find(asked).map(Some))
     }
 
@@ -170,18 +170,18 @@ impl Deployments {
     }
 
     /// The mesh's default model. There is one whenever a chat model is registered.
-    pub fn default(&self) -> Option<Deployment> {
+    pub fn default(&self) -> Option<LocalDeployment> {
         self.get(self.view().mesh().default?)
     }
 
     /// The registered models.
-    pub fn all(&self) -> Vec<Deployment> {
+    pub fn all(&self) -> Vec<LocalDeployment> {
         self.follow_log();
         self.0.registered.borrow().values().cloned().collect()
     }
 
     /// Watches the registered models.
-    pub fn changes(&self) -> watch::Receiver<BTreeMap<ModelId, Deployment>> {
+    pub fn changes(&self) -> watch::Receiver<BTreeMap<ModelId, LocalDeployment>> {
         self.0.registered.subscribe()
     }
 
@@ -212,7 +212,7 @@ impl Deployments {
     /// Resolves once no task of a removed model runs any more.
     pub async fn until_stopped(&self, id: ModelId) {
         self.follow_log();
-        let is_stopped = |retired: &Vec<Deployment>| retired.iter().all(|deployment| deployment.model != id);
+        let is_stopped = |retired: &Vec<LocalDeployment>| retired.iter().all(|deployment| deployment.model != id);
         // This cannot fail, because `self` holds the sender.
         let _ = self.0.retired.subscribe().wait_for(is_stopped).await;
     }
@@ -237,7 +237,7 @@ impl Deployments {
                     self.0.names.send_modify(|names| drop(names.insert(id, record.registration.name.clone())));
                 }
                 registered.entry(id).or_insert_with(|| {
-                    let deployment = Deployment::new(&self.0.node, id);
+                    let deployment = LocalDeployment::new(&self.0.node, id);
                     // The supervisor is gone only when the node stops.
                     let _ = self.0.created.send(deployment.clone());
                     deployment

@@ -6,12 +6,12 @@ use coel_api::internal::ModelKind;
 use coel_store::{NodeId, Precision};
 use serde::{Deserialize, Serialize};
 
-use super::Deployments;
-use crate::base::rung_names::{RungNames, source_type};
-use crate::deployment::Deployment;
+use super::LocalDeployments;
+use crate::deployment::LocalDeployment;
 use crate::deployment::generation::CacheHits;
 use crate::mesh::view::progress::{WorkKind, WorkStatus};
 use crate::placement::{Counts, Residence};
+use crate::util::rung_names::{RungNames, source_type};
 
 /// Whether a registered model is in memory, as one node sees it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -131,16 +131,16 @@ impl ModelSummary {
     }
 }
 
-impl Deployments {
+impl LocalDeployments {
     /// Every registered model, sorted by name.
     pub fn summaries(&self) -> Vec<ModelSummary> {
-        let mut summaries: Vec<_> = self.all().iter().map(Deployment::summary).collect();
+        let mut summaries: Vec<_> = self.all().iter().map(LocalDeployment::summary).collect();
         summaries.sort_by(|a, b| a.name.cmp(&b.name));
         summaries
     }
 }
 
-impl Deployment {
+impl LocalDeployment {
     /// The model's name; empty after a removal.
     pub(crate) fn name(&self) -> String {
         self.view.snapshot().registered().map(|model| model.name.clone()).unwrap_or_default()

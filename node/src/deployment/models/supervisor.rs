@@ -12,10 +12,10 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
 
-use super::Deployments;
-use crate::base::beat;
-use crate::deployment::Deployment;
+use super::LocalDeployments;
+use crate::deployment::LocalDeployment;
 use crate::placement::Duty;
+use crate::util::beat;
 
 /// The delay before repeating a report that failed, or that the log does not show yet.
 const RETRY: Duration = Duration::from_millis(500);
@@ -44,12 +44,12 @@ impl TaskError {
 
 /// The task that runs all deployments.
 pub(crate) struct Supervisor {
-    deployments: Deployments,
-    unsupervised: mpsc::UnboundedReceiver<Deployment>,
+    deployments: LocalDeployments,
+    unsupervised: mpsc::UnboundedReceiver<LocalDeployment>,
 }
 
 impl Supervisor {
-    pub(super) fn new(deployments: Deployments, unsupervised: mpsc::UnboundedReceiver<Deployment>) -> Self {
+    pub(super) fn new(deployments: LocalDeployments, unsupervised: mpsc::UnboundedReceiver<LocalDeployment>) -> Self {
         Self { deployments, unsupervised }
     }
 
@@ -77,13 +77,17 @@ impl Supervisor {
 }
 
 /// Runs one deployment until its model has been removed and its memory is free.
-async fn supervise(deployments: Deployments, deployment: Deployment, uploads: Uploads) -> Result<(), TaskError> {
+async fn supervise(
+    deployments: LocalDeployments,
+    deployment: LocalDeployment,
+    uploads: Uploads,
+) -> Result<(), TaskError> {
     let model = deployment.model;
-    let is_this = |other: &Deployment| other.admitter.is_same(&deployment.admitter);
+    let is_this = |other: &LocalDeployment| other.admitter.is_same(&deployment.admitter);
     // If the model was removed and registered again, wait for its earlier deployments to end, because they use the same
     // offer and files as this one.
     let has_no_predecessor =
-        |retired: &Vec<Deployment>| retired.iter().find(|it| it.model == model).is_none_or(is_this);
+        |retired: &Vec<LocalDeployment>| retired.iter().find(|it| it.model == model).is_none_or(is_this);
     let _ = deployments.0.retired.subscribe().wait_for(has_no_predecessor).await;
 
     let mut tasks = JoinSet::new();
@@ -108,7 +112,7 @@ async fn supervise(deployments: Deployments, deployment: Deployment, uploads: Up
 
 /// Starts and stops hosting, until the deployment is retired. A store-only node stores a model whether or not it is
 /// loaded.
-async fn host(deployment: &Deployment) -> Result<(), TaskError> {
+async fn host(deployment: &LocalDeployment) -> Result<(), TaskError> {
     let admitter = &deployment.admitter;
     let mut changes = admitter.changes();
     let mut log = deployment.view.watch_model();
@@ -154,7 +158,7 @@ async fn host(deployment: &Deployment) -> Result<(), TaskError> {
     }
 }
 
-async fn report_drains(deployment: &Deployment, model: ModelId) -> Infallible {
+async fn report_drains(deployment: &LocalDeployment, model: ModelId) -> Infallible {
     let mut changes = deployment.admitter.changes();
     let node = deployment.view.node();
     loop {
@@ -175,8 +179,8 @@ async fn report_drains(deployment: &Deployment, model: ModelId) -> Infallible {
 }
 
 /// Wakes the waiting requests, and tells the planner, as soon as the model is ready.
-async fn follow_readiness(deployment: &Deployment) -> Infallible {
-    let Deployment { admitter, view, loaded, .. } = deployment;
+async fn follow_readiness(deployment: &LocalDeployment) -> Infallible {
+    let LocalDeployment { admitter, view, loaded, .. } = deployment;
     let mut state = admitter.changes();
     let mut mesh = view.changes();
     let mut engines = loaded.model_changes();

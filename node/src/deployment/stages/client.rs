@@ -16,8 +16,8 @@ use tokio_util::sync::CancellationToken;
 use super::prefixes::{Located, Prompt};
 use super::topology::model_tag;
 use super::{StageFailure, Stages, images};
-use crate::base::ids;
 use crate::deployment::experts::class;
+use crate::util::ids;
 
 /// A decode step counts as late after this time plus twice the request's slowest step so far. The route's nodes are
 /// then probed, because QUIC does not report that a peer's process has died.

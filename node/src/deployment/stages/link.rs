@@ -22,9 +22,9 @@ use tracing::debug;
 
 use super::outbox::Outbox;
 use super::{PROTOCOL, Stages};
-use crate::base::ids;
 use crate::mesh::ModelView;
 use crate::mesh::rpc::fan_out::{model_header, model_of};
+use crate::util::ids;
 
 /// The timeout for a new stream's first frame, which names its model.
 pub(super) const HEADER_TIMEOUT: Duration = Duration::from_secs(10);

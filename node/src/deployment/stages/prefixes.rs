@@ -26,11 +26,11 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
 use super::{StageHandles, Stages, topology};
-use crate::base::ids;
-use crate::base::system::run_blocking;
 use crate::mesh::now_ms;
 use crate::mesh::rpc::fan_out::{self, model_header, model_of};
 use crate::mesh::rpc::starting;
+use crate::util::ids;
+use crate::util::system::run_blocking;
 pub(crate) use holdings::Located;
 use holdings::{GAIN_TOKENS_MIN, Holdings, Piece, Stored, Transfer, will_overrun};
 use recent::RecentPages;

@@ -8,12 +8,12 @@ use coel_pipeline::CHUNK_ROWS_MAX;
 use coel_placement::internal::{DISK_BYTES_S, gpu_share, paged_chunk_rows, paged_row_s};
 use coel_store::{NodeId, Precision};
 
-use crate::base::ids;
 use crate::budget::{DeviceOffer, ModelSizes};
 use crate::deployment::hosting::{Loaded, LoadedModel};
 use crate::mesh::ModelView;
 use crate::mesh::advert::StageLoad;
 use crate::placement::SpeedReport;
+use crate::util::ids;
 
 /// The speeds assumed for a device that has not been measured.
 const BYTES_S_UNKNOWN: f64 = 5e9;

@@ -12,12 +12,12 @@ use coel_store::internal::MeshState;
 use coel_store::{ModelId, NodeId, Preference, Slot, Split};
 
 use super::profile;
-use crate::base::ids;
 use crate::budget::StageOffer;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::{Loaded, LoadedModel};
 use crate::mesh::ModelView;
 use crate::mesh::advert::StageLoad;
+use crate::util::ids;
 
 /// A single residual stream counts as at most this wide, so that its size shortens only long chunks.
 const WIDTH_COUNTED_MAX: usize = 4608;

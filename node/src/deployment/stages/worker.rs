@@ -32,11 +32,11 @@ use tokio_util::task::AbortOnDropHandle;
 use super::prefixes::Prompt;
 use super::topology::{layers_of, model_tag};
 use super::{Stages, images, profile};
-use crate::base::ids;
-use crate::base::system::run_blocking;
 use crate::deployment::experts::unreadable::as_unavailable;
 use crate::deployment::hosting::{KvHold, KvNeed, LoadedModel};
 use crate::mesh::planning::routing;
+use crate::util::ids;
+use crate::util::system::run_blocking;
 
 /// Up to this many logits, sampling inline is faster than handing it to another thread.
 const TRIVIAL_LOGITS_MAX: usize = 2048;

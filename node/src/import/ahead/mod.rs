@@ -36,8 +36,8 @@ pub use self::peer::decode_ahead;
 pub(crate) use self::peer::serve;
 use self::session::Session;
 use super::{Importer, Until};
-use crate::base::ids;
 use crate::budget::ModelSizes;
+use crate::util::ids;
 
 /// Size limit of an encoded list. The chunk hashes of a 256 GB model take 8 MB.
 const LIST_BYTES_MAX: usize = 16 << 20;

@@ -14,9 +14,9 @@ use tracing::{debug, warn};
 
 use super::session::Session;
 use super::{LIST_BYTES_MAX, RETRY};
-use crate::base::ids;
-use crate::base::system::run_blocking;
 use crate::import::Importer;
+use crate::util::ids;
+use crate::util::system::run_blocking;
 
 /// The most blobs that a node accepts for one import.
 const BLOBS_MAX: usize = 1 << 16;

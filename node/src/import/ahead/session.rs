@@ -7,9 +7,9 @@ use coel_store::ModelId;
 use coel_store::internal::{Preload, PreloadGuard};
 use tokio::runtime::Handle;
 
-use crate::base::system::{run_blocking, trim_heap};
 use crate::import::Importer;
 use crate::mesh::MeshView;
+use crate::util::system::{run_blocking, trim_heap};
 
 /// The time in which a new model must begin to load. Hosting then keeps its preloaded weights until it is ready.
 const LOAD_WITHIN: Duration = Duration::from_secs(15);

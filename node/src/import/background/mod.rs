@@ -24,12 +24,12 @@ use self::pace::{Throttle, worker};
 use super::registration::{make_room, put_manifest};
 use super::workspace::{Borrow, OnNode, WorkError, Workspace};
 use super::{Importer, calibration, ladder, slices};
-use crate::base::beat;
-use crate::base::system::{run_blocking, trim_heap, yield_to_everybody};
 use crate::catalog::progress::Phase;
 use crate::catalog::registry::RegistryError;
 use crate::mesh::local::ChangeError;
 use crate::placement::Liveness;
+use crate::util::beat;
+use crate::util::system::{run_blocking, trim_heap, yield_to_everybody};
 
 /// Polling intervals: `PERIOD` while a job runs, and `PERIOD_WAITING` while no open job is due on this node.
 const PERIOD: Duration = Duration::from_millis(250);

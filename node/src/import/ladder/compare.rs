@@ -14,7 +14,7 @@ use coel_model::weights::parts::{Part, TensorRange};
 use serde_json::Value;
 
 use super::error::Mismatch;
-use crate::base::median::lower_median;
+use crate::util::median::lower_median;
 
 /// A multiple of every type's block size.
 const SAMPLE_ELEMENTS: u64 = 4096;

@@ -11,13 +11,13 @@ use tracing::{info, warn};
 
 use super::error::LadderError;
 use super::note::{LocalFile, Note};
-use crate::base::beat;
-use crate::base::system::run_blocking;
 use crate::catalog::progress::Phase;
 use crate::import::ahead::Ahead;
 use crate::import::background::until_loaded;
 use crate::import::cut::Cut;
 use crate::import::{ImportError, Importer};
+use crate::util::beat;
+use crate::util::system::run_blocking;
 
 /// Bounds of the exponential backoff after a failure.
 const RETRY_MIN: Duration = Duration::from_secs(2);

@@ -12,7 +12,6 @@ use coel_store::{BlobEntry, BlobId, Precision, Slices};
 use super::choice::{self, Memory, Offered};
 use super::error::LadderError;
 use super::files::{compare, lengths};
-use crate::base::system::run_blocking;
 use crate::budget::{Limits, ModelSizes};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::cloud::standalone;
@@ -22,6 +21,7 @@ use crate::import::pull::rungs::may_be_file_of;
 use crate::import::registration::describe;
 use crate::import::{ImportError, Importer};
 use crate::placement::Liveness;
+use crate::util::system::run_blocking;
 
 /// The file that a registered model seems to be from. If its hashes confirm that, the other files become its rungs.
 pub(super) struct Anchor {

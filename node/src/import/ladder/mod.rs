@@ -30,11 +30,11 @@ use super::pull::rungs::{is_outdated, may_be_file_of, pull_rung, recheck_rung};
 use super::staging::{Link, stage};
 use super::turn::Turn;
 use super::{ImportError, Importer, Until, default_name, import_checkpoint};
-use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::inventory::staging::with_weights;
 use crate::catalog::inventory::succession::own_source;
 use crate::catalog::progress::Phase;
+use crate::util::system::run_blocking;
 
 /// Imports two or more local files.
 pub(super) async fn import(

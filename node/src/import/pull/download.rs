@@ -15,13 +15,13 @@ use super::guesses::Guesses;
 use super::lanes::Lanes;
 use super::part::PartPuller;
 use super::verify::{Arrived, Check, checked_bytes};
-use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_notice};
 use crate::catalog::progress::Phase;
 use crate::import::registration::promised_bytes;
 use crate::import::slices::check_room;
 use crate::import::turn::Turn;
 use crate::import::{Ahead, Cut, ImportError, Importer, Until, mtp};
+use crate::util::system::run_blocking;
 
 pub(super) const TOWER: &str = "the vision tower";
 

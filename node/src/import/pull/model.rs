@@ -17,7 +17,6 @@ use super::guesses::Guesses;
 use super::likeness::is_like;
 use super::plan::{Plan, plan};
 use super::{RECHECKING, known_blobs, paging, source_of};
-use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_notice};
 use crate::catalog::inventory::succession::own_source;
 use crate::catalog::progress::Phase;
@@ -27,6 +26,7 @@ use crate::import::identity::{Relation, Tower};
 use crate::import::registration::{Hashed, amend, describe, present, register};
 use crate::import::turn::Turn;
 use crate::import::{ImportError, Importer, Until, frame, ladder, mtp, staging};
+use crate::util::system::run_blocking;
 
 /// The pull of one checkpoint.
 pub(super) struct Pull<'a> {

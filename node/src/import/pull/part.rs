@@ -26,10 +26,10 @@ use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
-use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::cloud::ranges::{Came, FillError};
 use crate::mesh::weights::quota::Disk;
+use crate::util::system::run_blocking;
 use coel_transfer::exact::ExactBlob;
 
 /// Maximum parts sliced concurrently. Requests run on the same cores.

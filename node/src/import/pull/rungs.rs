@@ -17,7 +17,6 @@ use super::guesses::Guesses;
 use super::likeness::{is_equal, is_like};
 use super::sha256::Sha256;
 use super::survey::live_blobs;
-use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::inventory::staging::with_weights;
 use crate::catalog::progress::Phase;
@@ -25,6 +24,7 @@ use crate::import::admission::KnownModel;
 use crate::import::replacement::version_of;
 use crate::import::turn::Turn;
 use crate::import::{ImportError, Importer, read_files};
+use crate::util::system::run_blocking;
 
 /// Checks the recorded parts of a complete additional rung against its published SHA-256. If they are damaged, returns
 /// the right ones like [`pull_rung`].

@@ -9,7 +9,7 @@ use serde_bytes::ByteBuf;
 use sha2::Digest;
 use sha2::digest::common::hazmat::{SerializableState, SerializedState};
 
-use crate::base::system::run_blocking;
+use crate::util::system::run_blocking;
 
 /// Bytes per read, and the number of reads that may be ahead of the hash.
 const READ_BYTES: u64 = 1 << 20;

@@ -8,7 +8,6 @@ use coel_store::{BlobEntry, BlobId, ModelId, Precision};
 use super::likeness::is_equal;
 use super::model::Pull;
 use super::plan::{Facts, Proof};
-use crate::base::system::run_blocking;
 use crate::catalog::inventory::succession::own_source;
 use crate::catalog::truncated::lacks_last_layer;
 use crate::import::admission::KnownModel;
@@ -16,6 +15,7 @@ use crate::import::cut::are_parts_of;
 use crate::import::replacement::version_of;
 use crate::import::slices::check_room;
 use crate::import::{ImportError, Importer, Until};
+use crate::util::system::run_blocking;
 
 impl Pull<'_> {
     pub(super) async fn survey(&self) -> Result<Vec<Facts>, ImportError> {

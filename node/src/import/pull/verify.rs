@@ -19,11 +19,11 @@ use tokio::sync::watch;
 use super::batches::BATCH_PARTS_MAX;
 use super::member::Member;
 use super::sha256::Sha256;
-use crate::base::system::run_blocking;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile};
 use crate::catalog::cloud::ranges::Came;
 use crate::catalog::progress::{Phase, Unit};
 use crate::import::ImportError;
+use crate::util::system::run_blocking;
 
 pub(super) const CHECKING: &Phase = &Phase::counting("checking the SHA-256", Unit::Bytes);
 

@@ -26,9 +26,9 @@ use serde::{Deserialize, Serialize};
 
 use super::formats::{self, VersionMismatch};
 use super::verifier::Signature;
-use crate::base::ids;
 pub use crate::compat::views::check_hello;
 use crate::config::NAME_BYTES_MAX;
+use crate::util::ids;
 
 /// The handshake version. Version 1 did not carry a version string.
 pub const VERSION: u32 = 2;

@@ -21,10 +21,10 @@ use super::handshake::{
 use super::invite::{Invite, token_hash};
 use super::slots::Slots;
 use super::verifier::Signature;
-use crate::base::ids;
-use crate::base::removed::Removed;
 use crate::mesh::membership::members;
 use crate::mesh::{MeshView, ProposalError, now_ms};
+use crate::util::ids;
+use crate::util::removed::Removed;
 
 /// The only protocol that is open to non-members.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/join/1", MESSAGE_BYTES_MAX as u32 + 64);

@@ -10,8 +10,8 @@ use coel_api::service::NodeApi;
 use coel_gossip::{Liveness, Multiaddr, Path, PeerView};
 use serde::{Deserialize, Serialize};
 
-use crate::base::ids;
 use crate::mesh::{MeshView, advert};
+use crate::util::ids;
 
 /// A machine id, which is equal for all processes that share a loopback interface.
 static MACHINE: LazyLock<Option<u64>> = LazyLock::new(|| {

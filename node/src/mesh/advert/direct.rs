@@ -13,9 +13,9 @@ use coel_store::{NodeId, cbor};
 use tokio::task::JoinSet;
 
 use super::models::ModelAdverts;
-use crate::base::ids;
 use crate::mesh::MeshView;
 use crate::mesh::rpc::fan_out;
+use crate::util::ids;
 
 /// The request is a node's adverts for all models in CBOR, and the reply is empty.
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/advert/1", FACTS_BYTES_MAX as u32 + 64);

@@ -3,8 +3,8 @@
 //! When Raft misses the leader's heartbeat, gossip probes the leader. Raft is told which members gossip has marked
 //! down, including the leader.
 
-use crate::base::ids;
 use crate::mesh::MeshView;
+use crate::util::ids;
 
 /// Watches the leader until the node stops.
 pub async fn follow(view: MeshView) {

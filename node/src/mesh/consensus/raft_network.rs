@@ -14,8 +14,8 @@ use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tracing::debug;
 
-use crate::base::beat;
-use crate::base::ids;
+use crate::util::beat;
+use crate::util::ids;
 
 /// The protocol for Raft RPCs. They carry log entries and snapshots, whose sizes the store limits.
 pub const PROTOCOL: Protocol = Protocol::new("/coel/raft/1", 16 << 20);

@@ -20,8 +20,8 @@ use tracing::info;
 pub(crate) use self::fork::{Fork, LOCAL_NUMBERS};
 use super::consensus::updates::UpdateError;
 use super::{MeshView, ModelView, PROPOSE_DEADLINE, ProposalError};
-use crate::base::system::run_blocking;
 use crate::catalog::unregistered::UnregisteredError;
+use crate::util::system::run_blocking;
 
 /// How long a command waits for the voters to elect a leader. Elections take up to 3 s.
 const ELECTION_WAIT: Duration = Duration::from_secs(5);

@@ -8,10 +8,10 @@ use tracing::{info, warn};
 
 use super::ChangeError;
 use super::fork::{Fork, apply};
-use crate::base::system::run_blocking;
 use crate::catalog::unregistered::{self, Unregistered};
 use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::{MeshView, now_ms};
+use crate::util::system::run_blocking;
 
 /// The notice for a model that the mesh has registered as `name`, if it did not get the name or the tower that it was
 /// imported with.

@@ -8,11 +8,11 @@ use coel_store::{Blobs, Bounds, Log, MemberInfo, Model, ModelDetails, ModelId, T
 use coel_transfer::fetch::Fetcher;
 use coel_transfer::link::NoCloud;
 
-use crate::base::ids;
 use crate::catalog::registry::ModelRegistry;
 use crate::config::Limits;
 use crate::mesh::consensus::raft_network::RaftNetwork;
 use crate::mesh::{MeshView, OwnOffer};
+use crate::util::ids;
 
 const LIMITS: Limits = Limits {
     memory_bytes: 100,

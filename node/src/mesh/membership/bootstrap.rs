@@ -9,8 +9,8 @@ use coel_gossip::Handle;
 use coel_store::{NodeId, Peer, replace_file};
 
 use super::members::parse_addresses;
-use crate::base::ids;
 use crate::mesh::admission::handshake::Greeted;
+use crate::util::ids;
 
 fn path(data: &Path) -> PathBuf {
     data.join("welcome.json")

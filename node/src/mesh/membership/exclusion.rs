@@ -16,15 +16,15 @@ use rand::seq::IteratorRandom;
 use tracing::warn;
 
 use super::orphan;
-use crate::base::beat::sleep;
-use crate::base::ids;
-use crate::base::lifecycle::Lifecycle;
-use crate::base::removed::Removed;
 pub use crate::compat::tasks::follow_exclusion as follow;
 use crate::mesh::MeshView;
 use crate::mesh::admission::handshake::Exclusion;
 use crate::mesh::admission::protocol::{Membership, ask_membership, ask_removal};
 use crate::mesh::consensus::raft_network::PROTOCOL;
+use crate::util::beat::sleep;
+use crate::util::ids;
+use crate::util::lifecycle::Lifecycle;
+use crate::util::removed::Removed;
 
 /// Interval between rounds. The first rounds are faster, so that a node removed while it was down finds out soon.
 const PERIOD: Duration = Duration::from_secs(10);

@@ -12,13 +12,13 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
-use crate::base::ids;
-use crate::base::lifecycle::Lifecycle;
-use crate::base::removed::Removed;
-use crate::base::system::outward_addresses;
 pub use crate::compat::in_members::*;
 use crate::mesh::admission::handshake::ADDRESSES_MAX;
 use crate::mesh::{MeshView, ProposalError, advert};
+use crate::util::ids;
+use crate::util::lifecycle::Lifecycle;
+use crate::util::removed::Removed;
+use crate::util::system::outward_addresses;
 
 /// Retry delay for a failed update of this node's entry.
 const RETRY_DELAY: Duration = Duration::from_secs(5);

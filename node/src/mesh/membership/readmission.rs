@@ -16,12 +16,12 @@ use tokio::time::sleep;
 use tracing::{debug, error, info};
 
 use super::{bootstrap, orphan};
-use crate::base::ids;
-use crate::base::lifecycle::Lifecycle;
 use crate::mesh::admission::handshake::Greeted;
 use crate::mesh::advert::log_of;
 use crate::mesh::consensus::divergence;
 use crate::mesh::{MeshView, PROPOSE_DEADLINE};
+use crate::util::ids;
+use crate::util::lifecycle::Lifecycle;
 
 /// Retry delay for the readmission request.
 const RETRY_DELAY: Duration = Duration::from_secs(1);

@@ -10,9 +10,9 @@ use std::sync::{Arc, LazyLock, Mutex};
 use coel_gossip::{GOSSIP_PROTOCOL, Handle, Liveness, PeerId, PeerView, Peers};
 use coel_os::sync::lock;
 
-use crate::base::system;
 use crate::mesh::admission::formats;
 use crate::mesh::advert;
+use crate::util::system;
 
 /// The release and versions that a member on another release reports, safe to print.
 #[derive(Debug, Clone, PartialEq, Eq)]

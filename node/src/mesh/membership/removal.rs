@@ -10,7 +10,7 @@ use coel_store::{Log, MeshId, NodeId, replace_file};
 use serde::{Deserialize, Serialize};
 
 use super::readmission::remove_note;
-use crate::base::removed::Removed;
+use crate::util::removed::Removed;
 
 /// Earlier releases wrote only the first two fields.
 #[derive(Serialize, Deserialize)]

@@ -8,9 +8,9 @@ use coel_store::internal::MeshState;
 use coel_store::{ModelId, NodeId};
 use tokio::time::timeout;
 
-use crate::base::metrics::Metrics;
 use crate::mesh::MeshView;
 use crate::placement::Flips;
+use crate::util::metrics::Metrics;
 
 /// Refresh interval, so that old flips expire.
 const PERIOD: Duration = Duration::from_secs(60);

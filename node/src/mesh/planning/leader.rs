@@ -19,8 +19,6 @@ use tracing::{info, warn};
 
 use self::backoff::Backoff;
 use self::wakeups::Wakeups;
-use crate::base::scale::FEW_EXPERTS;
-use crate::base::system::{run_blocking, trim_heap};
 pub use crate::compat::tasks::lead as run;
 use crate::config::Size;
 use crate::mesh::view::polling::Pace;
@@ -28,6 +26,8 @@ use crate::mesh::{MeshView, ModelView, PROPOSE_DEADLINE, now_ms};
 #[doc(hidden)]
 pub use crate::placement::Unplaceable;
 use crate::placement::{Decisions, Effect, Leader, LeaderReport};
+use crate::util::scale::FEW_EXPERTS;
+use crate::util::system::{run_blocking, trim_heap};
 
 /// Keeps the voters and the members up to date while this node leads.
 pub(crate) async fn run_membership(view: MeshView) {

@@ -15,12 +15,12 @@ use coel_model::nn::router::Route;
 use coel_os::sync::lock;
 use coel_store::{Deployment, ExpertId, ModelId, NodeId, Split, cbor};
 
-use crate::base::beat::sleep;
-use crate::base::ids;
 pub use crate::compat::measurements::{OwnMeasurements, follow, gather, serve};
 use crate::mesh::rpc::fan_out;
 use crate::mesh::{MeshView, ModelView};
 use crate::placement::{HomeReport, RecentTraffic, RoutingWindow, SpeedReport, WayReport, Written};
+use crate::util::beat::sleep;
+use crate::util::ids;
 
 /// Maximum reply size: 256 tokens of 8 experts in a thousand layers.
 const BYTES_MAX: usize = 8 << 20;

@@ -11,12 +11,12 @@ use tokio::sync::watch::Receiver;
 use tokio::time::sleep;
 use tracing::info;
 
-use crate::base::beat;
-use crate::base::system::run_blocking;
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::MeshView;
 use crate::mesh::advert::models::ModelAdverts;
 use crate::placement::models::ModelPlanner;
+use crate::util::beat;
+use crate::util::system::run_blocking;
 
 /// Delay after a failed update. It is skipped if the residency has changed since the update was planned.
 const RETRY: Duration = Duration::from_millis(250);

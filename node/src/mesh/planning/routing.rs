@@ -16,12 +16,12 @@ use coel_store::{ModelId, NodeId, cbor};
 use tracing::{info, warn};
 
 use super::reports::{ModelMeasurements, OwnTraffic};
-use crate::base::beat::sleep;
-use crate::base::ids;
-use crate::base::system::run_blocking;
 use crate::mesh::ModelView;
 use crate::mesh::rpc::fan_out;
 use crate::placement::{RoutingBase, RoutingTracker, RoutingWindow};
+use crate::util::beat::sleep;
+use crate::util::ids;
+use crate::util::system::run_blocking;
 
 /// The largest window: five bytes for each of 200,000 experts.
 const BYTES_MAX: usize = 1 << 20;

@@ -14,8 +14,8 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::starting;
-use crate::base::ids;
 use crate::mesh::MeshView;
+use crate::util::ids;
 
 /// Maximum concurrent requests served per protocol.
 const CONCURRENT_MAX: usize = 8;

@@ -3,7 +3,7 @@
 use coel_gossip::{Access, Handle, Incoming, Protocol};
 use futures::future::BoxFuture;
 
-use crate::base::lifecycle::Lifecycle;
+use crate::util::lifecycle::Lifecycle;
 
 /// A task of a node. It runs until the node stops.
 pub(crate) type BoxTask = BoxFuture<'static, ()>;

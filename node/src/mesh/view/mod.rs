@@ -46,10 +46,10 @@ use super::local::Local;
 use super::membership::exclusion::ExclusionReason;
 use super::membership::releases::{OtherRelease, Releases};
 use super::{PROPOSE_DEADLINE, ProposalError};
-use crate::base::ids;
 use crate::budget::Offer;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::placement::{HomeReport, Liveness, MemberFacts};
+use crate::util::ids;
 
 /// A commit normally takes less than this, unless the leader or the quorum is lost.
 const TYPICAL_COMMIT_TIME: Duration = Duration::from_millis(250);

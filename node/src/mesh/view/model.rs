@@ -16,12 +16,12 @@ use tokio::sync::watch;
 
 use super::models::Adverts;
 use super::{Changes, MeshView, member_facts};
-use crate::base::ids;
 use crate::budget::Offer;
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::advert::{Basis, ModelAdvert};
 use crate::mesh::{ModelOffer, PROPOSE_DEADLINE, ProposalError};
 use crate::placement::{HomeReport, Liveness, ModelFacts};
+use crate::util::ids;
 
 /// One model in the mesh. Cloning is cheap.
 ///

@@ -8,11 +8,11 @@ use coel_placement::internal::encoders::EncoderNode;
 use coel_store::{ModelId, NodeId};
 
 use super::liveness;
-use crate::base::ids;
 use crate::mesh::MeshView;
 use crate::mesh::advert::{EncoderAdvert, ModelAdvert, activity, printable_problem};
 use crate::placement::Liveness;
 use crate::placement::models::{NodeBudget, NodeFacts};
+use crate::util::ids;
 
 /// Each member's liveness, and its advert for one model if it has sent one.
 pub(in crate::mesh) type Adverts = BTreeMap<NodeId, (Liveness, Option<ModelAdvert>)>;

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use coel_gossip::Liveness;
 use tokio::sync::watch::Receiver;
 
-use crate::base::beat;
 use crate::mesh::{MeshView, ModelView};
+use crate::util::beat;
 
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 

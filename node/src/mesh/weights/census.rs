@@ -15,13 +15,13 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::debug;
 
-use crate::base::scale;
-use crate::base::system::{run_blocking, trim_heap};
 use crate::catalog::encoders::census_id;
 use crate::catalog::inventory::replicas::{Contents, DiskFacts, MemberDisk, ReplicationPlan, Stored, Worth, plan};
 use crate::mesh::advert::ModelAdvert;
 use crate::mesh::{MeshView, now_ms};
 use crate::placement::Liveness;
+use crate::util::scale;
+use crate::util::system::{run_blocking, trim_heap};
 
 const FILE: &str = "disks.cbor";
 /// Enough for the longest adverts of a thousand members.

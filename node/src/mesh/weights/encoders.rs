@@ -22,14 +22,14 @@ use tracing::{debug, info};
 
 use super::census::Census;
 use super::quota::Disk;
-use crate::base::beat;
-use crate::base::system::run_blocking;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::encoder_files::{EncoderError, Files, tokenizer};
 use crate::catalog::encoders::{EncoderDisk, census_id, write_note};
 use crate::config::{Limits, Size};
 use crate::mesh::MeshView;
 use crate::placement::Liveness;
+use crate::util::beat;
+use crate::util::system::run_blocking;
 
 /// The minimum interval between two scans of a disk that keeps changing.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);

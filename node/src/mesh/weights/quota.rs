@@ -14,18 +14,18 @@ use coel_transfer::fetch::Fetcher;
 use futures::future::join_all;
 use tracing::info;
 
-use crate::base::ids;
-use crate::base::system::run_blocking;
 use crate::catalog::blob_users::UsedBlobs;
 use crate::catalog::inventory::checks::Checks;
 use crate::catalog::inventory::fate::{Fate, is_whole};
-use crate::catalog::inventory::ledger::{Judged, Ledger, Tenant};
+use crate::catalog::inventory::ledger::{DiskLedger, Judged, Tenant};
 use crate::catalog::inventory::parts::{ModelPart, stored_precision};
 use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::inventory::spare::WeightFile;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::config::Size;
 use crate::mesh::MeshView;
+use crate::util::ids;
+use crate::util::system::run_blocking;
 
 /// Offers and evictions move in steps of `budget / STEPS`, because each change costs a replan or a round of peer
 /// queries.
@@ -418,7 +418,7 @@ impl Disk {
         }
         // Every file here is in use. Setting `is_importing` keeps the ledger from treating files other than model parts
         // as leftovers.
-        let ledger = Ledger { tenants, claims: held.clone(), is_importing: true, ..Ledger::default() };
+        let ledger = DiskLedger { tenants, claims: held.clone(), is_importing: true, ..DiskLedger::default() };
         let mut spare = ledger.evictable(files);
         spare.retain(|blob| !self.blobs.is_pinned(&blob.file.id) && !self.blobs.is_promised(&blob.file.id));
         spare

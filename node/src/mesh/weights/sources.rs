@@ -8,10 +8,10 @@ use coel_store::internal::{MeshState, Nesting};
 use coel_store::{Deployment, ExpertId, ModelId, NodeId, Slice, Slot, Stage};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Source, reads_cloud};
 
-use crate::base::ids;
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::{MeshView, now_ms};
 use crate::placement::{Liveness, MemberFacts};
+use crate::util::ids;
 
 /// The key from which nodes derive whose turn it is to download the trunk. Each expert has its own key.
 const TRUNK: &str = "the trunk";

@@ -24,11 +24,11 @@ use coel_store::{ModelId, NodeId};
 use tokio::sync::{Notify, watch};
 
 pub use self::compat::follow;
-use crate::base::ids;
-use crate::deployment::{Deployment, Deployments};
+use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::mesh::view::polling::Pace;
 use crate::mesh::{MeshView, now_ms};
 use crate::monitor::status::{PlacementDetails, Selected, StatusSource, budget_bytes};
+use crate::util::ids;
 use coel_api::service::Overview;
 use history::{History, Snapshot};
 use parts::{Facts, Machine, Presence};
@@ -201,10 +201,10 @@ impl Page {
 }
 
 /// Updates the dashboard for each of the node's models, until the node stops.
-pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusSource, deployments: Deployments) {
+pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusSource, deployments: LocalDeployments) {
     let mut pages: BTreeMap<Option<ModelId>, Page> = BTreeMap::new();
     let mut pace = Pace::new(&status.view);
-    let id_of = |deployment: &Option<Deployment>| deployment.as_ref().map(|deployment| deployment.model);
+    let id_of = |deployment: &Option<LocalDeployment>| deployment.as_ref().map(|deployment| deployment.model);
     loop {
         // The default model comes first. It is `None` while the mesh has none.
         let mut all = vec![deployments.default()];

@@ -15,15 +15,15 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use tokio::time::timeout;
 
-use crate::base::ids;
-use crate::base::metrics::Metrics;
 pub use crate::compat::stats::{OwnStats, gather, serve};
 use crate::deployment::hosting::Loaded;
-use crate::deployment::{Deployment, Deployments};
+use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::mesh::planning::reports::OwnTraffic;
 use crate::mesh::rpc::fan_out;
 use crate::mesh::{MeshView, now_ms};
 use crate::monitor::status::total_ledger;
+use crate::util::ids;
+use crate::util::metrics::Metrics;
 
 /// Maximum response size: two bytes for each of 500 experts in 1000 layers.
 const BYTES_MAX: usize = 1 << 20;
@@ -116,7 +116,7 @@ pub(crate) struct ModelStats {
 }
 
 impl StatsSource {
-    pub fn of(deployments: &Deployments, model: Option<&Deployment>) -> Self {
+    pub fn of(deployments: &LocalDeployments, model: Option<&LocalDeployment>) -> Self {
         let model = model.map(|it| ModelStats { id: it.model, loaded: it.loaded.clone(), traffic: it.traffic.clone() });
         Self { view: deployments.view().clone(), metrics: deployments.metrics().clone(), model }
     }
@@ -172,7 +172,7 @@ impl ModelStats {
 }
 
 /// Serves this node's statistics for the requested model, or else the default one, until the swarm stops.
-pub(crate) async fn serve_models(incoming: Incoming, deployments: Deployments) {
+pub(crate) async fn serve_models(incoming: Incoming, deployments: LocalDeployments) {
     serve_from(incoming, move |asked| {
         let model = asked.map_or_else(|| deployments.default(), |id| deployments.get(id));
         StatsSource::of(&deployments, model.as_ref())

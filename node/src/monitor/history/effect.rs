@@ -10,9 +10,9 @@ use coel_store::{
 };
 
 use super::replicas::{changes, experts};
-use crate::base::rung_names::RungNames;
 use crate::config::Size;
 use crate::monitor::status::MoveStatus;
+use crate::util::rung_names::RungNames;
 
 /// The states around one entry, which name its nodes, models and rungs.
 pub(super) struct Describer<'a> {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use coel_store::{Assignment, ExpertId, NodeId, NodeLabels, Placement, Precision};
 
-use crate::base::rung_names::RungNames;
+use crate::util::rung_names::RungNames;
 
 /// The verb of the clause for additional replicas.
 pub const REPLICATES: &str = "replicates";

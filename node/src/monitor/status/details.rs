@@ -10,10 +10,10 @@ use coel_store::{Cause, ModelId, NodeId, Slot};
 use serde::{Deserialize, Serialize};
 
 use super::{MoveStatus, budget_bytes, record_of};
-use crate::base::ids;
-use crate::base::rung_names::{RungNames, source_type};
 use crate::config::Size;
 use crate::mesh::MeshView;
+use crate::util::ids;
+use crate::util::rung_names::{RungNames, source_type};
 
 /// The settings, load and history behind the placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

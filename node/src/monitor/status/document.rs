@@ -13,9 +13,9 @@ use super::{
     AdapterStatus, Counts, DeploymentStatus, DeviceStatus, GossipStatus, GpuFallback, LadderStatus, MemberStatus,
     MemoryStatus, ModelState, ModelSummary, PlacementDetails, RemovalStatus, ReplicaStatus, SingleCopy, WireStatus,
 };
-use crate::base::system::Allowance;
 use crate::catalog::imports::ImportProgress;
 use crate::mesh::view::progress::{WorkKind, WorkStatus};
+use crate::util::system::ProcessLimits;
 
 /// A node's view of itself, the mesh and one selected model, as `coel status --json` prints it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -154,7 +154,7 @@ pub(crate) struct OwnFigures {
     pub host_budget_bytes: u64,
     /// The process's resource limits.
     #[serde(default)]
-    pub allowance: Allowance,
+    pub allowance: ProcessLimits,
     /// (row, expert) pairs this home computed itself.
     pub rows_local: u64,
     /// (row, expert) pairs that peers computed for this home.

@@ -5,7 +5,7 @@ use std::fmt;
 use coel_model::internal::DraftModel;
 use serde::{Deserialize, Serialize};
 
-use crate::deployment::Deployments;
+use crate::deployment::LocalDeployments;
 
 /// A fault of one of this node's GPUs, and the node's reaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -20,7 +20,7 @@ pub(crate) struct GpuFallback {
 }
 
 impl GpuFallback {
-    pub(super) fn all(deployments: &Deployments) -> Vec<Self> {
+    pub(super) fn all(deployments: &LocalDeployments) -> Vec<Self> {
         let devices = deployments.broker().devices();
         let models = deployments.all();
         let state = deployments.view().mesh();

@@ -6,9 +6,9 @@ use coel_gossip::Liveness;
 use coel_gossip::membership::overlay::FULL_MAX;
 use coel_store::internal::MeshState;
 
-use crate::base::ids;
 use crate::mesh::advert::{has_lost_log, log_of};
 use crate::mesh::{MeshView, now_ms};
+use crate::util::ids;
 
 /// The lag that triggers a warning. It is about twice the time that a large placement takes to reach four members over
 /// a shared 1 Mbit/s link.

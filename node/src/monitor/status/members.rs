@@ -13,10 +13,10 @@ use serde::{Deserialize, Serialize};
 use super::devices::budget_bytes;
 use super::paging::StagedNode;
 use super::{Ages, Counts, DeploymentStatus, Selected, StatusSource};
-use crate::base::ids;
 use crate::budget::Offer;
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::membership::releases::OtherRelease;
+use crate::util::ids;
 
 /// A member, as the reporting node sees it. A new field needs a default.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -7,10 +7,10 @@ use coel_base::internal::MemoryUse;
 use coel_model::internal::DraftModel;
 use serde::{Deserialize, Serialize};
 
-use crate::base::metrics::Metrics;
-use crate::base::system::resident_bytes;
 use crate::config::Size;
-use crate::deployment::Deployments;
+use crate::deployment::LocalDeployments;
+use crate::util::metrics::Metrics;
+use crate::util::system::resident_bytes;
 
 /// No figure is clamped to the budget. All are empty for a node of an older release.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +29,7 @@ pub(crate) struct MemoryStatus {
 }
 
 impl MemoryStatus {
-    pub fn of(deployments: &Deployments, metrics: &Metrics) -> Self {
+    pub fn of(deployments: &LocalDeployments, metrics: &Metrics) -> Self {
         let loans = deployments.broker().loans();
         let adapter_bytes: u64 = deployments.all().iter().map(|one| one.loaded.adapters().loaded_bytes()).sum();
         let weights = [

@@ -5,14 +5,14 @@ use std::sync::atomic::Ordering;
 use coel_store::ModelId;
 
 use super::{GossipStatus, MemoryStatus, PlacementDetails, record_of};
-use crate::base::metrics::{LoadMetrics, Metrics, ModelFigures};
 use crate::deployment::generation::meter;
 use crate::deployment::hosting::Loaded;
-use crate::deployment::{Deployment, Deployments};
+use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::mesh::MeshView;
+use crate::util::metrics::{LoadMetrics, Metrics, ModelFigures};
 
 /// Updates the metrics of a node with any number of models.
-pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics) {
+pub(crate) fn update_node_metrics(deployments: &LocalDeployments, metrics: &Metrics) {
     let default = deployments.default();
     let all = deployments.all();
     let model = default.as_ref().map(|default| default.model);
@@ -40,7 +40,7 @@ pub(crate) fn update_node_metrics(deployments: &Deployments, metrics: &Metrics) 
     metrics.note_models(&all.iter().map(figures).collect::<Vec<_>>());
 }
 
-fn figures(deployment: &Deployment) -> ModelFigures {
+fn figures(deployment: &LocalDeployment) -> ModelFigures {
     let summary = deployment.summary();
     let counts = deployment.counts();
     let node = deployment.view.node();

@@ -51,8 +51,8 @@ pub use moves::{Handover, MoveStatus};
 pub(crate) use report::{Selected, StatusSource};
 pub(crate) use single_copies::SingleCopy;
 
-use crate::base::rung_names::RungNames;
 use crate::placement::Proposal;
+use crate::util::rung_names::RungNames;
 
 /// The document of `coel plan --json` for a running mesh.
 pub type FullPlan = Extended<Proposal, PlacementDetails>;

@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 use super::devices::{sum_ledgers, total_ledger};
 use super::report::model_info;
 use super::{GpuFallback, MemoryStatus, ModelSummary};
-use crate::base::metrics::Metrics;
 use crate::budget::Limits;
 use crate::deployment::hosting::Loaded;
-use crate::deployment::{Deployment, Deployments};
+use crate::deployment::{LocalDeployment, LocalDeployments};
+use crate::util::metrics::Metrics;
 
 /// A model that has been removed from the mesh, but not yet from every disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,14 +63,14 @@ pub(super) struct AllModels {
 }
 
 impl AllModels {
-    pub fn of(deployments: &Deployments, selected: Option<&Deployment>, metrics: &Metrics) -> Self {
+    pub fn of(deployments: &LocalDeployments, selected: Option<&LocalDeployment>, metrics: &Metrics) -> Self {
         let view = deployments.view();
         let state = view.mesh();
         let all = deployments.all();
         let limits = deployments.granted();
         let gpu_fallbacks = GpuFallback::all(deployments);
         let mut warnings =
-            Vec::from_iter(selected.and_then(Deployment::draft_mismatch).map(|mismatch| mismatch.to_string()));
+            Vec::from_iter(selected.and_then(LocalDeployment::draft_mismatch).map(|mismatch| mismatch.to_string()));
         warnings.extend(gpu_fallbacks.iter().map(ToString::to_string));
         let offering_all = selected.map(|model| model.view.offering_all()).unwrap_or_default();
         let sharing = state.members.keys().filter(|node| !offering_all.contains(node));
@@ -107,13 +107,13 @@ impl AllModels {
 }
 
 /// The model's id, and its context length if that is known.
-fn context_tokens(deployment: &Deployment) -> Option<(String, usize)> {
+fn context_tokens(deployment: &LocalDeployment) -> Option<(String, usize)> {
     let of_embedder = deployment.encoders.details(deployment.model).map(|details| details.context_tokens);
     let tokens = of_embedder.or_else(|| deployment.requests.max_model_len())?;
     Some((deployment.model.to_string(), tokens))
 }
 
-fn ledger(deployment: &Deployment) -> Option<Ledger> {
+fn ledger(deployment: &LocalDeployment) -> Option<Ledger> {
     let has_empty_share = deployment.loaded.share_bytes() == Some(0);
     total_ledger(&deployment.loaded).or(has_empty_share.then(Ledger::default))
 }

@@ -18,17 +18,17 @@ use super::{
     Counts, DeploymentStatus, GossipStatus, LadderStatus, MemberStatus, OwnFigures, PlacementDetails, ReplicaStatus,
     SingleCopy, StatusDocument, WireStatus, expert_key, record_of,
 };
-use crate::base::metrics::Metrics;
-use crate::base::system::Allowance;
 use crate::budget::Limits;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::ModelRegistry;
 use crate::deployment::hosting::Loaded;
 use crate::deployment::readiness::{self, ModelReadiness};
-use crate::deployment::{Deployment, Deployments};
+use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::mesh::consensus::divergence::explain;
 use crate::mesh::membership::readmission::lost_decisions;
 use crate::mesh::{MeshView, ModelView, Quorum};
+use crate::util::metrics::Metrics;
+use crate::util::system::ProcessLimits;
 
 /// The node's handles from which the status document is built.
 #[derive(Clone)]
@@ -89,7 +89,7 @@ fn replica_table(placement: &Placement) -> BTreeMap<String, Vec<ReplicaStatus>> 
 
 impl StatusSource {
     /// The document that `coel status` shows. `selected` is `None` while the mesh has no default model.
-    pub fn document(&self, deployments: &Deployments, selected: Option<&Deployment>) -> StatusDocument {
+    pub fn document(&self, deployments: &LocalDeployments, selected: Option<&LocalDeployment>) -> StatusDocument {
         let all = AllModels::of(deployments, selected, &self.metrics);
         self.build(selected.map(|deployment| Selected::from(&deployment.readiness)), all)
     }
@@ -243,7 +243,7 @@ impl StatusSource {
             rss_before_bytes: self.rss_before_bytes,
             memory_budget_bytes: all.memory_budget_bytes,
             host_budget_bytes: all.host_budget_bytes,
-            allowance: Allowance::now(),
+            allowance: ProcessLimits::now(),
             rows_local: metrics.rows_local.get(),
             rows_remote: metrics.rows_remote.get(),
             rows_served: metrics.rows_served.get(),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coel_node::internal::inventory::{
-    Checks, DiskShare, Fate, Judged, Ledger, Tenant, UsedBlobs, WeightFile, Worth, fate, is_whole, plan,
+    Checks, DiskLedger, DiskShare, Fate, Judged, Tenant, UsedBlobs, WeightFile, Worth, fate, is_whole, plan,
 };
 use coel_node::internal::last_copies;
 use coel_node::weights::tools::parts::ModelPart;
@@ -39,7 +39,7 @@ impl Driver {
     }
 
     /// The ledger of all registered models but `spared`. Without `keeps_assigned`, they are treated as unloaded.
-    fn ledger(&self, spared: Option<ModelId>, keeps_assigned: bool) -> Ledger<'static> {
+    fn ledger(&self, spared: Option<ModelId>, keeps_assigned: bool) -> DiskLedger<'static> {
         let state = self.whole();
         let models = Vec::from_iter(state.models.keys().copied().filter(|model| Some(*model) != spared));
         let tenants = models.iter().map(|&model| match state.resident(model) {
@@ -51,7 +51,13 @@ impl Driver {
         let peers = self.reachable().into_iter().filter_map(|machine| Self::of(&self.scene, machine));
         let is_importing = peers.chain([self.clone()]).any(|node| node.guards().imports > 0);
         let claims = self.claims(&models);
-        Ledger { tenants: tenants.collect(), reserved: blobs_of(spared), is_importing, claims, ..Ledger::default() }
+        DiskLedger {
+            tenants: tenants.collect(),
+            reserved: blobs_of(spared),
+            is_importing,
+            claims,
+            ..DiskLedger::default()
+        }
     }
 
     fn spare(&self, spared: Option<ModelId>, keeps_assigned: bool) -> Vec<Judged> {
@@ -59,7 +65,7 @@ impl Driver {
             return Vec::new();
         }
         // Files that belong to no model are not evicted. Only `gc` deletes them.
-        let ledger = Ledger { is_importing: true, ..self.ledger(spared, keeps_assigned) };
+        let ledger = DiskLedger { is_importing: true, ..self.ledger(spared, keeps_assigned) };
         let (mut spare, guards) = (ledger.evictable(&self.disk(|disk| disk.files())), self.guards());
         spare.retain(|it| !guards.is_pinned(&it.file.id) && !guards.promised.has(&it.file.id, self.now()));
         spare
@@ -186,7 +192,8 @@ impl Driver {
             let (here, claims) = (self.disk(|disk| disk.scan(model).held.clone()), self.claims(&[model]));
             let files = manifest.blobs().filter(|blob| here.contains(&blob.id));
             let files = Vec::from_iter(files.map(|blob| WeightFile { id: blob.id, bytes: blob.bytes, is_whole: true }));
-            let ledger = Ledger { tenants: vec![tenant(model, DiskShare::default(), 0)], claims, ..Ledger::default() };
+            let ledger =
+                DiskLedger { tenants: vec![tenant(model, DiskShare::default(), 0)], claims, ..DiskLedger::default() };
             checks.forget_failures();
             self.confirm(checks, &ledger.judge(&files), false).await;
             self.catch_up().await.then_some(())?;

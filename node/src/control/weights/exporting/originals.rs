@@ -11,12 +11,12 @@ use coel_store::internal::EncoderEntry;
 use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, ModelDetails, free_disk_bytes};
 
 use super::{PARTIAL, Stock, explain, fetch};
-use crate::base::system::run_blocking;
 use crate::catalog::encoders::read_note;
 use crate::catalog::frame::{LENGTH_BYTES, Layout, OriginalFile};
 use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::records;
 use crate::config::Size;
+use crate::util::system::run_blocking;
 
 /// The reason that the original files cannot be written.
 #[derive(Debug, thiserror::Error)]

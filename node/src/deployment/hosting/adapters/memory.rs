@@ -19,8 +19,8 @@ use tokio::time::timeout;
 use tracing::info;
 
 use super::{AdapterError, Registry};
-use crate::base::system::run_blocking;
 use crate::config::Size;
+use crate::util::system::run_blocking;
 
 /// An adapter that was used within this time counts as still needed by a running request. The reference count is not
 /// enough, because an expert call holds the adapter only while it computes.

@@ -17,9 +17,9 @@ use tracing::{debug, info, warn};
 use super::error::CopyError;
 use super::storage::{blobs_of, stored_manifest};
 use super::{Adapters, Registry};
-use crate::base::beat;
-use crate::base::system::run_blocking;
 use crate::deployment::hosting::ModelHosting;
+use crate::util::beat;
+use crate::util::system::run_blocking;
 
 /// The interval between checks for removed and idle adapters, and the initial backoff after a failed copy.
 const PERIOD: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use tracing::debug;
 
 use super::error::{CommandError, CopyError};
 use super::{AdapterError, Adapters, Registry};
-use crate::base::system::run_blocking;
+use crate::util::system::run_blocking;
 
 /// The blobs that belong to adapters, which garbage collection must keep.
 #[derive(Debug, Clone, Default)]

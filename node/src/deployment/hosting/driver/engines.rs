@@ -18,10 +18,10 @@ use tracing::{info, warn};
 use super::super::blobs::trunk_parts;
 use super::super::machine::{EngineStart, EngineState, LentContext, Role};
 use super::{Driver, Event, Fault, Hosted, HostingError, Stop};
-use crate::base::system::{run_blocking, trim_heap};
 use crate::budget::LOADS_MAX;
 use crate::config::Size;
 use crate::mesh::foreground::Need;
+use crate::util::system::{run_blocking, trim_heap};
 
 /// Stop waiting for running requests once the engines have been idle this long, because that means that their clients
 /// have stopped reading.

@@ -18,10 +18,10 @@ use tracing::debug;
 use super::super::machine::{ExpertBudget, ExpertLoad};
 use super::super::{ENGINE_JOBS, WantedPart, steps};
 use super::{Driver, Hosted, HostingError, Stop};
-use crate::base::ids;
-use crate::base::system::{run_blocking, trim_heap};
 use crate::config::Size;
 use crate::placement::Popularity;
+use crate::util::ids;
+use crate::util::system::{run_blocking, trim_heap};
 
 /// The timeout for shrinking the cache of paged experts. The batches that are using it normally finish much sooner.
 const SHRINK_DEADLINE: Duration = Duration::from_secs(10);

@@ -13,7 +13,7 @@ use tracing::warn;
 use super::super::gpu_faults::{GpuFault, Rejection};
 use super::super::is_gpu;
 use super::{Action, Driver, Fault, HostingError, Stop};
-use crate::base::system::run_blocking;
+use crate::util::system::run_blocking;
 
 /// The total time that a reload may spend waiting for the leader's plans. A request waits as long for an expert.
 const PLAN_WAIT_MAX: Duration = Duration::from_secs(120);

@@ -24,11 +24,11 @@ use super::broker::{Devices, Lease};
 use super::loaded::Remembered;
 use super::machine::{Action, Event, Fault, Machine, Offering, Setup, Surroundings};
 use super::{Hosted, HostingError, ModelHosting, Settings};
-use crate::base::{beat, scale};
 use crate::budget::LOADS_MAX;
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::view::polling::Pace;
 use crate::placement::Allowance;
+use crate::util::{beat, scale};
 
 /// The polling interval for inputs that change without a notification: time, liveness, adverts and stopped compute
 /// threads.

@@ -12,8 +12,8 @@ use super::super::blobs::trunk_parts;
 use super::super::machine::{ExpertBudget, ExpertLoad};
 use super::super::ranges::pending;
 use super::{Driver, Hosted, HostingError, Stop};
-use crate::base::ids;
 use crate::catalog::progress::{Phase, Unit};
+use crate::util::ids;
 
 const DOWNLOADING: &Phase = &Phase::counting("downloading further precisions", Unit::Bytes);
 /// The time that running requests get to finish after the model's rungs have changed. Any that take longer continue on

@@ -9,9 +9,9 @@ use tokio::sync::Mutex;
 
 use super::super::benchmark::{self, Benchmark};
 use super::{Driver, Hosted};
-use crate::base::beat;
-use crate::base::system::{cpu_time, resident_bytes};
 use crate::budget::{DeviceOffer, StageOffer};
+use crate::util::beat;
+use crate::util::system::{cpu_time, resident_bytes};
 
 /// An engine that reused an earlier speed measurement runs its own benchmark after this many batches. It needs that
 /// benchmark before it can track its speed under load.

@@ -46,8 +46,8 @@ pub use self::roles::Role;
 use self::settled::Settled;
 use self::survey::Survey;
 use super::HeldExperts;
-use crate::base::memo::{Memo, Version};
 use crate::placement::{ModelFacts, Since};
+use crate::util::memo::{Memo, Version};
 
 /// The pause after a pass that failed.
 pub(super) const RETRY: Duration = Duration::from_secs(1);

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use coel_os::clock::thread_cpu_time;
 use minijinja::{Error, Value};
 
-use super::ledger::Ledger;
+use super::ledger::ValueLedger;
 use super::weight::input_bytes;
 use crate::text::chat::jinja::invalid;
 
@@ -75,7 +75,7 @@ struct Budget {
     /// The bytes that the current operation has allocated.
     pending_bytes: usize,
     written_bytes: usize,
-    ledger: Ledger,
+    ledger: ValueLedger,
 }
 
 /// Runs `work` on a thread whose stack is large enough for any template. `None` if it panics, as `minijinja` does on

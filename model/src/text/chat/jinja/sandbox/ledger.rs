@@ -34,7 +34,7 @@ impl Reference {
 }
 
 #[derive(Default)]
-pub struct Ledger {
+pub struct ValueLedger {
     /// Each value with its size, after the values in it.
     entries: Vec<(Reference, usize)>,
     bytes: usize,
@@ -42,7 +42,7 @@ pub struct Ledger {
     live_bytes: usize,
 }
 
-impl Ledger {
+impl ValueLedger {
     /// Adds `value` and what it contains, as far as they are new. Any other has a reference here, in the request or in
     /// the template.
     pub fn record(&mut self, value: &Value) {
@@ -110,7 +110,7 @@ impl Ledger {
     }
 }
 
-impl Drop for Ledger {
+impl Drop for ValueLedger {
     /// Namespaces may form cycles, which would leak, and long chains, whose drop would recurse.
     fn drop(&mut self) {
         for (reference, _) in &self.entries {
