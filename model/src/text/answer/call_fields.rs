@@ -53,10 +53,12 @@ impl<'a> CallFields<'a> {
         }
     }
 
-    /// Removes the tool's name. An empty one counts as missing.
+    /// Removes the tool's name. An empty one counts as missing, and one that is not a string stays among the fields.
     pub fn take_name(&mut self) -> Option<String> {
         let index = self.0.iter().position(|field| field.key == "name")?;
-        serde_json::from_str::<String>(self.0.remove(index).json).ok().filter(|name| !name.is_empty())
+        let name: String = serde_json::from_str(self.0[index].json).ok()?;
+        self.0.remove(index);
+        (!name.is_empty()).then_some(name)
     }
 
     /// The arguments, if they are under one of their usual keys.
@@ -68,9 +70,9 @@ impl<'a> CallFields<'a> {
         USUAL_HOLDERS.iter().find_map(|key| self.0.iter().position(|field| field.key == *key))
     }
 
-    /// Whether there are arguments under a usual key, and otherwise only metadata.
+    /// Whether there are arguments under a usual key, and no other field.
     pub fn has_only_arguments(&self) -> bool {
-        self.usual_holder().is_some() && self.0.iter().filter(|field| !field.is_metadata()).count() == 1
+        self.usual_holder().is_some() && self.0.len() == 1
     }
 
     /// Whether any of these fields, which stand beside a call's arguments, may have been meant as an argument.

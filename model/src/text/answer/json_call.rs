@@ -174,6 +174,8 @@ impl JsonCall {
         let Some(mut fields) = CallFields::parse(&json) else { return self.void_whole(text, input, outbox) };
         let name = match (fields.take_name(), fields.usual_arguments()) {
             (Some(name), _) => name,
+            // Any other field may name the tool that was meant.
+            (None, Some(_)) if is_marked && !fields.has_only_arguments() => UNNAMED_TOOL.to_owned(),
             (None, Some(arguments)) if is_marked => {
                 input.tool_taking(&serde_json::from_str(arguments).unwrap_or_default()).to_owned()
             }

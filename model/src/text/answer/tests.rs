@@ -176,6 +176,8 @@ fn invalid_calls_stay_text() {
         r#"[TOOL_CALLS] none, as {"name": "x"}"#,
         r#"{"name": "Ann", "age": 5}"#,
         r#"{"name": "Ann", "parameters": {}, "age": 5}"#,
+        r#"{"name":"nightly","id":"job-7","parameters":{"retries":3}}"#,
+        r#"{"name": "add", "type": "function", "parameters": {"type": "object"}}"#,
         r#"{"name": "now"} is an example"#,
         "Use <function=NAME><parameter=KEY> tags.",
         r#"{ "names": []}"#,
@@ -335,6 +337,19 @@ fn no_field_that_may_be_an_argument_is_lost() {
     assert_eq!(uncut_calls(&properties, r#"{"name": "f", "a": 1}"#), json!([["f", {"a": 1}]]));
     let nameless = r#"<tool_call>{"arguments": {"b": 1}}</tool_call>"#;
     assert_eq!(uncut_calls(&properties, nameless), json!([[UNNAMED_TOOL, {"b": 1}]]));
+}
+
+#[test]
+fn no_name_is_inferred_if_another_field_may_name_the_tool() {
+    let properties = json!({"a": {}});
+    for field in [r#""function":"g""#, r#""tool":"g""#, r#""id":"g""#, r#""name":["g"]"#, r#""name":"","tool":"g""#] {
+        for call in [format!(r#"{{{field},"arguments":{{"a":1}}}}"#), format!(r#"{{"arguments":{{"a":1}},{field}}}"#)] {
+            for [open, _, close] in JSON_FORMATS {
+                let answer = format!("{open}{call}{close}");
+                assert_eq!(uncut_calls(&properties, &answer), json!([[UNNAMED_TOOL, {"a": 1}]]), "{answer}");
+            }
+        }
+    }
 }
 
 #[test]
