@@ -45,7 +45,7 @@ use json_call::{JsonCall, Lead};
 use outbox::Outbox;
 use tagged_call::TaggedCall;
 pub(crate) use tags::{KEY as ARGUMENT_KEY, VALUE as ARGUMENT_VALUE};
-use tags::{Syntax, skip_all};
+use tags::{Syntax, require_closed_glm_call, skip_all};
 
 use super::json_schema::items;
 
@@ -107,8 +107,11 @@ pub(super) fn opens_call(text: &[u8]) -> bool {
 /// Whether `text` looks like the name of a tool or of an argument, and not like prose.
 pub(super) fn is_name(text: &str) -> bool {
     let is_letter = |character: char| character.is_alphanumeric() || character == '_';
-    let is_inner = |character: char| is_letter(character) || "-.:/".contains(character);
-    text.starts_with(is_letter) && text.ends_with(is_letter) && text.chars().all(is_inner)
+    text.starts_with(is_letter) && text.ends_with(is_letter) && text.chars().all(continues_name)
+}
+
+fn continues_name(character: char) -> bool {
+    character.is_alphanumeric() || "_-.:/".contains(character)
 }
 
 /// A model's tool call format. It is used to render calls in the chat history, and to constrain required calls.
@@ -260,7 +263,7 @@ enum Opening {
     Tag(Syntax),
     /// A line that begins like a JSON call.
     JsonLine,
-    /// A tool's name before one of GLM's tags.
+    /// A tool's name before one of GLM's tags. It is an example, unless the call has its closing marker.
     Name,
 }
 
@@ -445,8 +448,8 @@ impl AnswerParser {
     fn unmarked_name(&self) -> Option<(usize, bool)> {
         let mut previous = self.last_released;
         for (start, character) in self.held.char_indices() {
-            // A call begins a line or follows punctuation, and never continues a sentence.
-            let may_begin = previous.is_none_or(|previous| !previous.is_alphanumeric() && !" _`".contains(previous));
+            // A call never continues a name or a sentence, and is not the content of inline code or of a tag.
+            let may_begin = previous.is_none_or(|previous| !continues_name(previous) && !" `>".contains(previous));
             previous = Some(character);
             if !may_begin {
                 continue;
@@ -518,7 +521,10 @@ impl Opening {
         let marker = match self {
             Self::Tag(syntax) => return Ok(State::Tagged(TaggedCall::new(syntax, 0, syntax != Syntax::Qwen))),
             Self::JsonLine => return Ok(State::Json(JsonCall::new(0, Lead::Prose))),
-            Self::Name => return Ok(State::Tagged(TaggedCall::new(Syntax::Glm, 0, false))),
+            Self::Name => {
+                require_closed_glm_call(text)?;
+                return Ok(State::Tagged(TaggedCall::new(Syntax::Glm, 0, false)));
+            }
             Self::Wrapper => WRAPPER.0,
             Self::List(marker) => marker,
         };

@@ -166,6 +166,30 @@ fn keyed(text: &str) -> Found<'_> {
     }
 }
 
+/// Checks that the name that `text` begins with is followed by nothing but whole arguments, up to the closing marker.
+pub(super) fn require_closed_glm_call(text: &str) -> Result<(), NoCall> {
+    let (_, mut rest) = until(text.trim_start(), &['<'])?;
+    loop {
+        match Syntax::Glm.tag(rest)? {
+            (Tag::CallEnd, _) => return Ok(()),
+            (Tag::Open { .. }, value) => rest = after_glm_value(value)?,
+            _ => return Err(NoCall::Never),
+        }
+    }
+}
+
+/// The text after the value that `text` begins with. The value may contain pairs of its own tags.
+fn after_glm_value(text: &str) -> Result<&str, NoCall> {
+    let mut rest = text;
+    let mut open_values = 1;
+    while open_values > 0 {
+        let (content, after) = rest.split_once(VALUE.1).ok_or(NoCall::Yet)?;
+        open_values = open_values + content.matches(VALUE.0).count() - 1;
+        rest = after;
+    }
+    Ok(rest)
+}
+
 /// Skips every `tag` at the start of `text`. Returns whether there was one, and the text after the last.
 pub(super) fn skip_all<'a>(text: &'a str, tag: &str) -> Result<(bool, &'a str), NoCall> {
     let mut rest = text;

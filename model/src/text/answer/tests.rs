@@ -188,6 +188,32 @@ fn invalid_calls_stay_text() {
     }
 }
 
+#[test]
+fn a_glm_call_without_its_opening_marker_needs_its_whole_name_and_its_closing_marker() {
+    let open = "weather<arg_key>city</arg_key><arg_value>";
+    let unclosed = format!("{open}Oslo</arg_value>");
+    let example = format!("Like so:\n```\n{unclosed}\n```\nThat is all.");
+    let longer_names = ["fs.", "fs-", "fs/", "fs:", "fs_"].map(|prefix| format!("{prefix}{unclosed}</tool_call>"));
+    let others = [format!("{example} End with </tool_call>"), format!("{open}now</tool_call>"), unclosed.clone()];
+    for answer in longer_names.iter().chain(&others).chain([&example]) {
+        check(answer, &[text(answer)]);
+        check_early(answer, &[text(answer)]);
+        let mut parser = parser(&["weather", "now"]);
+        let parts = [parser.push(answer), parser.finish_uncut()].concat();
+        assert!(parts.iter().all(|part| matches!(part, Part::Text(_))), "{answer} gave {parts:?}");
+    }
+    let released = parser(&["weather"]).push(&example);
+    assert!(matches!(released.last(), Some(Part::Text(last)) if last.ends_with("all.")), "{released:?}");
+
+    let call = format!("<tool_call>{open}Rome</arg_value></tool_call>");
+    for mention in [example.as_str(), open] {
+        check(&format!("{mention}\n{call}"), &[text(mention), weather("Rome")]);
+    }
+    check(&format!("So:\n{unclosed}</tool_call>"), &[text("So:"), weather("Oslo")]);
+    let document = format!("Write {call} there.");
+    check(&format!("{open}{document}</arg_value></tool_call>"), &[weather(&document)]);
+}
+
 /// Like `check`, with streamed calls.
 #[track_caller]
 fn check_early(answer: &str, expected: &[Part]) {
