@@ -9,6 +9,7 @@
 
 mod blocks;
 mod gemma_arguments;
+mod gemma_unmarked;
 mod reader;
 
 pub(crate) use reader::{Output, Position, Reader};

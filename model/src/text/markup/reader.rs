@@ -6,8 +6,9 @@ use serde_json::Value;
 
 use super::blocks::Blocks;
 use super::gemma_arguments::GemmaArguments;
+use super::gemma_unmarked::UnmarkedCall;
 use super::{Markup, deepseek, gemma, harmony, kimi};
-use crate::text::answer::{JsonObject, MALFORMED, RESTART, THOUGHT, WRAPPER, is_name};
+use crate::text::answer::{JsonObject, MALFORMED, RESTART, THOUGHT, WRAPPER};
 use crate::text::reasoning::Reasoning;
 use crate::text::tokenizer::{BREAK, Tokenizer};
 
@@ -48,8 +49,8 @@ enum State {
     /// Text between the calls of Kimi or DeepSeek. It is the name of a call that lacks its opening marker, if the
     /// separator follows.
     BetweenCalls(String),
-    /// Text that begins like a call of Gemma. It is one that lacks its opening marker, if a marker of calls follows.
-    Unmarked(String),
+    /// Text that begins like a call of Gemma. It is one that lacks its opening marker, if the closing one follows.
+    Unmarked(UnmarkedCall),
     /// A call's text before its arguments.
     Name(String),
     /// The body of a Harmony call so far. The state changes to `Json` if it starts with `{`.
@@ -153,7 +154,8 @@ impl Reader {
         match &self.state {
             State::Header(_) | State::BetweenCalls(_) | State::Called { .. } => self.close(),
             State::Gemma(arguments) if arguments.has_ended() => self.close(),
-            State::Unmarked(text) | State::Name(text) | State::Body(text) => self.output.text.push_str(text),
+            State::Unmarked(call) => self.output.text.push_str(&call.text()),
+            State::Name(text) | State::Body(text) => self.output.text.push_str(text),
             _ => {}
         }
         self.state = State::Text;
@@ -172,11 +174,11 @@ impl Reader {
         if self.markup.interrupting().contains(&marker) {
             self.interrupt_thinking();
         }
-        if let (gemma::QUOTE | gemma::CLOSE_CALL, State::Unmarked(call)) = (marker, &mut self.state)
-            && call.contains('{')
+        if let (gemma::CLOSE_CALL, State::Unmarked(call)) = (marker, &mut self.state)
+            && call.has_ended()
         {
-            self.state = State::Name(take(call));
-            self.read_held();
+            let call = take(call);
+            self.read_as_marked(call);
         }
         match (marker, &mut self.state) {
             (harmony::CHANNEL | harmony::CONSTRAIN, State::Header(header)) => header.extend([" ", marker, " "]),
@@ -185,6 +187,11 @@ impl Reader {
                 self.open_message(&header);
             }
             (gemma::QUOTE, State::Gemma(arguments)) => arguments.quote(&mut self.output.structure),
+            (gemma::QUOTE, State::Unmarked(call)) => {
+                if !call.quote() {
+                    self.close();
+                }
+            }
             (deepseek::SEPARATOR | kimi::SEPARATOR, State::Name(name)) => name.push(' '),
             (deepseek::SEPARATOR | kimi::SEPARATOR, State::BetweenCalls(name)) => {
                 self.state = State::Name(format!("{name} "));
@@ -210,13 +217,30 @@ impl Reader {
         }
     }
 
+    /// Reads a call of Gemma as if its opening marker had come before it.
+    fn read_as_marked(&mut self, call: UnmarkedCall) {
+        self.state = State::Name(call.head);
+        self.read_held();
+        for text in &call.after_quotes {
+            self.read_marker(gemma::QUOTE);
+            self.read_text(text);
+        }
+    }
+
     fn read_text(&mut self, text: &str) {
         let structure = &mut self.output.structure;
         match &mut self.state {
-            State::Text if self.markup == Markup::Gemma && !text.is_empty() && may_be_gemma_call(text) => {
-                self.state = State::Unmarked(text.to_owned());
+            State::Text if self.markup == Markup::Gemma && !text.is_empty() && UnmarkedCall::may_begin_with(text) => {
+                self.state = State::Unmarked(UnmarkedCall::default());
+                self.read_text(text);
             }
             State::Text => self.output.text.push_str(text),
+            State::Unmarked(call) => {
+                if !call.read(text) {
+                    self.output.text.push_str(&call.text());
+                    self.state = State::Text;
+                }
+            }
             // A quote after the arguments shows that one inside a string was not escaped.
             State::Called { is_malformed } => *is_malformed |= text.contains('"'),
             State::Reasoning(tail) => escape_reasoning(text, tail, &mut self.output.text),
@@ -232,7 +256,6 @@ impl Reader {
             State::Header(held)
             | State::Label(held)
             | State::BetweenCalls(held)
-            | State::Unmarked(held)
             | State::Name(held)
             | State::Body(held) => {
                 held.push_str(text);
@@ -249,7 +272,6 @@ impl Reader {
                 self.state = State::Reasoning(String::new());
                 self.read_text(held.strip_prefix(gemma::LABEL).unwrap_or(&held));
             }
-            State::Unmarked(held) if !may_be_gemma_call(&held) => self.output.text.push_str(&held),
             State::Name(held) if held.contains(ARGUMENT_SIGNS) => {
                 let (head, arguments) = held.split_at(held.find(ARGUMENT_SIGNS).unwrap_or_default());
                 self.open_call(call_name(head, self.markup));
@@ -329,8 +351,8 @@ impl Reader {
             State::BetweenCalls(text) | State::Name(text) if text.trim().is_empty() => {}
             State::BetweenCalls(text) => self.output.text.push_str(&text),
             // As structure, it stays ahead of the tags that the marker adds.
-            State::Unmarked(text) => {
-                self.output.structure.push_str(&text);
+            State::Unmarked(call) => {
+                self.output.structure.push_str(&call.text());
                 self.has_output = true;
             }
             State::Header(header) => self.abandon_header(&header),
@@ -383,16 +405,6 @@ fn call_name(head: &str, markup: Markup) -> &str {
     let head = head.trim_start().strip_prefix("function").filter(|_| is_fenced).unwrap_or(head);
     let name = head.split('`').next().unwrap_or_default().split_whitespace().last().unwrap_or_default();
     name.strip_prefix(gemma::CALL).unwrap_or(name)
-}
-
-/// Whether `text` may be the start of `call:NAME{`, or begins with it and is short enough to hold back.
-fn may_be_gemma_call(text: &str) -> bool {
-    let Some(rest) = text.strip_prefix(gemma::CALL) else { return gemma::CALL.starts_with(text) };
-    let is_named = match rest.split_once('{') {
-        Some((name, _)) => is_name(name),
-        None => !rest.contains(char::is_whitespace),
-    };
-    is_named && text.len() <= HEADER_BYTES_MAX
 }
 
 /// Copies reasoning to `output`, and inserts a [`BREAK`] into each `</think>` that it mentions, so that the mention

@@ -477,6 +477,26 @@ fn gemma_arguments_may_be_loosely_written() {
 }
 
 #[test]
+fn a_gemma_call_without_its_opening_marker_needs_its_closing_marker() {
+    let prompt = Prompt::new(&GEMMA, None);
+    let call = |city: &str| format!("call:weather{{city:{0}{city}{0}}}", gemma::QUOTE);
+    let example = call("Oslo");
+    let shown = |reply: &str| reply.replace(gemma::QUOTE, "");
+    for prose in [format!("Use `{example}` to see it."), example.replace('}', " and so on"), example.clone()] {
+        for end in ["", gemma::CLOSE_TURN] {
+            prompt.check(&format!("{prose}{end}"), &json!([["text", shown(&prose)]]));
+        }
+    }
+    let prose = format!("{example} is one way.");
+    prompt.check(&format!("{prose}<tool_call|>"), &json!([["text", shown(&prose)]]));
+    let city = "} and so on ".repeat(100);
+    for open in ["", gemma::OPEN_CALL] {
+        let reply = format!("{prose}\n{open}{}<tool_call|>", call(&city));
+        prompt.check(&reply, &json!([["text", shown(&prose)], ["weather", {"city": city}]]));
+    }
+}
+
+#[test]
 fn glm_values_may_contain_tags_and_invalid_calls_stay_text() {
     let prompt = Prompt::new(&GLM_47, None);
     let city = "\n5 </tool_call> </arg_value> 6\n";
