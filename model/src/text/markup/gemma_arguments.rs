@@ -31,7 +31,10 @@ enum Position {
     },
     /// After a string, an object or an array.
     AfterItem,
+    /// After the closing brace of the arguments, and any white space.
     Ended,
+    /// In text after that.
+    InSequel,
     Malformed,
 }
 
@@ -70,7 +73,12 @@ impl GemmaArguments {
 
     /// Whether the closing brace of the arguments has been read.
     pub fn has_ended(&self) -> bool {
-        self.position == Position::Ended
+        matches!(self.position, Position::Ended | Position::InSequel)
+    }
+
+    /// Whether the call can only be voided.
+    pub fn is_malformed(&self) -> bool {
+        self.position == Position::Malformed
     }
 
     /// Writes what was held back, at the end of the call. Returns false if the arguments are malformed.
@@ -90,7 +98,7 @@ impl GemmaArguments {
         // Only closing brackets may be missing.
         let ends_with_item = self.position == Position::AfterItem || literal(&self.word).is_some();
         self.end_word(json);
-        self.has_ended() || (ends_with_item && self.position != Position::Malformed)
+        self.has_ended() || (ends_with_item && !self.is_malformed())
     }
 
     fn read_character(&mut self, character: char, json: &mut String) {
@@ -98,10 +106,12 @@ impl GemmaArguments {
             return held.push(character);
         }
         self.position = match (self.position, character) {
-            (Position::Malformed, _) | (Position::Ended | Position::InJsonString { .. }, QUOTE) => Position::Malformed,
-            // Another key shows that the closing brace came too early.
-            (Position::Ended, ':') => Position::Malformed,
-            (Position::Ended, _) => Position::Ended,
+            (Position::Malformed, _)
+            | (Position::Ended | Position::InSequel | Position::InJsonString { .. }, QUOTE) => Position::Malformed,
+            // A comma shows that the closing brace came too early.
+            (Position::Ended, ',') => Position::Malformed,
+            (Position::Ended, _) if character.is_whitespace() => Position::Ended,
+            (Position::Ended | Position::InSequel, _) => Position::InSequel,
             (Position::InString(None) | Position::AfterTwoQuotes, QUOTE) => Position::AfterTwoQuotes,
             (Position::InString(Some(last)), QUOTE) => {
                 self.may_be_swapped |= ":,[{".contains(last);

@@ -153,7 +153,7 @@ impl Reader {
     pub fn finish(&mut self) -> Output {
         match &self.state {
             State::Header(_) | State::BetweenCalls(_) | State::Called { .. } => self.close(),
-            State::Gemma(arguments) if arguments.has_ended() => self.close(),
+            State::Gemma(arguments) if arguments.has_ended() || arguments.is_malformed() => self.close(),
             State::Unmarked(call) => self.output.text.push_str(&call.text()),
             State::Name(text) | State::Body(text) => self.output.text.push_str(text),
             _ => {}

@@ -470,7 +470,10 @@ fn gemma_arguments_may_be_loosely_written() {
     prompt.check(reply, &expected);
     prompt.check("<|tool_call>call:now{a:True}<tool_call|>", &json!([["now", {"a": true}]]));
     let voided = json!([["now", {"a": {"error": crate::text::answer::MALFORMED_CALL}}]]);
-    prompt.check("<|tool_call>call:now{a:1},b:2}<tool_call|>", &voided);
+    for end in ["", gemma::CLOSE_CALL, gemma::CLOSE_TURN] {
+        prompt.check(&format!("<|tool_call>call:now{{a:1}},b:2}}{end}"), &voided);
+        prompt.check(&format!("<|tool_call>call:now{{a:1}} Next: wait, then go{end}"), &json!([["now", {"a": 1}]]));
+    }
     for text in ["call", "call: me", "call:now{a:1} is a call"] {
         prompt.check(text, &json!([["text", text]]));
     }
