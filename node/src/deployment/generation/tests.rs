@@ -26,7 +26,7 @@ fn requests(view: &ModelView) -> Requests {
         loaded,
         stages: None,
         encoders: None,
-        admitter: Admitter::unsupervised(readiness.clone(), lifecycle.clone()),
+        admitter: Admitter::new(readiness.clone(), lifecycle.clone()),
         readiness,
         answers: AnswerGate::default(),
         traffic: OwnTraffic::default(),
