@@ -28,6 +28,7 @@ mod checked;
 mod growing;
 mod json_call;
 mod outbox;
+mod preceding;
 mod tagged_call;
 mod tags;
 mod thoughts;
@@ -230,8 +231,8 @@ pub struct AnswerParser {
     follows_call: bool,
     /// Whether that call was JSON after a marker, and its list has not ended.
     is_in_marked_list: bool,
-    /// The character before `held`, if it was text.
-    last_released: Option<char>,
+    /// The text before `held`.
+    released: preceding::Preceding,
     /// Whether the reply may be structured output, in which case a JSON object with a `name` is not necessarily a call.
     has_form: bool,
     /// Whether the text is a part of the reasoning, where a call counts only if no text follows it.
@@ -277,7 +278,7 @@ impl AnswerParser {
             outbox: Outbox::default(),
             follows_call: false,
             is_in_marked_list: false,
-            last_released: None,
+            released: Default::default(),
             has_form: false,
             is_draft: false,
         }
@@ -446,11 +447,10 @@ impl AnswerParser {
 
     /// The offset in `held` at which a GLM call without its marker may begin, and whether its first tag has come.
     fn unmarked_name(&self) -> Option<(usize, bool)> {
-        let mut previous = self.last_released;
+        let mut preceding = self.released;
         for (start, character) in self.held.char_indices() {
-            // A call never continues a name or a sentence, and is not the content of inline code or of a tag.
-            let may_begin = previous.is_none_or(|previous| !continues_name(previous) && !" `>".contains(previous));
-            previous = Some(character);
+            let may_begin = preceding.allows_call();
+            preceding = preceding.then(character);
             if !may_begin {
                 continue;
             }
@@ -501,7 +501,7 @@ impl AnswerParser {
         self.held.drain(..length);
         self.follows_call = true;
         self.is_in_marked_list = matches!(&self.state, State::Json(call) if call.lead == Lead::Marker);
-        self.last_released = None;
+        self.released = Default::default();
         self.state = State::Text;
         true
     }
@@ -509,7 +509,7 @@ impl AnswerParser {
     /// Emits the first `length` bytes of `held` as text.
     fn release(&mut self, length: usize) {
         self.follows_call &= length == 0;
-        self.last_released = self.held[..length].chars().next_back().or(self.last_released);
+        self.released = self.held[..length].chars().fold(self.released, preceding::Preceding::then);
         self.outbox.text(&self.held[..length]);
         self.held.drain(..length);
     }

@@ -210,6 +210,11 @@ fn a_glm_call_without_its_opening_marker_needs_its_whole_name_and_its_closing_ma
         check(&format!("{mention}\n{call}"), &[text(mention), weather("Rome")]);
     }
     check(&format!("So:\n{unclosed}</tool_call>"), &[text("So:"), weather("Oslo")]);
+    for sentence in ["Let me check.", "Let me check:"] {
+        check(&format!("{sentence}{unclosed}</tool_call>"), &[text(sentence), weather("Oslo")]);
+        let namespaced = format!("{sentence}fs.{unclosed}</tool_call>");
+        check(&namespaced, &[text(&namespaced)]);
+    }
     let document = format!("Write {call} there.");
     check(&format!("{open}{document}</arg_value></tool_call>"), &[weather(&document)]);
 }

@@ -33,8 +33,11 @@ enum Position {
     AfterItem,
     /// After the closing brace of the arguments, and any white space.
     Ended,
-    /// In text after that.
-    InSequel,
+    /// In text after that, which may turn out to be further arguments.
+    InSequel {
+        follows_comma: bool,
+        has_colon: bool,
+    },
     Malformed,
 }
 
@@ -73,7 +76,7 @@ impl GemmaArguments {
 
     /// Whether the closing brace of the arguments has been read.
     pub fn has_ended(&self) -> bool {
-        matches!(self.position, Position::Ended | Position::InSequel)
+        matches!(self.position, Position::Ended | Position::InSequel { .. })
     }
 
     /// Whether the call can only be voided.
@@ -107,11 +110,17 @@ impl GemmaArguments {
         }
         self.position = match (self.position, character) {
             (Position::Malformed, _)
-            | (Position::Ended | Position::InSequel | Position::InJsonString { .. }, QUOTE) => Position::Malformed,
-            // A comma shows that the closing brace came too early.
-            (Position::Ended, ',') => Position::Malformed,
-            (Position::Ended, _) if character.is_whitespace() => Position::Ended,
-            (Position::Ended | Position::InSequel, _) => Position::InSequel,
+            | (Position::Ended | Position::InSequel { .. } | Position::InJsonString { .. }, QUOTE) => {
+                Position::Malformed
+            }
+            (Position::Ended, _) if character.is_whitespace() || character == '}' => Position::Ended,
+            (Position::Ended, _) => Position::InSequel { follows_comma: character == ',', has_colon: false },
+            // Either shows that the closing brace came too early.
+            (Position::InSequel { follows_comma: true, .. }, ':')
+            | (Position::InSequel { has_colon: true, .. }, '}') => Position::Malformed,
+            (Position::InSequel { follows_comma, has_colon }, _) => {
+                Position::InSequel { follows_comma, has_colon: has_colon || character == ':' }
+            }
             (Position::InString(None) | Position::AfterTwoQuotes, QUOTE) => Position::AfterTwoQuotes,
             (Position::InString(Some(last)), QUOTE) => {
                 self.may_be_swapped |= ":,[{".contains(last);

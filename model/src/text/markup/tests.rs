@@ -471,8 +471,12 @@ fn gemma_arguments_may_be_loosely_written() {
     prompt.check("<|tool_call>call:now{a:True}<tool_call|>", &json!([["now", {"a": true}]]));
     let voided = json!([["now", {"a": {"error": crate::text::answer::MALFORMED_CALL}}]]);
     for end in ["", gemma::CLOSE_CALL, gemma::CLOSE_TURN] {
-        prompt.check(&format!("<|tool_call>call:now{{a:1}},b:2}}{end}"), &voided);
-        prompt.check(&format!("<|tool_call>call:now{{a:1}} Next: wait, then go{end}"), &json!([["now", {"a": 1}]]));
+        for rest in [",b:2}", " b:2}", "},b:2}"] {
+            prompt.check(&format!("<|tool_call>call:now{{a:1}}{rest}{end}"), &voided);
+        }
+        for rest in [" Next: wait, then go", ", then I wait"] {
+            prompt.check(&format!("<|tool_call>call:now{{a:1}}{rest}{end}"), &json!([["now", {"a": 1}]]));
+        }
     }
     for text in ["call", "call: me", "call:now{a:1} is a call"] {
         prompt.check(text, &json!([["text", text]]));
