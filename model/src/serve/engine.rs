@@ -150,6 +150,12 @@ impl Engine {
         self.queue.state.trunk_class.get().unwrap_or(&self.class)
     }
 
+    /// The kernel class of its experts, which a trunk does not change.
+    #[doc(hidden)]
+    pub fn expert_class(&self) -> &str {
+        &self.class
+    }
+
     pub fn spec(&self) -> &ModelSpec {
         &self.queue.state.spec
     }

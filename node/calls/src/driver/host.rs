@@ -72,8 +72,12 @@ pub struct Host {
 /// The kernel class of an engine for these precisions: `cpu-avx512/exact`, or `cpu-avx512/q4+q8` if experts of both
 /// took part.
 pub fn class_of(engine: &Engine, precisions: &BTreeSet<Precision>) -> String {
+    class_at(engine.class(), precisions)
+}
+
+fn class_at(kernels: &str, precisions: &BTreeSet<Precision>) -> String {
     let names: Vec<_> = precisions.iter().map(|precision| precision.name()).collect();
-    format!("{}/{}", engine.class(), names.join("+"))
+    format!("{kernels}/{}", names.join("+"))
 }
 
 /// Serves expert calls until the swarm stops. A stream carries calls for any model, in order, so it outlives model
@@ -132,7 +136,7 @@ async fn compute(peer: PeerId, frame: Frame, handles: &Host) -> Frame {
         return encode_reply(&ReplyHeader::RowsWanted);
     }
     let pairs_served = call.slots() as u64;
-    let class = class_of(&engine, &precisions);
+    let class = class_at(engine.expert_class(), &precisions);
     let adapters = match load_adapters(&*adapters, call.layer, &requests).await {
         Ok(adapters) => adapters,
         Err(error) => {

@@ -28,13 +28,19 @@ pub(super) fn add_local_classes(
 pub(super) fn add_classes(usage: &mut Usage, classes: impl IntoIterator<Item = String>, own: Option<&str>) {
     let unnamed = own.filter(|own| is_batch_invariant(own));
     // Remove this node's own class, in case an earlier call listed it while `own` was unknown.
-    usage.other_classes.retain(|class| Some(class.as_str()) != unnamed);
+    let is_named = |class: &str| unnamed.is_none_or(|own| !is_part_of(class, own));
+    usage.other_classes.retain(|class| is_named(class));
     for class in classes {
         usage.precisions.extend(class::precisions(&class));
-        if Some(class.as_str()) != unnamed && !usage.other_classes.contains(&class) {
+        if is_named(&class) && !usage.other_classes.contains(&class) {
             usage.other_classes.push(class);
         }
     }
+}
+
+/// Whether `class` is `own`, or that of the experts of `own`: those of `cuda-sm86/exact` are `cuda/exact`.
+fn is_part_of(class: &str, own: &str) -> bool {
+    class == own || (class == "cuda/exact" && own.starts_with("cuda-sm"))
 }
 
 #[cfg(test)]
@@ -99,6 +105,17 @@ mod tests {
         add_local_classes(&mut usage, &again, &BTreeSet::new(), Precision::Q8, class_of);
         assert_eq!(usage.other_classes, ["cpu-avx512/q8", "cpu-avx2/q4", "cpu-avx2/q8"]);
         assert_eq!(usage.precisions, [Precision::Q4, Precision::Q8].into());
+    }
+
+    #[test]
+    fn a_gpu_with_tensor_cores_does_not_list_the_experts_of_other_gpus() {
+        let mut usage = Usage::default();
+        add_classes(
+            &mut usage,
+            ["cuda/exact", "cuda/q4", "cuda-sm89/exact"].map(String::from),
+            Some("cuda-sm86/exact"),
+        );
+        assert_eq!(usage.other_classes, ["cuda/q4", "cuda-sm89/exact"]);
     }
 
     #[test]
