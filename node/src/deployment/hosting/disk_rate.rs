@@ -9,6 +9,7 @@ use coel_placement::internal::can_measure_disk;
 use coel_store::{Blobs, ExpertId, Precision, Segment};
 use tracing::debug;
 
+use super::keeping::RECHECK;
 use super::{HeldExperts, ModelHosting, WantedPart};
 use crate::catalog::registry::ModelMeta;
 use crate::util::system::run_blocking;
@@ -25,11 +26,22 @@ impl ModelHosting {
         }
         if let Some(bytes_s) = disk_rate::observed() {
             self.offer.observe_disk_rate(bytes_s);
-        } else if self.offer.disk_bytes_s().is_none() && self.may_have_to_page(meta) && self.is_disk_quiet() {
+        } else if self.offer.disk_bytes_s().is_none() && self.may_have_to_page(meta) {
             let node = self.clone();
             let meta = meta.clone();
-            tokio::spawn(async move { node.offer.probe_disk(node.probe_disk(meta)).await });
+            tokio::spawn(async move {
+                if node.finishes_loading().await {
+                    node.offer.probe_disk(node.probe_disk(meta)).await;
+                }
+            });
         }
+    }
+
+    /// Waits until the node has loaded its part, but only until the next inventory is due.
+    async fn finishes_loading(&self) -> bool {
+        let mut progress = self.loaded.progress_changes();
+        let loaded = progress.wait_for(|it| it.bytes_assigned > 0 && it.bytes_held >= it.bytes_assigned);
+        matches!(tokio::time::timeout(RECHECK, loaded).await, Ok(Ok(_)))
     }
 
     /// Whether the node's memory alone does not hold the model. Otherwise no plan depends on its disk.

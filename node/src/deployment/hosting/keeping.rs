@@ -21,7 +21,7 @@ use crate::util::{beat, scale};
 const PERIOD: Duration = Duration::from_secs(2);
 /// The interval between scans when no change is signalled. Checkpoint files and free space can change without a
 /// notification.
-const RECHECK: Duration = Duration::from_secs(30);
+pub(super) const RECHECK: Duration = Duration::from_secs(30);
 /// The longest time spent on rehashing between two scans.
 const REHASH_MAX: Duration = Duration::from_secs(10);
 /// The first pause after the model's files could not be fetched.
