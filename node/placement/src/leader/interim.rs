@@ -3,13 +3,14 @@
 //! If neither the deployed layout nor the target can serve without a long download, the leader deploys the best stages
 //! that need none. The target is then prepared and deployed like any other change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use coel_store::{Layout, NodeId, Precision, Split, Stages};
 
 use super::placing::as_plan;
 use super::staging::Aim;
+use crate::cost::report::HomeReport;
 use crate::facts::inputs::{ModelFacts, PlanFacts, is_serving};
 use crate::facts::stored::Stored;
 use crate::stages::{StageInput, StagedPlan};
@@ -108,6 +109,25 @@ impl Interim {
                 Some(of_deployed.filter(|_| is_kept).map_or(of_target, |bytes| bytes.min(of_target)))
             }
         }
+    }
+
+    /// A first layout from the members that have made their offers, while others still fetch the model's files or start
+    /// their devices. Only for a model so large that their downloads would not be awaited either.
+    pub fn before_offers(
+        &mut self,
+        facts: &PlanFacts,
+        model: &ModelFacts,
+        absent: &BTreeSet<NodeId>,
+        reports: &BTreeMap<NodeId, HomeReport>,
+    ) -> Option<StagedPlan> {
+        let is_first = facts.state.placement_of(model.id).is_none() && facts.state.settings.split == Split::Auto;
+        let part_bytes = model.sizes.experts_bytes(Precision::Exact) / facts.up().len().max(1) as u64;
+        if !is_first || part_bytes <= AWAITED_BYTES_MAX {
+            return None;
+        }
+        let resources = facts.resources(model, &(absent | &facts.mute()), facts.state.precision().bounds)?;
+        let loss = facts.expected_loss();
+        self.plan(facts, model, &facts.stage_input(model, &resources, &loss, reports), &Aim::Experts)
     }
 
     /// The best stages that the devices of `input` can run from their disks, in place of `aim`.

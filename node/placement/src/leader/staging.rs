@@ -211,7 +211,10 @@ impl Staging {
         }
         let absent = unavailable.all();
         let Some(resources) = facts.resources(model, &absent, facts.state.precision().bounds) else {
-            return RolloutStep::Wait;
+            return self.interim.before_offers(facts, model, &absent, reports).map_or(RolloutStep::Wait, |plan| {
+                let reason = Reason::Mesh(Cause::FirstPlacement);
+                self.rollout.deploy(facts, model, deployment, &plan, plan.layout(), &reason).into()
+            });
         };
         let loss = facts.expected_loss().with_stall(is_stalled);
         let situation = Situation { facts, model, deployment, reports, former, absent, loss, now };

@@ -9,7 +9,7 @@ const RATE_MIN: f64 = 10e6;
 const LAG_MAX: Duration = Duration::from_secs(10);
 /// If the importer can serve alone, waiting delays the first reply. It may then take `WAIT_MIN` plus `1 / WAIT_PARTS` of
 /// the time.
-const WAIT_MIN: Duration = Duration::from_secs(1);
+const WAIT_MIN: Duration = Duration::from_millis(250);
 const WAIT_PARTS: u32 = 8;
 
 #[derive(Default)]
@@ -69,7 +69,7 @@ mod tests {
                 !pace.keeps_up(1, second * 12_000_000, now)
             })
         };
-        assert_eq!([gives_up_at(true, 900), gives_up_at(true, 100), gives_up_at(false, 900)], [Some(1), None, None]);
+        assert_eq!([gives_up_at(true, 900), gives_up_at(true, 100), gives_up_at(false, 900)], [Some(0), None, None]);
     }
 
     #[test]

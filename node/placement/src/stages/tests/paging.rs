@@ -303,3 +303,19 @@ fn the_importer_pages_until_its_peer_has_fetched_a_first_stage() {
     assert_eq!(mesh.settle(), ["deploy"]);
     assert_eq!((mesh.staged_nodes(), mesh.context_tokens()), ([1, 2].into(), 32_768));
 }
+
+#[test]
+fn only_the_importer_of_a_large_model_serves_before_every_offer_has_arrived() {
+    let large = Node { disk_bytes: Some(100 * GB), accepts: Bounds::only(Precision::Exact), ..node(36 * GB) };
+    for (shape, node, serves_early) in [(QWEN3_30B, large, true), (GRANITE, pager(300), false)] {
+        let mut mesh = Mesh::new(shape, vec![node.clone(); 2]);
+        let late = mesh.context.stage_offers.remove(&NodeId(2)).unwrap();
+        mesh.settle();
+        let early = if serves_early { vec![(1, 0..shape.layers)] } else { Vec::new() };
+        assert_eq!((mesh.stages(), mesh.layout().replicas.is_empty()), (early, !serves_early));
+
+        mesh.context.stage_offers.insert(NodeId(2), late);
+        mesh.settle();
+        assert_eq!(mesh.stages(), Mesh::settled(shape, vec![node; 2]).stages());
+    }
+}
