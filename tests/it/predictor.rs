@@ -8,6 +8,7 @@ use coel_model::nn::batch::Want;
 use coel_model::offload::trained::PredictorMode;
 use coel_model::serve::device::{self, Device};
 use coel_model::serve::engine::{Engine, EngineOptions, block_on};
+use coel_model::serve::session::SessionOptions;
 use coel_model::tools::predictor::FILE_NAME;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::layout;
@@ -121,6 +122,25 @@ fn prefetch_stays_within_budget_and_is_bit_exact() {
 }
 
 #[test]
+fn a_request_that_stays_off_the_disk_leaves_no_trace_in_the_saved_predictor() {
+    let options = EngineOptions { disk_cache_bytes: 40 * EXPERT_BYTES, ..EngineOptions::default() };
+    let engine = engine(Device::Cpu, options, PredictorMode::default());
+    let folder = tempfile::tempdir().unwrap();
+    let saved_after = |options: SessionOptions| {
+        let mut session = engine.open_session_with(16, options).unwrap();
+        for tokens in [&[40, 341, 642][..], &[943], &[1244]] {
+            block_on(session.advance(tokens, Want::Last)).unwrap();
+        }
+        let file = folder.path().join(FILE_NAME);
+        engine.predictor().save(&file).unwrap();
+        std::fs::read(file).unwrap()
+    };
+    let first = saved_after(SessionOptions::default());
+    assert!(saved_after(SessionOptions::default().memory_only()) == first);
+    assert!(saved_after(SessionOptions::default()) != first);
+}
+
+#[test]
 #[ignore = "slow; run by .ci/full slow"]
 fn experts_are_promoted_to_the_gpu_ahead_of_use() {
     let device = Device::Vulkan(0);
@@ -158,8 +178,7 @@ async fn wait_for(holds: impl Fn() -> bool) {
 async fn paging_node_trains_and_persists_its_predictor() {
     let _turn = turn().await;
     let budget = Budget::of(&fixture()).unwrap();
-    let flags =
-        ["--predictor", "auto", "--disk", "200MiB", "--precision", "exact", "--trunk", "exact"].map(Into::into).into();
+    let flags = ["--disk", "200MiB", "--precision", "exact", "--trunk", "exact"].map(Into::into).into();
     let spec = NodeSpec {
         name: "a".into(),
         memory_bytes: budget.bytes(50),

@@ -7,7 +7,7 @@ use coel_weights::{config::ModelSpec, slices::Precision};
 
 use crate::{
     nn::adapter::RowAdapter,
-    offload::predict::Predictor,
+    offload::{predict::Predictor, trained::PredictorMode},
     serve::{
         device::Device,
         engine::{Engine, EngineError},
@@ -84,6 +84,7 @@ impl From<EngineOptions> for EngineSettings {
             readers: options.readers,
             measure_recall: options.measure_recall,
             yields: if options.low_priority { Yields::Always } else { Yields::Never },
+            predictor: PredictorMode::Lookahead,
             lookahead: options.predictor,
             ..Self::default()
         }

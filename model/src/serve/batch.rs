@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 
 use super::{
     expert_source::{Arrangement, ExpertOutputs, SourceError},
+    requests::SessionOptions,
     results::{Advanced, Routes},
     routed::RoutedRows,
     scheduler::{ScheduledChunk, SessionId},
@@ -42,11 +43,13 @@ pub(super) struct BatchEntry {
     pub(super) advanced: Advanced,
     pub(super) routes: Routes,
     prompt: Option<ReducedPrompt>,
+    /// Whether nothing that is derived from the chunk may reach the disk.
+    pub(super) is_memory_only: bool,
     pub(super) reduced: ReducedRows,
 }
 
 impl BatchEntry {
-    pub(super) fn new(chunk: ScheduledChunk, session: SessionId, prompt: Option<ReducedPrompt>) -> Self {
+    pub(super) fn new(chunk: ScheduledChunk, session: SessionId, options: &SessionOptions) -> Self {
         Self {
             chunk,
             session,
@@ -56,7 +59,8 @@ impl BatchEntry {
             has_fallback: false,
             advanced: Advanced::default(),
             routes: Routes::default(),
-            prompt,
+            prompt: options.prompt,
+            is_memory_only: options.is_memory_only,
             reduced: ReducedRows::default(),
         }
     }

@@ -512,7 +512,7 @@ impl Batches {
         self.state.active_sessions.store(self.load.sessions(), Ordering::Relaxed);
         let requests = scheduled.iter().map(|chunk| (*chunk, &self.requests[&chunk.request]));
         let mut entries: Vec<_> =
-            requests.map(|(chunk, request)| BatchEntry::new(chunk, request.session, request.options.prompt)).collect();
+            requests.map(|(chunk, request)| BatchEntry::new(chunk, request.session, &request.options)).collect();
         if let Err(error) = entries.iter().try_for_each(|entry| self.accept(executor, entry.session)) {
             return self.fail(entries, error);
         }

@@ -68,7 +68,7 @@ impl Default for EngineSettings {
             device_expert_bytes: None,
             disk_cache_bytes: 0,
             readers: READERS,
-            predictor: PredictorMode::Lookahead,
+            predictor: PredictorMode::default(),
             lookahead: Predictor::default(),
             lossy: LossySettings::default(),
             measure_recall: false,

@@ -74,7 +74,7 @@ pub struct LocalArgs {
     ///
     /// `auto` uses the trained predictor for experts on disk. It starts from coel.predictor in the model's folder if that
     /// exists, and learns as it runs.
-    #[arg(long, value_name = "PREDICTOR", env = "COEL_PREDICTOR", default_value = "lookahead")]
+    #[arg(long, value_name = "PREDICTOR", env = "COEL_PREDICTOR", default_value = "auto")]
     predictor: PredictorChoice,
     /// Whether an already quantized checkpoint is quantized again.
     #[arg(skip)]

@@ -55,10 +55,16 @@ impl Executor {
         });
     }
 
+    /// The trained predictor is saved, and even its running means follow the rows that it sees. A batch with a request
+    /// that must leave nothing on disk therefore uses lookahead.
+    fn uses_trained(&self, batch: &InFlightBatch) -> bool {
+        self.is_trained && !batch.entries.iter().any(|entry| entry.is_memory_only)
+    }
+
     /// Feeds the layer's routes to the trained predictor, and passes the resulting forecast to the disk cache. Must
     /// precede any eviction for the layer.
     pub(super) fn forecast(&mut self, batch: &mut InFlightBatch) -> Result<(), EngineError> {
-        if !self.is_trained {
+        if !self.uses_trained(batch) {
             return Ok(());
         }
         let rows = self.compute(|executor| Ok(executor.context()?.rows(&batch.batch)))?;
@@ -99,7 +105,7 @@ impl Executor {
 
     /// Predicts the coming layers' experts from what `layer` has computed so far, and prefetches them.
     pub(super) fn predict(&mut self, batch: &mut InFlightBatch, layer: &PendingLayer) -> Result<(), EngineError> {
-        if self.is_trained {
+        if self.uses_trained(batch) {
             return self.predict_trained(batch, layer);
         }
         match self.predicted_layer(batch) {
