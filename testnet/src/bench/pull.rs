@@ -2,7 +2,10 @@
 //!
 //! A synthetic model is served by one local hub per node, each limited to 200 Mbit/s. One node pulls it alone, then
 //! four cold nodes together. Every mesh starts with empty folders. The time runs until the model is registered,
-//! including calibration. Given a GGUF file, it compares one node's pull with `curl` instead.
+//! including calibration. It also times a [rise] in precision. Given a GGUF file, it compares one node's pull with `curl`
+//! instead.
+
+mod rise;
 
 use std::io::Write;
 use std::path::Path;
@@ -40,7 +43,7 @@ struct Pulled {
     took: Duration,
 }
 
-/// Measures both figures and prints them. `layers` sets the model's size, at 150 MB per layer.
+/// Measures the figures and prints them. `layers` sets the model's size, at 150 MB per layer.
 ///
 /// # Errors
 /// If a mesh operation fails.
@@ -55,7 +58,18 @@ pub async fn measure(mesh: &Mesh, layers: u16) -> Result<()> {
     progress.step("four cold nodes pull it together");
     let together = pull(mesh.launcher(), &checkpoint, NODES).await?;
     progress.done("four nodes pulled it together");
+    progress.step("nodes rise from Q4 to Q8");
+    let rises = rise::measure(mesh.launcher(), &checkpoint).await?;
     progress.clear();
+    for (source, rise) in ["the cloud", "a peer"].into_iter().zip(rises) {
+        writeln!(
+            std::io::stdout(),
+            "Q4 to Q8 from {source}: {:.1} s for {:.0} MB, of which {:.0} from the cloud",
+            rise.took.as_secs_f64(),
+            rise.bytes as f64 / 1e6,
+            rise.cloud_bytes as f64 / 1e6,
+        )?;
+    }
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     writeln!(
         std::io::stdout(),

@@ -165,7 +165,7 @@ enum Bench {
         #[command(flatten)]
         executor: ExecutorArg,
     },
-    /// Bytes downloaded and time taken when four empty nodes pull a model.
+    /// Bytes downloaded and time taken when four empty nodes pull a model, and when one raises its precision.
     Pull {
         /// Instead, compare one node's pull of this GGUF file with `curl`, at 100 ms and 1 Gbit/s.
         #[arg(value_name = "FILE", conflicts_with = "layers")]
