@@ -205,6 +205,12 @@ impl Handle {
         self.endpoint.watching(peer, stream::open(&self.endpoint, peer, protocol)).await
     }
 
+    /// The speed at which large frames from `peer` have arrived, up to the latest one.
+    #[doc(hidden)]
+    pub fn inbound_bytes_s(&self, peer: PeerId) -> Option<f64> {
+        self.endpoint.link(&peer)?.throughput().map(|(bytes_s, _)| bytes_s)
+    }
+
     /// Sends one frame on a pooled stream and returns the reply.
     ///
     /// Requests must be idempotent: if a pooled stream fails before any byte of the reply arrives, the request is

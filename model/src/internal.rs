@@ -12,7 +12,7 @@ pub use crate::serve::device::{
     workload::Workload,
 };
 pub use crate::serve::images::{BIDIRECTIONAL_TOKENS_MAX, ImageReply, ImageSource, cache_tokens};
-pub use crate::serve::lineage::{Provenance, RemoteExpert, RemoteExperts, Tolerance, kernels_name};
+pub use crate::serve::lineage::{Provenance, RemoteExpert, RemoteExperts, Tolerance, after_rounding, kernels_name};
 pub use crate::serve::options::EngineSettings;
 pub use crate::serve::pace::{OffloadBenchmark, benchmark_bytes};
 pub use crate::serve::prompt_watch::{LONG_MISS_TOKENS, Lookup, Obstacle, PromptWatch};

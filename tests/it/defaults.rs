@@ -89,8 +89,8 @@ async fn trunk_and_kv_cache_follow_the_memory_of_the_mesh() {
     let wire = &whole.extra.own.wire;
     assert_eq!(
         (wire.mode.to_string().as_str(), &calibrated["quality"]),
-        ("auto:int6", &json!("auto:int6")),
-        "{wire:?}"
+        ("auto:int6", &Value::Null),
+        "a complete copy rounds nothing: {wire:?}"
     );
     assert!(
         wire.kl_nats == Some(wire.costs["int6"]) && wire.costs["int6"] <= 1e-3 && wire.costs["int5"] > 1e-3,

@@ -29,7 +29,7 @@ const INNER: [(&str, &[&str]); 20] = [
     ("node/api", &["base", "model", "store"]),
     ("node/base", &["model", "store"]),
     ("node/calls", &["base", "gossip", "model", "placement", "store", "transfer"]),
-    ("node/pipeline", &["store"]),
+    ("node/pipeline", &["common", "store"]),
     ("node/placement", &["common", "kernels", "store", "weights"]),
     ("node/transfer", &["base", "gossip", "model", "store"]),
 ];

@@ -1,4 +1,4 @@
-//! Lossy wire precisions that reduce the size of remote expert calls.
+//! Lossy wire precisions that reduce the size of remote expert calls, and of the rows between stages.
 //!
 //! A home rounds the rows that it sends and requests a coarser step for the outputs. Everything else works as for exact
 //! calls, so the sum has the same bits however a row's remote experts are divided among hosts. Two modes give that up:
@@ -11,6 +11,7 @@
 use std::{fmt, str::FromStr};
 
 use coel_weights::slices::GROUP;
+use half::bf16;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -103,15 +104,23 @@ impl WirePrecision {
         let dropped_bits = FINER_BITS - i32::from(bits);
         *step = step.coarser(dropped_bits + SUM_STEP_OFFSET);
         let row_step = SumStep::below(row).coarser(dropped_bits + ROW_STEP_OFFSET - weight_exponent(routes)).value();
-        vectorized(
-            #[inline(always)]
-            move || {
-                let inverse = row_step.recip();
-                for value in row {
-                    *value = (*value * inverse).round_ties_even() * row_step;
+        round_to(row, row_step);
+    }
+
+    /// Rounds rows `[n, width]` of the residual stream, as they pass between two stages. The step is the one that
+    /// [`round`](Self::round) gives every expert output, so a route adds less noise than a calibration does.
+    #[doc(hidden)]
+    pub fn round_residual(self, rows: &mut [f32], width: usize) {
+        match self {
+            Self::Exact => {}
+            Self::Bf16 => rows.iter_mut().for_each(|value| *value = bf16::from_f32(*value).to_f32()),
+            Self::Bits(bits) => {
+                for row in rows.chunks_exact_mut(width) {
+                    let step = SumStep::below(row).coarser(FINER_BITS - i32::from(bits) + SUM_STEP_OFFSET);
+                    round_to(row, step.value());
                 }
-            },
-        );
+            }
+        }
     }
 
     /// The encodings for [rounded](Self::round) rows `[n, width]` and their sums. `is_sliced` is whether the host's
@@ -142,6 +151,19 @@ impl Default for WireMode {
     fn default() -> Self {
         Self::EXACT
     }
+}
+
+/// Rounds `values` to multiples of `step`, a power of two.
+fn round_to(values: &mut [f32], step: f32) {
+    vectorized(
+        #[inline(always)]
+        move || {
+            let inverse = step.recip();
+            for value in values {
+                *value = (*value * inverse).round_ties_even() * step;
+            }
+        },
+    );
 }
 
 /// The binary exponent of the L2 norm of a row's gate weights.

@@ -132,6 +132,12 @@ impl LossySettings {
         }
     }
 
+    /// Whether `[fuse, prune]` were given with a value other than `off`.
+    #[doc(hidden)]
+    pub fn are_set(self) -> [bool; 2] {
+        self.choices(WireSetting::default()).map(|choice| choice != Choice::Off)
+    }
+
     /// Whether [`resolve`](Self::resolve) depends on a calibration.
     pub fn is_auto(self, wire: WireSetting) -> bool {
         self.choices(wire).contains(&Choice::Auto)

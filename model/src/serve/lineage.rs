@@ -19,7 +19,7 @@ mod plan;
 mod tests;
 
 pub(crate) use input::Input;
-pub use input::Provenance;
+pub use input::{Provenance, after_rounding};
 pub(crate) use keys::Keys;
 pub(crate) use plan::{Plan, Sources, TrunkIdentity};
 pub use plan::{RemoteExpert, RemoteExperts, Tolerance, kernels_name};

@@ -209,6 +209,8 @@ pub struct LayerCall {
     chance: Option<ChanceId>,
     /// The wire precision of rows and sums.
     wire: WireMode,
+    /// The lossy precisions at which attempts were made since the driver last asked.
+    rounded: Vec<WirePrecision>,
     requests: CallRequests,
     differences: DifferenceCoding,
     /// Hosts that turned out to hold the experts at exact precision, although the placement says otherwise.
@@ -233,6 +235,7 @@ impl LayerCall {
         Self {
             sums: ExpertSums::new(call.steps.clone(), call.hidden),
             wire: WireMode::EXACT,
+            rounded: Vec::new(),
             requests: CallRequests::default(),
             differences: DifferenceCoding::default(),
             exact_hosts: BTreeSet::new(),
@@ -253,6 +256,11 @@ impl LayerCall {
             chance: None,
             shares: Vec::new(),
         }
+    }
+
+    /// The lossy precisions of the attempts that were made since the last call.
+    pub(crate) fn take_rounded(&mut self) -> Vec<WirePrecision> {
+        std::mem::take(&mut self.rounded)
     }
 
     /// Sets the wire precision of rows and outputs. Call it before [`CallInput::Start`].
@@ -430,6 +438,9 @@ impl LayerCall {
                 turn.hosts.times(host).choose(auto.coarsest(), size)
             }
         };
+        if precision != WirePrecision::Exact {
+            self.rounded.push(precision);
+        }
         let experts = self.part(&assignment, &rows, precision);
         let (format, sums) = precision.formats(&experts.rows, experts.hidden, is_sliced);
         let is_rounded = !is_here && format == RowFormat::Rounded;

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coel_common::rounding::WireMode;
 use coel_store::{NodeId, Slot};
 
 use crate::images::Images;
@@ -227,6 +228,14 @@ impl Entry {
     pub fn keep_off_disk(&mut self, request: RequestId) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.keep_off_disk();
+        }
+    }
+
+    /// Lets the stages of a new request round the rows between them.
+    #[doc(hidden)]
+    pub fn set_quality(&mut self, request: RequestId, quality: WireMode) {
+        if let Some(client) = self.clients.get_mut(&request) {
+            client.set_quality(quality);
         }
     }
 

@@ -2,10 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use coel_common::rounding::{WireMode, WirePrecision};
 use coel_store::{NodeId, Slot};
 
 use crate::images::{Images, Span};
 use crate::wire::annex::read_annex;
+use crate::wire::rows::Packing;
 use crate::{
     Advance, Body, Candidate, Done, Entry, Fault, Forward, Hop, Host, HostEffect, Job, Message, Open, Outcome, Profile,
     RequestId, Serving, Settings, Tally, Topology,
@@ -79,6 +81,7 @@ pub(crate) fn messages() -> [Vec<Message>; 2] {
         provenance: Vec::new(),
         may_store: false,
         is_open_ended: false,
+        quality: WireMode::Auto(WirePrecision::BALANCED),
         tally: tally.clone(),
     };
     let chunk = Forward {
@@ -91,6 +94,7 @@ pub(crate) fn messages() -> [Vec<Message>; 2] {
         lineage: 9,
         provenance: Vec::new(),
         message_rows: 0,
+        packing: Packing::default(),
         verified: Some(3),
         query: Some(vec![1, 2]),
         tally: tally.clone(),
@@ -100,7 +104,7 @@ pub(crate) fn messages() -> [Vec<Message>; 2] {
         Body::Forward(chunk),
         Body::Heartbeat { sent: 2 },
         Body::Renew,
-        Body::Rows { number: 2, offset: 0, values: vec![0.5; WIDTH] },
+        Body::Rows { number: 2, offset: 0, values: vec![0.5; WIDTH], packing: Packing::default() },
         Body::Cancel { next: 3 },
         Body::Confirm { rows: 4 },
         Body::Close,
@@ -125,5 +129,9 @@ pub fn samples() -> Vec<Vec<u8>> {
         messages.iter().for_each(|message| message.encode(&mut bytes));
         bytes
     };
-    messages().map(encode).into()
+    let packed = [WirePrecision::Bf16, WirePrecision::BALANCED].map(|precision| {
+        let body = Body::Rows { number: 2, offset: 0, values: vec![0.5; 128], packing: Packing::new(precision, 64) };
+        vec![Message { request: REQUEST, attempt: 1, device: 1, body }]
+    });
+    messages().into_iter().chain(packed).map(encode).collect()
 }

@@ -136,7 +136,7 @@ impl Host {
                     session.heard_at = now;
                     session.forward(chunk, has_space, &mut effects);
                 }
-                Body::Rows { number, offset, values } if from == session.sender() => {
+                Body::Rows { number, offset, values, .. } if from == session.sender() => {
                     session.heard_at = now;
                     session.join_rows(number, offset as usize, &values, has_space, &mut effects);
                 }

@@ -6,6 +6,7 @@ use coel_store::NodeId;
 
 pub use crate::images::{Images, Span};
 pub use crate::message::Reuse;
+pub use crate::rounding::{LinkCost, coarser};
 pub use crate::route::Occupancy;
 pub use crate::wire::annex::{ANNEXES_MAX, read_annex, write_annex};
 use crate::{Entry, Host};

@@ -17,6 +17,7 @@ mod images;
 #[doc(hidden)]
 pub mod internal;
 mod message;
+mod rounding;
 mod route;
 mod settings;
 #[cfg(test)]

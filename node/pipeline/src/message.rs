@@ -4,10 +4,13 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coel_common::rounding::{WireMode, WirePrecision};
 use coel_store::NodeId;
 
 use crate::images::{Images, Span};
+use crate::rounding::coarser;
 use crate::route::Hop;
+use crate::wire::rows::Packing;
 
 /// Maximum number of kernel classes in a [`Tally`].
 pub(crate) const CLASSES_MAX: usize = 64;
@@ -116,6 +119,7 @@ pub enum Body {
         /// The number of its values in earlier messages.
         offset: u32,
         values: Vec<f32>,
+        packing: Packing,
     },
     /// Any stage to entry: its progress within a chunk.
     #[doc(hidden)]
@@ -151,8 +155,19 @@ pub struct Open {
     pub(crate) may_store: bool,
     /// Whether a stage's KV pool may shrink below `capacity` while the request runs. It travels in the annex too.
     pub(crate) is_open_ended: bool,
+    /// The entry's limit on the rounding of rows between stages.
+    pub(crate) quality: WireMode,
     /// The kernel classes that computed the positions that earlier stages hold.
     pub tally: Tally,
+}
+
+impl Open {
+    /// Whether the receiver will choose a precision by the speed of the link.
+    #[doc(hidden)]
+    pub fn needs_link_speed(&self) -> bool {
+        let follows_stage = !self.held.is_empty();
+        follows_stage && matches!(self.quality, WireMode::Auto(coarsest) if coarsest != WirePrecision::Exact)
+    }
 }
 
 /// A chunk of a prompt, a decode step, or a window of drafts.
@@ -172,6 +187,8 @@ pub struct Forward {
     pub skips: Vec<u16>,
     /// `[tokens - skip, width]`: the receiver's input. Empty for the first stage.
     pub rows: Vec<f32>,
+    /// Known only to the sender.
+    pub(crate) packing: Packing,
     /// The most rows in one message, or 0 unless the whole route [joins](Joining) messages. It travels in the annex.
     pub(crate) message_rows: u16,
     /// The [lineage](Open::lineage) of `rows`. 0 for the first stage.
@@ -213,6 +230,12 @@ pub struct Tally {
     #[doc(hidden)]
     pub reuse: Reuse,
     pub(crate) joining: Joining,
+    /// The coarsest precision to which rows were rounded, between stages or in expert calls.
+    #[doc(hidden)]
+    pub rounded: WirePrecision,
+    /// The precision of each stage's input. Stages append theirs to `Open`, and chunks carry the whole list. It is
+    /// empty for a lossless request.
+    pub(crate) inputs: Vec<WirePrecision>,
 }
 
 /// Stages report this while a route opens, so that the entry can size its chunks. It travels in the annex, and a stage
@@ -278,11 +301,17 @@ impl Profile {
 }
 
 impl Tally {
+    /// The precision of the rows that stage `hop` receives.
+    pub(crate) fn input_of(&self, hop: usize) -> WirePrecision {
+        self.inputs.get(hop).copied().unwrap_or_default()
+    }
+
     pub(crate) fn add(&mut self, other: Self) {
         self.pairs_local = self.pairs_local.saturating_add(other.pairs_local);
         self.pairs_remote = self.pairs_remote.saturating_add(other.pairs_remote);
         self.profile = other.profile;
         self.reuse = self.reuse.and(other.reuse);
+        self.rounded = coarser(self.rounded, other.rounded);
         for class in other.classes {
             if self.classes.len() < CLASSES_MAX && !self.classes.contains(&class) {
                 self.classes.push(class);

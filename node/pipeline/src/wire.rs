@@ -1,17 +1,21 @@
 //! The encoding of messages: fixed-width little-endian fields, and lists that start with their length.
 //!
 //! Messages delimit themselves, so a frame may hold several. Every length is checked against its limit and against the
-//! remaining bytes before anything is allocated. Rows are raw `f32`, so splitting a model does not change any output
-//! bit.
+//! remaining bytes before anything is allocated. The encoding of rows is lossless, so splitting a model does not
+//! change any output bit.
 
 pub(crate) mod annex;
+pub(crate) mod rows;
 
 use std::time::Duration;
 
+use coel_common::rounding::{WireMode, WirePrecision};
 use coel_store::{NodeId, Slot};
 
+use self::rows::Packing;
 use crate::images::{Images, SPANS_MAX, Span};
 use crate::message::{Body, CLASSES_MAX, Done, Fault, Forward, Message, Open, Profile, RequestId, Tally};
+use crate::rounding::{of_rank, rank};
 use crate::route::Hop;
 use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, PAGED_CHUNK_ROWS_MAX, TOKENS_MAX};
 
@@ -135,6 +139,8 @@ impl Writer<'_> {
         }
         self.u32(load);
         self.put([refuses_drafts, proposes].map(u8::from));
+        self.put([rank(tally.rounded)]);
+        self.list(&tally.inputs, |precision| [rank(precision)]);
     }
 
     fn images(&mut self, images: &Images) {
@@ -174,6 +180,7 @@ impl Writer<'_> {
                 self.list(&open.tokens, u32::to_le_bytes);
                 self.list(&open.held, u32::to_le_bytes);
                 self.put(open.lineage.to_le_bytes());
+                self.put([u8::from(matches!(open.quality, WireMode::Auto(_))), rank(open.quality.coarsest())]);
                 self.tally(&open.tally);
             }
             Body::Forward(chunk) => {
@@ -193,7 +200,7 @@ impl Writer<'_> {
                     self.bytes(query);
                 }
                 self.tally(&chunk.tally);
-                self.list(&chunk.rows, f32::to_le_bytes);
+                self.rows(&chunk.rows, chunk.packing);
             }
             Body::Heartbeat { sent } => {
                 self.put([body_tag::HEARTBEAT]);
@@ -228,11 +235,11 @@ impl Writer<'_> {
                 self.put([body_tag::CONFIRM]);
                 self.u32(*rows);
             }
-            Body::Rows { number, offset, values } => {
+            Body::Rows { number, offset, values, packing } => {
                 self.put([body_tag::ROWS]);
                 self.u32(*number);
                 self.u32(*offset);
-                self.list(values, f32::to_le_bytes);
+                self.rows(values, *packing);
             }
             Body::Progress { position } => {
                 self.put([body_tag::PROGRESS]);
@@ -336,7 +343,18 @@ impl<'a> Reader<'a> {
         let slowest = Duration::from_micros(self.u32()?.into());
         let profile =
             Profile { compute, slowest, load: self.u32()?, refuses_drafts: self.flag()?, proposes: self.flag()? };
-        Ok(Tally { pairs_local, pairs_remote, classes, profile, ..Tally::default() })
+        let rounded = self.precision()?;
+        let inputs = (0..self.len("stages", HOPS_MAX)?).map(|_| self.precision()).collect::<Result<_, _>>()?;
+        Ok(Tally { pairs_local, pairs_remote, classes, profile, rounded, inputs, ..Tally::default() })
+    }
+
+    fn precision(&mut self) -> Result<WirePrecision, WireError> {
+        of_rank(self.u8()?).ok_or(WireError::Invalid("precision"))
+    }
+
+    fn quality(&mut self) -> Result<WireMode, WireError> {
+        let mode = if self.flag()? { WireMode::Auto } else { WireMode::Fixed };
+        self.precision().map(mode)
     }
 
     fn hop(&mut self) -> Result<Hop, WireError> {
@@ -380,6 +398,7 @@ impl<'a> Reader<'a> {
                 provenance: Vec::new(),
                 may_store: false,
                 is_open_ended: false,
+                quality: self.quality()?,
                 tally: self.tally()?,
             }),
             body_tag::FORWARD => Body::Forward(Forward {
@@ -394,7 +413,8 @@ impl<'a> Reader<'a> {
                 verified: if self.flag()? { Some(self.u32()?) } else { None },
                 query: if self.flag()? { Some(self.opaque()?) } else { None },
                 tally: self.tally()?,
-                rows: self.list("values", ROW_VALUES_MAX, f32::from_le_bytes)?,
+                rows: self.rows()?,
+                packing: Packing::default(),
             }),
             body_tag::HEARTBEAT => Body::Heartbeat { sent: self.u32()? },
             body_tag::RENEW => Body::Renew,
@@ -410,7 +430,8 @@ impl<'a> Reader<'a> {
             body_tag::ROWS => Body::Rows {
                 number: self.u32()?,
                 offset: self.u32()?,
-                values: self.list("values", ROW_VALUES_MAX, f32::from_le_bytes)?,
+                values: self.rows()?,
+                packing: Packing::default(),
             },
             body_tag::PROGRESS => Body::Progress { position: self.u32()? },
             _ => return Err(WireError::Invalid("kind")),

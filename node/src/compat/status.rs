@@ -340,6 +340,7 @@ impl StatusView {
             metrics,
             limits,
             wire,
+            lossy: Default::default(),
             rss_before_bytes,
         }
     }

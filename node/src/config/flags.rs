@@ -114,7 +114,7 @@ pub(crate) struct Flags {
     pub kv: Option<KvPrecision>,
     /// Precision of activations sent between nodes: `exact`, `bf16`, `int8` to `int4`, a preset, or `auto` [default: exact].
     ///
-    /// Lower precision changes the output. The presets are `high` (int8) and `balanced` (int6). `auto` is calibrated for each
+    /// It applies to the requests that this node takes and to its expert calls, and changes the output. The presets are `high` (int8) and `balanced` (int6). `auto` is calibrated for each
     /// model: it quantizes only on slow links, within a KL divergence of 1e-3 nats or a limit such as `auto:1e-4` or
     /// `auto:int8`. `coel status` and `coel eval --wire` report the cost. With `auto` and `bf16`, the same request may get
     /// different replies.
@@ -234,7 +234,7 @@ pub(crate) struct Flags {
     #[arg(long, env = "COEL_STANDBY", value_name = "BOOL", help_heading = RESOURCES)]
     #[serde(deserialize_with = "keys::boolean")]
     pub standby: Option<bool>,
-    /// How offloaded experts are predicted: `auto`, `trained`, `lookahead` or `off` [default: lookahead].
+    /// How offloaded experts are predicted: `auto`, `trained`, `lookahead` or `off` [default: auto].
     ///
     /// `auto` uses the trained predictor while experts are paged from disk. It learns from this node's traffic, and is kept as
     /// coel.predictor in the data folder. To start from `coel predictor train`, put its file there.

@@ -33,6 +33,7 @@ use crate::mesh::weights::encoders::EncoderStore;
 use crate::mesh::weights::quota::Disk;
 use crate::mesh::{MeshView, OwnOffer};
 use crate::monitor::dashboard::Dashboard;
+use crate::monitor::status::unused::LossyFlags;
 use crate::monitor::status::{StatusSource, data_bytes_at_start};
 use crate::util::lifecycle::Lifecycle;
 use crate::util::metrics::Metrics;
@@ -236,6 +237,7 @@ impl Shared {
             blobs: node.blobs.clone(),
             imports: self.imports.clone(),
             wire: node.config.quality,
+            lossy: LossyFlags::of(&node.config),
             fetcher: self.fetcher.clone(),
             metrics: self.metrics.clone(),
             limits: node.limits,

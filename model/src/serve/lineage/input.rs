@@ -3,7 +3,9 @@
 use super::{
     Lineage, digest,
     fingerprint::{Fingerprint, take},
+    handle,
 };
+use crate::nn::rounding::WirePrecision;
 
 /// The 256-bit form of a [`Lineage`], with the predicted loss of its rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -12,6 +14,22 @@ pub struct Provenance {
     /// The predicted loss of the upstream layers under their current precision plans. It can differ from `rows.loss` if
     /// the rows came from a cache.
     pub(super) present_loss: u64,
+}
+
+/// The lineage and provenance that rows have after they were rounded to `precision` between two stages. The rounding
+/// enters the `basis` too, so no tolerance lets exact and rounded rows share pages.
+pub fn after_rounding(
+    precision: WirePrecision,
+    lineage: Lineage,
+    provenance: Option<Provenance>,
+) -> (Lineage, Option<Provenance>) {
+    if precision == WirePrecision::Exact || lineage == Lineage::UNCACHEABLE {
+        return (lineage, provenance);
+    }
+    let id = digest(&[b"rounded", precision.to_string().as_bytes()]);
+    let rounding = Fingerprint { id, basis: id, ..Fingerprint::default() };
+    let provenance = provenance.map(|it| Provenance { rows: it.rows.then(&rounding, &[0; 32]), ..it });
+    (Lineage(handle(&[&lineage.0.to_le_bytes(), &id])), provenance)
 }
 
 impl Provenance {

@@ -119,7 +119,7 @@ pub struct Usage {
     /// The router preferred this node's experts, so its choices may differ from the checkpoint's.
     #[serde(default)]
     pub gate_biased: bool,
-    /// The rounding of the rows sent to peers, and of the sums that they returned.
+    /// The coarsest rounding that was applied, to rows between stages or in expert calls.
     #[serde(default)]
     pub quality: WireMode,
 }

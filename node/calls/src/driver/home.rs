@@ -13,7 +13,7 @@ use coel_model::lossy::Reduction;
 use coel_model::nn::adapter::RowAdapter;
 use coel_model::nn::codec::RowFormat;
 use coel_model::nn::expert_call::ExpertCall;
-use coel_model::nn::rounding::WireMode;
+use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_model::offload::OffloadError;
 use coel_model::serve::engine::{Engine, EngineError};
 use coel_model::serve::expert_source::{ExpertRequest, SourceError};
@@ -57,6 +57,9 @@ pub trait HomeNode: Send + Sync {
 
     /// Notes that a call chooses its hosts from this state and these live nodes.
     fn observe(&self, state: &ModelSnapshot, live: Vec<NodeId>);
+
+    /// Notes that a call has rounded its rows to `precision`.
+    fn note_rounded(&self, precision: WirePrecision);
 
     /// The names of nodes in error messages.
     fn labels(&self) -> NodeLabels;
@@ -199,6 +202,9 @@ async fn drive(home: &Home, node: &dyn HomeNode, request: ExpertRequest) {
             home.note_compute(mesh.compute().iter().copied());
         }
         let effects = running.handle(input);
+        for precision in running.call.take_rounded() {
+            node.note_rounded(precision);
+        }
         for effect in effects {
             match effect {
                 CallEffect::Send { attempt, host, frame, deadline } => {

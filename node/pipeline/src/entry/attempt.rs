@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use coel_common::rounding::WirePrecision;
 use coel_store::{NodeId, Slot};
 
 use super::chunks::Chunks;
@@ -14,6 +15,7 @@ use crate::message::{Body, Fault, Forward, Joining, Message, Open, RequestId, Ta
 use crate::route::Hop;
 use crate::settings::window;
 use crate::tokens::Tokens;
+use crate::wire::rows::Packing;
 
 /// Why an attempt ended, and at which hop.
 #[derive(Debug)]
@@ -60,6 +62,8 @@ pub(super) struct Attempt {
     /// For each stage, the positions that it holds or has been sent. Empty until that is known.
     pub held: Vec<usize>,
     joining: Joining,
+    /// As in [`Tally::inputs`].
+    inputs: Vec<WirePrecision>,
     chunks: Option<Chunks>,
     /// The position that each stage last reported from within a chunk.
     progress: Vec<usize>,
@@ -80,8 +84,11 @@ impl Attempt {
         let hops = open.hops.clone();
         let offered = open.tokens.len();
         let now = cx.now;
-        // A prefix cache holds only whole pages, so a shorter prompt need not wait for `Opened`.
-        let held = if offered < cx.settings.page_tokens && !open.standby { vec![0; hops.len()] } else { Vec::new() };
+        // A prefix cache holds only whole pages, so a shorter prompt need not wait for `Opened`, unless that
+        // has the precisions of its rows.
+        let is_short = offered < cx.settings.page_tokens && !open.standby;
+        let held =
+            if is_short && open.quality.coarsest() == WirePrecision::Exact { vec![0; hops.len()] } else { Vec::new() };
         let attempt = Self {
             request,
             number,
@@ -91,6 +98,7 @@ impl Attempt {
             offered,
             held,
             joining: Joining::default(),
+            inputs: Vec::new(),
             chunks: None,
             sent: 1,
             received: 0,
@@ -182,12 +190,13 @@ impl Attempt {
                 tokens: goal.tokens.as_slice()[position..end].to_vec(),
                 skips: self.held.iter().map(|&held| (held.min(end) - position) as u16).collect(),
                 rows: Vec::new(),
+                packing: Packing::default(),
                 message_rows: chunks.message_rows(),
                 lineage: 0,
                 provenance: Vec::new(),
                 verified: verified.map(|verified| verified as u32),
                 query: if is_last { goal.query.map(|(query, _)| query.to_vec()) } else { None },
-                tally: Tally::default(),
+                tally: Tally { inputs: self.inputs.clone(), ..Tally::default() },
             };
             self.send(Body::Forward(chunk), cx);
             self.sent += 1;
@@ -231,6 +240,7 @@ impl Attempt {
                     self.held = held.into_iter().map(|held| held as usize).collect();
                 }
                 self.joining = tally.joining;
+                self.inputs.clone_from(&tally.inputs);
                 Progress::Opened(tally)
             }
             Body::Done(done) if is_last && done.number >= self.received => {

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coel_common::rounding::WireMode;
 use coel_store::{NodeId, Slot};
 
 use super::attempt::{Attempt, Break, Goal, Progress};
@@ -76,6 +77,7 @@ pub(super) struct Client {
     pub preferred: Vec<Slot>,
     may_store: bool,
     is_open_ended: bool,
+    quality: WireMode,
     /// The `verified` of the latest advance.
     verified: Option<usize>,
     /// Consecutive advances, oldest first.
@@ -134,6 +136,7 @@ impl Client {
             preferred: Vec::new(),
             may_store: true,
             is_open_ended: false,
+            quality: WireMode::EXACT,
             verified: None,
             pending: VecDeque::new(),
             attempt: None,
@@ -163,6 +166,11 @@ impl Client {
     pub fn keep_off_disk(&mut self) {
         self.may_store = false;
         self.standby.may_store = false;
+    }
+
+    pub fn set_quality(&mut self, quality: WireMode) {
+        self.quality = quality;
+        self.standby.quality = quality;
     }
 
     pub fn set_open_ended(&mut self) {
@@ -411,6 +419,7 @@ impl Client {
             provenance: Vec::new(),
             may_store: self.may_store,
             is_open_ended: self.is_open_ended,
+            quality: self.quality,
             tally: Tally::default(),
         };
         let follows_expert_wait = self.pause.as_ref().is_some_and(|pause| pause.wait == Wait::Experts);

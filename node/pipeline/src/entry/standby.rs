@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coel_common::rounding::WireMode;
 use coel_store::{NodeId, Slot};
 
 use super::Context;
@@ -55,6 +56,7 @@ pub(super) struct Standby {
     model: u64,
     adapter: Option<AdapterVersion>,
     pub may_store: bool,
+    pub quality: WireMode,
     attempts: u32,
     priming: Option<Priming>,
     replicas: BTreeMap<Slot, Replica>,
@@ -67,6 +69,7 @@ impl Standby {
             model,
             adapter,
             may_store: true,
+            quality: WireMode::EXACT,
             attempts: 0,
             priming: None,
             replicas: BTreeMap::new(),
@@ -144,6 +147,7 @@ impl Standby {
             provenance: Vec::new(),
             may_store: self.may_store,
             is_open_ended: false,
+            quality: self.quality,
             tally: Tally::default(),
         };
         let replica = replica.hop.slot;

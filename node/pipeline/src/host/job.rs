@@ -3,6 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
+use coel_common::rounding::{WireMode, WirePrecision};
 use coel_store::NodeId;
 
 use crate::images::Images;
@@ -53,6 +54,12 @@ pub struct Resume {
     /// The node that supplies the images' rows.
     #[doc(hidden)]
     pub entry: NodeId,
+    /// The node that sends the input.
+    #[doc(hidden)]
+    pub sender: NodeId,
+    /// The limit for [`Outcome::input`].
+    #[doc(hidden)]
+    pub quality: WireMode,
 }
 
 impl Resume {
@@ -80,6 +87,12 @@ pub struct Run {
     /// The previous stage's [`Outcome::provenance`], or empty.
     #[doc(hidden)]
     pub provenance: Vec<u8>,
+    /// The precision to which `rows` were rounded.
+    #[doc(hidden)]
+    pub input: WirePrecision,
+    /// The precision to which the outcome's rows must be rounded.
+    #[doc(hidden)]
+    pub output: WirePrecision,
     /// Whether a stage follows. If none does, the outcome's rows are ignored.
     pub has_next: bool,
     /// To be answered from the output of `compute`. Only the last stage gets one.
@@ -99,6 +112,12 @@ pub struct Outcome {
     /// For a `Resume`: the prompt rows that take as long as reading the absent experts once, or 0 if it pages none.
     #[doc(hidden)]
     pub paged_rows: usize,
+    /// For a `Resume`: the precision in which this stage wants its input.
+    #[doc(hidden)]
+    pub input: WirePrecision,
+    /// For a `Run`: the coarsest precision of its input and its expert calls.
+    #[doc(hidden)]
+    pub rounded: WirePrecision,
     /// This stage's [lineage](crate::Open::lineage), or `None` if it is unchanged.
     pub lineage: Option<u64>,
     /// The engine's 256-bit form of `lineage`, or empty if there is none.

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::mem;
 use std::time::Instant;
 
+use coel_common::rounding::{WireMode, WirePrecision};
 use coel_store::{NodeId, Slot};
 
 use super::job::{Job, Outcome, Resume, Run, SessionKey};
@@ -13,6 +14,7 @@ use crate::message::{AdapterVersion, Body, Done, Fault, Forward, Message, Open, 
 use crate::route::Hop;
 use crate::settings::{DRAFT_ROWS_MAX, PAGED_CHUNK_ROWS_MAX, window};
 use crate::tokens::Tokens;
+use crate::wire::rows::Packing;
 use crate::wire::{OPAQUE_BYTES_MAX, ROW_VALUES_MAX};
 
 /// The session's current job.
@@ -320,6 +322,8 @@ impl Session {
             is_open_ended,
             images,
             entry,
+            sender: self.sender(),
+            quality: if self.hop > 0 { open.quality } else { WireMode::EXACT },
         };
         effects.push(HostEffect::Start { session: self.key, job: Job::Resume(job) });
         self.work = Work::Resuming(open);
@@ -382,6 +386,8 @@ impl Session {
             rows: mem::take(&mut chunk.rows),
             upstream: (self.hop > 0).then_some(chunk.lineage),
             provenance: mem::take(&mut chunk.provenance),
+            input: chunk.tally.input_of(self.hop),
+            output: chunk.tally.input_of(self.hop + 1),
             has_next,
             query: chunk.query.take_if(|_| !has_next),
             is_standby: self.is_standby,
@@ -416,6 +422,7 @@ impl Session {
             classes: mem::take(&mut outcome.classes),
             profile,
             reuse: outcome.reuse,
+            rounded: outcome.rounded,
             ..Tally::default()
         });
         if let Some(lineage) = outcome.lineage {
@@ -431,6 +438,9 @@ impl Session {
         let joining = &mut open.tally.joining;
         joining.stages = joining.stages.saturating_add(1);
         joining.paged_rows = joining.paged_rows.max(outcome.paged_rows.min(PAGED_CHUNK_ROWS_MAX) as u16);
+        if open.quality.coarsest() != WirePrecision::Exact {
+            open.tally.inputs.push(outcome.input);
+        }
         open.held.push(self.tokens.len() as u32);
         open.lineage = self.lineage;
         open.provenance = self.provenance.clone();
@@ -467,6 +477,7 @@ impl Session {
         }
         outcome.rows.drain(..(next_skip - first_returned) * self.width);
         chunk.rows = outcome.rows;
+        chunk.packing = Packing::new(chunk.tally.input_of(self.hop + 1), self.width);
         chunk.lineage = self.lineage;
         chunk.provenance = self.provenance.clone();
         self.send_chunk(next, chunk, effects);
@@ -481,8 +492,8 @@ impl Session {
             let mut parts = rows.chunks(message_values);
             chunk.rows = parts.next_back().unwrap_or_default().to_vec();
             for (index, part) in parts.enumerate() {
-                let body =
-                    Body::Rows { number: chunk.number, offset: (index * message_values) as u32, values: part.to_vec() };
+                let offset = (index * message_values) as u32;
+                let body = Body::Rows { number: chunk.number, offset, values: part.to_vec(), packing: chunk.packing };
                 self.tell_next(next, body, effects);
             }
         }

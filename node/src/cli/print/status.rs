@@ -222,6 +222,9 @@ fn settings(out: &mut impl Write, status: &StatusDocument) -> io::Result<()> {
         let loaded = if loaded > 0 { format!(", {} loaded here", Size(loaded)) } else { String::new() };
         writeln!(out, "adapter   {}, version {}{loaded}", line(&adapter.model), adapter.version)?;
     }
+    for sentence in &status.unused_settings {
+        writeln!(out, "unused    {}", line(sentence))?;
+    }
     if own.wire.mode != WireMode::EXACT && has_experts(status) {
         let is_calibrated = || own.wire.costs != WireCosts::assumed().to_map();
         let measured = own.wire.kl_nats.filter(|_| is_calibrated());

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coel_calls::internal::{CallSetup, Home, HomeNode, LiveHosts, Paging, live_hosts};
 use coel_gossip::{PeerId, PeerView};
@@ -222,6 +222,12 @@ impl HomeNode for CallerNode {
 
     fn observe(&self, state: &ModelSnapshot, live: Vec<NodeId>) {
         self.arrangement.observe(state, live);
+    }
+
+    fn note_rounded(&self, precision: WirePrecision) {
+        if let Some(loaded) = self.handles.loaded.upgrade() {
+            loaded.rounded_calls().note(precision, Instant::now());
+        }
     }
 
     fn labels(&self) -> NodeLabels {

@@ -14,6 +14,7 @@ pub use coel_calls::{auto, call, class, dispatch, hosts, loopback, way, wire};
 mod arrangement;
 pub mod caller;
 pub mod host;
+pub(crate) mod rounded;
 pub(crate) mod unreadable;
 pub mod wait;
 mod watch;

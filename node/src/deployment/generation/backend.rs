@@ -5,6 +5,7 @@
 //! backend and prefills its tokens again. Stages handle their own failover.
 
 use std::ops::Range;
+use std::time::Instant;
 
 use coel_api::service::ServiceError;
 use coel_model::internal::Verifier;
@@ -179,7 +180,6 @@ impl Completion {
         tokens_max: usize,
         options: SessionOptions,
     ) -> Result<Option<Session>, ServiceError> {
-        self.usage.gate_biased |= self.gate.is_some();
         // The pool may have shrunk while the request waited.
         let capacity = tokens_max.min(self.node.loaded.kv_growth().reachable(&model.engine));
         let opened = model.engine.open_session_with(capacity, options.outgrowing_pool());
@@ -305,6 +305,7 @@ impl Completion {
         let outdone = local.client.as_ref().map(|it| it.outdone.clone()).unwrap_or_default();
         loop {
             local.need.make_room(&local.model.engine, position + tokens.len()).await;
+            let began = Instant::now();
             let result = outdone.run_until_cancelled(self.step_once(&mut local.session, tokens, step)).await;
             let error = match result {
                 // `outdone` was cancelled: a much faster route is available.
@@ -314,6 +315,7 @@ impl Completion {
                 }
                 Some(Ok((advanced, sampled))) => {
                     self.record_step(local, position, tokens, &advanced);
+                    self.count_lossy_calls(&advanced, began);
                     return Ok(Some((advanced, sampled)));
                 }
                 Some(Err(error)) => error,

@@ -3,15 +3,18 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use coel_api::service::{Event, PromptUsage, RouteStage, RouteUsage, ServiceError, Usage};
 use coel_model::gate::CostGate;
 use coel_model::internal::{DraftCounts, Lookup, Obstacle, generate_speculating};
 use coel_model::lossy::ReducedRows;
+use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_model::serve::Advanced;
 use coel_model::serve::session::PromptTreatment;
 use coel_model::text::query::{Answer, Query};
 use coel_model::text::sequence::{self, FinishReason, Sequence, SequenceError};
+use coel_pipeline::internal::coarser;
 use coel_store::{Precision, Slot};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tracing::{info, warn};
@@ -257,6 +260,31 @@ impl Completion {
         usage::add_local_classes(&mut self.usage, advanced, &local, trunk, |precisions| model.class(precisions));
     }
 
+    /// Records the gate and the rounding of a local advance that started at `began`. Both need experts on other nodes.
+    pub fn count_lossy_calls(&mut self, advanced: &Advanced, began: Instant) {
+        self.count_gate();
+        if advanced.pairs_elsewhere > 0 {
+            self.count_rounding(self.node.loaded.rounded_calls().since(began));
+        }
+    }
+
+    /// A gate changes no choice while this node has every expert of its layers.
+    fn count_gate(&mut self) {
+        let is_on = self.node.gate_biased || self.gate.is_some();
+        if is_on && !self.usage.gate_biased {
+            let loads = self.node.view.offer().stage_loads();
+            self.usage.gate_biased = loads.is_empty() || loads.iter().any(|load| load.calls_peers);
+        }
+    }
+
+    fn count_rounding(&mut self, precision: WirePrecision) {
+        let coarsest = coarser(self.usage.quality.coarsest(), precision);
+        self.usage.quality = match self.node.quality {
+            WireMode::Auto(_) if coarsest != WirePrecision::Exact => WireMode::Auto(coarsest),
+            _ => WireMode::Fixed(coarsest),
+        };
+    }
+
     /// Counts the rows that fusion and pruning removed from the expert calls of a local advance.
     pub fn count_reduced(&mut self, rows: Option<ReducedRows>) {
         let Some(rows) = rows else { return };
@@ -271,6 +299,10 @@ impl Completion {
             self.own_class = self.node.loaded.model().map(|model| model.class(&[Precision::Exact].into()));
         }
         usage::add_classes(&mut self.usage, reply.classes.iter().cloned(), self.own_class.as_deref());
+        self.count_rounding(reply.rounded);
+        if self.node.gate_biased && reply.route.hops.iter().any(|hop| hop.slot.node == self.node.view.node()) {
+            self.count_gate();
+        }
         self.hops = reply.route.hops.iter().map(|hop| (hop.slot, hop.layers.clone())).collect();
         if self.uncounted.is_some() {
             self.lookup = Lookup {

@@ -262,7 +262,6 @@ impl Requests {
         let (events, receiver) = mpsc::channel(UNREAD_EVENTS_MAX);
         let mut answer = TracedAnswer::from(receiver);
         answer.prompt = Arc::new(PromptUsage::new(prompt_tokens));
-        let RequestHandles { gate_biased, quality, .. } = self.node;
         let tokens_max = sequence.tokens_max();
         let is_open_ended = prepared.params.max_tokens.is_none_or(|asked| asked > tokens_max - prompt_tokens);
         let open_length = is_open_ended.then_some(prompt_tokens);
@@ -289,7 +288,7 @@ impl Requests {
             has_emitted: false,
             has_probed: false,
             waits: ExpertWait::default(),
-            usage: Usage { gate_biased, quality: self.node.view.resolve_wire(quality), ..Usage::default() },
+            usage: Usage::default(),
             own_class: None,
             hops: Vec::new(),
             failovers: 0,

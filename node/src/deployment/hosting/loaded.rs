@@ -27,6 +27,7 @@ use super::roles::Role;
 use crate::budget::{DeviceOffer, ModelSizes};
 use crate::catalog::registry::ModelMeta;
 use crate::config::Limits;
+use crate::deployment::experts::rounded::RoundedCalls;
 use crate::mesh::ModelView;
 use crate::placement::SpeedReport;
 use crate::placement::models::NodeBudget;
@@ -160,6 +161,7 @@ struct Inner {
     remembered: watch::Sender<Remembered>,
     adapters: Adapters,
     wire: WireMode,
+    rounded_calls: RoundedCalls,
     is_gate_biased: bool,
     profile_changes: watch::Sender<()>,
     /// Held while engines that are no longer listed write their prefix caches.
@@ -193,9 +195,13 @@ impl Loaded {
         Self(Arc::new(Inner { wire, is_gate_biased, ..Inner::default() }))
     }
 
-    /// The wire mode that this node is configured to use for its expert calls.
+    /// The wire mode that this node is configured to use for its requests.
     pub(crate) fn wire(&self) -> WireMode {
         self.0.wire
+    }
+
+    pub(crate) fn rounded_calls(&self) -> &RoundedCalls {
+        &self.0.rounded_calls
     }
 
     /// Whether routing on this node is biased towards the experts that the node holds.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use coel_model::internal::PromptWatch;
+use coel_model::nn::rounding::WirePrecision;
 use coel_model::text::query::{Answer, Query};
 use coel_pipeline::internal::Reuse;
 use coel_pipeline::{Advance, Reply, RequestId, Route};
@@ -71,6 +72,8 @@ pub(crate) struct StageReply {
     pub pairs_remote: u64,
     /// The kernel classes that took part, with their precisions: those of trunks and of experts.
     pub classes: Vec<String>,
+    /// The coarsest precision to which rows were rounded.
+    pub rounded: WirePrecision,
     pub route: Arc<Route>,
     /// The request's failovers so far.
     pub failovers: u32,
@@ -98,6 +101,8 @@ impl Stages {
         let nonce = started_ns << 64 | u128::from(rand::random::<u64>());
         let id = self.switchboard().open(nonce, model_tag(model), prompt.adapter, capacity);
         self.switchboard().set_images(id, images::describe(prompt.images));
+        let node = &self.0.node;
+        self.switchboard().set_quality(id, node.view.resolve_wire(node.loaded.wire()));
         if !may_store {
             self.switchboard().keep_off_disk(id);
         }
@@ -206,6 +211,7 @@ impl StageClient {
             pairs_local: tally.pairs_local,
             pairs_remote: tally.pairs_remote,
             classes: tally.classes.into_iter().filter(|name| class::check(name)).collect(),
+            rounded: tally.rounded,
             route,
             failovers,
             compute: tally.profile.compute,

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use coel_gossip::{Frame, FrameStream, Incoming, OpenError, PeerId, StreamError};
 use coel_os::sync::lock;
 use coel_pipeline::internal::{ANNEXES_MAX, read_annex, write_annex};
-use coel_pipeline::{Message, WireError};
+use coel_pipeline::{Body, Message, WireError};
 use coel_store::{ModelId, NodeId};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -28,6 +28,10 @@ use crate::util::ids;
 
 /// The timeout for a new stream's first frame, which names its model.
 pub(super) const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The header of a frame that only lets the receiver measure the link. It is not a valid annex.
+const PROBE_HEADER: &[u8] = b"probe";
+const PROBE_BYTES: usize = 128 << 10;
 
 /// A failure of a stream to or from a peer. A new stream may succeed.
 #[derive(Debug, thiserror::Error)]
@@ -111,6 +115,7 @@ async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<Infallibl
     let peer = peer_of(view, node).ok_or(LinkError::NotMember)?;
     let mut stream = view.gossip().open(peer, PROTOCOL).await?;
     stream.send(&Frame::new(model_header(view.id()), Bytes::new())).await?;
+    let mut is_probed = false;
     let error = loop {
         let messages = queue.outbox().take();
         if messages.is_empty() {
@@ -119,6 +124,13 @@ async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<Infallibl
                 () = queue.filled.notified() => continue,
                 // The peer never writes, so `recv` returns only when the stream has ended.
                 ended = stream.recv() => break ended.err().map_or(LinkError::Closed, LinkError::Stream),
+            }
+        }
+        let needs_speed = |message: &Message| matches!(&message.body, Body::Open(open) if open.needs_link_speed());
+        if !is_probed && messages.iter().any(needs_speed) {
+            is_probed = true;
+            if let Err(error) = stream.send(&Frame::new(PROBE_HEADER, vec![0; PROBE_BYTES])).await {
+                break error.into();
             }
         }
         if let Err(error) = send(stages, &mut stream, &messages).await {
@@ -171,6 +183,9 @@ async fn serve(peer: PeerId, mut stream: FrameStream, find: impl Fn(ModelId) -> 
 
 async fn read(stages: &Stages, node: NodeId, mut stream: FrameStream) -> Result<(), LinkError> {
     while let Some(frame) = stream.recv().await? {
+        if frame.header == PROBE_HEADER {
+            continue;
+        }
         stages.0.node.metrics.stage.bytes_received.inc_by((frame.header.len() + frame.payload.len()) as u64);
         let mut header = &frame.header[..];
         let mut bytes = &frame.payload[..];

@@ -10,6 +10,7 @@ mod link;
 mod outbox;
 pub(crate) mod prefixes;
 mod profile;
+mod rounding;
 mod switchboard;
 mod topology;
 mod worker;
@@ -66,6 +67,7 @@ struct Inner {
     switchboard: Mutex<Switchboard>,
     prefixes: prefixes::Prefixes,
     images: images::ImageStore,
+    inbound: rounding::InboundLinks,
     /// Signalled when a request or session begins.
     busy: Notify,
     uploads: OnceLock<Uploads>,
@@ -82,8 +84,8 @@ impl Stages {
         settings.page_tokens = coel_model::serve::pages::PAGE_TOKENS;
         let switchboard = Mutex::new(Switchboard::new(node.view.node(), settings));
         let images = images::ImageStore::new(node.loans.clone());
-        let (prefixes, busy, uploads, stopped) = Default::default();
-        Self(Arc::new(Inner { node, switchboard, prefixes, images, busy, uploads, stopped }))
+        let (prefixes, inbound, busy, uploads, stopped) = Default::default();
+        Self(Arc::new(Inner { node, switchboard, prefixes, images, inbound, busy, uploads, stopped }))
     }
 
     /// Follows the mesh and drives the timers, across any number of model loads. Dropping the future ends all links and

@@ -8,6 +8,7 @@ use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 use coel_model::internal::PromptWatch;
+use coel_model::nn::rounding::WireMode;
 use coel_os::sync::lock;
 use coel_pipeline::internal::{Images, occupancy};
 use coel_pipeline::{
@@ -104,6 +105,10 @@ impl Locked<'_> {
 
     pub fn keep_off_disk(&mut self, id: RequestId) {
         self.board.entry.keep_off_disk(id);
+    }
+
+    pub fn set_quality(&mut self, id: RequestId, quality: WireMode) {
+        self.board.entry.set_quality(id, quality);
     }
 
     pub fn set_open_ended(&mut self, id: RequestId) {

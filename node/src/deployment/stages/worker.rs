@@ -11,8 +11,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::{ImageLayout, PromptWatch, Provenance};
+use coel_model::internal::{ImageLayout, PromptWatch, Provenance, after_rounding};
 use coel_model::nn::batch::{DecodeError, Want};
+use coel_model::nn::rounding::WirePrecision;
 use coel_model::serve::Advanced;
 use coel_model::serve::engine::EngineError;
 use coel_model::serve::expert_source::SourceError;
@@ -21,7 +22,7 @@ use coel_model::serve::stage::{Lineage, Ran, StageError, StageSession};
 use coel_model::serve::verify::Verified;
 use coel_model::text::query::{Answer, Query};
 use coel_model::weights::slices::Precision;
-use coel_pipeline::internal::Reuse;
+use coel_pipeline::internal::{Reuse, coarser};
 use coel_pipeline::{AdapterVersion, Fault, Job, Outcome, Resume, Run, Serving, SessionKey};
 use coel_placement::internal::{DISK_BYTES_S, SLOWED_BELOW};
 use coel_store::BlobId;
@@ -71,6 +72,8 @@ struct Work {
     expected: Option<Step>,
     /// The step that was computed ahead, with its result and duration.
     ahead: Option<(Step, Result<Ran, StageError>, Duration)>,
+    /// When the step in `ahead` began.
+    began: Option<Instant>,
     /// The rows that the entry declared final before it closed the session.
     confirmed: Arc<AtomicUsize>,
 }
@@ -111,6 +114,7 @@ impl Worker {
             need: None,
             expected: None,
             ahead: None,
+            began: None,
             confirmed: confirmed.clone(),
         };
         let task = tokio::spawn(async move {
@@ -188,7 +192,7 @@ impl Work {
         let model = self.model()?;
         let outcome = match job {
             Job::Resume(job) => self.resume(&model, job).await,
-            Job::Run(job) => self.compute(&model, job).await,
+            Job::Run(job) => self.compute_rounded(&model, job).await,
             _ => return Err(Fault::Internal("it was given an unknown kind of job".into())),
         };
         // An engine that is shut down drops its calls to other nodes. The request continues on the next engine.
@@ -205,6 +209,7 @@ impl Work {
     async fn next_job(&mut self, queued: &mut mpsc::Receiver<Queued>) -> Option<Queued> {
         let (Some(step), Some(session)) = (self.expected.take(), &mut self.session) else { return queued.recv().await };
         let began = Instant::now();
+        self.began = Some(began);
         let tokens = [step.token];
         let (ran, next) = {
             let run = session.run(step.position, &tokens, None, Lineage::TOKENS, step.want);
@@ -277,15 +282,16 @@ impl Work {
             }
         };
         let paged_rows = self.paged_rows(model);
-        let upstream = job.upstream.map_or(Lineage::TOKENS, Lineage);
+        let input = self.stages.input_precision(job.sender, self.device, model, job.quality);
         let session = self.session.insert(session);
-        session.set_upstream(job.upstream.and(Provenance::decode(&job.provenance)));
+        let upstream = set_upstream(session, job.upstream, &job.provenance, input);
         let resumed = session.resume(&job.tokens, upstream).await.map_err(fault)?;
         let mut outcome = Outcome::default();
         outcome.held = resumed.held;
         outcome.lineage = Some(resumed.lineage.0);
         outcome.provenance = provenance(session);
         outcome.paged_rows = paged_rows;
+        outcome.input = input;
         let lookup = resumed.lookup;
         outcome.reuse = Reuse {
             disk_tokens: lookup.disk_tokens as u32,
@@ -294,6 +300,19 @@ impl Work {
         };
         self.stages.note_pages(self.device, Prompt { tokens: &job.tokens[..resumed.held], ..prompt }, 0);
         outcome.classes = classes(model, resumed.origin.classes, &resumed.origin.precisions);
+        Ok(outcome)
+    }
+
+    /// Computes a job, rounds its rows for the next stage, and reports how its input and expert calls were rounded.
+    async fn compute_rounded(&mut self, model: &LoadedModel, job: Run) -> Result<Outcome, Fault> {
+        let Run { input, output, .. } = job;
+        let began = self.began.take().unwrap_or_else(Instant::now);
+        let mut outcome = self.compute(model, job).await?;
+        output.round_residual(&mut outcome.rows, self.serving.width);
+        outcome.rounded = input;
+        if outcome.pairs_elsewhere > 0 {
+            outcome.rounded = coarser(input, self.stages.0.node.loaded.rounded_calls().since(began));
+        }
         Ok(outcome)
     }
 
@@ -324,8 +343,7 @@ impl Work {
         let mut compute = job.compute;
         // The first stage has no upstream, and starts from the tokens instead of input rows.
         let mut rows = job.upstream.map(|_| job.rows);
-        let upstream = job.upstream.map_or(Lineage::TOKENS, Lineage);
-        session.set_upstream(job.upstream.and(Provenance::decode(&job.provenance)));
+        let upstream = set_upstream(session, job.upstream, &job.provenance, job.input);
         let positions_computed = &self.stages.0.node.metrics.stage.positions_computed;
         // After a failover, the chunk may begin with replayed positions. They are not scored.
         if let Query::Score { targets, .. } = &query
@@ -413,6 +431,16 @@ async fn answer(
         verdict.proposing = began.elapsed();
     }
     Ok(answer)
+}
+
+/// Tells `session` the origin of its input, which was rounded to `input`. Returns the input's lineage.
+fn set_upstream(session: &mut StageSession, lineage: Option<u64>, provenance: &[u8], input: WirePrecision) -> Lineage {
+    let (lineage, provenance) = match lineage {
+        Some(lineage) => after_rounding(input, Lineage(lineage), Provenance::decode(provenance)),
+        None => (Lineage::TOKENS, None),
+    };
+    session.set_upstream(provenance);
+    lineage
 }
 
 fn provenance(session: &StageSession) -> Vec<u8> {

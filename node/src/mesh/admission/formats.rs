@@ -13,7 +13,7 @@ use coel_transfer::wire;
 pub const EXPERT_PROTOCOL: &str = coel_calls::wire::PROTOCOL.name;
 
 /// The protocol that carries a request through a model's stages.
-pub(crate) const STAGE_PROTOCOL: &str = "/coel/stage/5";
+pub(crate) const STAGE_PROTOCOL: &str = "/coel/stage/6";
 
 /// The protocol for training layers on another node.
 pub(crate) const TRAINING_PROTOCOL: &str = "/coel/training/1";

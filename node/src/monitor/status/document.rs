@@ -117,6 +117,9 @@ pub(crate) struct StatusDocument {
     /// Limitations of a healthy mesh, which need no action. Shown by `--verbose` and `coel doctor`.
     #[serde(default)]
     pub notes: Vec<String>,
+    /// One sentence for each lossy setting of this node that has no effect in the present layout.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unused_settings: Vec<String>,
     /// The expected speed and the missing memory, if the selected model is paged from disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paging: Option<String>,

@@ -20,6 +20,7 @@ mod moves;
 mod paging;
 mod report;
 mod single_copies;
+pub(crate) mod unused;
 pub(crate) mod warnings;
 
 use std::collections::BTreeMap;

@@ -13,6 +13,7 @@ use coel_transfer::fetch::Fetcher;
 
 use super::devices::devices;
 use super::models::AllModels;
+use super::unused::{LossyFlags, Traffic};
 use super::warnings::{diverged_log, full_disk, vote_note, warnings, wrong_weights};
 use super::{
     Counts, DeploymentStatus, GossipStatus, LadderStatus, MemberStatus, OwnFigures, PlacementDetails, ReplicaStatus,
@@ -49,6 +50,7 @@ pub(crate) struct StatusSource {
     pub limits: Limits,
     /// The configured wire mode.
     pub wire: WireMode,
+    pub lossy: LossyFlags,
     /// Resident memory after startup, in bytes.
     pub rss_before_bytes: u64,
 }
@@ -112,6 +114,7 @@ impl StatusSource {
         let nodes = self.members(&state, model, &deployment, &all.member_budgets);
         let adapters = model.and_then(|model| model.loaded.adapters().registry().ok());
         let own = self.own(model, &all);
+        let unused_settings = model.map(|model| self.unused_settings(model, &deployment)).unwrap_or_default();
         let mut warnings = self.warnings_at(&state, model);
         warnings.extend(all.warnings);
         StatusDocument {
@@ -156,8 +159,21 @@ impl StatusSource {
             progress: view.work(),
             ladder: model.and_then(|model| LadderStatus::of(model.view)),
             context_tokens: all.context_tokens,
+            unused_settings,
             notes: vote_note(&state, &self.reported_quorum()).into_iter().collect(),
         }
+    }
+
+    /// Empty until this node has a route, since the layout is not known before.
+    fn unused_settings(&self, model: Selected<'_>, deployment: &DeploymentStatus) -> Vec<String> {
+        let loads = model.view.offer().stage_loads();
+        if deployment.route.is_empty() && loads.is_empty() {
+            return Vec::new();
+        }
+        self.lossy.unused(Traffic {
+            calls_experts: loads.iter().any(|load| load.calls_peers),
+            crosses_nodes: deployment.route.windows(2).any(|pair| pair[0].node != pair[1].node),
+        })
     }
 
     /// Whether a request for `model` would be served now.

@@ -1,0 +1,67 @@
+//! The lossy settings that have no effect in the present layout. Pure.
+
+use coel_model::nn::rounding::WireMode;
+
+use crate::config::NodeConfig;
+
+/// The lossy settings that a node was started with.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LossyFlags {
+    pub has_quality: bool,
+    /// The flags that change only calls of experts on other nodes.
+    pub for_calls: Vec<&'static str>,
+}
+
+/// What this node sends to others when it serves a request.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Traffic {
+    pub calls_experts: bool,
+    /// Whether its route has stages on several nodes.
+    pub crosses_nodes: bool,
+}
+
+impl LossyFlags {
+    pub fn of(config: &NodeConfig) -> Self {
+        let [fuses, prunes] = config.engine.lossy.are_set();
+        let flags = [
+            ("--fuse", fuses),
+            ("--prune", prunes),
+            ("--gate-kl", config.gate_kl.is_some()),
+            ("--gate-bias", config.is_gate_biased()),
+        ];
+        Self {
+            has_quality: config.kl_budget().is_some() || config.quality != WireMode::EXACT,
+            for_calls: flags.into_iter().filter_map(|(flag, is_set)| is_set.then_some(flag)).collect(),
+        }
+    }
+
+    /// One sentence for each flag that has no effect.
+    pub(super) fn unused(&self, traffic: Traffic) -> Vec<String> {
+        if traffic.calls_experts {
+            return Vec::new();
+        }
+        let sentence = |flag: &str, why: &str| format!("{flag} has no effect in the present layout: {why}");
+        let quality = (self.has_quality && !traffic.crosses_nodes)
+            .then(|| sentence("--quality", "this node's requests run on one machine"));
+        let others = self.for_calls.iter().map(|flag| sentence(flag, "this node calls no experts on other nodes"));
+        quality.into_iter().chain(others).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flag_is_named_only_where_it_does_nothing() {
+        let flags = LossyFlags { has_quality: true, for_calls: vec!["--fuse"] };
+        let named = |calls_experts, crosses_nodes| {
+            let sentences = flags.unused(Traffic { calls_experts, crosses_nodes });
+            sentences.iter().map(|sentence| sentence.split(' ').next().unwrap().to_owned()).collect::<Vec<_>>()
+        };
+        assert_eq!(named(false, false), ["--quality", "--fuse"]);
+        assert_eq!(named(false, true), ["--fuse"]);
+        assert!(named(true, false).is_empty());
+        assert!(LossyFlags::default().unused(Traffic { calls_experts: false, crosses_nodes: false }).is_empty());
+    }
+}
