@@ -28,7 +28,7 @@ use super::overflow::Limit;
 use super::prefill::Prefill;
 use super::prompt::{self, Encoded};
 use super::stopwatch::Stopwatch;
-use super::{Answering, RequestHandles, Requests, Resubmit, SharedHitLog, node_is_leaving};
+use super::{Answering, Requests, Resubmit, SharedHitLog, node_is_leaving};
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::Hold;
 use crate::deployment::experts::wait::ExpertWait;
