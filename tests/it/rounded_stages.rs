@@ -64,7 +64,7 @@ async fn rounded_rows_are_smaller_and_never_share_pages_with_exact_ones() {
     assert_same(&again, &first);
     assert_eq!(quality(&complete(&rounded, &prompts.take(3)).await), "int6", "a prompt below one page");
 
-    let status = coel_at(mesh.nodes()[1].data(), ["status"]).await;
+    let status = coel_at(&mesh.nodes()[1].data(), ["status"]).await;
     let unused = Vec::from_iter(status.printed().lines().filter(|line| line.starts_with("unused")));
     assert!(matches!(unused[..], [line] if line.contains("--fuse has no effect")), "{unused:?}");
 }
