@@ -6,8 +6,8 @@ use coel_common::rounding::{WireMode, WirePrecision};
 use coel_store::{NodeId, Slot};
 
 use crate::images::{Images, Span};
+use crate::rounding::Packing;
 use crate::wire::annex::read_annex;
-use crate::wire::rows::Packing;
 use crate::{
     Advance, Body, Candidate, Done, Entry, Fault, Forward, Hop, Host, HostEffect, Job, Message, Open, Outcome, Profile,
     RequestId, Serving, Settings, Tally, Topology,

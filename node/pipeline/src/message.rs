@@ -8,9 +8,8 @@ use coel_common::rounding::{WireMode, WirePrecision};
 use coel_store::NodeId;
 
 use crate::images::{Images, Span};
-use crate::rounding::coarser;
+use crate::rounding::{Packing, coarser};
 use crate::route::Hop;
-use crate::wire::rows::Packing;
 
 /// Maximum number of kernel classes in a [`Tally`].
 pub(crate) const CLASSES_MAX: usize = 64;

@@ -3,6 +3,7 @@
 //! The entry's `--quality` travels with `Open`. Each stage chooses the precision of its input, because only the
 //! receiver of a link can measure it, and the entry passes those choices on with every chunk.
 
+use coel_common::codec::RowFormat;
 use coel_common::rounding::{DIVERGENCES, WireMode, WirePrecision};
 
 /// A finer precision is preferred unless it makes a row slower by more than this factor.
@@ -11,6 +12,21 @@ const SLOWDOWN_MAX: f64 = 1.1;
 const CHANGE_MIN: f64 = 2.0;
 /// Rice codes of `Bits(n)` take about this many bits more than `n`.
 const CODE_BITS: f64 = 1.5;
+
+/// How a message's rows were rounded, so that they can be encoded in fewer bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Packing(pub(crate) Option<(RowFormat, usize)>);
+
+impl Packing {
+    /// For rows of `width` values that were [rounded](WirePrecision::round_residual) to `precision`.
+    pub(crate) fn new(precision: WirePrecision, width: usize) -> Self {
+        Self(match precision {
+            WirePrecision::Exact => None,
+            WirePrecision::Bf16 => Some((RowFormat::Bf16, width)),
+            WirePrecision::Bits(_) => Some((RowFormat::Rounded, width)),
+        })
+    }
+}
 
 /// The time for which an exact row occupies a link, over the time in which the receiver computes it.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

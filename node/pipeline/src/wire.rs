@@ -5,17 +5,16 @@
 //! change any output bit.
 
 pub(crate) mod annex;
-pub(crate) mod rows;
+mod rows;
 
 use std::time::Duration;
 
 use coel_common::rounding::{WireMode, WirePrecision};
 use coel_store::{NodeId, Slot};
 
-use self::rows::Packing;
 use crate::images::{Images, SPANS_MAX, Span};
 use crate::message::{Body, CLASSES_MAX, Done, Fault, Forward, Message, Open, Profile, RequestId, Tally};
-use crate::rounding::{of_rank, rank};
+use crate::rounding::{Packing, of_rank, rank};
 use crate::route::Hop;
 use crate::settings::{CHUNK_ROWS_MAX, HOPS_MAX, PAGED_CHUNK_ROWS_MAX, TOKENS_MAX};
 

@@ -12,10 +12,10 @@ use coel_store::{NodeId, Slot};
 use super::chunks::Chunks;
 use super::{Context, EntryEffect};
 use crate::message::{Body, Fault, Forward, Joining, Message, Open, RequestId, Tally};
+use crate::rounding::Packing;
 use crate::route::Hop;
 use crate::settings::window;
 use crate::tokens::Tokens;
-use crate::wire::rows::Packing;
 
 /// Why an attempt ended, and at which hop.
 #[derive(Debug)]

@@ -11,10 +11,10 @@ use coel_store::{NodeId, Slot};
 use super::job::{Job, Outcome, Resume, Run, SessionKey};
 use super::{HostEffect, Serving};
 use crate::message::{AdapterVersion, Body, Done, Fault, Forward, Message, Open, RequestId, Tally};
+use crate::rounding::Packing;
 use crate::route::Hop;
 use crate::settings::{DRAFT_ROWS_MAX, PAGED_CHUNK_ROWS_MAX, window};
 use crate::tokens::Tokens;
-use crate::wire::rows::Packing;
 use crate::wire::{OPAQUE_BYTES_MAX, ROW_VALUES_MAX};
 
 /// The session's current job.

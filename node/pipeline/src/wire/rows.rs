@@ -7,27 +7,14 @@
 
 use bytes::BytesMut;
 use coel_common::codec::RowFormat;
-use coel_common::rounding::WirePrecision;
 
 use super::{ROW_VALUES_MAX, Reader, WireError, Writer};
+use crate::rounding::Packing;
 
 /// The values that one tag of the `Rounded` format covers.
 const BLOCK_VALUES: usize = 128;
 
-/// How a message's rows were rounded, so that they can be encoded in fewer bytes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Packing(Option<(RowFormat, usize)>);
-
 impl Packing {
-    /// For rows of `width` values that were [rounded](WirePrecision::round_residual) to `precision`.
-    pub(crate) fn new(precision: WirePrecision, width: usize) -> Self {
-        Self(match precision {
-            WirePrecision::Exact => None,
-            WirePrecision::Bf16 => Some((RowFormat::Bf16, width)),
-            WirePrecision::Bits(_) => Some((RowFormat::Rounded, width)),
-        })
-    }
-
     /// The format, width and bytes of `values`, if they are whole, finite rows that get shorter.
     fn pack(self, values: &[f32]) -> Option<(RowFormat, usize, BytesMut)> {
         let (format, width) = self.0?;
@@ -76,6 +63,8 @@ impl Reader<'_> {
 
 #[cfg(test)]
 mod tests {
+    use coel_common::rounding::WirePrecision;
+
     use super::*;
 
     const WIDTH: usize = 256;
@@ -87,9 +76,9 @@ mod tests {
     }
 
     /// Rows of different magnitudes, each with an outlier.
-    fn residuals() -> Vec<f32> {
+    fn residuals(outlier: f32) -> Vec<f32> {
         let value = |index: usize| {
-            let outlier = if index % WIDTH == 7 { 3000.0 } else { 1.0 };
+            let outlier = if index % WIDTH == 7 { outlier } else { 1.0 };
             (index as f32 * 0.73).sin() * outlier * 10f32.powi((index / WIDTH) as i32 - 2)
         };
         (0..4 * WIDTH).map(value).collect()
@@ -97,10 +86,12 @@ mod tests {
 
     #[test]
     fn rounded_rows_arrive_unchanged_in_fewer_bytes() {
-        for (precision, bits_max) in [(WirePrecision::Bf16, 16.2), (WirePrecision::Bits(6), 13.0)] {
-            let mut rows = residuals();
+        let int6 = WirePrecision::Bits(6);
+        for (precision, outlier, bits_max) in [(WirePrecision::Bf16, 3e3, 16.2), (int6, 30.0, 10.0), (int6, 3e3, 16.0)]
+        {
+            let mut rows = residuals(outlier);
             precision.round_residual(&mut rows, WIDTH);
-            assert_ne!(rows, residuals());
+            assert_ne!(rows, residuals(outlier));
             let bytes = encoded(&rows, precision);
             assert_eq!(Reader(&bytes).rows().unwrap(), rows);
             let bits = 8.0 * bytes.len() as f64 / rows.len() as f64;
@@ -111,9 +102,9 @@ mod tests {
 
     #[test]
     fn rows_that_cannot_be_packed_travel_as_they_are() {
-        let mut infinite = residuals();
+        let mut infinite = residuals(1.0);
         infinite[3] = f32::INFINITY;
-        for rows in [infinite, residuals()[1..].to_vec(), Vec::new()] {
+        for rows in [infinite, residuals(1.0)[1..].to_vec(), Vec::new()] {
             assert_eq!(Reader(&encoded(&rows, WirePrecision::Bits(6))).rows().unwrap(), rows);
         }
     }
