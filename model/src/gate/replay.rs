@@ -187,7 +187,9 @@ async fn run(
     pause: &impl Pause,
     mut each: impl FnMut(&[f32]),
 ) -> Result<Vec<Routes>, EngineError> {
-    let mut session = engine.open_session_with(tokens.len(), SessionOptions::default().with_gate(gate).uncached())?;
+    // The tokens may be from a request that stays off the disk, so they must not train the expert predictor.
+    let options = SessionOptions::default().with_gate(gate).uncached().memory_only();
+    let mut session = engine.open_session_with(tokens.len(), options)?;
     let vocab = engine.spec().vocab_size();
     let mut routes = Vec::new();
     for chunk in tokens.chunks(score_rows_max(vocab).min(CHUNK_ROWS)) {

@@ -297,11 +297,14 @@ impl Flags {
     /// The settings that all of the node's engines share. Hosting adds the layers and sizes of each.
     pub fn engine(&self) -> EngineSettings {
         let defaults = EngineSettings::default();
+        // A node without a cache on disk stores nothing else that is derived from requests either.
+        let is_memory_only = self.cache_disk.is_some_and(|size| size.0 == 0);
+        let default_predictor = if is_memory_only { PredictorMode::Lookahead } else { defaults.predictor };
         EngineSettings {
             executor: self.executor.unwrap_or(defaults.executor),
             threads: threads_or_default(self.threads.unwrap_or(0)),
             yields: self.priority.map(Priority::yields).unwrap_or_default(),
-            predictor: self.predictor.unwrap_or(defaults.predictor),
+            predictor: self.predictor.unwrap_or(default_predictor),
             lossy: LossySettings::new(self.fuse, self.prune),
             ..defaults
         }

@@ -473,6 +473,13 @@ mod tests {
     }
 
     #[test]
+    fn a_node_without_a_cache_on_disk_trains_no_predictor_unless_asked() {
+        let predictor = |file| toml::from_str::<Flags>(file).unwrap().engine().predictor.to_string();
+        let files = ["", "cache_disk = '0'", "cache_disk = '0'\npredictor = 'auto'"];
+        assert_eq!(files.map(predictor), ["auto", "lookahead", "auto"]);
+    }
+
+    #[test]
     fn unknown_keys_and_bad_values_are_named() {
         let error = resolve("memmory = '70MiB'", NodeArgs::default()).unwrap_err().to_string();
         assert!(error.contains("coel.toml") && error.contains("memmory") && error.contains("`shed`"), "{error}");

@@ -140,7 +140,8 @@ impl Usage {
         self.rows_remote += other.rows_remote;
         self.precisions.extend(other.precisions);
         self.gate_biased |= other.gate_biased;
-        if other.quality != WireMode::EXACT {
+        let coarseness = |quality: WireMode| quality.coarsest().and_finer().count();
+        if coarseness(other.quality) > coarseness(self.quality) {
             self.quality = other.quality;
         }
         for class in other.other_classes {

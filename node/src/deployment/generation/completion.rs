@@ -262,16 +262,16 @@ impl Completion {
 
     /// Records the gate and the rounding of a local advance that started at `began`. Both need experts on other nodes.
     pub fn count_lossy_calls(&mut self, advanced: &Advanced, began: Instant) {
+        self.usage.gate_biased |= self.gate.is_some() && self.adapter.is_none();
         self.count_gate();
         if advanced.pairs_elsewhere > 0 {
             self.count_rounding(self.node.loaded.rounded_calls().since(began));
         }
     }
 
-    /// A gate changes no choice while this node has every expert of its layers.
+    /// `--gate-bias` changes no choice while this node has every expert of its layers.
     fn count_gate(&mut self) {
-        let is_on = self.node.gate_biased || self.gate.is_some();
-        if is_on && !self.usage.gate_biased {
+        if self.node.gate_biased && !self.usage.gate_biased {
             let loads = self.node.view.offer().stage_loads();
             self.usage.gate_biased = loads.is_empty() || loads.iter().any(|load| load.calls_peers);
         }

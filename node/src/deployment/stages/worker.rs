@@ -250,7 +250,9 @@ impl Work {
         let growth = self.stages.0.node.loaded.kv_growth();
         self.need.get_or_insert_with(|| growth.begin()).make_room(engine, job.tokens.len()).await;
         let prompt = Prompt { tokens: &job.tokens, images: &self.images, adapter: job.adapter };
-        if job.may_store && job.stages.is_some() && self.session.is_none() {
+        let input = self.stages.input_precision(job.sender, self.device, model, job.quality);
+        // Peers' files are found by their tokens alone, and rounded rows cannot use exact ones.
+        if job.may_store && job.stages.is_some() && self.session.is_none() && input == WirePrecision::Exact {
             self.stages.gather(self.device, prompt, None).await;
         }
         if let Some(stages) = job.stages {
@@ -282,7 +284,6 @@ impl Work {
             }
         };
         let paged_rows = self.paged_rows(model);
-        let input = self.stages.input_precision(job.sender, self.device, model, job.quality);
         let session = self.session.insert(session);
         let upstream = set_upstream(session, job.upstream, &job.provenance, input);
         let resumed = session.resume(&job.tokens, upstream).await.map_err(fault)?;

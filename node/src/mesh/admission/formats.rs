@@ -76,7 +76,7 @@ mod tests {
             "log 16, gossip 3, expert calls 10, stages 4, training 1, weights 5, manifests 4, slices 3",
             "log 17, gossip 3, expert calls 11, stages 5, training 1, weights 5, manifests 4, slices 3",
             "log 18, gossip 3, expert calls 12, stages 5, training 1, weights 5, manifests 4, slices 3",
-            "log 19, gossip 3, expert calls 13, stages 5, training 1, weights 5, manifests 4, slices 3",
+            "log 19, gossip 3, expert calls 13, stages 6, training 1, weights 5, manifests 4, slices 3",
         ];
         assert_eq!(lines.last(), Some(&spoken().as_str()));
         for protocol in ["log", "expert calls"] {

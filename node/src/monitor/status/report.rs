@@ -172,6 +172,8 @@ impl StatusSource {
         }
         self.lossy.unused(Traffic {
             calls_experts: loads.iter().any(|load| load.calls_peers),
+            runs_all_layers: deployment.route.iter().all(|hop| hop.node == self.view.node())
+                && model.loaded.whole().is_some(),
             crosses_nodes: deployment.route.windows(2).any(|pair| pair[0].node != pair[1].node),
         })
     }
