@@ -3,7 +3,7 @@
     stage_rounding.py target/release/coel MODEL 2GiB
 
 One node has `--quality` and the other has not, so requests to the two alternate on the same stages. The KL divergence is
-that of the 20 likeliest tokens and the rest, at each position of a passage. Prints one JSON document.
+that of the five likeliest tokens and the rest, at each position of a passage. Prints one JSON document.
 """
 
 import argparse
@@ -66,7 +66,7 @@ def main() -> None:
                 start = time.monotonic()
                 usage = complete(host, node, f"{side}.{number}\n{text[:PASSAGE_CHARS]}")["usage"]
                 speeds[side].append(round(usage["prompt_tokens"] / (time.monotonic() - start), 1))
-        scored = [complete(host, node, text[:PASSAGE_CHARS], echo=True, logprobs=20) for host, node in entries]
+        scored = [complete(host, node, text[:PASSAGE_CHARS], echo=True, logprobs=5) for host, node in entries]
         tops = [reply["choices"][0]["logprobs"]["top_logprobs"][1:-1] for reply in scored]
         result = {
             "prompt_tokens": usage["prompt_tokens"],

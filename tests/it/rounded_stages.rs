@@ -12,7 +12,7 @@ use coel_testnet::stages::{self, Goal, MODEL, spec};
 use serde_json::{Value, json};
 
 use crate::stages::{alone, assert_same, client, mesh, shares};
-use crate::support::{coel_at, fixture, has_namespaces, launcher, turn};
+use crate::support::{QUESTION, coel_at, fixture, has_namespaces, launcher, post, turn};
 
 /// The values in a row of the bundled model.
 const WIDTH: f64 = 256.0;
@@ -63,6 +63,18 @@ async fn rounded_rows_are_smaller_and_never_share_pages_with_exact_ones() {
     assert_eq!(again.cached_tokens(), 192);
     assert_same(&again, &first);
     assert_eq!(quality(&complete(&rounded, &prompts.take(3)).await), "int6", "a prompt below one page");
+
+    let api = mesh.nodes()[1].api().unwrap();
+    let chat = json!({"messages": [{"role": "user", "content": QUESTION}]});
+    for (route, mut body) in [("chat/completions", chat), ("completions", json!({"prompt": QUESTION}))] {
+        let url = format!("{api}/v1/{route}");
+        body["max_tokens"] = 2.into();
+        assert_eq!(post(&url, body.to_string()).await.1["usage"]["coel"]["quality"], "int6", "{route}");
+        body["stream"] = true.into();
+        body["stream_options"] = json!({"include_usage": true});
+        let (_, events) = post(&url, body.to_string()).await;
+        assert!(events.as_str().unwrap().contains(r#""quality":"int6""#), "{events}");
+    }
 
     let status = coel_at(&mesh.nodes()[1].data(), ["status"]).await;
     let unused = Vec::from_iter(status.printed().lines().filter(|line| line.starts_with("unused")));

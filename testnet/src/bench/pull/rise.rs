@@ -12,7 +12,7 @@ use coel_node::control::Request;
 use coel_node::control::weights::{FetchFrom, Report, Task};
 use coel_node::internal::add_model;
 use coel_node::weights::tools::parts::Selection;
-use coel_store::Precision;
+use coel_store::{Precision, Split};
 
 use super::{CLOUD_BYTES_S, LAN, REPOSITORY};
 use crate::checkpoint::budget::Budget;
@@ -41,6 +41,7 @@ pub(super) async fn measure(launcher: &Launcher, checkpoint: &Path) -> Result<[R
         ..NodeSpec::default()
     };
     let mut mesh = Mesh::new(launcher.clone())?;
+    mesh.set_split(Split::Auto);
     let data = mesh.create(spec("origin", budget.bytes(100))).await?.data();
     add_model(&data, &Request::Pull { location: REPOSITORY.parse()?, name: None }, true, &mut |_, _, _| ()).await?;
     // Nodes without memory store only what they are told to fetch.
