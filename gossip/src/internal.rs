@@ -2,3 +2,14 @@
 
 pub use crate::beat::{PERIOD, Source, sleep, timeout};
 pub use crate::membership::counts::UpdateCounts;
+
+/// The rules for opening and closing connections, for the simulator.
+pub mod connections {
+    pub use libp2p::core::transport::PortUse;
+    pub use libp2p::core::{ConnectedPoint, Endpoint};
+    pub use libp2p::swarm::ConnectionId;
+
+    pub use crate::driver::connections::Connections;
+    pub use crate::driver::paths::{Paths, Seen, Step};
+    pub use crate::transport::pool::IDLE_STREAM_TTL;
+}

@@ -7,10 +7,10 @@
 //! | [`paths`] | NAT traversal decisions (no I/O) |
 //! | [`neighbours`] | the tasks that read and write gossip streams |
 
-mod connections;
+pub(crate) mod connections;
 mod dials;
 pub(crate) mod neighbours;
-mod paths;
+pub(crate) mod paths;
 mod task;
 
 pub(crate) use task::{Command, DesiredState, Driver};

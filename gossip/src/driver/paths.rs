@@ -51,7 +51,7 @@ const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(5);
 
 /// An action for the driver.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub enum Step {
     /// Request a reservation by listening on the relay's circuit address.
     Reserve {
         relay: PeerId,
@@ -76,7 +76,7 @@ pub(super) enum Step {
 
 /// The meaning of an address at which a peer observes this node.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Seen {
+pub enum Seen {
     /// The peer connected to this listen address.
     Reached(Multiaddr),
     /// The NAT maps this external address to the listen port.
@@ -140,7 +140,7 @@ impl Backoff {
 }
 
 #[derive(Debug)]
-pub(super) struct Paths {
+pub struct Paths {
     me: PeerId,
     /// The operator has announced an external address, so no relay is needed.
     announced: bool,

@@ -251,12 +251,12 @@ impl Driver {
         self.take_heard(peer);
         // The detector handles only monitored members.
         self.feed_state(state::Input::Used(peer));
-        // Redial only while the peer has fewer than two direct TCP connections. Otherwise each doubt about a slow
-        // member would add one, until the limit closed a connection that is in use.
-        if self.connections.direct_tcp(&peer) < 2 {
-            self.feed_detector(liveness::Input::Doubted(peer));
-        } else {
+        // A TCP connection reports a dead process by itself, so a redial would only add a handshake to a slow member's
+        // load.
+        if self.connections.has_direct_tcp(&peer) {
             self.probe_connections(peer);
+        } else {
+            self.feed_detector(liveness::Input::Doubted(peer));
         }
     }
 
@@ -315,8 +315,6 @@ impl Driver {
             if self.neighbours.contains(&peer) {
                 continue;
             }
-            // Idle streams would keep the connection open.
-            self.pool.forget(&peer);
             self.unlink(peer);
             let inbound = self.reflections.get(&peer);
             let has_open_stream = inbound.is_some_and(|streams| streams.iter().any(|stream| !stream.is_closed()));
@@ -363,8 +361,7 @@ impl Driver {
             }
             SwarmEvent::Behaviour(BehaviourEvent::Ping(event)) => self.on_ping(&event),
             SwarmEvent::Behaviour(BehaviourEvent::Probe(Answered { peer, connection })) => {
-                self.connections.answered(&peer, connection, Instant::now());
-                self.paths.answered(&peer, connection, Instant::now());
+                self.on_answered(peer, connection);
                 if self.members.contains(&peer) {
                     self.on_heard(peer);
                 }
@@ -391,18 +388,19 @@ impl Driver {
 
     fn on_established(&mut self, peer: PeerId, id: ConnectionId, endpoint: &ConnectedPoint) {
         self.unsettle();
-        let remote = endpoint.get_remote_address().clone();
+        let remote = endpoint.get_remote_address();
         if endpoint.is_dialer() {
-            self.book.confirm(peer, &remote);
+            self.book.confirm(peer, remote);
         } else if !self.members.contains(&peer)
-            && let Some((_, oldest)) = self.strangers.take(&remote, (peer, id))
+            && let Some((_, oldest)) = self.strangers.take(remote, (peer, id))
         {
             self.swarm.close_connection(oldest);
         }
         self.paths.established(peer, id, endpoint, Instant::now());
-        if let Some(surplus) = self.connections.add(peer, id, remote, Instant::now()) {
+        if let Some(surplus) = self.connections.add(peer, id, endpoint, Instant::now()) {
             self.swarm.close_connection(surplus);
         }
+        self.direct_streams(&peer);
         self.endpoint.ensure_link(peer);
         self.dials.connected(id, peer);
         if !self.neighbours.contains(&peer) && self.state.liveness(&peer) == Liveness::Down {
@@ -434,6 +432,7 @@ impl Driver {
         let was_tcp = self.connections.remote(&peer, id).is_some_and(is_tcp);
         let was_last = self.connections.remove(&peer, id);
         if !was_last {
+            self.direct_streams(&peer);
             let last_tcp_broke = is_broken && was_tcp && !self.connections.has_tcp(&peer);
             if last_tcp_broke {
                 // Consume earlier frames first, so that the next tick does not take them as a sign of life.
@@ -460,9 +459,22 @@ impl Driver {
                 return;
             }
         };
-        self.connections.answered(&peer, event.connection, Instant::now());
-        self.paths.answered(&peer, event.connection, Instant::now());
+        self.on_answered(peer, event.connection);
         self.on_round_trip(peer, sample);
+    }
+
+    /// Handles a connection's answer to a ping or a probe.
+    fn on_answered(&mut self, peer: PeerId, id: ConnectionId) {
+        for spare in self.connections.answered(&peer, id, Instant::now()) {
+            self.swarm.close_connection(spare);
+        }
+        self.direct_streams(&peer);
+        self.paths.answered(&peer, id, Instant::now());
+    }
+
+    /// Sends new streams to the peer's preferred connections.
+    fn direct_streams(&self, peer: &PeerId) {
+        self.endpoint.streams.prefer(peer, &self.connections.preferred(peer));
     }
 
     fn on_round_trip(&mut self, peer: PeerId, sample: Duration) {
@@ -660,12 +672,18 @@ impl Driver {
 
     /// Passes the failure detector's verdict to the membership state.
     fn on_verdict(&mut self, peer: PeerId, liveness: Liveness) {
-        match liveness {
+        let before = self.state.liveness(&peer);
+        self.feed_state(state::Input::Noticed(peer, liveness));
+        let after = self.state.liveness(&peer);
+        // In a large mesh, most verdicts only confirm what gossip has reported.
+        if after == before {
+            return;
+        }
+        match after {
             Liveness::Up => tracing::info!(%peer, "a member is up"),
             Liveness::Suspect => tracing::debug!(%peer, "a member is suspect"),
             Liveness::Down => tracing::info!(%peer, "a member is down"),
         }
-        self.feed_state(state::Input::Noticed(peer, liveness));
         self.urgent = true;
     }
 

@@ -4,11 +4,13 @@
 //! - A refused connection is strong, since no process is listening. A lost connection followed by two refusals marks a
 //!   member down within 250 ms. QUIC does not report a killed process, so TCP refusals count as soon as a heartbeat is
 //!   late.
-//! - Silence is weak, since a node on shared cores can stall. It takes seconds to make a member suspect and then down,
-//!   and time during which this process was paused does not count.
+//! - Silence is weak, since a node on shared cores can stall. It takes seconds to make a member suspect and then down.
+//!
+//! Both can also come from a stall of this process, which its late ticks reveal. Such time hardly counts as silence,
+//! and a connection that closed meanwhile makes nobody suspect.
 //!
 //! A member whose heartbeat is late is probed repeatedly, so that message loss does not make it suspect. A suspect or
-//! doubted member is redialled while its old connection stays open.
+//! doubted member is redialled while its old connection stays open, unless its last suspicion was a mere stall.
 //!
 //! Invariants:
 //! - Any traffic from a connected member marks it up, unless it has just left or keeps rejecting this node.
@@ -62,7 +64,8 @@ pub struct Thresholds {
     pub redial_first: Duration,
     /// Maximum redial backoff. Default 5 s.
     pub redial_max: Duration,
-    /// A longer gap between two ticks means that this process was paused, and does not count as silence. Default 1 s.
+    /// A longer gap between two ticks means that this process was paused or short of CPU. The longer the gap, the less
+    /// it counts as silence: twice this time counts as half of it. Default 500 ms.
     pub unwatched_after: Duration,
 }
 
@@ -75,7 +78,7 @@ impl Default for Thresholds {
             refusals_down: 2,
             redial_first: Duration::from_millis(100),
             redial_max: Duration::from_secs(5),
-            unwatched_after: Duration::from_secs(1),
+            unwatched_after: Duration::from_millis(500),
         }
     }
 }
@@ -126,6 +129,11 @@ pub enum Output {
 /// Time after a goodbye during which only a new process counts as the member's return. A process outlives its goodbye
 /// by up to a second, and a pending dial may still reach it.
 const SHUTDOWN_WINDOW: Duration = Duration::from_secs(2);
+/// Time after a member's stall during which its silence causes no redial. Every monitor's handshake would add to the
+/// load of a member that is short of CPU.
+const STALL_MEMORY: Duration = Duration::from_secs(60);
+/// Time after a stall of this process in which it learns of the connections that closed meanwhile.
+const CATCH_UP: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug)]
 struct Watched {
@@ -138,6 +146,8 @@ struct Watched {
     excluded: Option<Instant>,
     /// Time of its goodbye, unless it has been up since.
     left: Option<Instant>,
+    /// When it last ended a suspicion over a connection that it already had.
+    stalled: Option<Instant>,
     refusals: u32,
     attempt: u32,
     dialing: bool,
@@ -149,12 +159,14 @@ pub struct Detector {
     thresholds: Thresholds,
     watched: BTreeMap<PeerId, Watched>,
     ticked: Instant,
+    /// Time of the last tick that came late.
+    resumed: Option<Instant>,
     out: Vec<Output>,
 }
 
 impl Detector {
     pub fn new(thresholds: Thresholds, now: Instant) -> Detector {
-        Detector { thresholds, watched: BTreeMap::new(), ticked: now, out: Vec::new() }
+        Detector { thresholds, watched: BTreeMap::new(), ticked: now, resumed: None, out: Vec::new() }
     }
 
     /// `None` for a peer that is not monitored.
@@ -165,7 +177,15 @@ impl Detector {
     pub fn handle(&mut self, input: Input, now: Instant, rng: &mut impl Rng) -> Vec<Output> {
         match input {
             Input::Neighbours(peers) => self.watch(peers, now),
-            Input::Heard(peer) => self.heard(peer, now),
+            Input::Heard(peer) => {
+                if let Some(watched) = self.watched.get_mut(&peer)
+                    && watched.connected
+                    && watched.liveness == Liveness::Suspect
+                {
+                    watched.stalled = Some(now);
+                }
+                self.heard(peer, now);
+            }
             Input::Connected(peer) => self.connected(peer, now),
             Input::ConnectionLost(peer) => self.connection_lost(peer, now),
             Input::Excluded(peer) => {
@@ -236,6 +256,7 @@ impl Detector {
                 doubted: false,
                 excluded: None,
                 left: None,
+                stalled: None,
                 refusals: 0,
                 attempt: 0,
                 dialing: false,
@@ -292,7 +313,14 @@ impl Detector {
         self.heard(peer, now);
     }
 
+    /// Whether this process is still catching up after a stall.
+    fn has_stalled(&self, now: Instant) -> bool {
+        let is_tick_late = now.saturating_duration_since(self.ticked) > self.thresholds.unwatched_after;
+        is_tick_late || self.resumed.is_some_and(|at| now < at + CATCH_UP)
+    }
+
     fn connection_lost(&mut self, peer: PeerId, now: Instant) {
+        let has_stalled = self.has_stalled(now);
         let Some(watched) = self.watched.get_mut(&peer) else {
             return;
         };
@@ -303,7 +331,10 @@ impl Detector {
         if watched.left.is_some() {
             return self.retry_later(peer, self.thresholds.redial_max, now);
         }
-        if !self.is_excluded(peer, now) {
+        if has_stalled {
+            // The member has probably given up on this node. If it has died instead, the refusals still show that.
+            watched.doubted = true;
+        } else if !self.is_excluded(peer, now) {
             self.declare(peer, Liveness::Suspect);
         }
         self.dial_afresh(peer);
@@ -323,6 +354,8 @@ impl Detector {
         let Some(watched) = self.watched.get_mut(&peer) else {
             return;
         };
+        // Its next silence may mean that it has moved.
+        watched.stalled = None;
         if !watched.connected || watched.liveness == Liveness::Suspect {
             // Do not wait for a pending dial of the old addresses, which may take long to fail.
             watched.dialing = false;
@@ -367,12 +400,22 @@ impl Detector {
         }
     }
 
+    /// Takes most of a late tick's `gap` out of every member's silence. Some of it counts, so that a process that is
+    /// always late still detects failures.
+    fn discount(&mut self, gap: Duration, now: Instant) {
+        let punctual = self.thresholds.unwatched_after;
+        let unwatched = gap.saturating_sub(punctual.mul_f64(punctual.div_duration_f64(gap)));
+        for watched in self.watched.values_mut() {
+            watched.heard = now.min(watched.heard + unwatched);
+        }
+        self.resumed = Some(now);
+    }
+
     fn tick(&mut self, now: Instant) {
-        let tick_gap = now.saturating_duration_since(self.ticked);
+        let gap = now.saturating_duration_since(self.ticked);
         self.ticked = now;
-        if tick_gap > self.thresholds.unwatched_after {
-            // This process was paused, so the gap does not count as silence.
-            self.watched.values_mut().for_each(|watched| watched.heard += tick_gap);
+        if gap > self.thresholds.unwatched_after {
+            self.discount(gap, now);
         }
         for peer in self.watched.keys().copied().collect::<Vec<_>>() {
             let watched = &self.watched[&peer];
@@ -383,8 +426,11 @@ impl Detector {
                     self.retry_later(peer, self.thresholds.redial_first, now);
                 }
             } else if silence >= self.thresholds.suspect_after && watched.liveness == Liveness::Up {
+                let is_known_to_stall = watched.stalled.is_some_and(|at| now < at + STALL_MEMORY);
                 self.declare(peer, Liveness::Suspect);
-                self.dial_afresh(peer);
+                if !is_known_to_stall {
+                    self.dial_afresh(peer);
+                }
             }
             let watched = &self.watched[&peer];
             let can_answer = watched.connected && watched.liveness != Liveness::Down;

@@ -114,13 +114,92 @@ fn slow_member_is_never_marked_down() {
     let mut bench = Bench::connected();
     let peer = bench.peer;
     // With a message every 3 s, the member becomes suspect but never down.
-    for _ in 0..5 {
-        let outputs = bench.pass(3000 * MS);
-        assert_eq!(outputs, [Output::Changed(peer, Suspect), bench.dial(0)]);
+    assert_eq!(bench.pass(3000 * MS), [Output::Changed(peer, Suspect), bench.dial(0)]);
+    for _ in 0..30 {
         assert_eq!(bench.feed(Input::Heard(peer)), [Output::Changed(peer, Up)]);
         // A failed redial is ignored once the member has been heard from.
         assert_eq!(bench.refused(), []);
+        assert_eq!(bench.pass(3000 * MS), [Output::Changed(peer, Suspect)], "only the first stall costs a dial");
     }
+    assert_eq!(bench.pass(1000 * MS), [Output::Close(peer), Output::Changed(peer, Down)]);
+}
+
+#[test]
+fn a_member_that_stalled_is_redialled_again_after_a_calm_minute_or_a_new_address() {
+    for has_moved in [false, true] {
+        let mut bench = Bench::connected();
+        let peer = bench.peer;
+        bench.pass(3000 * MS);
+        bench.feed(Input::Heard(peer));
+        bench.feed(Input::Connected(peer));
+        if has_moved {
+            bench.feed(Input::AddressLearned(peer));
+        } else {
+            for _ in 0..STALL_MEMORY.as_secs() {
+                bench.pass(1000 * MS);
+                bench.feed(Input::Heard(peer));
+            }
+        }
+        assert_eq!(bench.pass(1900 * MS), [Output::Changed(peer, Suspect), bench.dial(0)]);
+    }
+}
+
+#[test]
+fn a_process_that_is_short_of_cpu_suspects_no_live_member_but_finds_a_dead_one() {
+    for gap in [700, 950, 1500, 5000].map(|ms| ms * MS) {
+        let mut bench = Bench::connected();
+        let peer = bench.peer;
+        let mut verdicts = Vec::new();
+        // A frame waits in several queues, so it takes three turns to reach the detector.
+        for turn in 0..200 {
+            bench.now += gap;
+            let outputs = bench.feed(Input::Tick);
+            verdicts.extend(outputs.into_iter().filter(|output| matches!(output, Output::Changed(..))));
+            if turn < 100 && turn % 3 == 2 {
+                assert_eq!(verdicts, [], "{gap:?}");
+                bench.feed(Input::Heard(peer));
+            }
+        }
+        assert_eq!(verdicts, [Output::Changed(peer, Suspect), Output::Changed(peer, Down)], "{gap:?}");
+    }
+}
+
+#[test]
+fn a_connection_that_closed_during_a_stall_makes_nobody_suspect() {
+    for ticks_first in [false, true] {
+        let mut bench = Bench::connected();
+        let peer = bench.peer;
+        bench.now += 6000 * MS;
+        if ticks_first {
+            bench.feed(Input::Tick);
+        }
+        assert_eq!(bench.feed(Input::ConnectionLost(peer)), [bench.dial(0)]);
+        // A member that has died meanwhile is found as fast as ever.
+        assert_eq!(bench.refused(), []);
+        assert_eq!(bench.pass(200 * MS), [bench.dial(1)]);
+        assert_eq!(bench.refused(), [Output::Changed(peer, Down)]);
+    }
+}
+
+#[test]
+fn ticks_that_wait_for_a_late_beat_are_no_stall() {
+    let mut bench = Bench::connected();
+    let heard = bench.now;
+    let gap = crate::beat::PERIOD + 100 * MS;
+    while bench.now < heard + Thresholds::default().down_after {
+        bench.now += gap;
+        bench.feed(Input::Tick);
+    }
+    assert_eq!(bench.detector.liveness(&bench.peer), Some(Down));
+}
+
+#[test]
+fn a_pause_does_not_excuse_later_silence() {
+    let mut bench = Bench::connected();
+    bench.now += Duration::from_secs(30);
+    bench.feed(Input::Heard(bench.peer));
+    bench.feed(Input::Tick);
+    assert!(bench.pass(4000 * MS).contains(&Output::Changed(bench.peer, Down)));
 }
 
 #[test]

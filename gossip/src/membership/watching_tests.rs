@@ -4,7 +4,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::tests::{advert, identity, peer, process, started};
-use super::watching::{CONTACT_TTL, UNREACHABLE_TTL};
+use super::watching::{CONTACT_TTL, HEALTHY_CONTACT_TTL, UNREACHABLE_TTL};
 use super::*;
 use crate::membership::message::Part;
 
@@ -142,6 +142,24 @@ fn local_verdict_overrides_gossip() {
     node.now += CONTACT_TTL;
     let outputs = node.handle(Input::Tick);
     assert!(outputs.contains(&Output::Neighbours(node.beside.iter().copied().collect())), "{outputs:?}");
+}
+
+#[test]
+fn a_contact_is_released_early_only_if_gossip_and_this_node_find_it_up() {
+    use Liveness::{Down, Suspect, Up};
+    assert!(HEALTHY_CONTACT_TTL > crate::liveness::Thresholds::default().down_after);
+    for (seen, reported, is_released) in [(Up, Up, true), (Suspect, Up, false), (Down, Up, false), (Up, Down, false)] {
+        let mut node = Node::new();
+        let far = node.far[0];
+        node.hears_of(far, 1);
+        node.handle(Input::Used(far));
+        node.handle(Input::Noticed(far, Up));
+        node.handle(Input::Noticed(far, seen));
+        node.handle(Input::Received(node.beside[0], said(far, 5, 1, reported)));
+        node.now += HEALTHY_CONTACT_TTL;
+        let only_the_ring = Output::Neighbours(node.beside.iter().copied().collect());
+        assert_eq!(node.handle(Input::Tick).contains(&only_the_ring), is_released, "{seen:?}, {reported:?}");
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use coel_os::sync::lock;
 use libp2p::PeerId;
@@ -24,11 +25,15 @@ const CONCURRENT_MAX: usize = 32;
 const _: () = assert!(2 * CONCURRENT_MAX <= STREAMS_PER_PEER_MAX && CONCURRENT_MAX <= NEGOTIATING_MAX);
 /// Maximum idle streams per member and protocol.
 const IDLE_MAX: usize = 8;
+/// Time for which the idle streams to an unmonitored member are kept. They keep its connections open.
+pub const IDLE_STREAM_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 struct Slot {
     idle: Mutex<Vec<FrameStream>>,
     turns: Semaphore,
+    /// When a request last began.
+    used: Mutex<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -38,8 +43,17 @@ pub(crate) struct StreamPool {
 
 impl StreamPool {
     fn slot(&self, peer: PeerId, protocol: Protocol) -> Arc<Slot> {
-        let fresh = || Arc::new(Slot { idle: Mutex::default(), turns: Semaphore::new(CONCURRENT_MAX) });
-        lock(&self.slots).entry((peer, protocol.name)).or_insert_with(fresh).clone()
+        let now = Instant::now();
+        let fresh =
+            || Arc::new(Slot { idle: Mutex::default(), turns: Semaphore::new(CONCURRENT_MAX), used: Mutex::new(now) });
+        let slot = lock(&self.slots).entry((peer, protocol.name)).or_insert_with(fresh).clone();
+        *lock(&slot.used) = now;
+        slot
+    }
+
+    /// Drops the streams that have been idle for [`IDLE_STREAM_TTL`], except those of the peers to `keep`.
+    pub fn expire(&self, keep: impl Fn(&PeerId) -> bool, now: Instant) {
+        lock(&self.slots).retain(|(peer, _), slot| keep(peer) || now < *lock(&slot.used) + IDLE_STREAM_TTL);
     }
 
     /// Drops the idle streams of `peer`.
@@ -102,4 +116,25 @@ impl Slot {
 /// Whether the error is consistent with the peer having closed the stream while it was idle.
 fn died_idle(error: &StreamError) -> bool {
     matches!(error, StreamError::Closed { .. } | StreamError::Io { .. })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn idle_streams_expire_unless_their_peer_is_kept() {
+        let pool = StreamPool::default();
+        let [kept, other] = [PeerId::random(), PeerId::random()];
+        let start = Instant::now();
+        for peer in [kept, other] {
+            pool.slot(peer, Protocol::new("/test", 1));
+        }
+        let left_at = |now| {
+            pool.expire(|peer| *peer == kept, now);
+            [kept, other].map(|peer| lock(&pool.slots).contains_key(&(peer, "/test")))
+        };
+        assert_eq!(left_at(start + IDLE_STREAM_TTL / 2), [true, true]);
+        assert_eq!(left_at(Instant::now() + IDLE_STREAM_TTL), [true, false]);
+    }
 }

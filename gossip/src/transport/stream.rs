@@ -101,8 +101,9 @@ impl FrameStream {
             received = self.framed.recv() => received,
         };
         let received = received.map_err(|error| self.error(error))?;
-        self.note_use();
+        // The end of a stream is no use, or closing idle streams would make the peer monitor this node again.
         Ok(received.map(|received| {
+            self.note_use();
             self.link.received(received.frame.payload.len(), received.took);
             received.frame
         }))

@@ -41,6 +41,7 @@ struct Connection {
     /// Bounded by `permits`.
     opens: mpsc::UnboundedSender<Open>,
     permits: HashMap<&'static str, Arc<Semaphore>>,
+    is_preferred: bool,
 }
 
 #[derive(Default)]
@@ -54,8 +55,8 @@ struct Registry {
 pub(crate) struct Substreams(Arc<Mutex<Registry>>);
 
 impl Substreams {
-    /// Opens a stream on one of the connections to `peer`. The connection is chosen at random, so a retry can avoid a
-    /// dead one.
+    /// Opens a stream on one of the [preferred](Self::prefer) connections to `peer`, or else on any. The connection is
+    /// chosen at random, so a retry can avoid a dead one.
     pub async fn open(&self, peer: PeerId, protocol: &'static str) -> Result<Stream, OpenError> {
         let failed = |cause: io::Error| OpenError::Io { peer, protocol, cause };
         let closed = || failed(io::Error::new(io::ErrorKind::NotConnected, "the connection closed"));
@@ -90,16 +91,27 @@ impl Substreams {
         Ok(streams)
     }
 
+    /// Sets the connections to `peer` that take new streams.
+    pub fn prefer(&self, peer: &PeerId, preferred: &[ConnectionId]) {
+        for (id, connection) in lock(&self.0).connections.get_mut(peer).into_iter().flatten() {
+            connection.is_preferred = preferred.contains(id);
+        }
+    }
+
     fn choose(&self, peer: &PeerId, protocol: &'static str) -> Option<(mpsc::UnboundedSender<Open>, Arc<Semaphore>)> {
         let mut registry = lock(&self.0);
-        let connection = registry.connections.get_mut(peer)?.values_mut().choose(&mut rand::rng())?;
+        let connections = registry.connections.get_mut(peer)?;
+        let has_preferred = connections.values().any(|connection| connection.is_preferred);
+        let candidates = connections.values_mut().filter(|connection| connection.is_preferred || !has_preferred);
+        let connection = candidates.choose(&mut rand::rng())?;
         let permits = connection.permits.entry(protocol).or_insert_with(|| Arc::new(Semaphore::new(NEGOTIATING_MAX)));
         Some((connection.opens.clone(), permits.clone()))
     }
 
     fn register(&self, peer: PeerId, id: ConnectionId) -> Handler {
         let (opens, requested) = mpsc::unbounded_channel();
-        lock(&self.0).connections.entry(peer).or_default().insert(id, Connection { opens, permits: HashMap::new() });
+        let connection = Connection { opens, permits: HashMap::new(), is_preferred: false };
+        lock(&self.0).connections.entry(peer).or_default().insert(id, connection);
         Handler { registry: self.0.clone(), peer, id, requested }
     }
 }
@@ -259,6 +271,18 @@ mod tests {
         drop((handler, in_flight));
         assert!(opens.iter_mut().all(|open| matches!(open.now_or_never(), Some(Err(OpenError::Io { .. })))));
         assert!(lock(&streams.0).connections.is_empty());
+    }
+
+    #[test]
+    fn streams_are_opened_on_preferred_connections() {
+        let streams = Substreams::default();
+        let peer = PeerId::random();
+        let ids = [0, 1].map(ConnectionId::new_unchecked);
+        let mut handlers = ids.map(|id| streams.register(peer, id));
+        streams.prefer(&peer, &ids[1..]);
+        let mut opens: Vec<_> = (0..NEGOTIATING_MAX).map(|_| Box::pin(streams.open(peer, "/experts"))).collect();
+        assert!(opens.iter_mut().all(|open| open.now_or_never().is_none()));
+        assert_eq!(handlers.each_mut().map(|handler| requested(handler).len()), [0, NEGOTIATING_MAX]);
     }
 
     #[test]

@@ -162,6 +162,52 @@ async fn a_node_that_is_busy_for_a_while_is_suspect_but_not_dead() {
     }
 }
 
+/// Waits until these nodes have accepted `count` TCP connections.
+#[cfg(target_os = "linux")]
+async fn until_accepted(nodes: [&coel_gossip::Handle; 2], count: usize) {
+    const ESTABLISHED: &str = "01";
+    let local_ends = nodes.map(|node| match node.listen_addresses()[0].iter().last() {
+        Some(libp2p::multiaddr::Protocol::Tcp(port)) => format!("0100007F:{port:04X}"),
+        other => panic!("{other:?} is no TCP port"),
+    });
+    let is_accepted = |line: &&str| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        local_ends.iter().any(|end| end == fields[1]) && fields[3] == ESTABLISHED
+    };
+    guarded("the number of connections", async {
+        while std::fs::read_to_string("/proc/net/tcp").expect("readable").lines().filter(is_accepted).count() != count {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread")]
+async fn the_connection_that_a_stall_adds_is_closed_afterwards() {
+    let mut watching = config(&Identity::generate(), TCP);
+    watching.liveness.down_after = HANG_TIMEOUT * 2;
+    let a = coel_gossip::start(watching).await.expect("starts");
+    let busy = Process::start(config(&Identity::generate(), TCP)).await;
+    join(&[&a, &busy.handle]).await;
+    let peer = busy.handle.local_peer_id();
+    busy.spawn(echo(busy.handle.serve(ECHO, Access::Members).expect("not served yet")));
+    until_accepted([&a, &busy.handle], 2).await;
+    let mut stream = guarded("opening", a.open(peer, ECHO)).await.expect("opens");
+
+    let (release, released) = std::sync::mpsc::channel::<()>();
+    busy.spawn(async move {
+        let _ = released.recv_timeout(HANG_TIMEOUT); // a timeout also releases it
+    });
+    until_accepted([&a, &busy.handle], 3).await;
+    release.send(()).expect("still busy");
+    until_accepted([&a, &busy.handle], 2).await;
+
+    stream.send(&Frame::default()).await.expect("the older connections are untouched");
+    assert_eq!(guarded("the echo", stream.recv()).await.expect("echoed"), Some(Frame::default()));
+    busy.kill();
+}
+
 /// Retries until the request succeeds, like a caller with no other replica.
 async fn answered_again(a: &coel_gossip::Handle, peer: coel_gossip::PeerId) {
     let mut peers = a.peers();

@@ -8,6 +8,7 @@ use libp2p::PeerId;
 use super::{Driver, TICK};
 use crate::beat;
 use crate::driver::neighbours;
+use crate::membership::liveness::Liveness;
 use crate::membership::message::Message;
 use crate::membership::{liveness, state};
 
@@ -71,6 +72,8 @@ impl Driver {
             self.probes_at = now + PROBE_PERIOD;
             self.keep_other_releases_connected(now);
             self.probe_neighbours(now);
+            self.disconnect_reported(now);
+            self.pool.expire(|peer| self.neighbours.contains(peer), now);
         }
         for connection in self.connections.stale(now) {
             self.swarm.close_connection(connection);
@@ -128,6 +131,21 @@ impl Driver {
         due.retain(|peer| self.neighbours.contains(peer));
         for peer in due {
             self.probe_connections(peer);
+        }
+    }
+
+    /// Probes the unmonitored members that gossip reports down, and disconnects those that have not answered since the
+    /// last call. A stream could otherwise wait for them indefinitely.
+    fn disconnect_reported(&mut self, now: Instant) {
+        let is_reported =
+            |peer: &&PeerId| !self.neighbours.contains(peer) && self.state.liveness(peer) == Liveness::Down;
+        let reported: Vec<PeerId> = self.connections.peers().filter(is_reported).copied().collect();
+        for peer in reported {
+            if self.connections.is_silent(&peer, now) {
+                self.cut(peer);
+            } else {
+                self.probe_connections(peer);
+            }
         }
     }
 

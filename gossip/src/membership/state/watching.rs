@@ -2,7 +2,8 @@
 //!
 //! In a small mesh each node monitors all others and uses only its own observations. In a larger one it monitors its
 //! overlay neighbours and gossips those verdicts. It also monitors its *contacts*, the members that it has other
-//! traffic with, but keeps those verdicts to itself.
+//! traffic with, but keeps those verdicts to itself. A contact sends no heartbeats and has to be probed, which costs
+//! several times as much, so a healthy one is released soon after its last use.
 //!
 //! Local observations take precedence: a false report cannot cut off a member that this node hears from, and a member
 //! that only this node cannot reach is down for this node.
@@ -18,8 +19,12 @@ use super::{Output, State};
 use crate::membership::liveness::Liveness;
 use crate::membership::message::Stamp;
 use crate::membership::overlay::Stance;
+use crate::membership::record::Record;
 
-/// Time a member stays a contact after its last use.
+/// Time a member stays a contact after its last use, if this node and gossip agree that it is up. That is long enough
+/// to find that the last frame went to a dead member.
+pub(super) const HEALTHY_CONTACT_TTL: Duration = Duration::from_secs(5);
+/// The same for any other contact, so that the local verdict outlasts a pause in the requests.
 pub(super) const CONTACT_TTL: Duration = Duration::from_secs(60);
 /// Time an unreachable member is skipped in neighbour selection, even if others report it alive.
 pub(super) const UNREACHABLE_TTL: Duration = Duration::from_secs(60);
@@ -97,6 +102,12 @@ impl Watch {
     }
 }
 
+/// A member's liveness according to its gossiped record.
+fn gossiped(record: Option<&Record>) -> Liveness {
+    // A record with the default stamp says nothing about the member yet.
+    record.filter(|record| record.stamp() != Stamp::default()).map_or(Liveness::Suspect, |record| record.liveness)
+}
+
 impl State {
     /// The member's liveness, from local and gossiped verdicts.
     pub fn liveness(&self, peer: &PeerId) -> Liveness {
@@ -104,9 +115,7 @@ impl State {
         if self.overlay.is_full() {
             return seen.unwrap_or(Liveness::Suspect);
         }
-        // A record with the default stamp says nothing about the member yet.
-        let record = self.records.get(peer).filter(|record| record.stamp() != Stamp::default());
-        let gossiped = record.map_or(Liveness::Suspect, |record| record.liveness);
+        let gossiped = gossiped(self.records.get(peer));
         match seen {
             Some(Liveness::Up) => Liveness::Up,
             Some(seen) => seen.max(gossiped),
@@ -218,7 +227,11 @@ impl State {
         let is_fresh = |at: &Instant, time| now.saturating_duration_since(*at) < time;
         self.watch.followers.retain(|_, at| is_fresh(at, FOLLOWER_TTL));
         let contacts = self.watch.contacts.len();
-        self.watch.contacts.retain(|_, at| is_fresh(at, CONTACT_TTL));
+        self.watch.contacts.retain(|peer, at| {
+            let is_seen_up = self.watch.seen.get(peer) == Some(&Liveness::Up);
+            let is_healthy = is_seen_up && gossiped(self.records.get(peer)) == Liveness::Up;
+            is_fresh(at, if is_healthy { HEALTHY_CONTACT_TTL } else { CONTACT_TTL })
+        });
         if self.watch.contacts.len() < contacts {
             self.update_watched();
         }
