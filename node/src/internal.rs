@@ -11,6 +11,7 @@ pub use crate::deployment::stages::prefixes::is_prefix_message;
 pub use crate::import::ahead::{decode_ahead, wait_for_slow_peers};
 pub use crate::import::reuse::reuse_calibrations;
 pub use crate::mesh::admission::verifier::{Signature as InviteSignature, invite_verifier};
+pub use crate::mesh::advert::cadence::Cadence;
 pub use crate::mesh::keys::KeyReport;
 pub use crate::perception::shares::part_of;
 pub use crate::util::median::{median, upper_median};

@@ -41,7 +41,7 @@ impl OwnStats {
 
 /// The statistics of this node, and of each member that responds in time.
 pub async fn gather(own: &OwnStats, with_experts: bool) -> BTreeMap<NodeId, NodeStats> {
-    own.source().gather(with_experts).await
+    own.source().gather(with_experts, |_| true).await
 }
 
 /// Serves this node's stats to members, until the swarm stops.

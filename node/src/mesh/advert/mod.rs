@@ -6,8 +6,10 @@
 
 pub(super) mod activity;
 pub(crate) mod api_address;
+pub(crate) mod cadence;
 pub(super) mod clears;
 mod compat;
+mod decoding;
 pub(crate) mod direct;
 pub(super) mod heard;
 mod measured;
@@ -16,11 +18,12 @@ mod own;
 mod publisher;
 pub(super) mod work;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use coel_base::text::{abridged, single_line};
-use coel_gossip::{FACTS_BYTES_MAX, Multiaddr, PeerView};
+use coel_gossip::{Multiaddr, PeerView};
 use coel_os::sync::lock;
 use coel_store::{Bounds, MeshId, ModelId, NodeId, Progress, cbor};
 use serde::{Deserialize, Serialize};
@@ -35,6 +38,7 @@ use crate::catalog::work::Step;
 use crate::placement::Allowance;
 use crate::placement::models::NodeBudget;
 use clears::Clears;
+use decoding::DecodedAdverts;
 pub(crate) use measured::Decoded;
 use models::ModelAdverts;
 pub(crate) use models::{Basis, EncoderAdvert, ModelAdvert};
@@ -193,21 +197,9 @@ pub(crate) fn decode(view: &PeerView) -> Option<Advert> {
     decoded(view).as_deref().cloned()
 }
 
-/// Decodes an advert through a small cache, because gossip republishes the same bytes after every round-trip
-/// measurement.
 fn decoded(view: &PeerView) -> Option<Arc<Advert>> {
-    const KEPT: usize = 32;
-    static LATEST: Mutex<VecDeque<(bytes::Bytes, Arc<Advert>)>> = Mutex::new(VecDeque::new());
-    let bytes = view.facts.as_ref()?;
-    let mut latest = lock(&LATEST);
-    // The cache keeps its buffers alive, so the same address means the same advert.
-    if let Some((_, facts)) = latest.iter().find(|(known, _)| known.as_ptr_range() == bytes.as_ptr_range()) {
-        return Some(facts.clone());
-    }
-    let facts = Arc::new(cbor::from_slice::<Advert>(bytes, FACTS_BYTES_MAX).ok()?);
-    latest.truncate(KEPT - 1);
-    latest.push_front((bytes.clone(), facts.clone()));
-    Some(facts)
+    static CACHE: Mutex<DecodedAdverts> = Mutex::new(DecodedAdverts::new());
+    lock(&CACHE).get(view.started_ms, view.facts.as_ref()?, Instant::now())
 }
 
 /// The address of a peer's API.
@@ -249,6 +241,7 @@ pub fn addresses_of(view: &PeerView) -> Vec<Multiaddr> {
 
 #[cfg(test)]
 mod tests {
+    use coel_gossip::FACTS_BYTES_MAX;
     use coel_store::Precision;
 
     use super::*;

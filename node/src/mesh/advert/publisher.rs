@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coel_gossip::membership::overlay::FULL_MAX;
 use coel_gossip::{FACTS_BYTES_MAX, Handle, Multiaddr};
 use coel_store::internal::{MeshState, mesh_state, shown_state};
 use coel_store::{Log, ModelId, NodeId, Standing};
@@ -15,6 +14,7 @@ use tokio::time::sleep_until;
 use tracing::warn;
 
 use super::activity::Activity;
+use super::cadence::Cadence;
 use super::models::ModelAdverts;
 use super::{Advert, ModelOffer, OwnOffer, encode, work};
 use crate::catalog::work::Tasks;
@@ -25,13 +25,9 @@ use crate::placement::Allowance;
 /// latest advert, so a non-urgent one that followed immediately would replace the urgent one and delay the change.
 const URGENT_FOR: Duration = Duration::from_secs(2);
 
-/// Whether this node's log progress must be advertised at once.
-///
-/// Peers use the progress to detect a disk that was restored from a backup, which is dangerous only on a voter. Adverts
-/// are expensive in a large mesh, since each one reaches every member. Non-voters in such a mesh therefore delay their
-/// progress until their next offer.
-fn is_progress_urgent(log: &Log) -> bool {
-    log.voters().borrow().contains(&log.node_id()) || mesh_state(log).borrow().members.len() <= FULL_MAX
+fn cadence(log: &Log) -> Cadence {
+    let is_voter = log.voters().borrow().contains(&log.node_id());
+    Cadence { is_voter, members: mesh_state(log).borrow().members.len() }
 }
 
 /// The addresses to include in the advert. They are gossiped only if the log does not have them yet, or if this node is
@@ -241,12 +237,9 @@ impl<'a> Publisher<'a> {
             addresses: unlogged(log, own_addresses(self.gossip, &self.announced)),
             ..Advert::of(&self.own, self.said.adverts.clone())
         };
-        // A voter's adverts are always urgent, because peers detect its rollback by comparing with the progress that it
-        // last advertised.
-        let is_voter = self.voters.borrow().contains(&log.node_id());
         let has_addresses = !self.latest.advert.addresses.is_empty();
         let follows_urgent_change = self.said.at < self.said.urgent_until;
-        let is_urgent = is_voter || has_addresses || follows_urgent_change;
+        let is_urgent = cadence(log).is_urgent(has_addresses || follows_urgent_change);
         self.latest.gossip(is_urgent);
     }
 
@@ -271,7 +264,7 @@ impl<'a> Publisher<'a> {
                 changed = self.voters.changed() => changed,
             };
             log_changed?;
-            if is_progress_urgent(&self.log) || registered(&self.log) != self.models {
+            if cadence(&self.log).follows_log() || registered(&self.log) != self.models {
                 return Ok(());
             }
         }

@@ -3,7 +3,6 @@
 //! No RPC is sent until gossip has confirmed that no other process runs with this node's identity. Two such processes
 //! would have separate logs but vote as the same member, which breaks Raft's safety.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,7 +10,6 @@ use coel_gossip::{Frame, Handle, Incoming, Protocol};
 use coel_store::{Log, NodeId, Peer, Transport, Unreachable};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use tokio::sync::Semaphore;
 use tracing::debug;
 
 use crate::util::beat;
@@ -23,8 +21,6 @@ pub const PROTOCOL: Protocol = Protocol::new("/coel/raft/1", 16 << 20);
 /// A call may take this long plus a second per KiB. This is only a backstop: the log has shorter timeouts for every
 /// call.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// Maximum concurrent streams. Each member keeps a few open. Excess streams are dropped, and their members retry.
-const STREAMS_MAX: usize = 256;
 
 /// [`Transport`] on gossip.
 pub struct RaftNetwork(pub Handle);
@@ -52,12 +48,9 @@ impl Transport for RaftNetwork {
 /// Each stream has its own task; gossip bounds the streams per member. The stream's authenticated identity is passed
 /// with every call, and becomes the author of the member's proposals.
 pub async fn serve(mut incoming: Incoming, log: Log) {
-    let permits = Arc::new(Semaphore::new(STREAMS_MAX));
     while let Some((peer, mut stream)) = incoming.next().await {
-        let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
         let log = log.clone();
         tokio::spawn(async move {
-            let _permit = permit;
             while let Ok(Some(frame)) = stream.recv().await {
                 let answer = log.handle(ids::peer_key(peer), frame.payload.to_vec()).await;
                 if *log.leader().borrow() != Some(log.node_id()) {

@@ -39,17 +39,24 @@ pub(crate) async fn ask_frames(
     question: impl Fn(NodeId) -> Frame,
     deadline: Duration,
 ) -> BTreeMap<NodeId, Bytes> {
+    ask_some(view, protocol, move |node| Some(question(node)), deadline).await
+}
+
+/// Like [`ask_frames`], but skips the members for which there is no question.
+pub(crate) async fn ask_some(
+    view: &MeshView,
+    protocol: Protocol,
+    question: impl Fn(NodeId) -> Option<Frame>,
+    deadline: Duration,
+) -> BTreeMap<NodeId, Bytes> {
     let state = view.mesh();
     let down = view.down();
     let others = state.members.iter().filter(|(node, _)| **node != view.node() && !down.contains(node));
-    let peers = others.filter_map(|(&node, member)| Some((node, ids::peer_id(&member.peer)?)));
-    let requests = peers.map(|(node, peer)| {
-        let question = question(node);
-        async move {
-            let request = starting::request(view.gossip(), peer, protocol, question, deadline);
-            let reply = timeout(deadline, request).await.ok()?.ok()?;
-            Some((node, reply.payload))
-        }
+    let asked = others.filter_map(|(&node, member)| Some((node, ids::peer_id(&member.peer)?, question(node)?)));
+    let requests = asked.map(|(node, peer, question)| async move {
+        let request = starting::request(view.gossip(), peer, protocol, question, deadline);
+        let reply = timeout(deadline, request).await.ok()?.ok()?;
+        Some((node, reply.payload))
     });
     join_all(requests).await.into_iter().flatten().collect()
 }

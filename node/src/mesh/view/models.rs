@@ -44,7 +44,7 @@ pub(crate) struct ModelMember {
 impl MeshView {
     /// Calls `read` with each member that gossip knows, and with this node, which has no [`PeerView`]. The
     /// result omits the members for which `read` returns `None`.
-    pub(in crate::mesh) fn each_member<T>(
+    pub(crate) fn each_member<T>(
         &self,
         mut read: impl FnMut(NodeId, Option<&PeerView>) -> Option<T>,
     ) -> BTreeMap<NodeId, T> {

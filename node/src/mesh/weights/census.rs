@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coel_gossip::membership::overlay::FULL_MAX;
 use coel_store::internal::EncoderEntry;
 use coel_store::{BlobId, Bounds, Holdings, MeshId, ModelId, NodeId, cbor, replace_file};
 use serde::{Deserialize, Serialize};
@@ -197,6 +198,14 @@ fn read(path: &Path, mesh: MeshId) -> Option<BTreeMap<NodeId, Remembered>> {
     (saved_mesh == mesh).then_some(members)
 }
 
+/// The pause after a background census. A census reads every member's advert, and a larger mesh also changes them more
+/// often, so there even one that finds no change is followed by a pause, which grows with the mesh.
+fn pause_after(has_replanned: bool, experts: usize, members: usize) -> Duration {
+    let for_experts = if has_replanned { scale::period(REPLAN_INTERVAL, experts) } else { Duration::ZERO };
+    let for_members = REPLAN_INTERVAL * (members.saturating_sub(1) / FULL_MAX) as u32;
+    for_experts + for_members
+}
+
 /// Keeps the census and its file in the data folder up to date, until the node stops.
 pub(crate) async fn follow(view: MeshView, data: PathBuf) {
     let path = data.join(FILE);
@@ -209,7 +218,9 @@ pub(crate) async fn follow(view: MeshView, data: PathBuf) {
     loop {
         let before = seen;
         seen = view.take_census().await;
-        if !Arc::ptr_eq(&before, &seen) {
+        let has_replanned = !Arc::ptr_eq(&before, &seen);
+        drop(before);
+        if has_replanned {
             let mut others = seen.remembered.clone();
             others.retain(|node, known| *node != view.node() && !known.models.is_empty());
             if others != saved {
@@ -220,11 +231,13 @@ pub(crate) async fn follow(view: MeshView, data: PathBuf) {
                     Err(error) => debug!(%error, "cannot save the other members' disk inventories"),
                 }
             }
-            drop(before);
             if view.total_experts() > scale::FEW_EXPERTS {
                 run_blocking(trim_heap).await;
             }
-            sleep(scale::period(REPLAN_INTERVAL, view.total_experts())).await;
+        }
+        let pause = pause_after(has_replanned, view.total_experts(), view.mesh().members.len());
+        if !pause.is_zero() {
+            sleep(pause).await;
         }
         if !changes.changed_ignoring_measurements().await {
             return std::future::pending().await;
@@ -235,6 +248,14 @@ pub(crate) async fn follow(view: MeshView, data: PathBuf) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_large_mesh_pauses_after_an_unchanged_census() {
+        let pauses_s =
+            |has_replanned| [2, 16, 17, 64].map(|members| pause_after(has_replanned, 144, members).as_secs());
+        assert_eq!(pauses_s(false), [0, 0, 1, 3]);
+        assert_eq!(pauses_s(true), [1, 1, 2, 4]);
+    }
 
     #[test]
     fn a_disk_counts_until_its_member_has_been_absent_for_a_month() {

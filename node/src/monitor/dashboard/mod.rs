@@ -1,16 +1,18 @@
 //! Produces the mesh overview and event history for the dashboard at `/`.
 //!
 //! - [`stats`]: each node's own statistics, served to members on request.
+//! - [`polls`]: the members to poll without viewers; pure.
 //! - [`speeds`]: tokens per second, from counters; pure.
 //! - [`history`]: recent events, derived from consecutive snapshots; pure.
 //! - [`parts`]: assembles the overview; pure.
 //!
-//! Invariants: without viewers, no overview is built, and members are polled only occasionally, for the history. All
-//! viewers share one overview. The dashboard never changes the mesh.
+//! Invariants: without viewers, no overview is built, and only members that have fetched weights are polled, for the
+//! history. All viewers share one overview. The dashboard never changes the mesh.
 
 mod compat;
 mod history;
 mod parts;
+mod polls;
 mod speeds;
 pub mod stats;
 
@@ -32,12 +34,13 @@ use crate::util::ids;
 use coel_api::service::Overview;
 use history::{History, Snapshot};
 use parts::{Facts, Machine, Presence};
+use polls::{Polled, Weights};
 use speeds::Speeds;
 use stats::{ExpertStats, NodeStats, StatsSource};
 
 /// Update interval.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Interval for polling members while there are no viewers.
+/// Minimum interval between polls while there are no viewers.
 const IDLE_PERIOD: Duration = Duration::from_secs(30);
 /// Interval for polling per-expert statistics, which are larger and change slowly.
 const EXPERTS_PERIOD: Duration = Duration::from_secs(10);
@@ -109,6 +112,7 @@ fn show(channel: &Channel, overview: Option<Overview>) {
 struct MemberStats {
     /// The time of the last poll.
     asked: Option<Instant>,
+    polled: Polled,
     stats: BTreeMap<NodeId, NodeStats>,
     experts: BTreeMap<NodeId, ExpertStats>,
     experts_asked: Option<Instant>,
@@ -136,7 +140,11 @@ impl MemberStats {
             self.experts_asked = self.asked;
             self.cached_parts = None;
         }
-        for (node, mut stats) in own.gather(with_experts).await {
+        let weights = advertised_weights(view, own.model.as_ref().map(|model| model.id));
+        let outdated = self.polled.outdated(&weights);
+        let answers = own.gather(with_experts, |node| is_watched || outdated.contains(&node)).await;
+        self.polled.note(weights, |node| answers.contains_key(node));
+        for (node, mut stats) in answers {
             self.speeds.note(node, stats.tokens, Instant::now());
             self.experts.extend(stats.experts.take().map(|experts| (node, experts)));
             self.stats.insert(node, stats);
@@ -233,6 +241,15 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusSource, de
         }
         dashboard.pause(&mut pace).await;
     }
+}
+
+fn advertised_weights(view: &MeshView, model: Option<ModelId>) -> BTreeMap<NodeId, Weights> {
+    let census = view.watch_census().borrow().clone();
+    view.each_member(|node, peer| {
+        let on_disk = census.facts.disks.get(&node).map(|disk| disk.models.clone()).unwrap_or_default();
+        let assigned_bytes_held = view.advert_for(model, node, peer).map_or(0, |advert| advert.progress.bytes_held);
+        Some(Weights { on_disk, assigned_bytes_held })
+    })
 }
 
 fn machines(

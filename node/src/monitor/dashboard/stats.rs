@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_gossip::{Incoming, Protocol};
+use coel_gossip::{Frame, Incoming, Protocol};
 use coel_model::serve::ledger::Ledger;
 use coel_store::{ExpertId, ModelId, NodeId, cbor};
 use futures::future::join_all;
@@ -144,11 +144,12 @@ impl StatsSource {
         }
     }
 
-    /// The statistics of this node, and of each member that responds in time.
-    pub async fn gather(&self, with_experts: bool) -> BTreeMap<NodeId, NodeStats> {
+    /// The statistics of this node, and of each wanted member that responds in time.
+    pub async fn gather(&self, with_experts: bool, is_wanted: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, NodeStats> {
         let model = self.model.as_ref().map(|model| model.id.0);
         let question: Bytes = [u8::from(with_experts)].into_iter().chain(model.into_iter().flatten()).collect();
-        let answers = fan_out::ask(&self.view, PROTOCOL, |_| question.clone(), DEADLINE).await;
+        let frame_for = |node| is_wanted(node).then(|| Frame::new(Bytes::new(), question.clone()));
+        let answers = fan_out::ask_some(&self.view, PROTOCOL, frame_for, DEADLINE).await;
         let read = |(node, answer): (NodeId, Bytes)| Some((node, cbor::from_slice(&answer, BYTES_MAX).ok()?));
         answers.into_iter().filter_map(read).chain([(self.view.node(), self.now(with_experts).await)]).collect()
     }
