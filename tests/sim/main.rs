@@ -18,6 +18,7 @@
 //! | [`model`], [`answers`] | A model without tensors, and requests to it |
 //! | [`models`] | The lifecycle of models, with all planners and the real hosting |
 //! | [`stages`] | The stage protocol, in a separate simulator |
+//! | [`crowd`] | Meshes of hundreds of members and their connections, in a separate simulator |
 //!
 //! `COEL_SEED` sets the first seed, and `COEL_HISTORIES` the number of histories. `COEL_SLOW_HISTORIES` sets the number
 //! under each slow condition, `COEL_STAGE_HISTORIES` for the stage protocol, `COEL_LIFECYCLE_HISTORIES` for [`models`],
@@ -26,6 +27,7 @@
 mod answers;
 mod checker;
 mod clock;
+mod crowd;
 mod history;
 mod load;
 mod model;
