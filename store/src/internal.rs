@@ -19,7 +19,7 @@ pub use crate::size::Rounded;
 pub use crate::state::access::{Access, ApiKey, KEYS_MAX, Removal, RemovalKind};
 pub use crate::state::attachments::Provenance;
 pub use crate::state::encoders::EncoderEntry;
-pub use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings, REPLICAS_MAX};
+pub use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings, REPLICAS_DEFAULT, REPLICAS_MAX};
 pub use crate::state::mirrors::Mirror;
 pub use crate::state::model_snapshot::ModelSnapshot;
 pub use crate::state::tombstones::Tombstone;

@@ -56,13 +56,16 @@ async fn replicas_and_the_freeze_apply_to_the_mesh_and_survive_a_restart() {
     let shown = async |setting| -> Value {
         serde_json::from_str(coel_at(&c, ["model", setting, "--json"]).await.printed()).unwrap()
     };
-    assert_eq!(shown("replicas").await, json!({"replicas": 1, "nodes": 3}));
+    assert_eq!(shown("replicas").await, json!({"replicas": 1, "nodes": 3, "auto": false}));
     assert_eq!(shown("precision").await, json!({"bounds": "auto", "preference": "exact", "frozen": true}));
 
     assert_eq!(coel_at(&c, ["model", "precision", "--unfreeze"]).await.printed(), "auto");
     coel_at(&c, ["model", "precision", "q8.."]).await.printed();
     coel_at(&c, ["model", "replicas", "3"]).await.printed();
     until(&mut mesh, 0, "three replicas again", has_replicas(3)).await;
+
+    assert_eq!(coel_at(&c, ["model", "replicas", "auto"]).await.printed(), "2");
+    assert_eq!(shown("replicas").await, json!({"replicas": 2, "nodes": 3, "auto": true}));
 }
 
 #[tokio::test]

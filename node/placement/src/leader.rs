@@ -35,6 +35,7 @@ use self::unavailable::{Unavailable, unavailable};
 use crate::cost::report::HomeReport;
 use crate::facts::inputs::{MembershipFacts, PlanFacts};
 use crate::facts::since::Since;
+use crate::usage::concurrency::{Concurrency, SustainedLoad};
 
 /// A voter that is down this long is replaced by a learner, if there is one.
 const DEMOTE_AFTER: Duration = Duration::from_secs(30);
@@ -128,6 +129,7 @@ pub struct Leader {
     restart: Restart,
     stall: Stall,
     disks: SteadyDisks,
+    load: SustainedLoad,
     idle: Option<Idle>,
 }
 
@@ -140,6 +142,7 @@ struct Idle {
     gone: BTreeSet<NodeId>,
     reports_taken: Option<Instant>,
     hysteresis: Hysteresis,
+    concurrency: Concurrency,
     is_stalled: bool,
 }
 
@@ -160,10 +163,17 @@ impl PartialEq for Idle {
             && self.gone == other.gone
             && self.reports_taken == other.reports_taken
             && self.hysteresis == other.hysteresis
+            && self.concurrency == other.concurrency
     }
 }
 
 impl Leader {
+    /// A leader that averages the load over windows of this length, which must not be zero. For tests and the tour.
+    #[doc(hidden)]
+    pub fn with_load_window(window: Duration) -> Self {
+        Self { load: SustainedLoad::with_window(window), ..Self::default() }
+    }
+
     /// Returns the actions to take now. Call it whenever the facts change, and periodically on the leader.
     #[doc(hidden)]
     pub fn decide(&mut self, facts: &PlanFacts, now: Instant) -> Decisions {
@@ -189,6 +199,7 @@ impl Leader {
             self.staging = Staging::default();
             self.restart = Restart::default();
             self.stall = Stall::default();
+            self.load.forget();
             self.idle = None;
         }
         if report != self.report {
@@ -282,7 +293,11 @@ impl Leader {
         if has_first_report || (has_interval_passed && may_move) {
             self.take_reports(facts, now);
         }
+        self.load.observe(facts.running.clone(), now);
+        let keeps_deployed = !self.load.is_complete() && facts.has_extra_replicas();
+        self.staging.concurrency = Concurrency { keeps_deployed, ..self.load.concurrency() };
         let inputs = Idle {
+            concurrency: self.staging.concurrency.clone(),
             facts: facts.clone(),
             waited_for: unavailable.waited_for.clone(),
             gone: unavailable.gone.clone(),

@@ -27,6 +27,7 @@ use crate::plan::{Current, assignment, fetch_bytes};
 use crate::search::outlook::PlannerInput;
 use crate::search::shed::Loads;
 use crate::stages::{Mode, SETTLED_GAIN};
+use crate::usage::concurrency::Concurrency;
 use crate::usage::traffic::Traffic;
 
 /// A node whose response time exceeds this multiple of the others' is reported as slow.
@@ -151,6 +152,13 @@ impl Proposal {
         let mut input = facts.stage_input(model, &resources, &loss, &facts.reports);
         input.split = split;
         input.gain_min = SETTLED_GAIN;
+        match answers {
+            Some(answers) => input.assume_requests(answers),
+            None => {
+                let keeps_deployed = facts.has_extra_replicas();
+                input.concurrency = Concurrency { keeps_deployed, ..Concurrency::lasting(&facts.running) };
+            }
+        }
         let decision = match input.decide_under(&facts.pressure(&resources.devices)) {
             Ok(decision) => decision,
             Err(no_chain) => {

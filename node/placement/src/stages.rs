@@ -1,7 +1,7 @@
 //! The stage planner, which decides whether to split a model by layers, and which device runs which range.
 //!
 //! [`StageInput::decide`] searches all layouts at once: complete copies ([`whole`]), chains of stages ([`chain`]) with
-//! their [`replicas`], and [`pooled`] experts, each in memory or paging. These [`contenders`] are evaluated at the
+//! their [`replicas`] and [`further`] routes, and [`pooled`] experts, each in memory or paging. These [`contenders`] are evaluated at the
 //! highest grade of the [`quality`] scale that they reach, with the [`context`] that paging allows. One ordering
 //! ([`choice`]) decides among them. The search works on totals per layer. Only the winner's experts are planned one by
 //! one ([`layout`]).
@@ -16,6 +16,7 @@ mod choice;
 mod contenders;
 mod context;
 mod decision;
+mod further;
 mod layout;
 mod levels;
 mod load;
@@ -43,6 +44,8 @@ use crate::cost::device::{Depth, DeviceSpeed};
 use crate::cost::speed::Speeds;
 use crate::experts::loss::ExpectedLoss;
 use crate::experts::planner::REPLICAS_DEFAULT;
+use crate::usage::concurrency::Concurrency;
+use crate::usage::users::USERS_TOKENS;
 
 /// A device that may run a stage, with its budgets.
 #[derive(Debug, Clone, PartialEq)]
@@ -87,8 +90,9 @@ pub(crate) struct StageInput<'a> {
     pub depth: Depth,
     /// Round trips and bandwidths.
     pub links: Speeds,
-    /// Tokens that each node has generated lately for its own requests.
+    /// Recent tokens of the requests that have entered at each node.
     pub written: BTreeMap<NodeId, f64>,
+    pub concurrency: Concurrency,
     /// The nodes that have every blob, and so download nothing.
     pub sources: BTreeSet<NodeId>,
     /// Before the first plan, the first layer that each node has begun to download. For a node in `sources`, it is the
@@ -97,6 +101,8 @@ pub(crate) struct StageInput<'a> {
     pub split: Split,
     pub preference: Preference,
     pub replicas: usize,
+    /// Whether the user has set `replicas`. Otherwise sites and queues may get more.
+    pub is_replication_fixed: bool,
     /// The layouts that are preferred to new ones: the deployed stages, then the pending ones. An empty entry means the
     /// whole mode.
     pub incumbents: Vec<Stages>,
@@ -135,11 +141,13 @@ impl<'a> StageInput<'a> {
             depth: Depth::default(),
             links: Speeds::default(),
             written: BTreeMap::new(),
+            concurrency: Concurrency::default(),
             sources: BTreeSet::new(),
             prefetched: BTreeMap::new(),
             split: Split::Auto,
             preference: Preference::Exact,
             replicas: REPLICAS_DEFAULT,
+            is_replication_fixed: false,
             incumbents: Vec::new(),
             complete: BTreeSet::new(),
             helpers: BTreeSet::new(),
@@ -154,12 +162,24 @@ impl<'a> StageInput<'a> {
         }
     }
 
+    /// Whether enough requests enter at `node` for it to count, however far it is from the others.
+    pub fn has_users(&self, node: NodeId) -> bool {
+        self.written.get(&node) >= Some(&USERS_TOKENS)
+    }
+
     /// The input restricted to the nodes for which `stays` is true.
     pub fn only(&self, stays: impl Fn(NodeId) -> bool) -> Self {
         let all = self.devices.iter().cloned().zip(self.speeds.iter().copied());
         let (devices, speeds) = all.filter(|(device, _)| stays(device.slot.node)).unzip();
         Self { devices, speeds, ..self.clone() }
     }
+}
+
+/// The number of `stages` that run the least replicated layer.
+pub(crate) fn replicas_of(stages: &Stages) -> usize {
+    let running = |layer: u16| stages.values().filter(|stage| stage.layers.contains(&layer)).count();
+    let layers = stages.values().map(|stage| stage.layers.end).max().unwrap_or(0);
+    (0..layers).map(running).min().unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -41,7 +41,7 @@ pub struct PlanArgs {
     /// Evaluate placements on this routing trace from `coel model trace`, for every node.
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
-    /// Predict speeds for this many concurrent requests, each on a different node [default: the recent load].
+    /// Plan for this many concurrent requests: the replicas of stages that they get, or without stages their speeds [default: the recent load].
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(1..))]
     answers: Option<u16>,
     /// Plan for the machines that this file describes, instead of the mesh.
@@ -294,7 +294,7 @@ fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Resu
     let recent = pipeline
         .recent_context_tokens
         .map(|tokens| format!("Speeds are for a context of about {tokens} tokens, as in recent requests."));
-    for line in recent.iter().chain(&paging).chain(&context).chain(&pipeline.tradeoff) {
+    for line in recent.iter().chain(&pipeline.replication).chain(&paging).chain(&context).chain(&pipeline.tradeoff) {
         writeln!(super::console::stdout(), "{}", single_line(line))?;
     }
     Ok(())

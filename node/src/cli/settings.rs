@@ -158,21 +158,37 @@ impl Context {
 /// The arguments of `coel model replicas`.
 #[derive(Debug, clap::Args)]
 pub struct Replicas {
-    /// Copies of each expert and stage of every model, in memory and on disk, from 1 to 16. A new mesh has 2.
+    /// Copies of each expert and stage of every model, in memory and on disk, from 1 to 16, or `auto`.
+    ///
+    /// A new mesh has `auto`: 2 copies, and more for distant users and queued requests. A number stays, whatever the load.
     #[arg(value_name = "N", value_parser = replica_count, allow_negative_numbers = true)]
-    count: Option<u8>,
+    count: Option<ReplicaCount>,
     #[command(flatten)]
     client: ClientArgs,
 }
 
+#[derive(Debug, Clone, Copy)]
+enum ReplicaCount {
+    Auto,
+    Fixed(u8),
+}
+
 impl Replicas {
     pub async fn run(self) -> Result<(), Failure> {
-        let request = self.count.map_or(ControlRequest::Settings, |count| ControlRequest::Replicas { count });
-        let SettingsReply { replicas, nodes, .. } = send(self.client.data.dir.as_path().into(), request).await?;
+        let request = match self.count {
+            None => ControlRequest::Settings,
+            Some(ReplicaCount::Auto) => ControlRequest::AutoReplicas,
+            Some(ReplicaCount::Fixed(count)) => ControlRequest::Replicas { count },
+        };
+        let SettingsReply { replicas, nodes, is_replication_auto, .. } =
+            send(self.client.data.dir.as_path().into(), request).await?;
         if self.client.output.json {
-            print::json(&json!({ "replicas": replicas, "nodes": nodes }))?;
+            print::json(&json!({ "replicas": replicas, "nodes": nodes, "auto": is_replication_auto }))?;
         } else {
             writeln!(std::io::stdout(), "{replicas}")?;
+            if is_replication_auto {
+                note("The setting is `auto`: distant users and queued requests get more replicas.");
+            }
         }
         if replicas > nodes {
             let plural = if nodes == 1 { "" } else { "s" };
@@ -189,7 +205,10 @@ async fn send(scope: Scope<'_>, request: ControlRequest) -> Result<SettingsReply
     settings.ok_or_else(|| Failure::new("the node runs an older release without this setting; restart it to upgrade"))
 }
 
-fn replica_count(text: &str) -> anyhow::Result<u8> {
-    let count = text.parse().ok().filter(|count| (1..=REPLICAS_MAX).contains(count));
-    count.ok_or_else(|| anyhow!("the number of replicas must be between 1 and {REPLICAS_MAX}"))
+fn replica_count(text: &str) -> anyhow::Result<ReplicaCount> {
+    if text.eq_ignore_ascii_case("auto") {
+        return Ok(ReplicaCount::Auto);
+    }
+    let count = text.parse().ok().filter(|count| (1..=REPLICAS_MAX).contains(count)).map(ReplicaCount::Fixed);
+    count.ok_or_else(|| anyhow!("the number of replicas must be between 1 and {REPLICAS_MAX}, or `auto`"))
 }

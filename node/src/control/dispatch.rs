@@ -43,7 +43,7 @@ impl Precondition {
             Status | Clocks | Stop => Self::None,
             History { .. } | Invites | KickPreview { .. } | Plan(_) | Train => Self::Synced,
             KeyAdd { .. } | KeyList | KeyRemove { .. } | CacheList | CacheClear => Self::Synced,
-            Settings | Replicas { .. } | Freeze { .. } | Context { .. } => Self::Synced,
+            Settings | Replicas { .. } | AutoReplicas | Freeze { .. } | Context { .. } => Self::Synced,
             AdapterList { .. } | AdapterModel | AdapterResolve { .. } | AdapterDownload { .. } => Self::Synced,
             AdapterPublish { .. } | AdapterRollback { .. } | AdapterRemove { .. } => Self::Synced,
             Leave | Invite { .. } | Revoke { .. } | Forget { .. } | Kick { .. } => Self::Confirmed,
@@ -155,7 +155,8 @@ impl Target {
             Restore { name } => json(&adding::restore(client, &node.importer, name).await?),
 
             Settings => json(&settings::read(view, self.chat_view()?.as_ref())?),
-            Replicas { count } => json(&settings::set_replicas(view, self.chat_view()?.as_ref(), count).await?),
+            Replicas { count } => json(&settings::set_replicas(view, self.chat_view()?.as_ref(), Some(count)).await?),
+            AutoReplicas => json(&settings::set_replicas(view, self.chat_view()?.as_ref(), None).await?),
             Freeze { frozen } => json(&settings::set_frozen(view, self.chat_view()?.as_ref(), frozen).await?),
             Context { tokens } => json(&settings::set_context(&self.chat_view()?.context(NO_MODEL)?, tokens).await?),
             Precision { bounds, preference } => {

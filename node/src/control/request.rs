@@ -82,10 +82,12 @@ pub(crate) enum ControlRequest {
     /// Registers the models on this node's disk after the log was lost, and returns the same as an import.
     Restore { name: Option<String> },
 
-    /// Returns the [`SettingsReply`](super::settings::SettingsReply), as the next three requests do.
+    /// Returns the [`SettingsReply`](super::settings::SettingsReply), as the next four requests do.
     Settings,
     /// Sets the target number of replicas per expert.
     Replicas { count: u8 },
+    /// Lets that number follow demand again.
+    AutoReplicas,
     /// Freezes or unfreezes the model's precision assignment.
     Freeze { frozen: bool },
     /// Sets the model's minimum context length; 0 removes the minimum.

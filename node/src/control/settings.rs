@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, REPLICAS_DEFAULT};
 use coel_store::{Bounds, Preference, Update};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -31,6 +31,9 @@ pub struct SettingsReply {
     /// The model's minimum context length in tokens, or 0 if none is set.
     #[serde(default)]
     pub context_floor: u32,
+    /// Whether demand may raise the number of replicas. It never does in older releases.
+    #[serde(default)]
+    pub(crate) is_replication_auto: bool,
 }
 
 pub(super) fn read(view: &MeshView, model: Option<&ModelView>) -> anyhow::Result<SettingsReply> {
@@ -40,14 +43,17 @@ pub(super) fn read(view: &MeshView, model: Option<&ModelView>) -> anyhow::Result
     Ok(current(view, model))
 }
 
+/// Fixes the number of replicas, or with `None` lets it follow demand.
 pub(super) async fn set_replicas(
     view: &MeshView,
     model: Option<&ModelView>,
-    count: u8,
+    count: Option<u8>,
 ) -> anyhow::Result<SettingsReply> {
     let before = current(view, model);
-    commit(view, Update::Replicas(count), |now| now.settings.replicas == Some(count)).await?;
-    Ok(SettingsReply { replicas: count.into(), ..before })
+    let update = count.map_or(Update::AutoReplicas, Update::Replicas);
+    commit(view, update, |now| now.settings.replicas == count).await?;
+    let replicas = count.unwrap_or(REPLICAS_DEFAULT).into();
+    Ok(SettingsReply { replicas, is_replication_auto: count.is_none(), ..before })
 }
 
 pub(super) async fn set_frozen(
@@ -90,6 +96,7 @@ fn current(view: &MeshView, model: Option<&ModelView>) -> SettingsReply {
         nodes: hosts.count(),
         frozen: record.precision.frozen.is_some(),
         context_floor: record.deployment.context_floor,
+        is_replication_auto: state.settings.replicas.is_none(),
     }
 }
 

@@ -142,8 +142,8 @@ fn dispatch(state: &mut MeshState, change: Change, origin: Option<Origin>) -> St
         }
         Change::AddKey(name, key) => keys::add(state, name, key)?,
         Change::RemoveKey(hash) => keys::remove(state, hash),
-        Change::Replicas(count @ 1..=REPLICAS_MAX) => state.settings.replicas = Some(count),
-        Change::Replicas(count) => return Err(UpdateRefusal::Replicas(count)),
+        Change::Replicas(count @ (None | Some(1..=REPLICAS_MAX))) => state.settings.replicas = count,
+        Change::Replicas(Some(count)) => return Err(UpdateRefusal::Replicas(count)),
         Change::Split(split) => state.settings.split = split,
         // `Outcome` is released API and cannot get a new variant, so the previous entry's index is returned as an
         // epoch.

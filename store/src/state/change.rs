@@ -27,7 +27,7 @@ pub(super) enum Change<'a> {
     },
     AddKey(&'a str, ApiKey),
     RemoveKey(&'a TokenHash),
-    Replicas(u8),
+    Replicas(Option<u8>),
     Split(Split),
     Sync,
     /// Registers a model. With `announces`, any model but the first gets [`Wish::Added`].
@@ -101,7 +101,8 @@ impl<'a> Change<'a> {
             Adapter, Considered, Deploy, Fetched, Freeze, Moves, Prepare, Routing, RoutingCheckpoint, Running,
         };
         Ok(match update {
-            Update::Replicas(count) => Self::Replicas(*count),
+            Update::Replicas(count) => Self::Replicas(Some(*count)),
+            Update::AutoReplicas => Self::Replicas(None),
             Update::Split(split) => Self::Split(*split),
             Update::Sync => Self::Sync,
             &Update::Invite { verifier, issuer, uses, expires_at_ms } => {

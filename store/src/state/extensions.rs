@@ -215,13 +215,16 @@ pub enum Update {
     /// Removes the API key with this hash. Unlike a name, the hash cannot mean a later key if the update is repeated.
     #[doc(hidden)]
     RemoveKey(TokenHash),
+    /// Undoes [`Self::Replicas`]: the default number applies, and demand may raise it.
+    #[doc(hidden)]
+    AutoReplicas,
 }
 
 impl Update {
     /// The update's name, for logs.
     pub fn name(&self) -> &'static str {
         match self {
-            Self::Replicas(_) => "replicas",
+            Self::Replicas(_) | Self::AutoReplicas => "replicas",
             Self::Freeze(_) | Self::FreezeModel { .. } => "freeze",
             Self::Routing { .. } => "routing",
             Self::RoutingCheckpoint { .. } => "routing-checkpoint",

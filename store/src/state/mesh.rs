@@ -16,7 +16,8 @@ use std::sync::Arc;
 
 /// Maximum number of former meshes that are remembered.
 pub(super) const FORMER_MAX: usize = 8;
-pub(crate) const REPLICAS_DEFAULT: u8 = 2;
+/// The replica target until one is set.
+pub const REPLICAS_DEFAULT: u8 = 2;
 /// Maximum replica target. A placement lists every replica and must fit into one log entry.
 pub const REPLICAS_MAX: u8 = 16;
 pub(crate) const MOVES_KEPT: usize = 64;

@@ -225,6 +225,8 @@ impl Driver {
             let (Some((advert, _)), is_down) = (self.advert_of(node), member.liveness == Liveness::Down) else {
                 continue;
             };
+            let running = advert.demand.get(&id).map(|demand| demand.running).filter(|count| *count > 0 && !is_down);
+            facts.running.extend(running.map(|count| (node, count)));
             facts.stopped.extend((advert.is_stopping && is_down).then_some(node));
             let Some(ModelAdvert { mut offer, mut offering, allowance, .. }) = advert.models.get(&id).cloned() else {
                 continue;

@@ -31,6 +31,23 @@ fn a_distant_fast_server_is_used_only_if_it_helps() {
 }
 
 #[test]
+fn requests_stay_at_their_own_site_until_its_queue_costs_more_than_the_link() {
+    let mut world = replicated();
+    world.change(|topology| {
+        // The near stages are half as fast.
+        for (stage, ms) in topology.stages.iter_mut().zip([10, 10, 20, 20]) {
+            stage.step = Duration::from_millis(ms);
+        }
+        let site = |node: u64| [2, 3].contains(&node);
+        let link = |from: u64, to: u64| Duration::from_millis(if site(from) == site(to) { 1 } else { 80 });
+        let pairs = [ENTRY.0, 2, 4].into_iter().flat_map(|from| (2..=5).map(move |to| (from, to)));
+        topology.round_trips = pairs.map(|(from, to)| ((NodeId(from), NodeId(to)), link(from, to))).collect();
+    });
+    let routes = [(); 4].map(|()| take(&mut world, &[1]));
+    assert_eq!(routes, [[4, 5], [4, 5], [4, 5], [2, 3]]);
+}
+
+#[test]
 fn precision_outweighs_a_little_speed_only_if_it_is_preferred() {
     let mut world = replicated();
     world.change(|topology| topology.stages[0].trunk = Precision::Q4);

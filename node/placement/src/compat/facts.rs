@@ -90,6 +90,7 @@ impl MeshFacts {
             expects_stage_offers: context.expects_stage_offers,
             round_trips_us: context.round_trips_us,
             recent_context: None,
+            running: BTreeMap::new(),
             has_waiting_command: false,
         }
     }

@@ -11,6 +11,7 @@ use super::speed::{call_s, round_trip_s};
 use crate::budget::noise::within_noise;
 use crate::budget::speed_report::SpeedReport;
 use crate::usage::traffic::Traffic;
+use crate::usage::users::USERS_TOKENS;
 
 /// Added to token counts before they are compared, so that small counts do not trigger replanning.
 const TOKENS_PRIOR: f64 = 1000.0;
@@ -27,7 +28,8 @@ pub struct HomeReport {
     /// Changes whenever `traffic` does. Older versions always send 0.
     #[serde(default)]
     pub traffic_version: u64,
-    /// Tokens that it has decoded recently, with exponential decay.
+    /// Recent tokens of the requests that entered at it, with exponential decay. Under `--split experts`, those that it
+    /// has decoded.
     #[serde(default)]
     pub written: u32,
     /// The percentage of recent time in which it had running requests.
@@ -68,7 +70,9 @@ impl HomeReport {
             (new, _) => new.is_none(),
         };
         let smoothed = |tokens: u32| f64::from(tokens) + TOKENS_PRIOR;
+        let has_users = |report: &Self| f64::from(report.written) >= USERS_TOKENS;
         self.traffic != before.traffic
+            || has_users(self) != has_users(before)
             || self.wire != before.wire
             || !within_noise(smoothed(self.written), smoothed(before.written))
             || !self.round_trip_us.iter().all(is_same_ping)

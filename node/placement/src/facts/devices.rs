@@ -15,7 +15,7 @@ use crate::cost::report::HomeReport;
 use crate::cost::speed::{Speeds, round_trip_s};
 use crate::cost::timed;
 use crate::experts::loss::ExpectedLoss;
-use crate::stages::{Device, NoChain, Pressure, StageInput};
+use crate::stages::{Device, NoChain, Pressure, StageInput, replicas_of};
 
 /// The CPU's name in a [`DeviceOffer`].
 const CPU_NAME: &str = "cpu";
@@ -268,6 +268,7 @@ impl PlanFacts {
             split: self.state.settings.split,
             preference: self.state.precision().preference,
             replicas: self.state.settings.replicas(),
+            is_replication_fixed: self.state.settings.replicas.is_some(),
             incumbents: self.incumbents(model),
             ..StageInput::new(&model.sizes, &resources.experts, loss, resources.devices.clone())
         }
@@ -322,6 +323,11 @@ impl PlanFacts {
             starts.extend(sources.iter().map(|node| (*node, unfetched)));
         }
         starts
+    }
+
+    /// Whether every layer has more deployed stages than the mesh's setting asks for.
+    pub(crate) fn has_extra_replicas(&self) -> bool {
+        replicas_of(&self.state.record().deployment.stages) > self.state.settings.replicas()
     }
 
     /// The depth of the typical request.

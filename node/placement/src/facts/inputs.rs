@@ -119,6 +119,8 @@ pub struct PlanFacts {
     pub has_waiting_command: bool,
     /// The context length of the mesh's recent requests, if they were long.
     pub recent_context: Option<u32>,
+    /// The number of requests that each live member has admitted, if it has any.
+    pub running: BTreeMap<NodeId, u32>,
 }
 
 impl PlanFacts {
@@ -369,12 +371,12 @@ pub(crate) fn evidence(
     let mut trunk_bytes = BTreeMap::new();
     for node in BTreeSet::from_iter(homes) {
         let home = facts.home_speed(model, node, reports);
-        // A rate that was measured while serving includes the real hit rate of a GPU's cache. A node that serves
-        // only its peers decodes no tokens, so its rate is recognized by differing from the benchmark.
+        // A rate that was measured while serving includes the real hit rate of a GPU's cache. A node that has no
+        // sample of its own tokens may still have served, so its rate is recognized by differing from the benchmark.
         let benchmark = facts.offer(node).and_then(|offer| offer.speed);
         let is_observed = |report: &HomeReport| {
             let Some(speed) = report.speed.filter(|speed| speed.is_plausible()) else { return false };
-            report.written > 0 || benchmark.is_some_and(|benchmark| !speed.is_like(benchmark))
+            report.traffic.is_some() || benchmark.is_some_and(|benchmark| !speed.is_like(benchmark))
         };
         if !reports.get(&node).is_some_and(is_observed) {
             home.set_bandwidth(node, &mut speeds);

@@ -7,6 +7,7 @@
 //!
 //! The first cut relies on benchmarks. The timings of real requests may correct it for a small gain, but only twice.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,6 +35,7 @@ use crate::facts::inputs::{ModelFacts, PlanFacts, evidence, why_unobtainable};
 use crate::plan::Current;
 use crate::search::outlook::PlannerInput;
 use crate::stages::{Decision, Device, GAIN_MIN, Mode, NoChain, Pressure, SETTLED_GAIN, StageInput, StagedPlan};
+use crate::usage::concurrency::Concurrency;
 
 /// After layers have moved, they stay this long unless another layout is [`LARGE_GAIN`] times as fast.
 const SETTLE_FOR: Duration = Duration::from_secs(600);
@@ -104,6 +106,7 @@ struct Observations {
     hysteresis: Hysteresis,
     deployed: Stages,
     disks: DiskRates,
+    concurrency: Concurrency,
 }
 
 /// The inputs of one [step](Staging::step).
@@ -152,6 +155,8 @@ struct LayoutTarget {
     seen: Observations,
     aim: Aim,
     reason: Reason,
+    /// See [`Decision::queue_routes`].
+    queue_routes: usize,
 }
 
 /// The leader's state for stages.
@@ -162,6 +167,8 @@ pub(super) struct Staging {
     interim: Interim,
     /// The nodes with complete copies, while there are no stages.
     pub copies: BTreeSet<NodeId>,
+    /// The load to plan for.
+    pub concurrency: Concurrency,
     /// The deployed stages, and the time when this leader first saw them.
     deployed: Option<(Stages, Instant)>,
     /// The deployed stages predate this leader, or the outage of one of their nodes. A restart replaces the
@@ -269,6 +276,7 @@ impl Staging {
             hysteresis,
             deployed: deployment.stages.clone(),
             disks: facts.disk_rates(),
+            concurrency: self.concurrency.clone(),
         }
     }
 
@@ -298,7 +306,9 @@ impl Staging {
             self.count_move(&trigger, &input, now);
         }
         self.is_displaced = goal.pressure != Pressure::default() && (self.is_displaced || moves_layers);
+        let queue_routes = decision.as_ref().map_or(0, |decision| decision.queue_routes);
         let aim = self.adopt(situation, &goal, &input, decision);
+        let change = change.or_else(|| self.change_of_queues(deployed, &aim, queue_routes));
         if is_interim && matches!(&aim, Aim::Layout { plan, .. } if plan.stages == *deployed) {
             self.interim.keep();
         }
@@ -306,7 +316,18 @@ impl Staging {
             Some(awaited) => awaited.reason,
             None => self.reason(facts, &goal, change).given(facts),
         };
-        Some(LayoutTarget { goal, seen, aim, reason })
+        Some(LayoutTarget { goal, seen, aim, reason, queue_routes })
+    }
+
+    /// The cause of the change from the `deployed` stages to `aim`, if it adds or drops routes for queued requests.
+    fn change_of_queues(&self, deployed: &Stages, aim: &Aim, queue_routes: usize) -> Option<Reason> {
+        let Aim::Layout { plan, .. } = aim else { return None };
+        let routes_before = self.target.as_ref()?.queue_routes;
+        match (plan.stages.len().cmp(&deployed.len()), queue_routes.cmp(&routes_before)) {
+            (Ordering::Greater, Ordering::Greater) => Some(Reason::Mesh(Cause::Queueing)),
+            (Ordering::Less, Ordering::Less) => Some(Reason::Mesh(Cause::QueueingEnded)),
+            _ => None,
+        }
     }
 
     /// The cause of the change from the present target to `goal`. `None` if only measurements differ.
@@ -328,6 +349,7 @@ impl Staging {
         let mut input = situation.stage_input(&goal.resources);
         input.incumbents.extend(situation.former.cloned());
         input.incumbents.extend(self.interim.target(&situation.deployment.stages).cloned());
+        input.concurrency = self.concurrency.clone();
         input.gain_min = if trigger.is_urgent { GAIN_MIN } else { hysteresis.gain_min };
         let is_calm = hysteresis.gain_min.is_finite() && goal.pressure.busy.is_empty();
         let may_recut = is_calm && hysteresis.timed_at.is_some() && self.recuts < RECUTS_MAX;
@@ -461,8 +483,9 @@ impl Staging {
             format!("; {}: byte_ps={byte_ps:.2?} mac_ps={mac_ps:.2?} times={times:?}{host}", name(&device.slot))
         });
         format!(
-            "{verdict}; incumbents={:?} context={} gain_min={} may_recut={} recuts={} {pressure:?}{}",
+            "{verdict}; incumbents={:?} requests={} context={} gain_min={} may_recut={} recuts={} {pressure:?}{}",
             Vec::from_iter(input.incumbents.iter().map(ranges)),
+            input.concurrency.total,
             input.depth.decode_context(),
             input.gain_min,
             !input.timed.is_empty(),

@@ -36,6 +36,7 @@ pub(super) struct Settings {
     pub preference: Preference,
     pub precisions: coel_store::Bounds,
     pub replicas: usize,
+    pub is_replication_fixed: bool,
     pub context_floor: u32,
     pub frozen: Option<BTreeMap<ExpertId, Precision>>,
 }
@@ -47,6 +48,7 @@ impl Settings {
             preference: state.precision().preference,
             precisions: state.precision().bounds,
             replicas: state.settings.replicas(),
+            is_replication_fixed: state.settings.replicas.is_some(),
             context_floor: state.record().deployment.context_floor,
             frozen: state.precision().frozen.clone(),
         }

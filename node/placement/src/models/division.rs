@@ -62,8 +62,9 @@ pub(super) fn divide(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<Vec<Share
     by_weight.sort_by_key(|&index| Reverse(tenants[index].weight));
     let mut division = Division { tenants, levels, rooms, by_weight, packing };
     division.add_precision();
-    division.keep_placements();
+    division.keep_placements(Spares::Skip);
     division.add_copies();
+    division.keep_placements(Spares::Keep);
     division.distribute_remainder();
     Some(division.packing.shares)
 }
@@ -124,6 +125,13 @@ fn with_paging(tenants: &[&Tenant<'_>], rooms: &Rooms) -> Option<Vec<Shares>> {
     })
 }
 
+/// Whether a step keeps a model's [spare copies](Tenant::copies_kept).
+#[derive(Clone, Copy, PartialEq)]
+enum Spares {
+    Skip,
+    Keep,
+}
+
 /// A packing whose free memory is being distributed.
 struct Division<'a> {
     tenants: &'a [&'a Tenant<'a>],
@@ -148,19 +156,30 @@ impl Division<'_> {
 
     /// Grants the memory that existing replicas and stages need to stay in place. The stages of an unloaded model count
     /// too, since their weights are still on disk and other stages would need a download.
-    fn keep_placements(&mut self) {
+    fn keep_placements(&mut self, spares: Spares) {
         for index in self.by_weight.clone() {
             let tenant = self.tenants[index];
             for (&node, &placed) in &tenant.placed {
                 let wanted = if tenant.shares.is_none() && tenant.is_staged { placed } else { tenant.used(node) };
                 let share = self.share(index, node);
                 let free = self.free(node).memory_bytes;
+                if spares == Spares::Skip && share == 0 && self.is_spare(index, node) {
+                    continue;
+                }
                 // An existing share grows as far as it can. A new one is granted only in full.
                 if share > 0 || wanted <= free {
                     self.grant(index, node, wanted.saturating_sub(share).min(free));
                 }
             }
         }
+    }
+
+    /// Whether the tenant has all the complete copies that it needs without one on `node`.
+    fn is_spare(&self, index: usize, node: NodeId) -> bool {
+        let tenant = self.tenants[index];
+        !tenant.is_staged
+            && !tenant.entries.contains(&node)
+            && tenant.quality(&self.packing.shares[index], self.rooms).copies >= tenant.copies_kept
     }
 
     fn add_copies(&mut self) {
@@ -189,8 +208,8 @@ impl Division<'_> {
         }
     }
 
-    /// Gives the remaining memory to KV caches by demand, and then evenly. An unused node may replicate the stages of a
-    /// model that spans other nodes.
+    /// Gives the remaining memory to KV caches by demand, and then evenly. A model that spans other nodes may
+    /// replicate its stages on an unused node and, while its requests queue, in what the KV caches leave.
     fn distribute_remainder(&mut self) {
         let tenants = self.tenants;
         let all = self.by_weight.clone();
@@ -203,6 +222,9 @@ impl Division<'_> {
             let growth = |index: usize| tenants[index].needs.kv_growth_bytes(node);
             let by_demand = |&index: &usize| (index, u128::from(tenants[index].weight) * u128::from(growth(index)));
             self.split(node, &present.iter().map(by_demand).collect::<Vec<_>>(), growth);
+            let lacks_nodes = |index: &usize| self.packing.shares[*index].len() < tenants[*index].nodes_wanted();
+            let queueing: Vec<usize> = spanning.iter().copied().filter(lacks_nodes).collect();
+            self.give_all(node, &queueing);
             self.split(node, &present.iter().map(|&index| (index, 1)).collect::<Vec<_>>(), |_| u64::MAX);
             if present.is_empty() {
                 self.give_all(node, &spanning);

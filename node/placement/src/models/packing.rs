@@ -36,6 +36,10 @@ pub(super) struct Tenant<'a> {
     /// The number of copies that it should get if memory is free. If this exceeds 1, each of its entry nodes also gets
     /// a copy.
     pub copies: usize,
+    /// The number of its requests that have run at once for minutes; 0 if its replicas do not follow them.
+    pub requests: usize,
+    /// Complete copies beyond this number are spare, unless they are on its entry nodes.
+    pub copies_kept: usize,
 }
 
 impl<'a> Tenant<'a> {
@@ -51,7 +55,15 @@ impl<'a> Tenant<'a> {
             complete: BTreeSet::new(),
             entries: BTreeSet::new(),
             copies: 1,
+            requests: 0,
+            copies_kept: usize::MAX,
         }
+    }
+
+    /// The number of nodes that its queued requests can use if it spans nodes. Routes are added whole, so they can
+    /// have nearly twice as many stages as there are requests.
+    pub fn nodes_wanted(&self) -> usize {
+        2 * self.requests
     }
 
     /// The memory on `node` that this model cannot give up without changing its placement.

@@ -8,6 +8,7 @@ use coel_store::{ModelId, NodeId, Resident, Update, Wish};
 use super::facts::ResidencyFacts;
 use super::round::{Round, Settled};
 use crate::facts::since::{COVER_AFTER, REPLACE_AFTER, Since};
+use crate::usage::concurrency::SustainedLoad;
 
 /// A model whose last request ended less than this ago is busy: its client may be about to send the next one.
 pub(super) const BUSY_GAP: Duration = Duration::from_millis(100);
@@ -37,6 +38,8 @@ pub struct ModelPlanner {
     /// Members that are down or have not reported their budgets.
     missing_since: Since,
     pub(super) stays: BTreeMap<ModelId, Stay>,
+    /// The concurrent requests of each loaded model.
+    pub(super) loads: BTreeMap<ModelId, SustainedLoad>,
     /// The time since which an operator has requested each model's load.
     pub(super) wished_since: BTreeMap<ModelId, Instant>,
     /// The nodes that had a share of each model when it was last loaded.
@@ -145,7 +148,10 @@ impl ModelPlanner {
     fn note_models(&mut self, facts: &ResidencyFacts, residency: &BTreeMap<ModelId, Resident>, now: Instant) {
         self.stays.retain(|id, stay| residency.get(id).is_some_and(|resident| resident.load == stay.load));
         self.former.retain(|id, _| facts.state.models.contains_key(id));
+        self.loads.retain(|id, _| residency.contains_key(id));
         for (&id, resident) in residency {
+            let running = facts.demand(id).map(|(node, demand)| (node, demand.running));
+            self.loads.entry(id).or_default().observe(running.collect(), now);
             let stay = self.stays.entry(id).or_insert(Stay { load: resident.load, since: now, ready_at: None });
             if facts.demand(id).any(|(_, demand)| demand.ready == Some(resident.load)) {
                 stay.ready_at.get_or_insert(now);

@@ -52,6 +52,7 @@ struct Standing {
     quality: Quality,
     weight: u64,
     copies: usize,
+    requests: usize,
     entries: BTreeSet<NodeId>,
     is_active: bool,
     is_evictable: bool,
@@ -352,6 +353,9 @@ impl<'a> Round<'a> {
         if gained + lost > 0 {
             return lost == 0 || (self.may_trade && gained >= TRADE_GAIN * lost);
         }
+        if self.only_reassigns_spare_memory(next, &pairs) {
+            return true;
+        }
         let total_bytes = |all: &BTreeMap<ModelId, Shares>| {
             all.values().flat_map(Shares::values).map(|bytes| u128::from(*bytes)).sum::<u128>()
         };
@@ -361,6 +365,27 @@ impl<'a> Round<'a> {
         let some_are_better = pairs.iter().any(|(before, after)| after > before);
         let uses_more_memory = next_bytes > present_bytes + present_bytes / 16;
         none_is_worse && (some_are_better || uses_more_memory)
+    }
+
+    /// Whether the shares `next` give some model replicas that it lacks, and take only memory that others can spare.
+    /// `pairs` has each model's quality before and after.
+    fn only_reassigns_spare_memory(&self, next: &BTreeMap<ModelId, Shares>, pairs: &[(Quality, Quality)]) -> bool {
+        let mut has_gain = false;
+        for ((id, shares), (before, after)) in next.iter().zip(pairs) {
+            let tenant = &self.tenants[id];
+            let spans = before.copies == 0;
+            let needs = |node: &NodeId| spans || tenant.is_staged || tenant.entries.contains(node);
+            let keeps = |node: &NodeId| shares.get(node).copied().unwrap_or(0) >= tenant.used(*node);
+            let loses = after.copies < before.copies.min(tenant.copies_kept)
+                || (spans && after.nodes < before.nodes.min(tenant.nodes_wanted()))
+                || !tenant.placed.keys().filter(|node| needs(node)).all(keeps);
+            if loses {
+                return false;
+            }
+            has_gain |= before.copies < after.copies.min(tenant.copies);
+            has_gain |= spans && before.nodes < after.nodes.min(tenant.nodes_wanted());
+        }
+        has_gain
     }
 
     /// The fewest loaded models to evict so that the others and `newcomer` fit, least recently used first, plus
@@ -501,9 +526,13 @@ impl<'a> Round<'a> {
                 recent().map(|(_, demand)| u64::from(demand.per_minute.max(demand.waiting).max(demand.running)));
             tenant.weight = requests.sum::<u64>().clamp(2, WEIGHT_MAX).next_power_of_two();
         }
+        let settings = &self.facts.state.settings;
+        let load = self.planner.loads.get(&model).filter(|_| settings.replicas.is_none());
+        tenant.requests = load.map_or(0, |load| load.concurrency().total as usize);
+        tenant.copies_kept = settings.replicas().max(tenant.requests);
         let ready_at = self.planner.stays.get(&model).and_then(|stay| stay.ready_at);
         if (tenant.weight > 1 || tenant.is_pinned) && ready_at.is_some_and(|at| self.now >= at + COPY_AFTER) {
-            tenant.copies = self.facts.state.settings.replicas();
+            tenant.copies = tenant.copies_kept;
         }
         // An operator's unload overrides the implicit pin of a training run.
         tenant.is_pinned &= !self.with_wish(&[Wish::Unload, Wish::Remove]).contains(&model);
@@ -516,9 +545,18 @@ impl<'a> Round<'a> {
             let quality = tenant.quality(&tenant.shares.clone().unwrap_or_default(), &self.rooms);
             let is_active = self.is_active(*id);
             let is_evictable = self.idle(*id) >= LONG_IDLE && !tenant.is_pinned;
-            let Tenant { weight, copies, ref entries, .. } = *tenant;
+            let Tenant { weight, copies, requests, ref entries, .. } = *tenant;
             let space_bytes = self.facts.demand(*id).map(|(_, demand)| demand.space_bytes).collect();
-            Standing { quality, weight, copies, entries: entries.clone(), is_active, is_evictable, space_bytes }
+            Standing {
+                quality,
+                weight,
+                copies,
+                requests,
+                entries: entries.clone(),
+                is_active,
+                is_evictable,
+                space_bytes,
+            }
         };
         Settled {
             revision: self.facts.state.revision,

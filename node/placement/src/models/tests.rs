@@ -5,6 +5,7 @@ mod absence;
 mod choices;
 mod paging;
 mod pressure;
+mod queues;
 mod worlds;
 
 use std::collections::{BTreeMap, BTreeSet};

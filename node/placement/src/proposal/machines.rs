@@ -239,6 +239,11 @@ fn plan_joins(
     for &next in nodes.keys().skip(joined_at_once) {
         assume_deployed_before(&mut input, next);
     }
+    // The load arrives once all machines have joined.
+    if answers > 1.0 {
+        assume_deployed_before(&mut input, NodeId(u64::MAX));
+        input.assume_requests(answers);
+    }
     let first_device = |node: NodeId| input.devices.partition_point(|device| device.slot.node < node);
     let without_stages = |copies: &BTreeSet<NodeId>| {
         let mut homes = nodes.clone();

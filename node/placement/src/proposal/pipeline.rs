@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::{Bounds, Layout, NodeId, Precision, Slot, Split};
+use coel_store::{Bounds, Layout, NodeId, Precision, Slot, Split, Stages};
 use serde::{Deserialize, Serialize};
 
 use super::alternatives::{Alternative, Change, MORE_BYTES};
@@ -10,7 +10,7 @@ use super::{HomeProposal, JudgedBy, Proposal, Share};
 use crate::cost::device::PROMPT_TOKENS;
 use crate::cost::tradeoffs::{LOWER_PRECISION_GAIN, Outlook};
 use crate::plan::fetch_bytes;
-use crate::stages::{Device, Forecast, StageInput, StagedPlan};
+use crate::stages::{Device, Forecast, StageInput, StagedPlan, replicas_of};
 
 /// The split of a [`Proposal`] by layers. It has no stages if every node runs all layers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -39,6 +39,10 @@ pub struct PipelinePlan {
     /// The additional memory that would end paging, if the model fits in no other way.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missing_bytes: Option<u64>,
+    /// A message about the replicas that concurrent requests get.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replication: Option<String>,
 }
 
 /// A range of layers on one device.
@@ -150,12 +154,35 @@ pub(super) fn describe(
     };
     let layers = input.sizes.spec().layers().iter().filter(|layer| layer.experts().is_some()).count();
     let alternatives = alternatives(input, outlook);
-    let pipeline =
-        PipelinePlan { stages: slots.iter().map(stage).collect(), routes, ..PipelinePlan::whole(input.split) };
+    let replication = describe_replication(input, &plan.stages);
+    let pipeline = PipelinePlan {
+        stages: slots.iter().map(stage).collect(),
+        routes,
+        replication,
+        ..PipelinePlan::whole(input.split)
+    };
     (
         Proposal { layers, answers: 1.0, problem: None, homes, replicas: planned.replicas, outlook, alternatives },
         pipeline,
     )
+}
+
+/// Says how many replicas the input's concurrent requests get, and why they get no more. `None` for a single request.
+fn describe_replication(input: &StageInput<'_>, stages: &Stages) -> Option<String> {
+    if !input.concurrency.is_several() {
+        return None;
+    }
+    let requests = input.concurrency.total;
+    let replicas = replicas_of(stages);
+    let plural = if replicas == 1 { "" } else { "s" };
+    let limit = if requests <= stages.len() as f64 {
+        ""
+    } else if input.is_replication_fixed && replicas >= input.replicas {
+        " They queue, because `coel model replicas` has fixed that number. `auto` lets it grow."
+    } else {
+        " They still queue, because no nodes near them have room for another."
+    };
+    Some(format!("While {requests} requests run at once, each layer has {replicas} replica{plural}.{limit}"))
 }
 
 /// The sizes of one node's stages, without their experts.

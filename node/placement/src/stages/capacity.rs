@@ -42,6 +42,8 @@ pub(super) struct Level {
     pub is_strict: bool,
     /// Excludes devices whose KV pool has fewer tokens.
     pub tokens_min: usize,
+    /// Excludes devices at another site than this one.
+    pub site: Option<usize>,
 }
 
 impl Level {
@@ -49,7 +51,7 @@ impl Level {
     pub const LOWEST: Self = Self::new(Precision::Q4, 0.0);
 
     pub const fn new(trunk: Precision, fill: f64) -> Self {
-        Self { trunk, fill, overflow: Overflow::Nowhere, is_strict: false, tokens_min: 0 }
+        Self { trunk, fill, overflow: Overflow::Nowhere, is_strict: false, tokens_min: 0, site: None }
     }
 }
 
@@ -232,6 +234,12 @@ impl<'a> Planner<'a> {
         self.reserve(device, self.pools[device].tokens);
     }
 
+    /// Lowers both the KV pool and the promise of a device to `tokens`, or to its smallest pool.
+    pub fn limit_context(&mut self, device: usize, tokens: usize) {
+        self.promised[device] = None;
+        self.reserve(device, tokens.min(self.pools[device].tokens));
+    }
+
     /// A copy of the planner with [`Self::promise`] applied to every device.
     pub fn promising(&self, tokens: usize) -> Self {
         let mut planner = self.clone();
@@ -290,7 +298,9 @@ impl<'a> Planner<'a> {
 
     /// Whether a device is eligible at this level.
     pub fn admits(&self, device: usize, level: Level) -> bool {
-        (!level.is_strict || self.is_best(self.least_loss[device])) && self.context(device) >= level.tokens_min
+        (!level.is_strict || self.is_best(self.least_loss[device]))
+            && self.context(device) >= level.tokens_min
+            && level.site.is_none_or(|anchor| !self.are_apart(anchor, device))
     }
 
     /// Whether a device accepts every expert of these layers at some precision.

@@ -1,12 +1,13 @@
 //! The ordering of layouts. [`Planner::pick`] applies it step by step.
 //!
-//! 1. The baseline is the deployed layout while it fits, or else the best complete copy.
+//! 1. The baseline is the deployed layout while it fits, or else the best complete copy or chain within one site.
 //! 2. A layout must keep the baseline's context, precision and decode speed. A clear gain in context or precision may
 //!    cost half of the speed.
 //! 3. Paging must be clearly faster than memory, or have a longer context.
 //! 4. If any layout gains quality, the longest context wins, and then the highest precision.
-//! 5. Several nodes must be much faster than one.
-//! 6. The fastest of the rest wins, unless an incumbent is nearly as fast.
+//! 5. A layout that spares users a distant link or a long queue goes before the rest.
+//! 6. Several nodes must be much faster than one.
+//! 7. The fastest of the rest wins, unless an incumbent is nearly as fast.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,6 @@ use coel_store::{NodeId, Preference, Split, Stages};
 
 use super::capacity::{EPSILON, Fitted, Planner};
 use super::contenders::{Contender, Merit};
-use super::timing::OWN_TRAFFIC;
 use crate::cost::device::OUTPUT_TOKENS;
 use crate::cost::timed::is_too_small_to_time;
 use crate::cost::tradeoffs::{LOWER_PRECISION_GAIN, PRECISION_SLOWDOWN_MAX};
@@ -28,6 +28,9 @@ const RECUT_GAIN: f64 = 1.01;
 pub(crate) const SLOWDOWN_MAX: f64 = 0.05;
 /// The decode speedup required before a node that can serve alone depends on another, which may be switched off.
 const DEPENDENCE_GAIN: f64 = 1.5;
+/// Layers move for a queue once there are this many requests for each stage, and if throughput rises by `QUEUE_GAIN`.
+const QUEUE_PER_STAGE: f64 = 2.0;
+const QUEUE_GAIN: f64 = 1.5;
 /// Layers do not move if the expected loss changes by less than this factor. `CONTEXT_HYSTERESIS` does the same for
 /// context.
 pub(super) const LOSS_HYSTERESIS: f64 = 1.1;
@@ -92,6 +95,11 @@ impl Planner<'_> {
         prefer(&mut all, |one| self.input.is_held && one.is_incumbent);
         let baseline = self.baseline(&all);
         let gains = |new: &Contender| baseline.as_ref().is_none_or(|old| self.gains_quality(old, new));
+        let spares_a_wait = |new: &Contender| {
+            baseline.as_ref().is_some_and(|old| self.spares_a_wait(old, new) && self.keeps_speed(old, new))
+        };
+        // A chain that no user's requests would take must not win by the speed of its further routes.
+        prefer(&mut all, |new| new.is_incumbent || !new.further_routes().replace_chain || spares_a_wait(new));
         if let Some(old) = &baseline {
             let is_fast = |new: &Contender| !old.is_deployed || self.keeps_speed(old, new);
             all.retain(|new| self.keeps_quality(old, new) && (gains(new) || is_fast(new)));
@@ -101,6 +109,7 @@ impl Planner<'_> {
             all.retain(gains);
             self.keep_best_quality(&mut all);
         }
+        prefer(&mut all, spares_a_wait);
         if self.input.split == Split::Auto {
             self.keep_independent_or_fast(&mut all);
         }
@@ -135,11 +144,17 @@ impl Planner<'_> {
 
     /// The contender that others must beat: the best one that continues the deployed layout. Those that keep its
     /// context come first, ranked by precision, then memory before paging, then context, then speed. If none continues
-    /// it, the complete copies are the baseline.
+    /// it, the complete copies are the baseline, or else the chains that need no link between sites for the best
+    /// precision.
     fn baseline(&self, all: &[Contender]) -> Option<Contender> {
         let mut deployed: Vec<Contender> = all.iter().filter(|one| one.is_deployed).cloned().collect();
         if deployed.is_empty() {
             deployed.extend(all.iter().filter(|one| one.chain().is_none() && !one.is_pooled()).cloned());
+        }
+        if deployed.is_empty() && all.iter().any(|one| self.spans_sites(one)) {
+            let least_loss = all.iter().map(|one| one.merit.loss).fold(f64::MAX, f64::min);
+            let is_local = |one: &&Contender| !one.merit.pages && !self.spans_sites(one);
+            deployed.extend(all.iter().filter(is_local).filter(|one| one.merit.loss <= least_loss + EPSILON).cloned());
         }
         let stages = self.input.incumbents.first().into_iter().flat_map(Stages::values);
         let reserved = stages.map(|stage| stage.reserved_tokens as usize).max().unwrap_or(0);
@@ -201,22 +216,35 @@ impl Planner<'_> {
         counts && decodes_at(1.0 - SLOWDOWN_MAX)
     }
 
+    /// Whether `new` spares some node with users a link to another site, or ends much of a long queue.
+    fn spares_a_wait(&self, old: &Contender, new: &Contender) -> bool {
+        let input = self.input;
+        let mut users = old.merit.timings.iter().filter(|(node, _)| input.has_users(**node));
+        let is_nearer = users.any(|(node, before)| new.merit.timings[node].is_local_beside(*before));
+        let has_queue =
+            !input.is_replication_fixed && input.concurrency.total > QUEUE_PER_STAGE * old.merit.stage_count as f64;
+        is_nearer || (has_queue && outputs_more(new, old, QUEUE_GAIN))
+    }
+
     /// The time per token that is weighed against quality or memory.
     fn judged_s(&self, token_s: f64) -> f64 {
         if is_too_small_to_time(self.input.sizes) { token_s.max(UNTIMED_TOKEN_S) } else { token_s }
     }
 
     /// Whether each entry node keeps `share` of its decode speed, with its time per token passed through `judged_s`.
-    /// If any node has its own traffic, only such nodes count.
+    /// If any node has users, only such nodes count.
     fn decodes_at(&self, share: f64, old: &Contender, new: &Contender, judged_s: impl Fn(f64) -> f64) -> bool {
         let mut entries: Vec<NodeId> = old.merit.tokens_s.keys().copied().collect();
-        prefer(&mut entries, |node| self.input.written.get(node) >= Some(&OWN_TRAFFIC));
+        prefer(&mut entries, |node| self.input.has_users(*node));
         let token_s = |one: &Contender, node: &NodeId| judged_s(1.0 / one.merit.tokens_s[node]);
         entries.iter().all(|node| share * token_s(new, node) <= token_s(old, node))
     }
 
-    /// Whether no entry node decodes noticeably more slowly.
+    /// Whether no entry node decodes noticeably more slowly, alone or under the present load.
     fn keeps_speed(&self, old: &Contender, new: &Contender) -> bool {
+        if self.input.needs_more_than(new.merit.stage_count) && outputs_more(old, new, GAIN_MIN) {
+            return false;
+        }
         // A forced split is cut for the whole request. Decode alone is fastest with a single layer on the slower
         // device, so this check would make such a cut permanent.
         if self.input.split == Split::Layers && moves_only_boundaries(old, new) {
@@ -244,7 +272,8 @@ impl Planner<'_> {
 
     /// Drops the multi-node layouts whose decode speedup over the best single-node one is too small, and the new ones
     /// that are noticeably slower than the fastest layout. Faster prefill or more replicas do not justify either.
-    /// A node that must page does not count as able to serve alone.
+    /// A node that must page does not count as able to serve alone. An incumbent stays while sites or queues use its
+    /// further routes.
     fn keep_independent_or_fast(&self, all: &mut Vec<Contender>) {
         // Once an incumbent serves from one node of several, a new single-node layout must earn its place by speed too.
         let is_independent = |one: &Contender| !one.merit.pages && self.is_on_one_node(one);
@@ -257,7 +286,7 @@ impl Planner<'_> {
         let fastest_s = all.iter().map(|one| one.merit.token_s).fold(f64::MAX, f64::min);
         let stays = |one: &&Contender| {
             let token_s = one.merit.token_s;
-            if is_alone(one) {
+            if is_alone(one) || (one.is_incumbent && !one.further_routes().is_empty()) {
                 true
             } else if one.is_incumbent {
                 token_s * GAIN_MIN <= alone_s
@@ -277,7 +306,7 @@ impl Planner<'_> {
     fn is_on_one_node(&self, one: &Contender) -> bool {
         one.chain().is_none_or(|chain| {
             let nodes: BTreeSet<_> = chain.stages[..chain.len].iter().map(|stage| self.node(stage.device)).collect();
-            nodes.len() == 1 && chain.spill.hosts.is_empty()
+            nodes.len() == 1 && chain.spill.hosts.is_empty() && !chain.further.is_any_split
         })
     }
 
@@ -303,6 +332,11 @@ impl Planner<'_> {
             _ => Some(best.clone()),
         }
     }
+}
+
+/// Whether `one` has over `times` the throughput of `other`. That of a layout which pages is not predicted.
+fn outputs_more(one: &Contender, other: &Contender, times: f64) -> bool {
+    !one.merit.pages && !other.merit.pages && one.merit.throughput > times * other.merit.throughput
 }
 
 /// Whether `new` is another cut of the devices of `old`, in the same order and at least as precise.

@@ -8,13 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use coel_store::{NodeId, Precision, Preference, Split, Stages};
 
-use super::capacity::{Fitted, Level, Overflow, Planner};
+use super::capacity::{EPSILON, Fitted, Level, Overflow, Planner};
 use super::chain::Search;
 use super::context::reserved_tokens;
+use super::further::FurtherRoutes;
 use super::levels::FILL_MAX;
 use super::quality::{Grade, highest};
 use super::replicas::Spill;
-use super::timing::{Timing, Work};
+use super::timing::{SITE_S, Timing, Work};
 use crate::cost::tradeoffs::{HORIZON_S, PAYBACK_FACTOR};
 
 /// The relative time penalty for a chain in which no layer has its wanted replicas. Spare devices therefore replicate
@@ -35,11 +36,16 @@ pub(crate) struct Merit {
     /// The decode speed of each entry node, and the node at which its route starts.
     pub tokens_s: BTreeMap<NodeId, f64>,
     pub first_hops: BTreeMap<NodeId, NodeId>,
+    /// The timing of each entry node's route.
+    pub timings: BTreeMap<NodeId, Timing>,
     /// Seconds per token, per typical request, and per request under contention, averaged over the entry nodes by
     /// traffic.
     pub token_s: f64,
     pub request_s: f64,
     pub contended_s: f64,
+    /// The number of stages with their replicas, and the tokens per second that they decode together without batching.
+    pub stage_count: usize,
+    pub throughput: f64,
 }
 
 impl Merit {
@@ -47,6 +53,7 @@ impl Merit {
     pub(super) fn add_route(&mut self, entry: NodeId, first_hop: NodeId, share: f64, timing: Timing) {
         self.first_hops.insert(entry, first_hop);
         self.tokens_s.insert(entry, 1.0 / timing.token_s());
+        self.timings.insert(entry, timing);
         self.token_s += share * timing.token_s();
         self.request_s += share * timing.request_s();
         self.contended_s += share * timing.contended_s();
@@ -59,6 +66,7 @@ pub(super) struct Chain {
     /// The `len` stages of the chain, followed by their replicas.
     pub stages: Vec<Fitted>,
     pub len: usize,
+    pub further: FurtherRoutes,
     pub spill: Spill,
     /// The context that fits beside the experts in memory.
     pub pool_tokens: usize,
@@ -115,8 +123,30 @@ impl Planner<'_> {
             }
             all.extend(kept.into_iter().map(|it| Contender { is_deployed: index == 0, is_incumbent: true, ..it }));
         }
-        all.extend(self.with_promises(&|planner| planner.climb(&grades, &|at, level| at.fresh(level, stages_min))));
+        let fresh_at = |site: Option<usize>| {
+            let fresh = |at: &Self, level| at.fresh(Level { site, ..level }, stages_min);
+            self.with_promises(&|planner| planner.climb(&grades, &fresh))
+        };
+        all.extend(fresh_at(None));
+        // The highest grade may span sites only for its context. Without an incumbent, the ordering then needs the
+        // chains within one site to weigh that against.
+        if all.iter().all(|one| !one.is_incumbent) && all.iter().any(|one| self.spans_sites(one)) {
+            let least_loss = all.iter().map(|one| one.merit.loss).fold(f64::MAX, f64::min);
+            let mut sites = self.one_per_site(&Vec::from_iter(self.devices()));
+            sites.retain(|&anchor| self.devices().any(|other| other != anchor && !self.are_apart(anchor, other)));
+            let local = sites.into_iter().flat_map(|anchor| fresh_at(Some(anchor)));
+            all.extend(local.filter(|one| !one.merit.pages && one.merit.loss <= least_loss + EPSILON));
+        }
         all
+    }
+
+    /// Whether the chain of `one` has a link between sites.
+    pub fn spans_sites(&self, one: &Contender) -> bool {
+        one.chain().is_some_and(|chain| self.crossings(&chain.stages[..chain.len]) > 0)
+    }
+
+    fn crossings(&self, route: &[Fitted]) -> usize {
+        route.windows(2).filter(|pair| self.are_apart(pair[0].device, pair[1].device)).count()
     }
 
     /// The upper limits on `fill` to try. Lower ones are tried only if the mesh prefers speed.
@@ -144,7 +174,7 @@ impl Planner<'_> {
             for &is_strict in strictness {
                 let at_grade = |index: usize, overflow, fill_max: f64| {
                     let Grade { level: Level { trunk, fill, .. }, tokens } = grades[index];
-                    let level = Level { trunk, fill: fill.min(fill_max), overflow, is_strict, tokens_min };
+                    let level = Level { trunk, fill: fill.min(fill_max), overflow, is_strict, tokens_min, site: None };
                     search(&self.reserving(tokens), level)
                 };
                 let top_under = |fill_max: f64| {
@@ -197,14 +227,37 @@ impl Planner<'_> {
         let admitted = ranges.iter().filter(|(device, _)| self.admits(**device, level));
         let fitting: Vec<_> =
             admitted.filter_map(|(&device, layers)| self.fit(device, layers.clone(), level)).collect();
-        let routes = routes(&fitting, self.layers.count()).into_iter().filter(|route| route.len() >= stages_min);
-        // Ignore speed here. Otherwise noise could swap the roles of a stage and its replica.
-        let retained = |one: &Contender| {
-            let all = one.chain().into_iter().flat_map(|chain| &chain.stages);
-            Reverse(all.filter(|stage| ranges.get(&stage.device) == Some(&stage.layers)).count())
-        };
-        let complete = routes.filter_map(|route| self.complete(&route, level, stages));
-        complete.min_by(|a, b| retained(a).cmp(&retained(b)).then(a.merit.loss.total_cmp(&b.merit.loss)))
+        let routes = self.routes(&fitting).into_iter().filter(|route| route.len() >= stages_min);
+        // Of the speed, only the distance between sites counts here. Otherwise noise could swap the roles of a stage
+        // and its replica.
+        let ranked = routes.filter_map(|route| {
+            let one = self.complete(&route, level, stages)?;
+            let retained = one.chain()?.stages.iter().filter(|it| ranges.get(&it.device) == Some(&it.layers));
+            let layers: usize = retained.clone().map(|stage| stage.layers.len()).sum();
+            let distance = (self.chain_timing(&route).latency_s() / SITE_S) as usize;
+            let rank = (Reverse(layers), distance, Reverse(retained.count()));
+            Some((rank, one))
+        });
+        let best = ranked.min_by(|(a, one), (b, other)| a.cmp(b).then(one.merit.loss.total_cmp(&other.merit.loss)));
+        best.map(|(_, one)| one)
+    }
+
+    /// Up to [`ROUTES_MAX`] chains of `stages` that tile all layers. Those with the fewest links between sites are
+    /// preferred.
+    fn routes(&self, stages: &[Fitted]) -> Vec<Vec<Fitted>> {
+        let mut ending_at = BTreeMap::from([(0, vec![Vec::new()])]);
+        let mut sorted: Vec<&Fitted> = stages.iter().collect();
+        sorted.sort_by_key(|stage| stage.layers.start);
+        for stage in sorted {
+            let before = ending_at.get(&stage.layers.start).cloned().unwrap_or_default();
+            let routes = ending_at.entry(stage.layers.end).or_default();
+            routes.extend(before.into_iter().map(|route| [route, vec![stage.clone()]].concat()));
+            if routes.len() > ROUTES_MAX {
+                routes.sort_by_cached_key(|route| self.crossings(route));
+                routes.truncate(ROUTES_MAX);
+            }
+        }
+        ending_at.remove(&self.layers.count()).unwrap_or_default()
     }
 
     /// Adds replicas or spilled experts to a chain that fits at `level`, and evaluates it.
@@ -212,15 +265,17 @@ impl Planner<'_> {
         let mut stages = chain.to_vec();
         let mut spill = Spill::default();
         let pool_tokens = chain.iter().map(|stage| self.pool_tokens(stage.device)).min()?;
-        if chain.iter().any(|stage| stage.excess > 0.0) {
+        let (replicas, further) = if chain.iter().any(|stage| stage.excess > 0.0) {
             let is_deployed = !kept.is_empty() && self.input.incumbents.first() == Some(kept);
             spill = self.spill(chain, level, is_deployed)?;
+            Default::default()
         } else if chain.iter().all(|stage| self.input.devices[stage.device].grows_kv) {
-            stages.extend(self.replicas(chain, kept));
+            self.replicas(chain, kept)
         } else {
             // Replicas reserve the chain's context, which may differ from the grade's because of `--kv-tokens`.
-            stages.extend(self.reserving(pool_tokens).replicas(chain, kept));
-        }
+            self.reserving(pool_tokens).replicas(chain, kept)
+        };
+        stages.extend(replicas);
         let merit = self.merit(chain, &stages, &spill)?;
         Some(Contender {
             cost_s: merit.contended_s * (1.0 + UNREPLICATED_PENALTY * self.unreplicated(&stages)),
@@ -229,7 +284,7 @@ impl Planner<'_> {
             is_incumbent: false,
             offered_tokens: merit.context,
             merit,
-            design: Design::Chain(Chain { stages, len: chain.len(), spill, pool_tokens }),
+            design: Design::Chain(Chain { stages, len: chain.len(), further, spill, pool_tokens }),
         })
     }
 
@@ -238,7 +293,9 @@ impl Planner<'_> {
         let peers = |index: usize| spill.shares.get(index).map_or(&[][..], Vec::as_slice);
         let works: Vec<Work> = stages.iter().enumerate().map(|(index, stage)| self.work(stage, peers(index))).collect();
         let context = chain.iter().map(|stage| self.context(stage.device)).min()?;
-        let mut merit = Merit { pages: spill.pages, context, ..Merit::default() };
+        let throughput = throughput(stages, &works);
+        let mut merit =
+            Merit { pages: spill.pages, context, stage_count: stages.len(), throughput, ..Merit::default() };
         for (index, stage) in chain.iter().enumerate() {
             merit.loss += self.trunk_loss(&stage.layers, stage.trunk);
             let own = 1.0 - peers(index).iter().map(|(_, share)| share).sum::<f64>();
@@ -290,6 +347,10 @@ impl Contender {
         }
     }
 
+    pub fn further_routes(&self) -> FurtherRoutes {
+        self.chain().map(|chain| chain.further.clone()).unwrap_or_default()
+    }
+
     pub fn is_pooled(&self) -> bool {
         matches!(self.design, Design::Pooled(_))
     }
@@ -299,16 +360,11 @@ impl Contender {
     }
 }
 
-/// Up to [`ROUTES_MAX`] chains of `stages` that tile all `layers`.
-fn routes(stages: &[Fitted], layers: usize) -> Vec<Vec<Fitted>> {
-    let mut ending_at = BTreeMap::from([(0, vec![Vec::new()])]);
-    let mut sorted: Vec<&Fitted> = stages.iter().collect();
-    sorted.sort_by_key(|stage| stage.layers.start);
-    for stage in sorted {
-        let before = ending_at.get(&stage.layers.start).cloned().unwrap_or_default();
-        let routes = ending_at.entry(stage.layers.end).or_default();
-        routes.extend(before.into_iter().map(|route| [route, vec![stage.clone()]].concat()));
-        routes.truncate(ROUTES_MAX);
-    }
-    ending_at.remove(&layers).unwrap_or_default()
+/// The decode steps per second of the layer whose `stages` together manage the fewest.
+fn throughput(stages: &[Fitted], works: &[Work]) -> f64 {
+    let steps_s = |layer: usize| {
+        let running = stages.iter().zip(works).filter(|(stage, _)| stage.layers.contains(&layer));
+        running.map(|(_, work)| 1.0 / work.token_s).sum::<f64>()
+    };
+    stages.iter().map(|stage| steps_s(stage.layers.start)).fold(f64::MAX, f64::min)
 }

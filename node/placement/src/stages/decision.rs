@@ -29,6 +29,8 @@ pub(crate) struct Decision {
     pub is_incumbent: bool,
     /// `None` if nodes pool their experts because of `--split experts`, or because no chain fits.
     pub merit: Option<Merit>,
+    /// The number of routes that it has because requests queue.
+    pub queue_routes: usize,
 }
 
 /// The devices cannot hold the model in either mode.
@@ -87,7 +89,7 @@ impl StageInput<'_> {
         }
         if self.rules_out_chains() || (self.can_be_whole() && planner.is_whole_feasible()) {
             let is_incumbent = self.incumbents.iter().any(Stages::is_empty);
-            return Ok(Decision { mode: Mode::Whole(BTreeSet::new()), is_incumbent, merit: None });
+            return Ok(Decision { mode: Mode::Whole(BTreeSet::new()), is_incumbent, merit: None, queue_routes: 0 });
         }
         Err(self.lack_of_space().unwrap_or_else(|| planner.no_chain()))
     }
@@ -146,14 +148,20 @@ impl StageInput<'_> {
 }
 
 impl Planner<'_> {
-    pub fn decision(&self, Contender { design, merit, is_incumbent, .. }: Contender) -> Option<Decision> {
+    pub fn decision(&self, chosen: Contender) -> Option<Decision> {
+        let queue_routes = chosen.further_routes().for_queues;
+        let Contender { design, merit, is_incumbent, .. } = chosen;
         let mode = match design {
             Design::Copies(nodes) | Design::Pooled(nodes) => Mode::Whole(nodes),
             Design::Chain(chain) => {
-                Mode::Staged(self.promising(merit.context).reserving(chain.pool_tokens).realize(&chain)?)
+                let mut planner = self.promising(merit.context).reserving(chain.pool_tokens);
+                for (&device, &tokens) in &chain.further.short_contexts {
+                    planner.limit_context(device, tokens);
+                }
+                Mode::Staged(planner.realize(&chain)?)
             }
         };
-        Some(Decision { mode, is_incumbent, merit: Some(merit) })
+        Some(Decision { mode, is_incumbent, merit: Some(merit), queue_routes })
     }
 
     fn no_chain(&self) -> NoChain {

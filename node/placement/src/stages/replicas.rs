@@ -9,8 +9,9 @@ use std::ops::Range;
 use coel_store::{ExpertId, Precision, Split, Stages};
 
 use super::capacity::{Fitted, Level, Overflow, Planner, nearest};
+use super::further::FurtherRoutes;
 use super::levels::FILL_MAX;
-use super::timing::{LAN_S, OWN_TRAFFIC, Timing};
+use super::timing::{LAN_S, Timing};
 
 /// A replica is not worth its download if requests through it would take this many times as long.
 const SLOWER_MAX: f64 = 3.0;
@@ -18,7 +19,7 @@ const SLOWER_MAX: f64 = 3.0;
 const FARTHER_MAX: f64 = 0.5;
 
 /// A deployed replica stays until it exceeds those limits by this factor.
-const DEPLOYED_SLACK: f64 = 2.0;
+pub(super) const DEPLOYED_SLACK: f64 = 2.0;
 
 /// The experts that nodes without a stage hold.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -32,14 +33,20 @@ pub(super) struct Spill {
 }
 
 impl Planner<'_> {
-    /// Replicas for `chain`, up to the mesh's replication setting. Existing replicas in `kept` are preferred.
-    pub fn replicas(&self, chain: &[Fitted], kept: &Stages) -> Vec<Fitted> {
-        let mut all = chain.to_vec();
-        for copies in 2..=self.input.replicas.min(self.input.devices.len()) {
+    /// Replicas for `chain`: its [further routes](super::further), and then others up to the mesh's replication
+    /// setting. Existing replicas in `kept` are preferred.
+    pub fn replicas(&self, chain: &[Fitted], kept: &Stages) -> (Vec<Fitted>, FurtherRoutes) {
+        let input = self.input;
+        let (mut all, further) = self.with_further_routes(chain, kept);
+        // A site that gets a route takes no deployed replica from a site that still has users.
+        let other_sites = if input.is_replication_fixed { 0 } else { further.preferred.saturating_sub(1) };
+        for copies in 2..=(input.replicas + other_sites).min(input.devices.len()) {
             self.keep_replicas(chain, kept, copies, &mut all);
-            self.add_replicas(chain, copies, &mut all);
+            if copies <= input.replicas {
+                self.add_replicas(chain, copies, &mut all);
+            }
         }
-        self.without_loose_pieces(chain, all.split_off(chain.len()))
+        (self.without_loose_pieces(chain, all.split_off(chain.len())), further)
     }
 
     /// Adds to `all` the replicas in `kept` that are still useful, and whose layers have fewer than `copies` stages.
@@ -128,7 +135,7 @@ impl Planner<'_> {
     }
 
     /// A replica of `layers` on a free device, at exactly the precisions of `chain`; `None` if that is not possible.
-    fn copy(&self, device: usize, layers: Range<usize>, chain: &[Fitted], taken: &[Fitted]) -> Option<Fitted> {
+    pub fn copy(&self, device: usize, layers: Range<usize>, chain: &[Fitted], taken: &[Fitted]) -> Option<Fitted> {
         let collides = |other: &Fitted| {
             other.device == device || (self.node(other.device) == self.node(device) && overlap(&other.layers, &layers))
         };
@@ -177,15 +184,11 @@ impl Planner<'_> {
     /// to the chain. The chain must meet the same limits relative to that route. Otherwise a slow or distant node could
     /// get a stage, with a fast node as its replica.
     fn is_useful(&self, chain: &[Fitted], replicas: &[Fitted], slack: f64) -> bool {
-        let has_traffic = |stage: &Fitted| self.input.written.get(&self.node(stage.device)) >= Some(&OWN_TRAFFIC);
-        let keeps_up = |route: Timing, other: Timing, has_traffic: bool| {
-            let is_near = route.latency_s() - other.latency_s() <= slack * LAN_S.max(FARTHER_MAX * other.token_s());
-            route.compute_s() <= slack * SLOWER_MAX * other.compute_s() && (is_near || has_traffic)
-        };
+        let has_users = |stage: &Fitted| self.input.has_users(self.node(stage.device));
         let usual = self.chain_timing(chain);
         let detour = self.chain_timing(&via(chain, replicas));
-        keeps_up(detour, usual, replicas.iter().all(has_traffic))
-            && keeps_up(usual, detour, chain.iter().any(has_traffic))
+        keeps_up(detour, usual, slack, replicas.iter().all(has_users))
+            && keeps_up(usual, detour, slack, chain.iter().any(has_users))
     }
 
     /// Moves the experts that do not fit `chain` to helpers, which are nodes without a stage, the fastest first. Takes
@@ -247,6 +250,13 @@ impl Planner<'_> {
         }
         Some(spill)
     }
+}
+
+/// Whether `route` is within `slack` times `SLOWER_MAX` of `other`, and, unless it `may_be_far`, within `slack` times
+/// `FARTHER_MAX`.
+pub(super) fn keeps_up(route: Timing, other: Timing, slack: f64, may_be_far: bool) -> bool {
+    let is_near = route.latency_s() - other.latency_s() <= slack * LAN_S.max(FARTHER_MAX * other.token_s());
+    route.compute_s() <= slack * SLOWER_MAX * other.compute_s() && (is_near || may_be_far)
 }
 
 fn overlap(a: &Range<usize>, b: &Range<usize>) -> bool {

@@ -2,6 +2,7 @@
 
 mod choices;
 mod context;
+mod demand;
 mod depth;
 mod forecast;
 mod ladders;
@@ -214,6 +215,11 @@ struct Mesh {
     /// Nodes whose downloads never finish.
     stuck: BTreeSet<NodeId>,
     recent_context: Option<u32>,
+    /// The site of each node that is not at the first one.
+    sites: BTreeMap<NodeId, u64>,
+    running: BTreeMap<NodeId, u32>,
+    /// Whether users or queues may raise the number of replicas.
+    has_demand: bool,
 }
 
 impl Mesh {
@@ -241,6 +247,9 @@ impl Mesh {
             moves: Vec::new(),
             stuck: BTreeSet::new(),
             recent_context: None,
+            sites: BTreeMap::new(),
+            running: BTreeMap::new(),
+            has_demand: false,
         };
         (1..).zip(nodes).for_each(|(id, node)| mesh.start(id, node));
         mesh
@@ -314,8 +323,10 @@ impl Mesh {
     fn measure(&mut self) {
         let report = |(&id, node): (&NodeId, &Node)| {
             let others = self.nodes.iter().filter(|(other, _)| **other != id);
-            let round_trip_us = others.map(|(&other, far)| (other, far.ping_us.max(node.ping_us))).collect();
-            (id, HomeReport { round_trip_us, ..HomeReport::default() })
+            let ping_us = |other, far: &Node| far.ping_us.max(node.ping_us).max(self.distance_us(id, other));
+            let round_trip_us = others.map(|(&other, far)| (other, ping_us(other, far))).collect();
+            let written = self.facts.reports.get(&id).filter(|_| self.has_demand).map_or(0, |report| report.written);
+            (id, HomeReport { round_trip_us, written, ..HomeReport::default() })
         };
         self.facts.reports = Arc::new(self.nodes.iter().map(report).collect());
     }
@@ -325,7 +336,11 @@ impl Mesh {
     }
 
     fn plan_facts(&self) -> PlanFacts {
-        PlanFacts { recent_context: self.recent_context, ..self.facts.with(&self.context) }
+        PlanFacts {
+            recent_context: self.recent_context,
+            running: self.running.clone(),
+            ..self.facts.with(&self.context)
+        }
     }
 
     fn device(&mut self, id: u64) -> &mut DeviceOffer {
@@ -534,10 +549,8 @@ impl Mesh {
                 layout.stages
             );
             assert_eq!(hosts.values().collect::<BTreeSet<_>>().len(), 1, "{expert}: {hosts:?}");
-            assert!(
-                hosts.len() == stages.count() && hosts.len() <= self.context.extensions.replicas(),
-                "{expert}: {hosts:?}"
-            );
+            assert_eq!(hosts.len(), stages.count(), "{expert}: {hosts:?}");
+            assert!(self.has_demand || hosts.len() <= self.context.extensions.replicas(), "{expert}: {hosts:?}");
         }
         assert_eq!(layout.replicas.len(), sizes.experts().len());
     }

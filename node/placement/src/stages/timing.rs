@@ -8,6 +8,7 @@ use coel_store::{NodeId, Precision};
 
 use super::StageInput;
 use super::capacity::{Fitted, Planner};
+use super::choice::GAIN_MIN;
 use crate::budget::disk_rate::{paged_chunk_rows, paged_row_s};
 use crate::cost::device::{OUTPUT_TOKENS, PIPELINED_ROWS, PROMPT_TOKENS, gpu_share, prefilled_share};
 use crate::usage::written::weights;
@@ -20,9 +21,8 @@ const CONTENTION: f64 = 0.25;
 
 /// The largest round-trip time that is assumed to occur within one LAN.
 pub(super) const LAN_S: f64 = 5e-3;
-/// A node that has generated this many tokens recently counts as having its own traffic, however far it is from the
-/// others.
-pub(super) const OWN_TRAFFIC: f64 = 1000.0;
+/// The smallest round-trip time between two sites.
+pub(super) const SITE_S: f64 = 2.0 * LAN_S;
 
 /// The fraction of requests that arrive at each of `nodes`. A node without traffic counts less the farther it is from
 /// the rest. Otherwise the hypothetical requests of an idle, distant server would outweigh all others.
@@ -37,7 +37,7 @@ pub(super) fn entry_shares(input: &StageInput<'_>, nodes: &[NodeId]) -> Vec<f64>
     let nearest_s = distances_s.iter().copied().fold(f64::MAX, f64::min);
     let mut shares = weights(nodes, &input.written);
     for ((share, node), distance_s) in shares.iter_mut().zip(nodes).zip(distances_s) {
-        if input.written.get(node) < Some(&OWN_TRAFFIC) {
+        if !input.has_users(*node) {
             *share *= (nearest_s / distance_s).powi(2);
         }
     }
@@ -86,6 +86,11 @@ impl Timing {
         self.latency_s
     }
 
+    /// Whether this route avoids a link to another site that `other` has, and so decodes clearly faster.
+    pub(super) fn is_local_beside(&self, other: Self) -> bool {
+        other.latency_s - self.latency_s >= SITE_S.max(self.latency_s) && GAIN_MIN * self.token_s() <= other.token_s()
+    }
+
     /// Seconds for the typical request, excluding network latency.
     pub(super) fn compute_s(&self) -> f64 {
         Self { latency_s: 0.0, ..*self }.request_s()
@@ -132,6 +137,11 @@ impl Planner<'_> {
         } else {
             self.input.links.round_trip_s(from_node, to_node) / 2.0
         }
+    }
+
+    /// Whether two devices are at different sites.
+    pub fn are_apart(&self, one: usize, other: usize) -> bool {
+        2.0 * self.hop_s(one, other) >= SITE_S
     }
 
     /// Seconds to transmit `bytes` between two devices.
@@ -250,8 +260,8 @@ impl Planner<'_> {
         timing.delayed(each.sum())
     }
 
-    /// The timing of one chain, averaged over the entry nodes.
-    pub fn chain_timing(&self, chain: &[Fitted]) -> Timing {
+    /// The timing of one chain, without the links from and to an entry node.
+    pub fn inner_timing(&self, chain: &[Fitted]) -> Timing {
         let mut timing = Timing::default();
         for stage in chain {
             timing = timing.with(self.work(stage, &[]));
@@ -259,6 +269,12 @@ impl Planner<'_> {
         for pair in chain.windows(2) {
             timing = self.forwarded(timing, pair[0].device, pair[1].device);
         }
+        timing
+    }
+
+    /// The timing of one chain, averaged over the entry nodes.
+    pub fn chain_timing(&self, chain: &[Fitted]) -> Timing {
+        let timing = self.inner_timing(chain);
         match (chain.first(), chain.last()) {
             (Some(first), Some(last)) => self.entered(timing, first.device, last.device),
             _ => timing,

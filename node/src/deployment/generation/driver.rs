@@ -121,7 +121,9 @@ impl Driver for NodeDriver<'_> {
         self.completion.resubmit = None;
         self.completion.node.metrics.tokens.inc();
         let epoch = self.completion.node.view.snapshot().epoch();
-        self.completion.stopwatch.note_token(epoch, Instant::now());
+        let now = Instant::now();
+        self.completion.stopwatch.note_token(epoch, now);
+        self.completion.node.traffic.note_delivered(now);
         self.completion.events.send(Event::Token(emitted)).await.map_err(|_| End::Cancelled)
     }
 

@@ -8,8 +8,9 @@ mod backoff;
 mod wakeups;
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 use std::ops::Range;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use coel_model::internal::at_compute_priority;
 use coel_placement::internal::PlanFacts;
@@ -28,6 +29,9 @@ pub use crate::placement::Unplaceable;
 use crate::placement::{Decisions, Effect, Leader, LeaderReport};
 use crate::util::scale::FEW_EXPERTS;
 use crate::util::system::{run_blocking, trim_heap};
+
+/// Shortens the windows over which the leader averages the load, so that a test need not keep it up for minutes.
+const TEST_WINDOW_VARIABLE: &str = "COEL_TEST_WINDOW_MS";
 
 /// Keeps the voters and the members up to date while this node leads.
 pub(crate) async fn run_membership(view: MeshView) {
@@ -48,7 +52,7 @@ pub(crate) async fn run_membership(view: MeshView) {
 
 /// Places the model while this node leads. Call it again each time the model is loaded.
 pub(crate) async fn run_model(view: &ModelView, report: &watch::Sender<LeaderReport>) {
-    let mut planner = Planner::default();
+    let mut planner = Planner { leader: new_leader(), backoff: Backoff::default() };
     let mut wakeups = Wakeups::new(view);
     loop {
         wakeups.mark_seen();
@@ -64,8 +68,12 @@ pub(crate) async fn run_model(view: &ModelView, report: &watch::Sender<LeaderRep
     }
 }
 
+fn new_leader() -> Leader {
+    let window_ms = std::env::var(TEST_WINDOW_VARIABLE).ok().and_then(|text| text.parse::<NonZeroU32>().ok());
+    window_ms.map(|ms| Leader::with_load_window(Duration::from_millis(ms.get().into()))).unwrap_or_default()
+}
+
 /// The state machine, and the backoff of its placement steps.
-#[derive(Default)]
 struct Planner {
     leader: Leader,
     backoff: Backoff,

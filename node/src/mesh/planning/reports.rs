@@ -13,6 +13,7 @@ use coel_gossip::{Frame, Incoming, PeerId, Protocol};
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::router::Route;
 use coel_os::sync::lock;
+use coel_placement::internal::EntryTokens;
 use coel_store::{Deployment, ExpertId, ModelId, NodeId, Split, cbor};
 
 pub use crate::compat::measurements::{OwnMeasurements, follow, gather, serve};
@@ -42,7 +43,9 @@ pub struct OwnTraffic(Arc<Mutex<Own>>);
 #[derive(Debug)]
 struct Own {
     recent: RecentTraffic,
+    /// The tokens that this node has decoded, and those of the requests that entered here.
     written: Written,
+    entered: EntryTokens,
     routing: Arc<RoutingWindow>,
     /// The latest routing window from each peer. Peers send their windows to the node that they consider the leader.
     received: BTreeMap<PeerId, Arc<RoutingWindow>>,
@@ -55,6 +58,7 @@ impl Default for Own {
         Self {
             recent: RecentTraffic::default(),
             written: Written::default(),
+            entered: EntryTokens::default(),
             routing: Arc::default(),
             received: BTreeMap::new(),
             version: rand::random(),
@@ -71,6 +75,11 @@ impl OwnTraffic {
             own.version = own.version.wrapping_add(1);
         }
         own.written.note(Instant::now());
+    }
+
+    /// Records a token for one of this node's clients, wherever it was computed.
+    pub(crate) fn note_delivered(&self, now: Instant) {
+        self.lock().entered.note(now);
     }
 
     /// Notes the experts of decoded tokens. `routes` is `[layer][row]`.
@@ -126,12 +135,15 @@ pub(crate) struct ModelMeasurements {
 impl ModelMeasurements {
     /// This node's report. The traffic is omitted if the caller already has version `known`.
     fn report(&self, known: Option<u64>) -> HomeReport {
+        let is_pooled = self.view.mesh().settings.split == Split::Experts;
         let own = self.traffic.lock();
         let now = Instant::now();
+        // Pooled experts belong near the homes that call them, and stages near the users.
+        let tokens = if is_pooled { own.written.tokens(now) } else { own.entered.tokens(now) };
         HomeReport {
             traffic: own.recent.traffic().filter(|_| known != Some(own.version)),
             traffic_version: own.version,
-            written: own.written.tokens(now) as u32,
+            written: tokens as u32,
             busy_percent: (own.written.busy(now) * 100.0) as u8,
             round_trip_us: self.view.round_trips_us(),
             wire: self.view.resolve_wire(self.wire),

@@ -206,6 +206,7 @@ impl ModelView {
             facts.allowances.insert(node, advert.allowance);
             facts.trunk_accepts.extend(advert.trunk_accepts.map(|bounds| (node, bounds)));
             if is_live {
+                facts.running.extend((advert.demand.running > 0).then_some((node, advert.demand.running)));
                 demands.push(advert.demand);
             }
         }

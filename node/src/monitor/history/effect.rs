@@ -83,6 +83,7 @@ impl<'a> Describer<'a> {
         match update {
             Update::Command { model, command } => self.command(command, Some(*model)),
             Update::Replicas(count) => format!("sets the number of replicas to {count}"),
+            Update::AutoReplicas => "lets the number of replicas follow demand".into(),
             Update::Split(split) => format!("sets the split to {split}"),
             Update::Sync => "checks that its log is current".into(),
             Update::Invite { uses, .. } => invite(*uses),

@@ -17,7 +17,8 @@ use std::io::Cursor;
 
 /// The format of new entries. Each earlier format also lacks what the later ones added:
 ///
-/// - Format 8 has no API keys, and its invites have the token's hash in place of a verifier and an issuer.
+/// - Format 8 has no API keys, no `Update::AutoReplicas` and no causes for queues. Its invites have the token's hash in
+///   place of a verifier and an issuer.
 /// - Format 7 has no `source` or `mirror` in a model's provenance.
 /// - Format 6 has no vision towers or embedding models.
 /// - Format 5 has no [`Update::Considered`].

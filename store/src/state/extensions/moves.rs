@@ -82,6 +82,10 @@ pub enum Cause {
     Budget,
     /// A mesh setting changed, such as the precision bounds or the replica count.
     Setting,
+    /// Requests have queued for minutes.
+    Queueing,
+    /// Requests no longer queue.
+    QueueingEnded,
 }
 
 impl Cause {
@@ -98,6 +102,8 @@ impl Cause {
         Self::Down,
         Self::Budget,
         Self::Setting,
+        Self::Queueing,
+        Self::QueueingEnded,
     ];
 
     /// The name used in the log, in JSON and in metric labels.
@@ -114,6 +120,8 @@ impl Cause {
             Self::Down => "down",
             Self::Budget => "budget",
             Self::Setting => "setting",
+            Self::Queueing => "queueing",
+            Self::QueueingEnded => "queueing_ended",
         }
     }
 }

@@ -9,18 +9,24 @@ use crate::stages::capacity::{Mix, Planner};
 
 /// The quality and speed of a deployed layout, read from the log and the offers instead of the planner's estimate.
 #[derive(Debug)]
-struct Service {
-    loss: f64,
+pub(super) struct Service {
+    pub loss: f64,
     /// The expert planner's rounding error: the loss of one expert on each device.
-    rounding: f64,
-    context: usize,
+    pub rounding: f64,
+    pub context: usize,
     pages: bool,
-    tokens_s: BTreeMap<NodeId, f64>,
+    pub tokens_s: BTreeMap<NodeId, f64>,
     /// The complete copies that no best route uses.
     lesser_copies: Vec<NodeId>,
 }
 
-fn service(mesh: &Mesh) -> Option<Service> {
+impl Service {
+    pub fn gains_quality(&self, old: &Self) -> bool {
+        self.loss < old.loss - 1e-9 || self.context > old.context
+    }
+}
+
+pub(super) fn service(mesh: &Mesh) -> Option<Service> {
     let facts = mesh.facts.with(&mesh.context);
     let (model, loss) = (facts.model.as_ref().filter(|_| mesh.report.problem.is_none())?, facts.expected_loss());
     let resources = facts.resources(model, &facts.down(), Bounds::AUTO)?;
@@ -68,7 +74,8 @@ fn service(mesh: &Mesh) -> Option<Service> {
 fn broken_rule(old: &Service, was_alone: bool, mesh: &Mesh) -> Option<String> {
     let Some(new) = service(mesh) else { return Some("it no longer serves".into()) };
     let speedups = || old.tokens_s.iter().map(|(node, before)| new.tokens_s[node] / before);
-    let (gains, is_slower) = (new.loss < old.loss - 1e-9 || new.context > old.context, speedups().any(|it| it < 0.95));
+    let gains = new.gains_quality(old);
+    let is_slower = speedups().any(|it| it < 0.95);
     let depends = was_alone && !old.pages && mesh.copies().next().is_none();
     let is_unsaid = || {
         let (plan, pipeline) = mesh.plan(None);

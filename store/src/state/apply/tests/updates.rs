@@ -100,6 +100,8 @@ fn the_replica_count_defaults_to_two_and_is_bounded() {
         mesh.update(Update::Replicas(count)).unwrap();
         assert_eq!(mesh.extensions.replicas(), usize::from(count));
     }
+    mesh.update(Update::AutoReplicas).unwrap();
+    assert_eq!(mesh.extensions.replicas, None);
 }
 
 #[test]
