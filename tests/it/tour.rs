@@ -25,7 +25,7 @@ async fn the_tour_shows_five_steps_offline_and_leaves_nothing_behind() {
     let steps = [
         ["$ coel join INVITE", "laptop and attic see each other"],
         ["still see 100 % (load updates: 1 sent, 1 suppressed)", "see 60 % (load updates: 2 sent, 1 suppressed)"],
-        ["$ coel history", "coel-tiny: replicates"],
+        ["coel-tiny: replicates", "each layer has 3 replicas"],
         ["tuned executor", "took over"],
         ["rose from Q4_0 to Q8_0", "rose from Q8_0 to BF16"],
     ];

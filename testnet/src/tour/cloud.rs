@@ -35,6 +35,8 @@ pub(super) struct LocalCloud {
     /// The memory needs of the lowest and of the highest rung.
     pub low: Budget,
     pub high: Budget,
+    /// The file of the lowest rung.
+    pub low_file: PathBuf,
     /// An empty `HF_HOME`.
     home: PathBuf,
 }
@@ -53,6 +55,7 @@ impl LocalCloud {
             hub: Hub::start(REPOSITORY, folder).await.context("cannot start the local server")?,
             low: Budget::of(&path(LOW))?,
             high: Budget::of(&path(HIGH))?,
+            low_file: path(LOW),
             home: folder.with_extension("home"),
         })
     }

@@ -4,6 +4,7 @@
 //! them. A step acts through `coel` commands, waits for their result, and prints only what it then observed.
 
 mod cloud;
+mod demand;
 mod failover;
 mod gossip;
 mod joining;
@@ -47,7 +48,8 @@ async fn steps(mesh: &mut Mesh, cloud: &LocalCloud) -> Result<()> {
     output::heading("2. Only a large change of a node's resources is gossiped")?;
     gossip::show(mesh).await?;
     output::heading("3. The mesh agrees to replicate experts (Raft, stored in sled)")?;
-    replication::show(mesh, cloud).await?;
+    let ((), second_mesh) = tokio::try_join!(replication::show(mesh, cloud), demand::prepare(mesh, cloud))?;
+    demand::show(second_mesh).await?;
     output::heading("4. The experts compute, and a reply survives a killed host")?;
     failover::show(mesh, cloud).await?;
     output::heading("5. Experts rise in precision: from a peer if one has the weights, or else from the cloud")?;

@@ -11,12 +11,12 @@ use crate::cluster::mesh::Mesh;
 
 /// An entry of `coel history --json`.
 #[derive(PartialEq, Deserialize)]
-struct Entry {
-    index: u64,
+pub(super) struct Entry {
+    pub index: u64,
     term: u64,
     author: Option<String>,
     outcome: String,
-    effect: String,
+    pub effect: String,
     digest: Option<String>,
 }
 
