@@ -86,3 +86,28 @@ async fn a_competing_process_makes_a_node_return_memory_and_the_transcript_says_
     assert!(load["requests"].as_u64().unwrap() > 2 && load["failed_requests"] == 0, "{load:#}");
     assert!(std::fs::read_to_string(folder.path().join("load.svg")).unwrap().contains("experts served"));
 }
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn a_distant_site_gets_stages_for_the_requests_that_enter_there() {
+    let _turn = turn().await;
+    let test = "laboratory::a_distant_site_gets_stages_for_the_requests_that_enter_there";
+    if !has_namespaces(test, &["--net", "--mount"]).await {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let scenario = folder.path().join("sites.toml");
+    // Across the link, the first run takes two minutes. The leader reads the nodes' token counts within 90 s.
+    let text = "
+        split = 'auto'
+        nodes = [{ name = 'a' }, { name = 'b' }, { name = 'c' }, { name = 'branch', memory = '256MiB' }]
+        links = [{ from = 'branch', delay = '40ms' }, { to = 'branch', delay = '40ms' }]
+        workload = { ask = ['branch'], domains = ['plays'], requests = 100, concurrency = 4, prompt_words = 4 }
+        expect.work = [{ node = 'a', until = '1s', used = false }, { node = 'b', until = '1s', used = false }]
+    ";
+    std::fs::write(&scenario, text).unwrap();
+    let ended = testnet(["run".as_ref(), scenario.as_os_str(), "--json".as_ref()]).await;
+    let report: Value = serde_json::from_str(ended.printed()).unwrap();
+    let route = report["events"][0]["what"].as_str().unwrap();
+    assert!(route.starts_with("route from branch: branch "), "{route}");
+}

@@ -33,6 +33,7 @@ pub const SCENARIOS: &[(&str, &str)] = scenarios![
     "slow-link",
     "slow-wifi",
     "two-nats",
+    "two-sites",
     "unequal-machines",
     "worsening-link",
 ];
