@@ -341,6 +341,7 @@ impl StatusView {
             limits,
             wire,
             lossy: Default::default(),
+            api_pull: false,
             rss_before_bytes,
         }
     }

@@ -238,6 +238,7 @@ impl Shared {
             imports: self.imports.clone(),
             wire: node.config.quality,
             lossy: LossyFlags::of(&node.config),
+            api_pull: node.config.api_pull,
             fetcher: self.fetcher.clone(),
             metrics: self.metrics.clone(),
             limits: node.limits,

@@ -228,6 +228,7 @@ pub(crate) async fn follow_models(dashboard: Dashboard, status: StatusSource, de
             if let Some(overview) = &mut overview {
                 let importing = status.imports.progress();
                 parts::put_models(overview, &deployments.summaries(), importing.as_ref(), &status.view.work());
+                parts::put_access(overview, status.api_pull);
             }
             channels.into_iter().for_each(|channel| show(channel, overview.clone()));
         }

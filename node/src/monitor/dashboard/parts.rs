@@ -5,6 +5,7 @@
 //! | `health` | this node, the leader, readiness, the replica and precision settings |
 //! | `words` | names (model, rungs, machines, devices), warnings, readiness text, named `moves`; needs the API key |
 //! | `models` | every model with its state, and the progress of imports, loads and background work; requires the API key |
+//! | `access` | whether the page may pull models; requires the API key |
 //! | `node/N` | a machine: presence, outside load, memory by kind, tokens per second, round-trip times |
 //! | `deployment` | the stages, this node's route, entry-only nodes and a pending layout, as in `coel status` but without names |
 //! | `layer/N` | one string per machine, with one [`mark`] per expert of the layer |
@@ -142,6 +143,11 @@ pub(super) fn put_models(
     let with_text = |work: &WorkStatus| Extended { base: work.clone(), extra: json!({ "text": work.to_string() }) };
     let progress: Vec<_> = work.iter().map(with_text).collect();
     overview.put("models", Audience::KeyHolders, &json!({ "all": all, "importing": importing, "progress": progress }));
+}
+
+/// Adds the `access` part.
+pub(super) fn put_access(overview: &mut Overview, api_pull: bool) {
+    overview.put("access", Audience::KeyHolders, &json!({ "api_pull": api_pull }));
 }
 
 /// Builds the `layer/N` and `use/N` parts. They are large, and depend only on the log and the nodes' expert statistics.

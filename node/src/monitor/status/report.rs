@@ -51,6 +51,8 @@ pub(crate) struct StatusSource {
     /// The configured wire mode.
     pub wire: WireMode,
     pub lossy: LossyFlags,
+    /// Whether API clients may pull models.
+    pub api_pull: bool,
     /// Resident memory after startup, in bytes.
     pub rss_before_bytes: u64,
 }
