@@ -153,9 +153,29 @@ impl Browser {
     pub async fn submit(&mut self) {
         let before = self.navigations;
         self.press("Enter").await;
-        while self.navigations == before {
+        self.until_navigation(before).await;
+    }
+
+    pub async fn reload(&mut self) {
+        let before = self.navigations;
+        self.call("Page.reload", json!({})).await;
+        self.until_navigation(before).await;
+    }
+
+    async fn until_navigation(&mut self, navigations_before: u64) {
+        while self.navigations == navigations_before {
             self.receive().await;
         }
+    }
+
+    /// Limits what the pages of `origin` may store. Call it before the first of them is opened.
+    pub async fn limit_storage(&mut self, origin: &str, bytes: u64) {
+        self.call("Storage.overrideQuotaForOrigin", json!({ "origin": origin, "quotaSize": bytes })).await;
+    }
+
+    /// Runs `script` at the start of every later page.
+    pub async fn prepare_pages(&mut self, script: &str) {
+        self.call("Page.addScriptToEvaluateOnNewDocument", json!({ "source": script })).await;
     }
 
     pub async fn screenshot(&mut self, file: &Path) {

@@ -4,7 +4,10 @@
 
 use std::path::{Path, PathBuf};
 
+use coel_cloud::internal::{hold_from, release};
+use coel_cloud::testing::Hub;
 use coel_testnet::mesh::Mesh;
+use coel_testnet::node::NodeSpec;
 use serde_json::{Value, json};
 
 use crate::browser::Browser;
@@ -23,6 +26,42 @@ async fn add_to_requests(browser: &mut Browser, fields: Value) {
     browser.value(&script).await;
 }
 
+/// Opens a view by its tab.
+async fn visit(browser: &mut Browser, view: &str) {
+    let tab = format!("document.querySelector('nav [href^=\"#{view}\"]:not([hidden])')");
+    browser.until(&tab).await;
+    browser.value(&format!("{tab}.click()")).await;
+    browser.until(&format!("document.body.dataset.view === '{view}'")).await;
+}
+
+async fn click(browser: &mut Browser, selector: &str) {
+    browser.value(&format!("document.querySelector('{selector}').click()")).await;
+}
+
+/// Waits until the elements that match `selector` have exactly these texts.
+async fn until_texts(browser: &mut Browser, selector: &str, texts: &[&str]) {
+    let found = format!("[...document.querySelectorAll('{selector}')].map((it) => it.textContent)");
+    browser.until(&format!("JSON.stringify({found}) === JSON.stringify({})", json!(texts))).await;
+}
+
+/// Sends a message from the chat's view, and waits until its reply has ended.
+async fn send(browser: &mut Browser, message: &str) {
+    let earlier =
+        browser.value("document.querySelector('#question').focus(); document.querySelectorAll('article').length").await;
+    browser.write(message).await;
+    browser.press("Enter").await;
+    browser.until(&format!("document.querySelectorAll('.log:not([aria-busy]) article').length > {earlier}")).await;
+}
+
+/// Checks that the current view fits a phone's width, and returns to a wide window.
+async fn check_on_phone(browser: &mut Browser, name: &str) {
+    browser.screenshot(&picture(&format!("{name}.png"))).await;
+    browser.resize(375, 700, "dark").await;
+    browser.until("document.documentElement.scrollWidth === 375").await;
+    browser.screenshot(&picture(&format!("{name}-phone.png"))).await;
+    browser.resize(1280, 900, "light").await;
+}
+
 #[tokio::test]
 async fn dashboard_shows_the_mesh_and_serves_a_chat() {
     let _turn = turn().await;
@@ -33,7 +72,11 @@ async fn dashboard_shows_the_mesh_and_serves_a_chat() {
     browser
         .until("document.querySelector('#health')?.textContent === 'Ready. Every expert has at least 3 replicas. The target is 2.'")
         .await;
-    browser.until("document.querySelectorAll('#each tbody tr').length === 3").await;
+    until_texts(&mut browser, "#each .badge", &["Ready"; 3]).await;
+    until_texts(&mut browser, "#each .holds span", &["All 6 layers", "144 of 144 experts, exact"].repeat(3)).await;
+    browser.until("document.querySelector('#machines').getBoundingClientRect().bottom < innerHeight / 2").await;
+    until_texts(&mut browser, ".map .axis", &["Layer", "Expert"]).await;
+    until_texts(&mut browser, ".ticks.y span", &["0", "1", "2", "3", "4", "5"]).await;
     // The graph shows three machines, and the links between them.
     browser.until("document.querySelectorAll('#graph g').length === 3 && document.querySelectorAll('#graph line').length === 3").await;
 
@@ -41,11 +84,12 @@ async fn dashboard_shows_the_mesh_and_serves_a_chat() {
         browser.until(&format!("/node-2 {happened}/.test(document.querySelector('#events').textContent)")).await;
     }
 
-    // Use only the keyboard: tab to the question field, and later to an expert.
-    browser.until("document.querySelector('#question')").await;
-    while browser.value("document.activeElement.id").await != "question" {
+    // Use only the keyboard: tab to the chat, and later to an expert.
+    while browser.value("document.activeElement.text ?? ''").await != "Chat" {
         browser.press("Tab").await;
     }
+    browser.press("Enter").await;
+    browser.until("document.activeElement.id === 'question' && chat.offsetWidth === innerWidth").await;
     // Force greedy decoding, because with sampling the bundled model sometimes names another city.
     add_to_requests(&mut browser, json!({ "temperature": 0 })).await;
     browser.write(QUESTION).await;
@@ -53,10 +97,10 @@ async fn dashboard_shows_the_mesh_and_serves_a_chat() {
     browser
         .until("document.querySelector('#chat .assistant')?.textContent === 'The capital of France is Paris.'")
         .await;
-    browser
-        .until("/^[0-9]+ tokens, .* tokens.s, exact$/.test(document.querySelector('#chat .note').textContent)")
-        .await;
+    browser.until("/^[0-9]+ tokens, .* tokens.s, exact$/.test(document.querySelector('.log .note').textContent)").await;
     browser.until("Number(document.querySelector('#speed output').textContent) > 0").await;
+    check_on_phone(&mut browser, "chat").await;
+    visit(&mut browser, "overview").await;
     while browser.value("document.activeElement.tagName").await != "CANVAS" {
         browser.press("Tab").await;
     }
@@ -64,15 +108,19 @@ async fn dashboard_shows_the_mesh_and_serves_a_chat() {
         browser.press(key).await;
     }
     browser.until("/^Layer 1, expert 1: on node-. .exact..* and node-. .exact.; usage/.test(document.querySelector('#expert').textContent)").await;
-    browser.screenshot(&picture("wide.png")).await;
-
-    browser.resize(375, 700, "dark").await;
-    browser.until("document.documentElement.scrollWidth === 375").await;
-    browser.screenshot(&picture("phone.png")).await;
+    // The pointer finds the expert that the axes' labels name.
+    let point = "{ const [x, y] = ['x', 'y'].map((axis) => document.querySelector(`.ticks.${axis} :last-child`)); \
+                 const clientX = x.getBoundingClientRect().x + x.offsetWidth / 2; \
+                 const clientY = y.getBoundingClientRect().y + y.offsetHeight / 2; \
+                 document.querySelector('canvas').dispatchEvent(new PointerEvent('pointermove', { clientX, clientY })); \
+                 expert.textContent.startsWith(`Layer ${y.textContent}, expert ${x.textContent}:`) }";
+    assert_eq!(browser.value(point).await, true);
+    check_on_phone(&mut browser, "overview").await;
 
     mesh.node(2).kill();
     browser.until("[...document.querySelectorAll('#events li')].some((event) => event.textContent.endsWith('node-3 is down'))").await;
     browser.until("document.querySelector('#health').textContent.includes('node-3 is down')").await;
+    until_texts(&mut browser, "#each [data-presence=down] h3", &["node-3 Down"]).await;
     assert_eq!(browser.complaints, [] as [&str; 0]);
 }
 
@@ -84,7 +132,7 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
     let _turn = turn().await;
     let Some(mut browser) = Browser::start().await else { return };
     let (mut mesh, other) = (Mesh::new(launcher()).unwrap(), Copy::new());
-    mesh.create(coel_testnet::node::NodeSpec { memory_bytes: 512 << 20, ..spec("anna") }).await.unwrap();
+    mesh.create(NodeSpec { memory_bytes: 512 << 20, ..spec("anna") }).await.unwrap();
     let data = mesh.nodes()[0].data();
     other.edit("config.json", |config| config["max_position_embeddings"] = json!(4096));
     for (dir, name) in [(fixture(), "first"), (other.dir(), "<i>second")] {
@@ -104,14 +152,12 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
     let pick = "picker.selectedIndex = 0; picker.dispatchEvent(new Event('change')); picker.value";
     let picked = browser.value(pick).await;
     browser.until("document.querySelector('#health').textContent.startsWith('Not loaded.')").await;
+    until_texts(&mut browser, "#each .badge", &["Idle"]).await;
     // The page now shows the selected model instead of the default one.
     browser.until("document.querySelector('#model').textContent === '<i>second'").await;
     add_to_requests(&mut browser, json!({ "guided_choice": [MARKDOWN], "max_tokens": 400 })).await;
-    browser.value("document.querySelector('#question').focus()").await;
-    browser.write("**plain**").await;
-    browser.press("Enter").await;
-    browser.until("document.querySelector('#chat .note')?.textContent.includes('tokens/s')").await;
-    browser.until("!document.querySelector('#chat [aria-busy]')").await;
+    visit(&mut browser, "chat").await;
+    send(&mut browser, "**plain**").await;
     assert_eq!(browser.value("sent.model").await, picked);
     assert_eq!(browser.value("document.querySelector('#chat .user').innerHTML").await, "**plain**");
     let link = |name| {
@@ -125,14 +171,19 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
         link("c")
     );
     assert_eq!(browser.value("document.querySelector('#chat .assistant').innerHTML").await, html);
+    // A reload shows the same reply, and picks the conversation's model again.
+    browser.reload().await;
+    browser.until(&format!("document.querySelector('#chat .assistant')?.innerHTML === {}", json!(html))).await;
+    assert_eq!(browser.value("picker.value").await, picked);
+    visit(&mut browser, "models").await;
     browser.until(&states("<i>second loaded first loaded")).await;
-    browser.screenshot(&picture("models.png")).await;
-    browser.resize(375, 700, "dark").await;
-    browser.until("document.documentElement.scrollWidth === 375").await;
-    browser.screenshot(&picture("models-phone.png")).await;
-    let topmost =
-        "[...document.querySelectorAll('section:not([hidden])')].sort((a, b) => a.offsetTop - b.offsetTop)[0].id";
-    assert_eq!(browser.value(topmost).await, "chat");
+    check_on_phone(&mut browser, "models").await;
+
+    // Without --api-pull, the page shows the command.
+    browser.value("document.querySelector('#pull-name').focus()").await;
+    browser.write("org/it's").await;
+    until_texts(&mut browser, "#pull-by-command:not([hidden]) #pull-command", &[r"coel pull 'org/it'\''s'"]).await;
+    assert_eq!(browser.value("document.querySelector('#pull form button').hidden").await, true);
 
     // The button keeps the focus while its row changes.
     browser.value("document.querySelector('#models button').focus()").await;
@@ -179,7 +230,7 @@ async fn pasted_and_dropped_images_get_the_same_reply_as_in_the_terminal() {
     let _turn = turn().await;
     let Some(mut browser) = Browser::start().await else { return };
     let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(coel_testnet::node::NodeSpec { memory_bytes: 512 << 20, ..spec("anna") }).await.unwrap();
+    mesh.create(NodeSpec { memory_bytes: 512 << 20, ..spec("anna") }).await.unwrap();
     let (data, models) = (mesh.nodes()[0].data(), Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("model"));
     for (dir, name) in [("encoder/tests/text/bert", "bert"), ("tests/vision/idefics3", "smol")] {
         coel_at(&data, ["model", "import", models.join(dir).to_str().unwrap(), "--name", name]).await.printed();
@@ -188,6 +239,7 @@ async fn pasted_and_dropped_images_get_the_same_reply_as_in_the_terminal() {
         ["first.png", "second.png", "idefics3/config.json"].map(|name| models.join("tests/vision").join(name));
     browser.resize(1280, 900, "light").await;
     browser.open(&mesh.nodes()[0].api().unwrap()).await;
+    visit(&mut browser, "chat").await;
     browser.until("document.querySelector('#add-image')?.hidden === false").await;
     browser.until("document.querySelector('#models').textContent.includes('embeddings')").await;
     assert_eq!(browser.value("[...picker.options].map((option) => option.text)").await, json!(["smol"]));
@@ -206,14 +258,14 @@ async fn pasted_and_dropped_images_get_the_same_reply_as_in_the_terminal() {
     browser.screenshot(&picture("attached.png")).await;
     browser.value("document.querySelector('#attached button').click()").await;
     add_to_requests(&mut browser, json!({ "temperature": 0, "max_tokens": 12 })).await;
-    for turns in 1..=2 {
-        browser.write(QUESTION).await;
-        browser.press("Enter").await;
-        browser
-            .until(&format!("document.querySelectorAll('.log:not([aria-busy]) .note:not(.error)').length === {turns}"))
-            .await;
-    }
+    send(&mut browser, QUESTION).await;
     browser.until(&format!("{} && {}", shown(".user", 2), shown("#attached", 0))).await;
+    // The images survive a reload, and are sent again with the next message.
+    browser.reload().await;
+    browser.until(&shown(".user", 2)).await;
+    add_to_requests(&mut browser, json!({ "temperature": 0, "max_tokens": 12 })).await;
+    send(&mut browser, QUESTION).await;
+    until_texts(&mut browser, ".log .error", &[]).await;
     browser.screenshot(&picture("images.png")).await;
     let resent = browser.value("sent.messages[0].content.map((part) => part.type)").await;
     assert_eq!(resent, json!(["image_url", "image_url", "text"]));
@@ -236,23 +288,148 @@ async fn pasted_and_dropped_images_get_the_same_reply_as_in_the_terminal() {
     assert!(crate::support::run(launch).await.printed().contains(r#"["text","image"]"#));
 }
 
+/// Runs `statements` on `store`, the page's stored exchanges, and waits until they are committed.
+async fn edit_storage(browser: &mut Browser, statements: &str) {
+    let script = format!(
+        "new Promise((resolve) => indexedDB.open('coel').onsuccess = ({{ target }}) => {{ \
+         const store = target.result.transaction('exchanges', 'readwrite').objectStore('exchanges'); \
+         store.transaction.oncomplete = () => resolve(0); {statements} }})"
+    );
+    browser.value(&script).await;
+}
+
+#[tokio::test]
+async fn conversations_survive_a_reload_and_bad_storage_does_not_break_the_chat() {
+    const MARKUP: &str = "<img src=x onerror=alert(1)>";
+    let _turn = turn().await;
+    let Some(mut browser) = Browser::start().await else { return };
+    let (mesh, _, _) = mesh(1, 100).await;
+    let api = mesh.nodes()[0].api().unwrap();
+    let short = json!({ "temperature": 0, "max_tokens": 12 });
+    browser.limit_storage(&api, 1 << 20).await;
+    browser.open(&api).await;
+    visit(&mut browser, "chat").await;
+    add_to_requests(&mut browser, short.clone()).await;
+    send(&mut browser, QUESTION).await;
+    click(&mut browser, "#new-chat").await;
+    until_texts(&mut browser, ".user", &[]).await;
+    send(&mut browser, MARKUP).await;
+    assert_eq!(browser.value("sent.messages.length").await, 1);
+
+    let cut_off = json!({
+        "id": "a", "chat": "a", "at": 1, "model": "", "question": "Cut off", "imageCount": 1, "thought": "",
+        "reply": "Half", "note": "…", "state": "writing",
+    });
+    let records = format!("[{cut_off}, null, 7, 'text', [], {{ ...{cut_off}, chat: 'b', reply: {{}} }}]");
+    edit_storage(&mut browser, &format!("{records}.forEach((record, key) => store.put(record, key))")).await;
+    browser.reload().await;
+    until_texts(&mut browser, "#chats a", &[MARKUP, QUESTION, "Cut off"]).await;
+    until_texts(&mut browser, ".user", &[MARKUP]).await;
+    click(&mut browser, "#chats li:nth-child(3) a").await;
+    let shown = ["1 image not kept", "Half", "Interrupted when the page was closed."];
+    until_texts(&mut browser, ".log :is(small, .assistant, .note)", &shown).await;
+
+    // A stored conversation continues with its history, and moves to the top.
+    click(&mut browser, "#chats li:nth-child(2) a").await;
+    until_texts(&mut browser, ".assistant", &["The capital of France is Paris."]).await;
+    add_to_requests(&mut browser, short.clone()).await;
+    send(&mut browser, "And of Italy?").await;
+    let sent = browser.value("sent.messages.map(({ content }) => content)").await;
+    assert_eq!(sent, json!([QUESTION, "The capital of France is Paris.", "And of Italy?"]));
+    browser.value("confirm = () => true; document.querySelector('#chats li:nth-child(2) button').click()").await;
+    // Transactions commit in order, so this one waits for the deletion.
+    edit_storage(&mut browser, "").await;
+    browser.reload().await;
+    until_texts(&mut browser, "#chats a", &[QUESTION, "Cut off"]).await;
+    until_texts(&mut browser, ".user", &[QUESTION, "And of Italy?"]).await;
+
+    // An image that exceeds the quota does not cost the text. Its random bytes cannot be compressed.
+    let paste = "{ const noise = Array.from({ length: 64 }, () => crypto.getRandomValues(new Uint8Array(3 << 14))); \
+                 const url = `data:image/png;base64,${noise.map((part) => btoa(String.fromCharCode(...part))).join('')}`; \
+                 import('/page/images.js').then((images) => (images.restoreImages([{ name: 'large', url }]), 0)) }";
+    browser.value(paste).await;
+    add_to_requests(&mut browser, short.clone()).await;
+    send(&mut browser, "And this?").await;
+    browser.until("document.querySelector('#storage-problem').textContent.includes('storage is full')").await;
+    browser.reload().await;
+    until_texts(&mut browser, ".user", &[QUESTION, "And of Italy?", "1 image not keptAnd this?"]).await;
+
+    // A browser that blocks the site's data throws on any access to it.
+    let block = "for (const name of ['indexedDB', 'sessionStorage']) \
+                 Object.defineProperty(window, name, { get() { throw new DOMException('denied', 'SecurityError'); } })";
+    browser.prepare_pages(block).await;
+    browser.reload().await;
+    browser.until("document.body?.dataset.view === 'chat' && location.hash === '#chat'").await;
+    add_to_requests(&mut browser, short).await;
+    send(&mut browser, QUESTION).await;
+    until_texts(&mut browser, ".assistant", &["The capital of France is Paris."]).await;
+    browser.until("document.querySelector('#storage-problem').textContent.includes('will not survive a reload')").await;
+    assert_eq!(browser.complaints, [] as [&str; 0]);
+}
+
+#[tokio::test]
+async fn with_api_pull_the_page_pulls_a_model_with_progress() {
+    let _turn = turn().await;
+    let Some(mut browser) = Browser::start().await else { return };
+    let hub = Hub::start("coel/tiny", fixture()).await.unwrap();
+    let env = vec![("HF_ENDPOINT".into(), hub.endpoint().into())];
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(NodeSpec { env, flags: vec!["--api-pull".into()], ..spec("anna") }).await.unwrap();
+    browser.resize(1280, 900, "light").await;
+    browser.open(&mesh.nodes()[0].api().unwrap()).await;
+    until_texts(&mut browser, "#health a", &["Add a model"]).await;
+    click(&mut browser, "#health a").await;
+    browser.until("document.querySelector('#pull form button').checkVisibility()").await;
+    assert_eq!(browser.value("document.querySelector('#pull-command').checkVisibility()").await, false);
+
+    let pull = async |browser: &mut Browser, name: &str, state: &str| {
+        browser.value("document.querySelector('#pull-name').focus(); document.activeElement.select()").await;
+        browser.write(name).await;
+        browser.press("Enter").await;
+        browser.until(&format!("/{state}/.test(document.querySelector('#pull-state').textContent)")).await;
+    };
+    pull(&mut browser, "coel/absent", "^The pull failed: .*coel.absent").await;
+    hold_from(&hub, fixture().join("model.safetensors").metadata().unwrap().len() / 2);
+    pull(&mut browser, "coel/tiny", "MiB of .* MiB").await;
+    let position = browser.value("document.querySelector('#pull progress').position").await;
+    assert!((0.01..1.0).contains(&position.as_f64().unwrap()), "{position}");
+    check_on_phone(&mut browser, "pull").await;
+    click(&mut browser, "#pull form button").await;
+    browser.until("document.querySelector('#pull-state').textContent.startsWith('Cancelled.')").await;
+    release(&hub);
+    pull(&mut browser, "coel/tiny", "^Pulled coel.tiny").await;
+
+    until_texts(&mut browser, "#models b", &["coel/tiny"]).await;
+    visit(&mut browser, "chat").await;
+    add_to_requests(&mut browser, json!({ "temperature": 0 })).await;
+    send(&mut browser, QUESTION).await;
+    until_texts(&mut browser, ".assistant", &["The capital of France is Paris."]).await;
+    assert_eq!(browser.complaints, [] as [&str; 0]);
+}
+
 #[tokio::test]
 async fn node_names_and_chat_require_the_api_key() {
     let _turn = turn().await;
     let Some(mut browser) = Browser::start().await else { return };
     let mut mesh = Mesh::new(launcher()).unwrap();
     let flags = ["--api-key", "s3cret"].map(Into::into).into();
-    mesh.create(coel_testnet::node::NodeSpec { flags, ..spec("anna") }).await.unwrap();
+    mesh.create(NodeSpec { flags, ..spec("anna") }).await.unwrap();
     browser.resize(1280, 700, "light").await;
-    browser.open(&mesh.nodes()[0].api().unwrap()).await;
-    browser.until("document.querySelector('#each tbody')?.innerText.includes('node 1')").await;
+    browser.open(&format!("{}/#chat", mesh.nodes()[0].api().unwrap())).await;
+    browser.until("document.querySelector('#each')?.innerText.includes('node 1')").await;
     browser.until("document.querySelector('#chat').hidden && !document.querySelector('#key').hidden").await;
     assert_eq!(browser.value("document.documentElement.outerHTML.includes('anna')").await, false);
     browser.screenshot(&picture("without-key.png")).await;
     browser.value("document.querySelector('#key-value').focus()").await;
     browser.write("s3cret").await;
     browser.submit().await;
-    browser.until("document.querySelector('#each tbody')?.innerText.includes('anna') && !document.querySelector('#chat').hidden").await;
-    browser.until("snippet.textContent.includes('$COEL_API_KEY') && !document.body.innerText.includes('s3cret')").await;
+    browser
+        .until(
+            "document.querySelector('#each')?.textContent.includes('anna') && !document.querySelector('#chat').hidden",
+        )
+        .await;
+    browser
+        .until("snippet.textContent.includes('$COEL_API_KEY') && !document.body.textContent.includes('s3cret')")
+        .await;
     assert_eq!(browser.complaints, [] as [&str; 0]);
 }

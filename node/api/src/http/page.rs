@@ -34,7 +34,7 @@ const MESH: &str = "/v1/coel/mesh";
 const MARKDOWN_BYTES_MAX: usize = 256 << 10;
 
 /// The name and content of each file.
-const FILES: [(&str, &str); 16] = [
+const FILES: [(&str, &str); 23] = [
     ("index.html", include_str!("page/index.html")),
     ("page.css", include_str!("page/page.css")),
     ("icon.svg", include_str!("page/icon.svg")),
@@ -51,6 +51,13 @@ const FILES: [(&str, &str); 16] = [
     ("api.js", include_str!("page/api.js")),
     ("images.js", include_str!("page/images.js")),
     ("chat.js", include_str!("page/chat.js")),
+    ("views.js", include_str!("page/views.js")),
+    ("copy.js", include_str!("page/copy.js")),
+    ("storage.js", include_str!("page/storage.js")),
+    ("reply.js", include_str!("page/reply.js")),
+    ("exchange.js", include_str!("page/exchange.js")),
+    ("pull.js", include_str!("page/pull.js")),
+    ("network.js", include_str!("page/network.js")),
 ];
 
 pub(super) fn routes() -> Router<App> {

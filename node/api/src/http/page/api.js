@@ -2,7 +2,6 @@
 
 import { renew } from "./text.js";
 
-const FEEDBACK_MS = 2_000;
 const section = document.querySelector("#api");
 
 section.querySelector("#openai-url").textContent = `${location.origin}/v1`;
@@ -19,23 +18,4 @@ export function showApi(model, needsKey) {
     `-d '{"model": "${name}", "messages": [{"role": "user", "content": "Hello"}]}'`,
   ];
   renew(section.querySelector("#snippet"), lines.filter(Boolean).join(" \\\n  "));
-}
-
-for (const button of section.querySelectorAll("button")) {
-  button.addEventListener("click", async () => {
-    button.textContent = (await copy(button.previousElementSibling)) ? "Copied" : "Selected";
-    setTimeout(() => (button.textContent = "Copy"), FEEDBACK_MS);
-  });
-}
-
-/** Returns false if the text could only be selected. */
-async function copy(source) {
-  try {
-    await navigator.clipboard.writeText(source.textContent);
-    return true;
-  } catch {
-    // A page that another machine serves over plain HTTP has no clipboard API.
-    getSelection().selectAllChildren(source);
-    return document.execCommand("copy");
-  }
 }

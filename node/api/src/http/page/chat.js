@@ -1,100 +1,174 @@
-// A conversation over the API that every client uses.
+// The chat's view: the list of conversations, the open one, and the form that adds to it.
 
-import { restoreImages, takeImages, thumbnail, withImages } from "./images.js";
-import { markdownView } from "./markdown.js";
-import { chosenModel, picker } from "./models.js";
-import { layerRange } from "./route.js";
-import { ask, events } from "./stream.js";
-import { count, element, inline, printable } from "./text.js";
+import { exchangeView } from "./exchange.js";
+import { restoreImages, takeImages } from "./images.js";
+import { chosenModel, pick } from "./models.js";
+import { fetchReply } from "./reply.js";
+import { clearStorageProblem, loadExchanges, loadImages, newId, removeExchanges, saveExchange, saveImages } from "./storage.js";
+import { element, inline, renew } from "./text.js";
+import { address, go, onView } from "./views.js";
+
+/** How often a growing reply is stored. */
+const SAVE_PERIOD_MS = 1_000;
+const TITLE_LENGTH_MAX = 80;
 
 const section = document.querySelector("#chat");
-const [log, form, question] = ["[role=log]", "form", "textarea"].map((what) => section.querySelector(what));
-const [send, anew] = form.querySelectorAll("button");
+const log = section.querySelector("[role=log]");
+const form = section.querySelector("form");
+const question = section.querySelector("#question");
+const chatList = section.querySelector("#chats");
+const listToggle = section.querySelector("#show-chats");
 
-let conversation = [];
-/** Ends the answer that is being written. */
-let running;
+/** The conversations by id. Each has `exchanges`, and a `running` controller while a reply is written. */
+const chats = new Map();
+/** The view of each exchange that has been shown. */
+const views = new WeakMap();
+/** The conversation in the log. A new one joins `chats` with its first message. */
+let open = newChat();
+
+function newChat(id = newId()) {
+  return { id, exchanges: [] };
+}
+
+// The page does not wait for the storage, which may be slow or never reply.
+let isLoaded = false;
+loadExchanges().then((exchanges) => {
+  const stored = new Map();
+  for (const exchange of exchanges) {
+    if (exchange.state === "writing") Object.assign(exchange, { state: "stopped", note: "Interrupted when the page was closed." });
+    if (!stored.has(exchange.chat)) stored.set(exchange.chat, newChat(exchange.chat));
+    stored.get(exchange.chat).exchanges.push(exchange);
+  }
+  for (const [id, chat] of stored) if (!chats.has(id)) chats.set(id, chat);
+  isLoaded = true;
+  followAddress();
+});
+onView(followAddress);
 
 form.addEventListener("submit", async (event) => {
   event.preventDefault();
-  if (running) return running.abort();
-  const images = await takeImages(), text = question.value.trim();
-  if (text || images.length) answer(text, images);
+  const chat = open;
+  if (chat.running) return chat.running.abort();
+  await chat.restored;
+  const images = await takeImages();
+  const text = question.value.trim();
+  if (text || images.length) answer(chat, text, images);
 });
 question.addEventListener("keydown", (event) => {
   if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
   event.preventDefault();
-  if (!running) form.requestSubmit();
+  if (!open.running) form.requestSubmit();
 });
-anew.addEventListener("click", () => {
-  running?.abort();
-  conversation = [];
-  log.replaceChildren();
-  anew.hidden = true;
-  question.focus();
+question.addEventListener("input", fitQuestion);
+section.querySelector("#new-chat").addEventListener("click", () => go("#chat"));
+listToggle.addEventListener("click", () => (listToggle.ariaExpanded = listToggle.ariaExpanded !== "true"));
+chatList.addEventListener("click", ({ target }) => {
+  if (target.matches("button")) remove(chats.get(target.value));
+  else if (target.matches("a")) listToggle.ariaExpanded = false;
 });
 
-async function answer(text, images) {
-  const turns = conversation, turn = { role: "user", content: text, images };
-  const model = chosenModel();
-  const waiting = model && model.state !== "loaded" ? `Loading ${model.name} …` : "…";
-  const [asked, said, note] = [element("p", { class: "user" }, ...images.map(thumbnail), printable(text)), element("div", { class: "assistant" }), element("p", { class: "note" }, waiting)];
-  log.append(asked, said, note);
-  log.setAttribute("aria-busy", "true");
+/** Opens the conversation that the address names, or else an empty one. */
+function followAddress() {
+  const { view, item } = address();
+  if (view !== "chat") return;
+  const named = chats.get(item);
+  if (item && !named && isLoaded) return go("#chat", { replace: true });
+  if (named && named !== open) pick(named.exchanges.at(-1).model);
+  open = named ?? (chats.has(open.id) ? newChat() : open);
+  listToggle.ariaExpanded = false;
+  showControls();
+  showLog(open);
+  // On a phone, the keyboard would cover the conversation.
+  if (matchMedia("(pointer: coarse)").matches) return;
+  question.focus();
+}
+
+async function showLog(chat) {
+  chat.restored ??= Promise.all(chat.exchanges.map(async (exchange) => (exchange.images ??= await loadImages(exchange))));
+  await chat.restored;
+  if (chat !== open) return;
+  const roots = chat.exchanges.map((exchange) => viewOf(exchange).root);
+  // Exchanges that are already there stay, or a screen reader would read them again.
+  if (log.firstChild !== roots[0]) log.replaceChildren();
+  log.append(...roots.slice(log.children.length));
   log.scrollTop = log.scrollHeight;
-  question.value = "";
-  [send.textContent, anew.hidden, running] = ["Stop", false, new AbortController()];
-  const { signal } = running;
-  const [appendThought, showReply] = [appender(), markdownView(said, scrolling)];
-  let written = "";
-  try {
-    const { messages, omitted: unsent } = withImages([...turns, turn], model);
-    const body = JSON.stringify({ model: model?.id, messages, stream: true, stream_options: { include_usage: true, include_progress: true } });
-    const response = await ask("/v1/chat/completions", { method: "POST", headers: { "content-type": "application/json" }, body, signal });
-    if (!response.ok) {
-      const said = await response.json().catch(() => undefined);
-      throw new Error(said?.error?.message ?? `Request failed with status ${response.status}.`);
-    }
-    let thoughts, usage, began, finish, omitted = unsent;
-    for await (const data of events(response)) {
-      if (!data || data === "[DONE]") continue;
-      const chunk = JSON.parse(data);
-      if (chunk.error) throw new Error(chunk.error.message);
-      usage = chunk.usage ?? usage;
-      omitted += chunk.coel?.ignored?.filter((entry) => entry.endsWith("image omitted)")).length ?? 0;
-      if (chunk.coel?.prefill) note.textContent = prefilling(chunk.coel.prefill);
-      const [choice] = chunk.choices;
-      finish = choice?.finish_reason ?? finish;
-      const { content, reasoning_content: thought } = choice?.delta ?? {};
-      if (!content && !thought) continue;
-      began ??= performance.now();
-      note.textContent = "…";
-      if (thought) {
-        scrolling(() => {
-          if (!thoughts) said.before((thoughts = element("details", {}, element("summary", {}, "Reasoning"))));
-          appendThought(thoughts, thought);
-        });
-      }
-      if (content) showReply((written += content));
-    }
-    if (!finish) throw new TypeError("the stream broke off");
-    turns.push(turn, { role: "assistant", content: written });
-    note.textContent = (model && !picker.hidden ? `${model.name}: ` : "") + summary(usage, performance.now() - began, finish);
-    if (omitted) note.append(`, ${count(omitted, "image")} omitted`);
-  } catch (error) {
-    const stopped = signal.aborted;
-    note.textContent = stopped ? "Stopped." : error instanceof TypeError ? "Lost the connection to this node. Is it still running?" : printable(error.message);
-    if (!stopped) note.className = "note error";
-    if (written) turns.push(turn, { role: "assistant", content: written });
-    else if (!stopped && !question.value) {
-      question.value = text;
-      restoreImages(images);
-    }
+}
+
+function viewOf(exchange) {
+  if (!views.has(exchange)) {
+    views.set(exchange, exchangeView(exchange, scrolling));
+    views.get(exchange).update();
   }
-  await showReply(written);
-  log.removeAttribute("aria-busy");
-  log.scrollTop = log.scrollHeight;
-  [send.textContent, running] = ["Send", undefined];
+  return views.get(exchange);
+}
+
+function showControls() {
+  const newestFirst = [...chats.values()].sort((a, b) => b.exchanges.at(-1).at - a.exchanges.at(-1).at);
+  renew(chatList, ...newestFirst.map(listItem));
+  section.querySelector("#send").textContent = open.running ? "Stop" : "Send";
+  log.ariaBusy = open.running ? true : null;
+}
+
+function listItem(chat) {
+  const [{ question: first }] = chat.exchanges;
+  const title = inline(first.slice(0, TITLE_LENGTH_MAX).replace(/\s+/g, " ")) || "Image";
+  const link = element("a", { href: `#chat/${chat.id}`, title, "aria-current": chat === open || undefined }, title);
+  return element("li", {}, link, element("button", { type: "button", value: chat.id, title: "Delete", "aria-label": `Delete ${title}` }, "×"));
+}
+
+function remove(chat) {
+  if (!confirm("Delete this conversation?")) return;
+  chats.delete(chat.id);
+  chat.running?.abort();
+  clearStorageProblem();
+  removeExchanges(chat.exchanges);
+  if (chat !== open) return showControls();
+  open = newChat();
+  go("#chat", { replace: true });
+}
+
+async function answer(chat, text, images) {
+  const model = chosenModel();
+  const earlier = [...chat.exchanges];
+  const note = model && model.state !== "loaded" ? `Loading ${model.name} …` : "…";
+  // The time orders the exchanges, even if the clock is set back.
+  const at = Math.max(Date.now(), (earlier.at(-1)?.at ?? 0) + 1);
+  const exchange = { id: newId(), chat: chat.id, at, model: model?.id ?? "", question: text, images, imageCount: images.length, thought: "", reply: "", note, state: "writing" };
+  chat.exchanges.push(exchange);
+  chat.running = new AbortController();
+  chats.set(chat.id, chat);
+  open = chat;
+  setQuestion("");
+  go(`#chat/${chat.id}`, { replace: true });
+
+  const save = () => chats.has(chat.id) && saveExchange(exchange);
+  clearStorageProblem();
+  save();
+  if (images.length) saveImages(exchange);
+  const saving = setInterval(save, SAVE_PERIOD_MS);
+  const { update } = viewOf(exchange);
+  await fetchReply(exchange, earlier, model, chat.running.signal, update);
+  clearInterval(saving);
+  await Promise.all([save(), update()]);
+  chat.running = undefined;
+  showControls();
+  if (exchange.state === "failed" && !exchange.reply && chat === open && !question.value) {
+    setQuestion(text);
+    restoreImages(images);
+  }
+}
+
+function setQuestion(text) {
+  question.value = text;
+  fitQuestion();
+}
+
+/** Makes the field as high as its text, up to the limit in the style sheet. */
+function fitQuestion() {
+  scrolling(() => {
+    question.style.height = "";
+    if (question.scrollHeight) question.style.height = `${question.scrollHeight}px`;
+  });
 }
 
 /** Runs `change`, and keeps the end of the log in view if it was. */
@@ -102,33 +176,4 @@ function scrolling(change) {
   const isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 40;
   change();
   if (isAtEnd) log.scrollTop = log.scrollHeight;
-}
-
-/** Appends the pieces of one text as `printable`. A CR at the end of a piece may turn out to be half of a line break. */
-function appender() {
-  let carriageReturn;
-  return (parent, piece) => {
-    if (piece.startsWith("\n")) carriageReturn?.remove();
-    carriageReturn = piece.endsWith("\r") ? new Text(printable("\r")) : undefined;
-    parent.append(...(carriageReturn ? [printable(piece.slice(0, -1)), carriageReturn] : [printable(piece)]));
-  };
-}
-
-/** "Prefilling: 512 of 4000 tokens, about 12 s left" */
-function prefilling({ done, total, seconds_left: seconds }) {
-  const left = seconds < 100 ? `${seconds} s` : `${Math.round(seconds / 60)} min`;
-  return `Prefilling: ${done} of ${total} tokens${seconds ? `, about ${left} left` : ""}`;
-}
-
-/** "31 tokens, 84.2 tokens/s, exact" */
-function summary(usage, ms, finish) {
-  if (!usage) return "";
-  const tokens = usage.completion_tokens, said = [`${tokens} tokens`];
-  if (tokens > 1) said.push(`${(((tokens - 1) * 1000) / ms).toFixed(1)} tokens/s`);
-  if (usage.coel?.precisions) said.push(usage.coel.precisions.map((precision) => usage.coel.rungs?.[precision] ?? precision).join(" and "));
-  if (finish === "length") said.push("token limit reached");
-  const { route = [], failovers } = usage.coel ?? {};
-  if (route.length > 1) said.push(`via ${route.map(({ node, layers }) => `${inline(node)} ${layerRange(layers)}`).join(" → ")}`);
-  if (failovers) said.push(count(failovers, "failover"));
-  return said.join(", ");
 }

@@ -13,9 +13,17 @@ const BY = {
   tier: { strength: ({ replicas }) => Math.max(0, ...replicas.map(({ tier }) => SPEED[tier])), steps: [["on disk", 0.25], ["in memory", 0.6], ["on a GPU", 1]] },
 };
 
+/** In CSS pixels: the largest side of a cell, the least height of a row, and the height at which the map's rows start to shrink. */
+const CELL_MAX = 36;
+const ROW_MIN = 6;
+const HEIGHT_MAX = 340;
+/** The least distance between two labels of each axis, in CSS pixels. */
+const LABEL_DISTANCE = { x: 40, y: 20 };
+
+const section = document.querySelector("#experts");
 const canvas = document.querySelector("#experts canvas");
 const brush = canvas.getContext("2d");
-let mesh, selected, cell = 1, columns = 1, cursor;
+let mesh, selected, columns = 1, cursor;
 
 /** The selected colouring. A ladder's rungs replace the precisions in its legend. */
 function by() {
@@ -32,18 +40,26 @@ export function showExperts(newMesh, newSelected) {
 function draw() {
   if (!mesh) return;
   const { layers } = mesh, { strength, steps } = by(), style = getComputedStyle(canvas);
-  for (const part of document.querySelectorAll("#experts, nav a[href='#experts']")) part.hidden = !layers.length;
+  section.hidden = !layers.length || mesh.isUnloaded;
+  // Also true in another view.
+  if (!section.clientWidth) return;
   columns = Math.max(1, ...layers.map(({ experts }) => experts.length));
   // Whole points of the screen, so that cells are alike.
-  const ratio = devicePixelRatio, room = canvas.parentElement.clientWidth * ratio;
-  cell = Math.max(2, Math.min(24 * ratio, Math.floor(room / columns)));
-  const gap = cell > 5 ? Math.round(ratio) : 0;
-  [canvas.width, canvas.height] = [columns * cell, layers.length * cell];
-  canvas.style.width = `${canvas.width / ratio}px`;
+  const ratio = devicePixelRatio;
+  const room = (canvas.parentElement.getBoundingClientRect().right - canvas.getBoundingClientRect().left) * ratio;
+  const width = Math.max(2, Math.floor(Math.min(CELL_MAX * ratio, room / columns)));
+  const height = Math.round(Math.max(ROW_MIN * ratio, Math.min(width, (HEIGHT_MAX * ratio) / layers.length)));
+  const gap = Math.min(width, height) > 5 ? Math.round(ratio) : 0;
+  canvas.width = columns * width;
+  canvas.height = layers.length * height;
+  canvas.style.width = `${Math.min(room, canvas.width) / ratio}px`;
+  canvas.style.height = `${canvas.height / ratio}px`;
+  showAxis("x", Array.from({ length: columns }, (_, index) => index), canvas.clientWidth);
+  showAxis("y", layers.map(({ number }) => number), canvas.clientHeight);
   const [full, missing] = [style.getPropertyValue("--accent"), style.getPropertyValue("--bad")];
   const fill = (colour, alpha, column, row) => {
     [brush.fillStyle, brush.globalAlpha] = [colour, alpha];
-    brush.fillRect(column * cell, row * cell, cell - gap, cell - gap);
+    brush.fillRect(column * width, row * height, width - gap, height - gap);
   };
   for (const [row, { experts }] of layers.entries()) for (const [column, expert] of experts.entries()) {
     const isElsewhere = selected !== undefined && !expert.replicas.some(({ machine }) => machine.id === selected);
@@ -53,7 +69,7 @@ function draw() {
   }
   if (cursor) {
     [brush.strokeStyle, brush.globalAlpha, brush.lineWidth] = [style.color, 1, 2 * ratio];
-    brush.strokeRect(cursor.column * cell - ratio, cursor.row * cell - ratio, cell + ratio, cell + ratio);
+    brush.strokeRect(cursor.column * width - ratio, cursor.row * height - ratio, width + ratio, height + ratio);
   }
   const swatch = ([text, alpha]) => {
     const colour = element("i");
@@ -65,11 +81,25 @@ function draw() {
   tell();
 }
 
+/** Labels the rows or columns, which have these `numbers` and fill `length` pixels. It skips as many as it must for room. */
+function showAxis(axis, numbers, length) {
+  let step = 1;
+  while (step < numbers.length && (step * length) / numbers.length < LABEL_DISTANCE[axis]) step *= 2;
+  const label = (number, index) => {
+    const made = element("span", {}, String(number));
+    made.style[axis === "x" ? "left" : "top"] = `${((index + 0.5) * length) / numbers.length}px`;
+    return made;
+  };
+  renew(section.querySelector(`.ticks.${axis}`), ...numbers.flatMap((number, index) => (index % step ? [] : [label(number, index)])));
+}
+
 /** What is known of the expert under the cursor; without one, what the map shows. */
 function tell() {
   const expert = cursor && mesh.layers[cursor.row]?.experts[cursor.column];
   const whole = `${count(mesh.layers.length, "layer")} of ${count(columns, "expert")}${selected === undefined ? "" : `; highlighting those on ${mesh.name(selected)}`}`;
-  document.querySelector("#expert").textContent = expert ? describe(expert) : whole;
+  const lacksUsage = by() === BY.use && !mesh.experts.some(({ use }) => use);
+  const hint = lacksUsage ? "Their usage appears after the first requests." : "Point at one for details.";
+  renew(document.querySelector("#expert"), expert ? describe(expert) : `${whole}. ${hint}`);
 }
 
 function describe({ layer, index, use, replicas }) {
@@ -92,7 +122,7 @@ canvas.addEventListener("keydown", (event) => {
   cursor ? point(cursor.row + step[0], cursor.column + step[1]) : point(0, 0);
 });
 canvas.addEventListener("pointermove", ({ offsetX, offsetY }) =>
-  point(...[offsetY, offsetX].map((at) => Math.floor((at * devicePixelRatio) / cell))));
+  point(Math.floor((offsetY * mesh.layers.length) / canvas.clientHeight), Math.floor((offsetX * columns) / canvas.clientWidth)));
 for (const left of ["pointerleave", "blur"]) canvas.addEventListener(left, () => { cursor = undefined; draw(); });
 document.querySelector("#experts fieldset").addEventListener("change", draw);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);

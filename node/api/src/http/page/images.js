@@ -2,6 +2,7 @@
 
 import { chosenModel } from "./models.js";
 import { bytes, element, inline } from "./text.js";
+import { address } from "./views.js";
 
 const TYPES = ["image/png", "image/jpeg", "image/webp", "image/gif", "image/bmp"];
 const FILE_BYTES_MAX = 40 << 20;
@@ -25,7 +26,7 @@ document.addEventListener("paste", (event) => {
   const { files, types } = event.clipboardData;
   // Office programs add a picture of the text that was copied.
   const isRichText = types.includes("text/html") && /\s/.test(event.clipboardData.getData("text/plain"));
-  if (!files.length || isRichText) return;
+  if (!files.length || isRichText || address().view !== "chat") return;
   event.preventDefault();
   attach(files);
 });
@@ -34,6 +35,7 @@ document.addEventListener("dragover", (event) => event.dataTransfer.types.includ
 document.addEventListener("drop", (event) => {
   if (!event.dataTransfer.files.length) return;
   event.preventDefault();
+  if (address().view !== "chat") document.querySelector("nav [href^='#chat']:not([hidden])")?.click();
   attach(event.dataTransfer.files);
 });
 

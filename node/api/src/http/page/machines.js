@@ -1,64 +1,89 @@
-// Which machines there are, how far from one another, and what their memory holds.
+// A card for each machine: whether it is ready, what it holds of the model, and what its memory is used for.
 
-import { between, precisions, shortLabels } from "./mesh.js";
-import { bytes, element, milliseconds, renew, shape } from "./text.js";
+import { between, MEMORY_KINDS, precisions } from "./mesh.js";
+import { layerRange } from "./route.js";
+import { bytes, count, element, list, milliseconds, renew } from "./text.js";
 
-const KINDS = { trunk: "trunk", experts: "experts", cache: "expert cache", kv: "KV cache", buffers: "buffers", loading: "loading" };
-const PRESENCE = { own: "this node", suspect: "not responding", down: "down", unheard: "not seen yet" };
+/** The state of a machine that is not known to be up, and its colour. */
+const ABSENT = { suspect: ["Not responding", "bad"], down: ["Down", "bad"], unheard: ["Not seen yet", ""] };
 
-const rows = new Map();
+const cards = new Map();
 
 export function showMachines(mesh, selected, select) {
-  const body = document.querySelector("#each tbody");
-  for (const [id, row] of rows) if (!mesh.machines.some((machine) => machine.id === id)) row.remove(), rows.delete(id);
+  for (const [id, card] of cards) {
+    if (mesh.machines.some((machine) => machine.id === id)) continue;
+    card.remove();
+    cards.delete(id);
+  }
   for (const machine of mesh.machines) {
-    if (!rows.has(machine.id)) rows.set(machine.id, body.appendChild(newRow(machine.id, select)));
-    fillRow(rows.get(machine.id), machine, mesh, machine.id === selected);
+    if (!cards.has(machine.id)) cards.set(machine.id, document.querySelector("#each").appendChild(newCard(machine.id, select)));
+    fillCard(cards.get(machine.id), machine, mesh, machine.id === selected);
   }
   showMemory(mesh, selected);
-  showGraph(mesh, selected, select);
 }
 
-function newRow(id, select) {
-  const button = element("button", { type: "button" });
+function newCard(id, select) {
+  const button = element("button", { type: "button", title: "Highlight what this machine holds" });
   button.addEventListener("click", () => select(id));
-  const bar = element("span", { class: "bar", "aria-hidden": "true" }, ...Object.keys(KINDS).map((kind) => element("i", { class: kind })));
-  return element("tr", {}, element("th", { scope: "row" }, button, element("small")), element("td", {}, bar, element("small")),
-    ...Array.from({ length: 3 }, () => element("td")));
+  const bar = element("span", { class: "bar", "aria-hidden": "true" }, ...Object.keys(MEMORY_KINDS).map((kind) => element("i", { class: kind })));
+  const heading = element("h3", {}, button, " ", element("span", { class: "badge" }));
+  return element("li", { class: "panel" }, heading, element("small"), element("p", { class: "holds" }), bar, element("p", { class: "figures" }));
 }
 
-function fillRow(row, machine, mesh, isSelected) {
-  const [who, memory, experts, speed, far] = row.children;
-  const [button, notes] = who.children;
-  button.textContent = machine.name;
+function fillCard(card, machine, mesh, isSelected) {
+  const [heading, notes, holds, bar, figures] = card.children;
+  const [button, badge] = heading.children;
+  card.dataset.presence = machine.presence;
+  renew(button, machine.name);
   button.setAttribute("aria-pressed", isSelected);
-  const said = [PRESENCE[machine.presence], machine.id === mesh.leader && "leader", machine.stores_only && "storage only", mesh.deployment.entry_only.includes(machine.id) && "no layers", machine.leaving && "leaving", machine.load];
-  notes.textContent = said.filter(Boolean).join(", ");
-  row.className = machine.presence;
-  row.classList.toggle("loaded", Boolean(machine.load));
-  const [bar, text] = memory.children;
-  for (const part of bar.children) part.style.width = `${(100 * (machine.memory?.[part.className] ?? 0)) / machine.memory_budget}%`;
-  const used = machine.memory && Object.values(machine.memory).reduce((a, b) => a + b, 0);
-  text.textContent = `${used === null ? "" : `${bytes(used)} of `}${machine.memory_budget === null ? "–" : bytes(machine.memory_budget)}`;
-  if (!mesh.experts.length) renew(experts, "–");
-  else renew(experts, String(machine.ready), element("small", {}, machine.ready < machine.placed ? `of ${machine.placed}` : span(mesh, machine.held)));
-  speed.textContent = machine.tokens_s?.toFixed(1) ?? "–";
-  const ms = between(mesh, mesh.self, machine.id);
-  far.textContent = machine.id === mesh.self ? "" : ms === undefined ? "–" : milliseconds(ms);
+  const [state, colour] = stateOf(machine, mesh);
+  renew(badge, state);
+  badge.className = `badge ${colour}`;
+  const ms = machine.id === mesh.self ? undefined : between(mesh, mesh.self, machine.id);
+  const remarks = [machine.presence === "own" && "this node", ms !== undefined && `${milliseconds(ms)} round trip`, machine.id === mesh.leader && "leader", machine.load];
+  renew(notes, remarks.filter(Boolean).join(", "));
+  renew(holds, ...holdings(machine, mesh).map((line) => element("span", {}, line)));
+  for (const part of bar.children) part.style.width = `${(100 * (machine.memory?.[part.className] ?? 0)) / (machine.memory_budget || 1)}%`;
+  const speed = machine.tokens_s ? `${machine.tokens_s.toFixed(1)} tokens/s` : "";
+  renew(figures, element("small", {}, memoryUse(machine)), " ", element("small", {}, speed));
 }
 
-/** What the memory of one machine, or of all, consists of. It is the legend of bars and rings too. */
-function showMemory(mesh, selected) {
-  const machines = mesh.machines.filter(({ id, memory }) => memory && (selected === undefined || id === selected));
-  const sum = (of) => machines.reduce((sum, machine) => sum + of(machine), 0);
-  const row = (colour, label, text) => element("tr", {}, element("th", { scope: "row" }, element("i", { class: colour }), label), element("td", {}, text));
-  const used = Object.entries(KINDS).map(([kind, label]) => [kind, label, sum(({ memory }) => memory[kind] ?? 0)]).filter(([, , size]) => size);
-  const free = sum(({ memory_budget: budget }) => budget) - used.reduce((sum, [, , size]) => sum + size, 0);
-  const rows = [...used, ["free", "free", Math.max(0, free)]].map(([kind, label, size]) => row(kind, label, bytes(size)));
-  if (selected !== undefined && machines.length) rows.push(row("none", "precision", precisions(mesh, machines[0].held)));
-  const [caption, body] = document.querySelector("#memory").children;
-  caption.textContent = `Memory of ${selected === undefined ? "all nodes" : mesh.name(selected)}`;
-  renew(body, ...rows);
+const stagesOf = ({ id }, mesh) => mesh.deployment.stages.filter(({ node }) => node === id);
+
+/** Whether the machine runs the whole trunk, as all do that have room for it unless the model is split by layers. */
+function runsAllLayers(machine, mesh) {
+  const { layers, stages, entry_only: entryOnly } = mesh.deployment;
+  return layers > 0 && !stages.length && !entryOnly.includes(machine.id) && machine.memory?.trunk > 0;
+}
+
+/** The machine's state in a word or two, and its colour. */
+function stateOf(machine, mesh) {
+  if (ABSENT[machine.presence]) return ABSENT[machine.presence];
+  if (machine.leaving) return ["Leaving", "busy"];
+  if (machine.stores_only) return ["Storage only", ""];
+  if (mesh.isUnloaded) return ["Idle", ""];
+  if (machine.memory_budget === 0) return ["Client", ""];
+  const stages = stagesOf(machine, mesh);
+  const isLoading = machine.ready < machine.placed || stages.some(({ state }) => state === "loading");
+  if (isLoading) return ["Loading", "busy"];
+  if (stages.length || machine.ready || runsAllLayers(machine, mesh)) return ["Ready", "good"];
+  return machine.memory?.loading ? ["Loading", "busy"] : ["Idle", ""];
+}
+
+/** What the machine holds of the model, in a line or two. */
+function holdings(machine, mesh) {
+  if (machine.stores_only) return ["Stores weights for the others"];
+  if (mesh.isUnloaded) return ["No layers or experts"];
+  const { layers } = mesh.deployment;
+  const ranges = stagesOf(machine, mesh).map((stage) => stage.layers);
+  const layerCount = ranges.reduce((sum, [start, end]) => sum + end - start, 0);
+  const lines = [];
+  if ((layerCount === layers && ranges.length === 1) || runsAllLayers(machine, mesh)) lines.push(`All ${count(layers, "layer")}`);
+  else if (ranges.length) lines.push(`${layerCount === 1 ? "Layer" : "Layers"} ${list(ranges.map(layerRange))}`);
+  if (machine.ready < machine.placed) lines.push(`${machine.ready} of ${count(machine.placed, "expert")} loaded`);
+  else if (machine.ready) lines.push(`${machine.ready} of ${count(mesh.experts.length, "expert")}, ${span(mesh, machine.held)}`);
+  if (machine.presence === "down") return ["Serves nothing", ...(lines.length ? [`Assigned: ${lines[0].replace(/^\w/, (first) => first.toLowerCase())}`] : [])];
+  return lines.length ? lines : ["No layers or experts"];
 }
 
 /** "exact", or "q4 to exact" */
@@ -67,56 +92,21 @@ function span(mesh, held) {
   return [...new Set([present.at(0), present.at(-1)])].filter(Boolean).map(mesh.rung).join(" to ");
 }
 
-function showGraph(mesh, selected, select) {
-  const { machines } = mesh, few = machines.length <= 4;
-  // Few machines show every round trip on its line. Of many, one is the focus, and the others have theirs beside them.
-  const focus = few ? selected : (selected ?? mesh.self), ring = few ? 28 : 15, far = machines.length === 1 ? 0 : few ? 100 : 108;
-  const places = machines.map((_, index) => {
-    const angle = 2 * Math.PI * (index / machines.length) - Math.PI / 2;
-    return [Math.cos(angle), Math.sin(angle)];
-  });
-  const at = (index) => places[index].map((part) => far * part);
-  const lines = [], labels = [];
-  for (const [i, one] of machines.entries()) for (const [j, other] of machines.entries()) {
-    const ms = i < j ? between(mesh, one.id, other.id) : undefined;
-    if (ms === undefined) continue;
-    const isNear = focus === undefined || one.id === focus || other.id === focus;
-    const [[x1, y1], [x2, y2]] = [at(i), at(j)];
-    // The nearer, the stronger: a tenth of a millisecond is a cable, ten are a crowded radio.
-    const width = Math.max(0.6, 2.6 - Math.log10(Math.max(ms, 0.1) * 10));
-    lines.push(shape("line", { x1, y1, x2, y2, "stroke-width": width, class: isNear ? "near" : "" }));
-    // Of four machines, those at the sides have their names just above the middle of the lower lines.
-    const lowered = machines.length === 4 && y1 + y2 > 1 ? 11 : 0;
-    if (few) labels.push(shape("text", { x: (x1 + x2) / 2, y: (y1 + y2) / 2 + 4 + lowered }, milliseconds(ms)));
-  }
-  // The space between a node and the edge of the drawing, or the next label.
-  const names = shortLabels(mesh, machines.length <= 2 ? 290 : machines.length === 3 ? 130 : few ? 105 : 72, "13px");
-  const nodes = machines.map((machine, index) => {
-    const [x, y] = at(index), [right, down] = few ? [0, places[index][1] < -0.5 && machines.length > 1 ? -1 : 1] : places[index], ms = few ? undefined : between(mesh, focus, machine.id);
-    const anchor = Math.abs(right) < 0.1 ? "middle" : right > 0 ? "start" : "end";
-    const below = { x: right * (ring + 8), y: down * (ring + (few ? 16 : 14)) + 4, "text-anchor": anchor };
-    const distance = machine.id === focus || ms === undefined ? [] : [shape("tspan", { x: below.x, dy: 12 }, milliseconds(ms))];
-    if (distance.length && down < -0.9) below.y -= 12;
-    const node = shape("g", { class: `${machine.presence} ${machine.id === selected ? "selected" : ""}`, transform: `translate(${x} ${y})` },
-      shape("title", {}, machine.name), shape("circle", { r: ring + 5, class: "halo" }), shape("circle", { r: ring, class: "track" }), ...arcs(machine, ring),
-      shape("text", below, names.get(machine.id), ...distance));
-    node.addEventListener("click", () => select(machine.id));
-    return node;
-  });
-  const graph = document.querySelector("#graph");
-  const [top, bottom] = [Math.min, Math.max].map((end) => far * end(...places.map(([, y]) => y)));
-  const width = few ? 310 : 412;
-  graph.setAttribute("viewBox", `${-width / 2} ${top - ring - 34} ${width} ${bottom - top + 2 * ring + 68}`);
-  renew(graph, ...lines, ...labels, ...nodes);
+function memoryUse({ memory, memory_budget: budget }) {
+  if (!budget) return budget === 0 ? "No memory for this model" : "";
+  if (!memory) return `${bytes(budget)} of memory`;
+  return `${bytes(Object.values(memory).reduce((a, b) => a + b, 0))} of ${bytes(budget)}`;
 }
 
-/** The memory's kinds around the ring, clockwise from the top. */
-function arcs(machine, r) {
-  let from = 0;
-  return Object.keys(KINDS).filter((kind) => machine.memory?.[kind]).map((kind) => {
-    const share = (100 * machine.memory[kind]) / machine.memory_budget;
-    const arc = shape("circle", { r, class: kind, pathLength: 100, "stroke-dasharray": `${share} 100`, "stroke-dashoffset": -from, transform: "rotate(-90)" });
-    from += share;
-    return arc;
-  });
+/** What the memory of one machine, or of all, consists of. It is the legend of bars and rings too. */
+function showMemory(mesh, selected) {
+  const machines = mesh.machines.filter(({ id, memory }) => memory && (selected === undefined || id === selected));
+  const sum = (of) => machines.reduce((sum, machine) => sum + of(machine), 0);
+  const used = Object.entries(MEMORY_KINDS).map(([kind, label]) => [kind, label, sum(({ memory }) => memory[kind] ?? 0)]).filter(([, , size]) => size);
+  const free = sum(({ memory_budget: budget }) => budget) - used.reduce((sum, [, , size]) => sum + size, 0);
+  const entry = ([kind, label, size]) => element("span", {}, element("i", { class: kind }), `${label} `, element("b", {}, bytes(size)));
+  const entries = [...used, ["free", "free", Math.max(0, free)]].map(entry);
+  if (selected !== undefined && machines[0]?.ready) entries.push(element("span", {}, "precision ", element("b", {}, precisions(mesh, machines[0].held))));
+  const caption = element("span", {}, selected === undefined ? "Total memory:" : `Memory of ${mesh.name(selected)}:`);
+  renew(document.querySelector("#memory"), caption, ...entries);
 }

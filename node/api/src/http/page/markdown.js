@@ -1,6 +1,6 @@
 // Shows a reply as Markdown while it streams. The node parses it into a tree, and only the elements listed here are made of that.
 
-import { ask } from "./stream.js";
+import { post } from "./stream.js";
 import { element, printable } from "./text.js";
 
 const TAGS = new Set("p h3 h4 h5 h6 blockquote pre code ul ol li em strong del a table tr th td hr".split(" "));
@@ -23,9 +23,7 @@ function build(node) {
 
 async function render(text) {
   try {
-    const headers = { "content-type": "application/json" };
-    const signal = AbortSignal.timeout(TIMEOUT_MS);
-    const response = await ask("/v1/coel/markdown", { method: "POST", headers, body: JSON.stringify({ text }), signal });
+    const response = await post("/v1/coel/markdown", { text }, AbortSignal.timeout(TIMEOUT_MS));
     if (response.ok) return (await response.json()).nodes.map(build);
   } catch {
     // The reply is shown as it was written.

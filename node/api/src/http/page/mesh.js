@@ -3,6 +3,8 @@
 import { shortened } from "./text.js";
 
 const PRECISIONS = ["q4", "q8", "exact"];
+/** What a machine's memory is used for, and the label of each kind. */
+export const MEMORY_KINDS = { trunk: "trunk", experts: "experts", cache: "expert cache", kv: "KV cache", buffers: "buffers", loading: "loading" };
 /** Where a machine holds an expert, with a letter for each precision. */
 const TIERS = { memory: "abc", disk: "ABC", gpu: "xyz" };
 const HELD = new Map(Object.entries(TIERS).flatMap(([tier, letters]) => PRECISIONS.map((precision, at) => [letters[at], { precision, tier }])));
@@ -38,11 +40,17 @@ export function read(parts) {
   });
   const experts = layers.flatMap((layer) => layer.experts);
   const moves = (words.moves ?? parts.moves ?? []).map((move) => ({ kind: "move", ...move }));
+  const deployment = parts.deployment ?? { layers: 0, stages: [], entry_only: [], route: [] };
+  const holdsNothing = ({ memory }) => !memory?.trunk && !memory?.loading;
   return {
     ...parts.health,
-    deployment: parts.deployment ?? { layers: 0, stages: [], entry_only: [], route: [] },
+    deployment,
+    // The model keeps its layout and takes requests while it is unloaded. Its state needs the API key, but these facts do not.
+    isUnloaded: parts.health?.ready && deployment.layers > 0 && !deployment.route.length && [...machines.values()].every(holdsNothing),
     words,
+    isKeyHolder: Boolean(parts.words),
     models: parts.models,
+    access: parts.access,
     name,
     rung: (precision) => words.rungs?.[precision] ?? precision,
     machines: [...machines.values()],

@@ -1,6 +1,6 @@
 // The mesh's models: each one's state, progress and load button, and the picker that chooses the model for the rest of the page and the chat.
 
-import { ask } from "./stream.js";
+import { post } from "./stream.js";
 import { bytes, count, element, inline, list, prose, renew } from "./text.js";
 
 const section = document.querySelector("#models");
@@ -24,6 +24,16 @@ section.addEventListener("click", ({ target }) => {
 
 export const pickedId = () => picked;
 
+/** Picks a model as the user would, if the picker offers it. */
+export function pick(id) {
+  if (id === chosenModel()?.id || ![...picker.options].some(({ value }) => value === id)) return;
+  picker.value = id;
+  picker.dispatchEvent(new Event("change"));
+}
+
+/** Whether the mesh is known to have no model, and to import none. */
+export const lacksModels = (part) => Boolean(part) && !part.all.length && !part.progress.length && !part.importing;
+
 /** The summary of the model that the page is about, if there is one. */
 export const chosenModel = () => models.find(({ id }) => id === picked) ?? models.find((model) => model.default);
 
@@ -37,7 +47,7 @@ export function showModels(part) {
   document.querySelector("#model").hidden = !picker.hidden;
   renew(picker, ...chatting.map(({ id, name }) => element("option", { value: id }, name)));
   if (chosen && picker.value !== chosen.id) picker.value = chosen.id;
-  section.hidden = document.querySelector("nav [href='#models']").hidden = !models.length && !steps.length;
+  section.hidden = !models.length && !steps.length;
   showRows();
 }
 
@@ -54,8 +64,7 @@ async function act(id, action) {
   attempts.set(id, attempt);
   showRows();
   try {
-    const body = JSON.stringify({ model: id, keep_alive: action === "Load" ? -1 : 0 });
-    const response = await ask("/api/generate", { method: "POST", headers: { "content-type": "application/json" }, body });
+    const response = await post("/api/generate", { model: id, keep_alive: action === "Load" ? -1 : 0 });
     if (!response.ok) attempt.error = (await response.json().catch(() => undefined))?.error ?? `status ${response.status}`;
   } catch {
     attempt.error = "lost the connection to this node";

@@ -2,15 +2,19 @@
 
 import { showApi } from "./api.js";
 import "./chat.js";
+import "./copy.js";
 import { showEvents } from "./events.js";
 import { showExperts } from "./experts.js";
 import { offerImages } from "./images.js";
 import { showMachines } from "./machines.js";
 import { read } from "./mesh.js";
-import { chosenModel, pickedId, picker, showModels } from "./models.js";
+import { chosenModel, lacksModels, pickedId, picker, showModels } from "./models.js";
+import { showNetwork } from "./network.js";
+import { offerPull } from "./pull.js";
 import { showRoute } from "./route.js";
 import { ask, events, hasKey, setKey } from "./stream.js";
 import { count, element, inline, list, prose, renew } from "./text.js";
+import { admit, onView } from "./views.js";
 
 /** Heartbeats come more often, so that silence means a broken connection. */
 const SILENCE_MS = 20_000;
@@ -18,9 +22,9 @@ const PAUSE_MS = 1_000;
 
 /** What a model that takes requests is doing, when it is not serving them at once. */
 const IDLE = {
-  unloaded: "Not loaded. The next request loads it.",
-  loading: "Loading. Requests wait until it is ready.",
-  unloading: "Unloading once its requests have ended.",
+  unloaded: ["", "Not loaded.", "The next request loads it."],
+  loading: ["busy", "Loading.", "Requests wait until it is ready."],
+  unloading: ["busy", "Unloading.", "Its running requests end first."],
 };
 
 const find = (what) => document.querySelector(what);
@@ -32,19 +36,26 @@ function show() {
   find("#model").textContent = words.model ?? "";
   document.title = words.names[mesh.self] ? `${words.names[mesh.self]} – coel` : "coel";
   showModels(mesh.models);
+  if (chosenModel()) mesh.isUnloaded = chosenModel().state === "unloaded";
+  // After the models, because opening a conversation picks its model.
+  admit(mesh.isKeyHolder);
+  offerPull(mesh.access?.api_pull);
   offerImages(chosenModel());
+  find("#chat .log").dataset.invitation = chosenModel() ? `Ask ${chosenModel().name} anything.` : "";
   showApi(chosenModel(), hasKey() || !find("#key").hidden);
-  const idle = mesh.ready && IDLE[chosenModel()?.state];
-  if (idle) say("", [idle]);
-  else say(mesh.ready ? "good" : "bad", health());
+  say(...health());
   renew(find("#warnings"), ...words.warnings.map((warning) => element("li", {}, ...prose(warning))));
   const { context_tokens: tokens, context_advice: advice } = mesh.deployment;
   renew(find("#context"), ...(tokens ? prose(`The context is ${tokens} tokens${advice ? `. ${advice}` : ", the model's limit."}`) : []));
   showRoute(mesh, selected);
   showMachines(mesh, selected, select);
+  showNetwork(mesh, selected, select);
   showExperts(mesh, selected);
   showEvents(mesh);
 }
+
+// The heat map needs the width of a visible view.
+onView(() => mesh?.self && showExperts(mesh, selected));
 
 /** Marks a machine everywhere, until it is chosen again. */
 function select(id) {
@@ -52,28 +63,41 @@ function select(id) {
   show();
 }
 
+/** The arguments of `say`. */
 function health() {
+  if (lacksModels(mesh.models)) return ["", "No model yet.", element("a", { href: "#models" }, "Add a model"), " to start."];
+  const idle = mesh.ready && IDLE[chosenModel()?.state ?? (mesh.isUnloaded && "unloaded")];
+  if (idle) return idle;
   const down = mesh.machines.filter(({ presence }) => presence === "down").map(({ name }) => name);
   const away = down.length ? `${list(down)} ${down.length === 1 ? "is" : "are"} down. ` : "";
-  if (!mesh.ready) return [away, "Not serving", ...(mesh.words.waiting_for ? [": ", ...prose(mesh.words.waiting_for)] : ["."])];
+  if (mesh.ready) return ["good", "Ready.", away, redundancy(), mesh.precision_frozen ? " Precision is frozen." : ""];
+  const model = chosenModel();
+  const isWorking = !down.length && (model ? model.state === "loading" && !model.problem : mesh.models?.progress.length > 0);
+  const reason = mesh.words.waiting_for;
+  return [isWorking ? "busy" : "bad", `${isWorking ? "Not ready yet" : "Not serving"}${reason ? ":" : "."}`, ...prose(reason ?? ""), reason && away ? ". " : "", away];
+}
+
+/** How the model is spread, and how many replicas its parts have. */
+function redundancy() {
   const { layers, stages } = mesh.deployment;
   const covering = (layer) => stages.filter(({ state, layers: [start, end] }) => state === "running" && start <= layer && layer < end).length;
   const layerCopies = stages.length && layers ? Math.min(...Array.from({ length: layers }, (_, layer) => covering(layer))) : Infinity;
   if (stages.length && (!mesh.experts.length || layerCopies <= mesh.copies)) {
     const copies = layerCopies > 1 ? `Every layer has at least ${count(layerCopies, "replica")}.` : "Some layers have only one replica.";
-    return [`Ready. ${away}The model is split by layers. ${copies}${mesh.precision_frozen ? " Precision is frozen." : ""}`];
+    return `The model is split by layers. ${copies}`;
   }
-  if (!mesh.experts.length) return [`Ready. ${away}The model is dense, so each node that serves it holds all of it.`];
-  const alone = mesh.experts.filter(({ replicas }) => replicas.length === 1).length, all = mesh.experts.length;
+  if (!mesh.experts.length) return "The model is dense, so each node that serves it holds all of it.";
+  if (mesh.machines.length === 1) return "All experts are on this node.";
+  const alone = mesh.experts.filter(({ replicas }) => replicas.length === 1).length;
+  const all = mesh.experts.length;
   const copies = alone ? `${alone === all ? "Every expert has" : `${alone} of ${all} experts have`} only one replica.` : `Every expert has at least ${mesh.copies} replicas.`;
-  const target = mesh.copies === mesh.replicas_wanted ? "" : ` The target is ${mesh.replicas_wanted}.`;
-  const frozen = mesh.precision_frozen ? " Precision is frozen." : "";
-  return [`Ready. ${away}${mesh.machines.length === 1 ? "All experts are on this node." : copies + target}${frozen}`];
+  return copies + (mesh.copies === mesh.replicas_wanted ? "" : ` The target is ${mesh.replicas_wanted}.`);
 }
 
-function say(how, words) {
+/** Shows the mesh's health. `how` is "good", "busy", "bad" or empty. */
+function say(how, headline, ...details) {
   find("#health").className = how;
-  renew(find("#health"), ...words);
+  renew(find("#health"), element("b", {}, headline), " ", ...details.filter(Boolean));
 }
 
 /** Follows the picked model until the connection ends. Returns true if the page is to reconnect at once, for another model. */
@@ -95,14 +119,14 @@ async function follow() {
     const response = await ask(`/v1/coel/mesh${model ? `?model=${model}` : ""}`, { signal: connection.signal });
     if (!response.ok) {
       find("#key").hidden = response.status !== 401;
-      return say("bad", [inline((await response.json()).error.message)]);
+      admit(false);
+      return say("bad", "Refused.", inline((await response.json()).error.message));
     }
     for await (const data of events(response)) {
       heard();
       if (!data) continue;
       for (const [name, part] of Object.entries(JSON.parse(data, (_, value) => (typeof value === "string" ? inline(value) : value)))) part === null ? delete parts[name] : (parts[name] = part);
       find("#key").hidden = Boolean(parts.words);
-      find("#chat").hidden = find("nav [href='#chat']").hidden = !parts.words;
       document.body.classList.remove("stale");
       mesh = read(parts);
       // By itself, so that a fault in it is none of the connection's.
@@ -120,7 +144,7 @@ async function follow() {
   if (pickedId() !== model) return true;
   if (document.hidden) return;
   document.body.classList.add("stale");
-  say("bad", ["This node is not responding. Reconnecting …"]);
+  say("bad", "This node is not responding.", "Reconnecting …");
 }
 
 /** Tokens a second over the last two minutes. */

@@ -10,8 +10,8 @@ export const layerRange = ([start, end]) => (end - start === 1 ? `${start}` : `$
 
 export function showRoute(mesh, selected) {
   const { layers, stages, route, pending, entry_only: entryOnly } = mesh.deployment;
-  const isShown = layers > 0 && (stages.length > 0 || entryOnly.length > 0 || Boolean(pending));
-  for (const part of document.querySelectorAll("#route, nav a[href='#route']")) part.hidden = !isShown;
+  const isShown = !mesh.isUnloaded && layers > 0 && (stages.length > 0 || entryOnly.length > 0 || Boolean(pending));
+  section.hidden = !isShown;
   if (!isShown) return;
   const all = [...stages, ...route, ...(pending?.stages ?? [])];
   const device = ({ node, device }) => mesh.words.devices?.[`${node}/${device}`] ?? `device ${device}`;

@@ -1,30 +1,48 @@
-// What the node is asked: requests with the API key, and replies as server-sent events. EventSource can carry no key.
+// What the node is asked: requests with the API key, and replies as server-sent events or lines. EventSource can carry no key.
 
 const KEY = "coel-api-key";
 
 /** Kept for as long as the tab is open. What no header can carry is no key. */
 export const setKey = (key) => sessionStorage.setItem(KEY, /^[\x20-\x7e]*$/.test(key) ? key : "?");
 
-export const hasKey = () => Boolean(sessionStorage.getItem(KEY));
+/** A browser that blocks the site's storage throws on any access to it. */
+function storedKey() {
+  try {
+    return sessionStorage.getItem(KEY);
+  } catch {
+    return null;
+  }
+}
+
+export const hasKey = () => Boolean(storedKey());
 
 export function ask(path, options = {}) {
-  const key = sessionStorage.getItem(KEY);
+  const key = storedKey();
   const headers = { ...options.headers, ...(key && { authorization: `Bearer ${key}` }) };
   return fetch(path, { ...options, headers });
 }
 
+export const post = (path, body, signal) => ask(path, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body), signal });
+
 /** The data of each event; an empty text for a heartbeat. */
 export async function* events(response) {
+  for await (const block of pieces(response, "\n\n")) {
+    const data = block.split("\n").filter((line) => line.startsWith("data:"));
+    yield data.map((line) => line.slice(5).replace(/^ /, "")).join("\n");
+  }
+}
+
+export const lines = (response) => pieces(response, "\n");
+
+/** Each piece of the body that `separator` ends. */
+async function* pieces(response, separator) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
   for (;;) {
     const { value, done } = await reader.read();
     if (done) return;
-    const blocks = (rest + value).split("\n\n");
-    rest = blocks.pop();
-    for (const block of blocks) {
-      const lines = block.split("\n").filter((line) => line.startsWith("data:"));
-      yield lines.map((line) => line.slice(5).replace(/^ /, "")).join("\n");
-    }
+    const complete = (rest + value).split(separator);
+    rest = complete.pop();
+    yield* complete;
   }
 }

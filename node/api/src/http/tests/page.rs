@@ -47,7 +47,7 @@ async fn the_page_is_self_contained() {
         assert!(kind == "image/svg+xml" || !text.split(['"', '\'', '(']).any(is_foreign), "{path}");
         assert!(!text.contains("innerHTML") && !text.contains("eval("), "{path}");
     }
-    assert_eq!(files.len(), 16, "{files:?}");
+    assert_eq!(files.len(), 23, "{files:?}");
     assert_eq!(server.get("/page/routes.rs").await.status(), 401);
 }
 

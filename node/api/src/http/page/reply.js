@@ -1,0 +1,84 @@
+// Asks the model over the API that every client uses, and follows its reply.
+
+import { withImages } from "./images.js";
+import { picker } from "./models.js";
+import { layerRange } from "./route.js";
+import { events, post } from "./stream.js";
+import { count, inline } from "./text.js";
+
+/**
+ * Fills in the `thought`, `reply`, `note` and `state` of `exchange`, which follows the `earlier` ones, and calls `changed` after each step.
+ * The state ends as "done", "stopped" or "failed".
+ */
+export async function fetchReply(exchange, earlier, model, signal, changed) {
+  try {
+    const turns = [...earlier.filter(isAnswered).flatMap((one) => [asked(one), { role: "assistant", content: one.reply }]), asked(exchange)];
+    const { messages, omitted } = withImages(turns, model);
+    const request = { model: model?.id, messages, stream: true, stream_options: { include_usage: true, include_progress: true } };
+    const response = await post("/v1/chat/completions", request, signal);
+    if (!response.ok) {
+      const refusal = await response.json().catch(() => undefined);
+      throw new Error(refusal?.error?.message ?? `Request failed with status ${response.status}.`);
+    }
+    const figures = await follow(response, exchange, omitted, changed);
+    exchange.note = (model && !picker.hidden ? `${model.name}: ` : "") + figures;
+    exchange.state = "done";
+  } catch (error) {
+    const cause = error instanceof TypeError ? "Lost the connection to this node. Is it still running?" : error.message;
+    exchange.note = signal.aborted ? "Stopped." : cause;
+    exchange.state = signal.aborted ? "stopped" : "failed";
+  }
+}
+
+/** Chat templates require that questions and replies alternate. */
+const isAnswered = ({ reply, state }) => reply || state === "done";
+
+const asked = ({ question, images }) => ({ role: "user", content: question, images });
+
+/** Returns the figures of the finished reply. `unsent` images were left out of the request. */
+async function follow(response, exchange, unsent, changed) {
+  let omitted = unsent;
+  let usage;
+  let began;
+  let finish;
+  for await (const data of events(response)) {
+    if (!data || data === "[DONE]") continue;
+    const chunk = JSON.parse(data);
+    if (chunk.error) throw new Error(chunk.error.message);
+    usage = chunk.usage ?? usage;
+    omitted += chunk.coel?.ignored?.filter((entry) => entry.endsWith("image omitted)")).length ?? 0;
+    if (chunk.coel?.prefill) exchange.note = prefilling(chunk.coel.prefill);
+    const [choice] = chunk.choices;
+    finish = choice?.finish_reason ?? finish;
+    const { content, reasoning_content: thought } = choice?.delta ?? {};
+    if (content || thought) {
+      began ??= performance.now();
+      exchange.note = "…";
+      exchange.thought += thought ?? "";
+      exchange.reply += content ?? "";
+    }
+    changed();
+  }
+  if (!finish) throw new TypeError("the stream broke off");
+  return summary(usage, performance.now() - began, finish) + (omitted ? `, ${count(omitted, "image")} omitted` : "");
+}
+
+/** "Prefilling: 512 of 4000 tokens, about 12 s left" */
+function prefilling({ done, total, seconds_left: seconds }) {
+  const left = seconds < 100 ? `${seconds} s` : `${Math.round(seconds / 60)} min`;
+  return `Prefilling: ${done} of ${total} tokens${seconds ? `, about ${left} left` : ""}`;
+}
+
+/** "31 tokens, 84.2 tokens/s, exact" */
+function summary(usage, ms, finish) {
+  if (!usage) return "";
+  const tokens = usage.completion_tokens;
+  const said = [`${tokens} tokens`];
+  if (tokens > 1) said.push(`${(((tokens - 1) * 1000) / ms).toFixed(1)} tokens/s`);
+  if (usage.coel?.precisions) said.push(usage.coel.precisions.map((precision) => usage.coel.rungs?.[precision] ?? precision).join(" and "));
+  if (finish === "length") said.push("token limit reached");
+  const { route = [], failovers } = usage.coel ?? {};
+  if (route.length > 1) said.push(`via ${route.map(({ node, layers }) => `${inline(node)} ${layerRange(layers)}`).join(" → ")}`);
+  if (failovers) said.push(count(failovers, "failover"));
+  return said.join(", ");
+}
