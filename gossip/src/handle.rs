@@ -27,6 +27,7 @@ use crate::transport::frame::{Frame, Protocol};
 use crate::transport::pool::StreamPool;
 use crate::transport::stream::{self, Access, FrameStream, Incoming};
 use crate::transport::swarm;
+use crate::transport::tls::Tls;
 
 /// Capacity of the driver's command queue.
 const COMMANDS_CAPACITY: usize = 64;
@@ -40,7 +41,9 @@ const WANTED_CAPACITY: usize = 64;
 /// A handle to a running node. Clones are cheap and refer to the same node.
 #[derive(Clone)]
 pub struct Handle {
-    endpoint: Arc<Endpoint>,
+    pub(crate) endpoint: Arc<Endpoint>,
+    /// For outbound direct sockets.
+    pub(crate) tls: Tls,
     pool: Arc<StreamPool>,
     desired: Arc<watch::Sender<DesiredState>>,
     commands: mpsc::Sender<Command>,
@@ -72,6 +75,8 @@ fn start_boxed(config: Config, agent: String) -> BoxFuture<'static, Result<Handl
 async fn listen_and_spawn(config: Config, agent: String) -> Result<Handle, StartError> {
     let members = watch::Sender::default();
     let mut swarm = swarm::build(&config, &printable(&agent), &members.subscribe())?;
+    let tls =
+        Tls::new(config.identity.keypair()).map_err(|cause| StartError::Transport { cause: cause.to_string() })?;
     let listening = swarm::listen(&mut swarm, &config).await?;
     let me = *swarm.local_peer_id();
     let streams = swarm.behaviour().streams.clone();
@@ -86,7 +91,7 @@ async fn listen_and_spawn(config: Config, agent: String) -> Result<Handle, Start
     let (commands, commands_rx) = mpsc::channel(COMMANDS_CAPACITY);
     let driver = Driver::new(config, swarm, endpoint.clone(), pool.clone(), events);
     tokio::spawn(driver.run(listening, commands_rx, desired_rx, events_rx, wanted_rx));
-    Ok(Handle { endpoint, pool, desired: Arc::new(desired), commands })
+    Ok(Handle { endpoint, tls, pool, desired: Arc::new(desired), commands })
 }
 
 impl Handle {

@@ -29,6 +29,7 @@
 mod beat;
 mod compat;
 mod config;
+mod direct;
 mod driver;
 mod error;
 #[doc(hidden)]

@@ -132,6 +132,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
         &mut self.io
     }
 
+    pub fn io_ref(&self) -> &S {
+        &self.io
+    }
+
     /// Whether a frame has begun to arrive.
     pub fn is_receiving(&self) -> bool {
         self.length_read > 0 || self.body.is_some()

@@ -11,6 +11,7 @@
 //! | [`relay_client`] | reservations at relays, and circuits through them |
 //! | [`traversal`] | relays and hole punching, for members only |
 //! | [`advertiser`] | identify, with a bounded and ranked set of addresses |
+//! | [`socket`] | direct sockets, which bypass the swarm |
 //! | [`substreams`] | raw streams, opened concurrently |
 //! | [`swarm`] | the libp2p swarm: transports, behaviours, listening |
 //! | [`original`] | the start-up check for another process with this identity |
@@ -34,6 +35,7 @@ pub(crate) mod port_check;
 pub(crate) mod probe;
 pub(crate) mod relay_client;
 pub(crate) mod slots;
+pub(crate) mod socket;
 pub(crate) mod stream;
 pub(crate) mod substreams;
 pub(crate) mod swarm;

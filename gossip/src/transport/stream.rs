@@ -6,18 +6,25 @@
 //!
 //! Each peer holds a bounded number of streams, and operations fail when the peer's link is cut. Stream reuse is
 //! handled by `pool`.
+//!
+//! A member may also open a stream on a [direct socket](super::socket). The same rules apply to it.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::Either;
 use futures::{AsyncReadExt, AsyncWriteExt};
-use libp2p::{PeerId, Stream};
+use libp2p::PeerId;
 use rand::Rng;
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 
 use super::endpoint::Endpoint;
 use super::frame::{Frame, FrameError, Framed, Protocol};
 use super::link::{Link, StreamPermit};
+use super::socket::{self, Carrier};
+use super::tls::Tls;
 use crate::error::{OpenError, ServeError, StreamError};
 use crate::membership::liveness::Liveness;
 
@@ -33,6 +40,8 @@ const LINK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum accepted streams queued for a server: a full burst from each of eight peers. Overflow is dropped, and the
 /// openers retry.
 const BACKLOG: usize = 256;
+/// Maximum frame size on a direct socket. Those are for short exchanges.
+const DIRECT_FRAME_BYTES_MAX: u32 = 1 << 20;
 
 /// Access control for a protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,7 +54,7 @@ pub enum Access {
 
 /// A stream of frames with one peer. One frame at a time each way; dropping it resets it.
 pub struct FrameStream {
-    framed: Framed<Stream>,
+    framed: Framed<Carrier>,
     link: Arc<Link>,
     peer: PeerId,
     protocol: Protocol,
@@ -55,13 +64,14 @@ pub struct FrameStream {
 
 impl FrameStream {
     fn new(
-        stream: Stream,
+        stream: Carrier,
         link: Arc<Link>,
         peer: PeerId,
         protocol: Protocol,
         permit: Option<StreamPermit>,
     ) -> FrameStream {
-        let framed = Framed::new(stream, protocol.frame_bytes_max);
+        let bytes_max = if is_direct(&stream) { DIRECT_FRAME_BYTES_MAX } else { u32::MAX };
+        let framed = Framed::new(stream, protocol.frame_bytes_max.min(bytes_max));
         FrameStream { framed, link, peer, protocol, _permit: permit }
     }
 
@@ -71,6 +81,24 @@ impl FrameStream {
 
     pub fn protocol(&self) -> Protocol {
         self.protocol
+    }
+
+    /// Whether the stream has a socket of its own, which the task that uses the stream reads and writes.
+    #[doc(hidden)]
+    pub fn is_direct(&self) -> bool {
+        is_direct(self.framed.io_ref())
+    }
+
+    /// Makes the current tokio runtime wait for a direct stream's socket, so that no other thread wakes for it.
+    ///
+    /// # Errors
+    /// [`StreamError::Io`]; the stream is unusable afterwards.
+    #[doc(hidden)]
+    pub fn move_here(&mut self) -> Result<(), StreamError> {
+        let Either::Right(tls) = self.framed.io() else { return Ok(()) };
+        let (buffered, _) = tls.get_mut();
+        let moved = buffered.get_mut().move_here();
+        moved.map_err(|cause| self.error(cause.into()))
     }
 
     /// Sends one frame and flushes it.
@@ -103,7 +131,9 @@ impl FrameStream {
         let received = received.map_err(|error| self.error(error))?;
         self.note_use();
         Ok(received.map(|received| {
-            self.link.received(received.frame.payload.len(), received.took);
+            // A direct socket's thread may be busy before or during a frame, so its timing is no sample of the link.
+            let timed_bytes = if self.is_direct() { 0 } else { received.frame.payload.len() };
+            self.link.received(timed_bytes, received.took);
             received.frame
         }))
     }
@@ -157,6 +187,29 @@ impl FrameStream {
     }
 }
 
+fn is_direct(stream: &Carrier) -> bool {
+    matches!(stream, Either::Right(_))
+}
+
+/// Opens a stream on a direct socket to a connected member. The token is cancelled when the swarm's connection to the
+/// same host closes.
+pub(crate) async fn open_direct(
+    endpoint: &Endpoint,
+    tls: &Tls,
+    peer: PeerId,
+    protocol: Protocol,
+) -> io::Result<(FrameStream, CancellationToken)> {
+    let opening = async {
+        let link = connected_link(endpoint, peer).await.map_err(io::Error::other)?;
+        let known = endpoint.peers.borrow().get(&peer).map(|view| view.addresses.clone()).unwrap_or_default();
+        let (listener, closed) = endpoint.streams.listener(&peer, &known).ok_or(io::ErrorKind::AddrNotAvailable)?;
+        let stream = socket::connect(tls, listener, peer, protocol.name).await?;
+        let stream = once_accepted(stream, &link, peer, protocol).await.ok_or(io::ErrorKind::ConnectionRefused)?;
+        Ok((stream, closed))
+    };
+    tokio::time::timeout(OPEN_TIMEOUT, opening).await?
+}
+
 /// Opens a stream to a connected peer, or to a member that is about to be.
 pub(crate) async fn open(endpoint: &Endpoint, peer: PeerId, protocol: Protocol) -> Result<FrameStream, OpenError> {
     let opened = tokio::time::timeout(OPEN_TIMEOUT, open_with_retries(endpoint, peer, protocol)).await;
@@ -190,11 +243,16 @@ async fn open_once(
     peer: PeerId,
     protocol: Protocol,
 ) -> Result<Option<FrameStream>, OpenError> {
-    let mut stream = endpoint.streams.open(peer, protocol.name).await?;
+    let stream = endpoint.streams.open(peer, protocol.name).await?;
+    Ok(once_accepted(Either::Left(stream), link, peer, protocol).await)
+}
+
+/// Waits for the accept byte.
+async fn once_accepted(mut stream: Carrier, link: &Arc<Link>, peer: PeerId, protocol: Protocol) -> Option<FrameStream> {
     let mut answer = [0];
     match stream.read(&mut answer).await {
-        Ok(1) if answer[0] == ACCEPTED => Ok(Some(FrameStream::new(stream, link.clone(), peer, protocol, None))),
-        Ok(_) | Err(_) => Ok(None),
+        Ok(1) if answer[0] == ACCEPTED => Some(FrameStream::new(stream, link.clone(), peer, protocol, None)),
+        Ok(_) | Err(_) => None,
     }
 }
 
@@ -252,7 +310,7 @@ pub(crate) fn serve(endpoint: &Arc<Endpoint>, protocol: Protocol, access: Access
 /// Drains the swarm's queue without blocking. Anything that waits runs in a spawned task.
 async fn accept(
     endpoint: Arc<Endpoint>,
-    mut opened: mpsc::Receiver<(PeerId, Stream)>,
+    mut opened: mpsc::Receiver<(PeerId, Carrier)>,
     protocol: Protocol,
     access: Access,
     accepted: mpsc::Sender<(PeerId, FrameStream)>,
@@ -265,7 +323,9 @@ async fn accept(
             next = opened.recv() => next,
         };
         let Some((peer, mut stream)) = next else { break };
-        if access == Access::Members && !endpoint.is_member(&peer) {
+        // The swarm's limits on non-members do not count direct sockets.
+        let needs_member = access == Access::Members || is_direct(&stream);
+        if needs_member && !endpoint.is_member(&peer) {
             tracing::debug!(%peer, protocol = protocol.name, "closed a stream from a non-member");
             // An error means that there is no receiver.
             let _ = endpoint.unauthorized.send(peer);

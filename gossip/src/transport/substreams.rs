@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use coel_os::sync::lock;
+use futures::future::Either;
 use libp2p::core::Endpoint;
 use libp2p::core::transport::PortUse;
 use libp2p::core::upgrade::{InboundUpgrade, ReadyUpgrade, UpgradeInfo};
@@ -23,7 +24,9 @@ use libp2p::swarm::{
 use libp2p::{Multiaddr, PeerId, Stream, StreamProtocol};
 use rand::seq::IteratorRandom;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio_util::sync::CancellationToken;
 
+use super::socket::{self, Carrier, Listener};
 use crate::error::{OpenError, ServeError};
 
 /// Maximum number of streams of one protocol being negotiated on one connection. It also bounds the opens that callers
@@ -41,12 +44,27 @@ struct Connection {
     /// Bounded by `permits`.
     opens: mpsc::UnboundedSender<Open>,
     permits: HashMap<&'static str, Arc<Semaphore>>,
+    remote: Multiaddr,
+    is_dialled: bool,
+    /// Cancelled when the connection closes.
+    closed: CancellationToken,
 }
 
 #[derive(Default)]
 struct Registry {
     connections: HashMap<PeerId, HashMap<ConnectionId, Connection>>,
-    servers: HashMap<StreamProtocol, mpsc::Sender<(PeerId, Stream)>>,
+    servers: HashMap<StreamProtocol, mpsc::Sender<(PeerId, Carrier)>>,
+}
+
+impl Registry {
+    /// Queues an inbound stream for its server, or resets it.
+    fn deliver(&self, peer: PeerId, protocol: &str, stream: Carrier) {
+        let server = self.servers.iter().find(|(name, _)| name.as_ref() == protocol);
+        let is_queued = server.is_some_and(|(_, server)| server.try_send((peer, stream)).is_ok());
+        if !is_queued {
+            tracing::debug!(%peer, protocol, "reset an inbound stream: its server is busy or gone");
+        }
+    }
 }
 
 /// Both the swarm's behaviour and the handle to it: all clones share one registry.
@@ -79,7 +97,7 @@ impl Substreams {
         &self,
         protocol: &'static str,
         backlog: usize,
-    ) -> Result<mpsc::Receiver<(PeerId, Stream)>, ServeError> {
+    ) -> Result<mpsc::Receiver<(PeerId, Carrier)>, ServeError> {
         let name = StreamProtocol::new(protocol);
         let mut registry = lock(&self.0);
         if registry.servers.get(&name).is_some_and(|server| !server.is_closed()) {
@@ -90,6 +108,22 @@ impl Substreams {
         Ok(streams)
     }
 
+    /// Passes an inbound direct socket to the server of `protocol`, like a multiplexed stream.
+    pub fn deliver(&self, peer: PeerId, protocol: &str, stream: Carrier) {
+        lock(&self.0).deliver(peer, protocol, stream);
+    }
+
+    /// Where a direct socket can reach `peer`, whose addresses are `known`. The token is cancelled when the connection
+    /// that leads to the same host closes.
+    pub fn listener(&self, peer: &PeerId, known: &[Multiaddr]) -> Option<(Listener, CancellationToken)> {
+        let registry = lock(&self.0);
+        let connections = registry.connections.get(peer)?.values();
+        let listeners = connections.filter_map(|connection| {
+            Some((socket::listener(&connection.remote, connection.is_dialled, known)?, connection.closed.clone()))
+        });
+        listeners.choose(&mut rand::rng())
+    }
+
     fn choose(&self, peer: &PeerId, protocol: &'static str) -> Option<(mpsc::UnboundedSender<Open>, Arc<Semaphore>)> {
         let mut registry = lock(&self.0);
         let connection = registry.connections.get_mut(peer)?.values_mut().choose(&mut rand::rng())?;
@@ -97,9 +131,11 @@ impl Substreams {
         Some((connection.opens.clone(), permits.clone()))
     }
 
-    fn register(&self, peer: PeerId, id: ConnectionId) -> Handler {
+    fn register(&self, peer: PeerId, id: ConnectionId, remote: &Multiaddr, is_dialled: bool) -> Handler {
         let (opens, requested) = mpsc::unbounded_channel();
-        lock(&self.0).connections.entry(peer).or_default().insert(id, Connection { opens, permits: HashMap::new() });
+        let closed = CancellationToken::new();
+        let connection = Connection { opens, permits: HashMap::new(), remote: remote.clone(), is_dialled, closed };
+        lock(&self.0).connections.entry(peer).or_default().insert(id, connection);
         Handler { registry: self.0.clone(), peer, id, requested }
     }
 }
@@ -113,20 +149,20 @@ impl NetworkBehaviour for Substreams {
         id: ConnectionId,
         peer: PeerId,
         _: &Multiaddr,
-        _: &Multiaddr,
+        remote: &Multiaddr,
     ) -> Result<Handler, ConnectionDenied> {
-        Ok(self.register(peer, id))
+        Ok(self.register(peer, id, remote, false))
     }
 
     fn handle_established_outbound_connection(
         &mut self,
         id: ConnectionId,
         peer: PeerId,
-        _: &Multiaddr,
+        remote: &Multiaddr,
         _: Endpoint,
         _: PortUse,
     ) -> Result<Handler, ConnectionDenied> {
-        Ok(self.register(peer, id))
+        Ok(self.register(peer, id, remote, true))
     }
 
     fn on_swarm_event(&mut self, _: FromSwarm) {}
@@ -151,7 +187,9 @@ impl Drop for Handler {
     fn drop(&mut self) {
         let mut registry = lock(&self.registry);
         if let Some(connections) = registry.connections.get_mut(&self.peer) {
-            connections.remove(&self.id);
+            if let Some(connection) = connections.remove(&self.id) {
+                connection.closed.cancel();
+            }
             if connections.is_empty() {
                 registry.connections.remove(&self.peer);
             }
@@ -195,11 +233,7 @@ impl ConnectionHandler for Handler {
             ConnectionEvent::DialUpgradeError(failed) => _ = failed.info.reply.send(Err(failed.error)),
             ConnectionEvent::FullyNegotiatedInbound(accepted) => {
                 let (protocol, stream) = accepted.protocol;
-                let server = lock(&self.registry).servers.get(&protocol).cloned();
-                let is_queued = server.is_some_and(|server| server.try_send((self.peer, stream)).is_ok());
-                if !is_queued {
-                    tracing::debug!(peer = %self.peer, %protocol, "reset an inbound stream: its server is busy or gone");
-                }
+                lock(&self.registry).deliver(self.peer, protocol.as_ref(), Either::Left(stream));
             }
             _ => {}
         }
@@ -247,7 +281,7 @@ mod tests {
     #[test]
     fn a_stalled_protocol_is_bounded_and_does_not_block_another() {
         let (streams, peer) = (Substreams::default(), PeerId::random());
-        let mut handler = streams.register(peer, ConnectionId::new_unchecked(0));
+        let mut handler = streams.register(peer, ConnectionId::new_unchecked(0), &Multiaddr::empty(), true);
         let mut opens: Vec<_> = (0..2 * NEGOTIATING_MAX).map(|_| Box::pin(streams.open(peer, "/experts"))).collect();
         opens.push(Box::pin(streams.open(peer, "/log")));
         assert!(opens.iter_mut().all(|open| open.now_or_never().is_none()));
@@ -264,7 +298,7 @@ mod tests {
     #[test]
     fn an_abandoned_open_is_not_sent() {
         let (streams, peer) = (Substreams::default(), PeerId::random());
-        let mut handler = streams.register(peer, ConnectionId::new_unchecked(0));
+        let mut handler = streams.register(peer, ConnectionId::new_unchecked(0), &Multiaddr::empty(), true);
         assert!(streams.open(peer, "/experts").now_or_never().is_none());
         assert_eq!(requested(&mut handler).len(), 0);
     }
@@ -272,7 +306,7 @@ mod tests {
     #[test]
     fn a_protocol_has_one_server_at_a_time() {
         let streams = Substreams::default();
-        let handler = streams.register(PeerId::random(), ConnectionId::new_unchecked(0));
+        let handler = streams.register(PeerId::random(), ConnectionId::new_unchecked(0), &Multiaddr::empty(), true);
         let first = streams.accept("/log", 1).expect("not served yet");
         assert!(streams.accept("/log", 1).is_err());
         assert_eq!(handler.listen_protocol().upgrade().0, [StreamProtocol::new("/log")]);

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use libp2p::connection_limits::{self, ConnectionLimits};
-use libp2p::core::Transport;
 use libp2p::core::muxing::StreamMuxerBox;
 use libp2p::core::transport::ListenerId;
 use libp2p::core::upgrade::Version;
+use libp2p::core::{ConnectedPoint, Transport};
 use libp2p::identity::Keypair;
 use libp2p::multiaddr::Protocol;
 use libp2p::swarm::behaviour::toggle::Toggle;
@@ -21,10 +21,10 @@ use libp2p::{Multiaddr, PeerId, Swarm, SwarmBuilder, TransportError, identify, m
 
 use super::advertiser::Advertiser;
 use super::handshakes::HandshakeLimit;
-use super::probe;
 use super::substreams::Substreams;
 use super::tls::Tls;
 use super::traversal::{Members, Traversal};
+use super::{probe, socket};
 use crate::config::Config;
 use crate::error::StartError;
 
@@ -62,6 +62,7 @@ impl Behaviour {
         config: &Config,
         agent: &str,
         members: &Members,
+        streams: Substreams,
     ) -> Behaviour {
         let local = keypair.public().to_peer_id();
         let mdns = config.mdns.then(|| mdns::tokio::Behaviour::new(mdns::Config::default(), local));
@@ -82,7 +83,7 @@ impl Behaviour {
             ),
             probe: probe::Behaviour::default(),
             mdns: mdns.into(),
-            streams: Substreams::default(),
+            streams,
             traversal: Traversal::new(local, relayed, members),
         }
     }
@@ -102,8 +103,30 @@ pub(crate) fn connection_limits(strangers_max: u32, members: usize) -> Connectio
         .with_max_established_per_peer(Some(CONNECTIONS_PER_STRANGER_MAX))
 }
 
+/// Passes an inbound direct socket to its server, and every other TCP connection on to libp2p. To the swarm, a direct
+/// socket is a failed handshake, so the same limits apply until it is authenticated.
+async fn unless_direct(
+    stream: tcp::tokio::TcpStream,
+    end: ConnectedPoint,
+    tls: Tls,
+    streams: Substreams,
+) -> io::Result<tcp::tokio::TcpStream> {
+    if end.is_dialer() || !socket::is_direct(&stream.0).await? {
+        return Ok(stream);
+    }
+    let (peer, protocol, stream) = socket::accept(&tls, stream.0).await?;
+    streams.deliver(peer, &protocol, stream);
+    Err(io::Error::other("the connection is a direct socket"))
+}
+
 /// TCP and QUIC, with a limit on inbound handshakes.
-fn transport(keypair: &Keypair, strangers_max: u32) -> io::Result<HandshakeLimit<(PeerId, StreamMuxerBox)>> {
+fn transport(
+    keypair: &Keypair,
+    strangers_max: u32,
+    streams: Substreams,
+) -> io::Result<HandshakeLimit<(PeerId, StreamMuxerBox)>> {
+    let tls = Tls::new(keypair)?;
+    let direct_tls = tls.clone();
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true))
         .map(|stream, _| {
             if let Err(error) = coel_os::net::limit_unread(&stream.0, UNREAD_TIMEOUT) {
@@ -111,8 +134,9 @@ fn transport(keypair: &Keypair, strangers_max: u32) -> io::Result<HandshakeLimit
             }
             stream
         })
+        .and_then(move |stream, end| unless_direct(stream, end, direct_tls, streams))
         .upgrade(Version::V1Lazy)
-        .authenticate(Tls::new(keypair)?)
+        .authenticate(tls)
         .multiplex(yamux::Config::default())
         .map(|(peer, connection), _| (peer, StreamMuxerBox::new(connection)));
     let quic = quic::tokio::Transport::new(quic::Config::new(keypair));
@@ -124,11 +148,13 @@ fn transport(keypair: &Keypair, strangers_max: u32) -> io::Result<HandshakeLimit
 /// A swarm with all transports, not listening yet. It identifies itself as `agent` and relays for `members`.
 pub(crate) fn build(config: &Config, agent: &str, members: &Members) -> Result<Swarm<Behaviour>, StartError> {
     let failed = |cause: &dyn std::fmt::Display| StartError::Transport { cause: cause.to_string() };
+    let streams = Substreams::default();
     let transports = || {
         let builder = SwarmBuilder::with_existing_identity(config.identity.keypair().clone()).with_tokio();
-        builder.with_other_transport(|keypair| Ok(transport(keypair, config.strangers_max)?))
+        builder.with_other_transport(|keypair| Ok(transport(keypair, config.strangers_max, streams.clone())?))
     };
-    let behaviour = |keypair: &Keypair, relayed| Behaviour::new(keypair, relayed, config, agent, members);
+    let behaviour =
+        |keypair: &Keypair, relayed| Behaviour::new(keypair, relayed, config, agent, members, streams.clone());
     // The default of 10 s would close connections between messages in a quiet mesh.
     let idle = |swarm: libp2p::swarm::Config| swarm.with_idle_connection_timeout(config.idle_timeout);
     match transports().map_err(|error| failed(&error))?.with_dns() {

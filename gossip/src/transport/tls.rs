@@ -64,6 +64,20 @@ impl Tls {
         server.ignore_client_order = !has_aes;
         Ok(Tls { client: client.into(), server: server.into() })
     }
+
+    /// Runs the server's side of the handshake, and returns the authenticated peer.
+    pub async fn accept<C: AsyncRead + AsyncWrite + Unpin>(&self, socket: C) -> io::Result<(PeerId, Secured<C>)> {
+        let socket = BufReader::with_capacity(READ_BYTES, socket);
+        let stream = TlsAcceptor::from(self.server.clone()).accept(socket).await?;
+        Ok((peer_of(stream.get_ref().1)?, stream.into()))
+    }
+
+    /// Like [`Self::accept`], for the client.
+    pub async fn connect<C: AsyncRead + AsyncWrite + Unpin>(&self, socket: C) -> io::Result<(PeerId, Secured<C>)> {
+        let socket = BufReader::with_capacity(READ_BYTES, socket);
+        let stream = TlsConnector::from(self.client.clone()).connect(no_name(), socket).await?;
+        Ok((peer_of(stream.get_ref().1)?, stream.into()))
+    }
 }
 
 /// A resolver that always presents this certificate.
@@ -206,13 +220,14 @@ fn no_name() -> ServerName<'static> {
     ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into())
 }
 
-/// A TLS stream buffered in both directions. Yamux writes a frame's header and body separately. The write buffer joins
-/// them into one system call and, for a short message, one record and one packet. The read buffer avoids a system call
-/// for each of rustls's 4 KiB reads.
-type Encrypted<C> = Coalesced<TlsStream<BufReader<C>>>;
+/// A TLS stream with a read buffer, which avoids a system call for each of rustls's 4 KiB reads.
+pub(crate) type Secured<C> = TlsStream<BufReader<C>>;
+/// The same with a write buffer. Yamux writes a frame's header and body separately. The buffer joins them into one
+/// system call and, for a short message, one record and one packet.
+type Encrypted<C> = Coalesced<Secured<C>>;
 const READ_BYTES: usize = 64 << 10;
 
-fn coalesced<C: AsyncRead + AsyncWrite + Unpin>(mut stream: TlsStream<BufReader<C>>) -> Encrypted<C> {
+fn coalesced<C: AsyncRead + AsyncWrite + Unpin>(mut stream: Secured<C>) -> Encrypted<C> {
     match &mut stream {
         TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(JOINED_BYTES)),
         TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(JOINED_BYTES)),
@@ -236,9 +251,8 @@ impl<C: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrad
 
     fn upgrade_inbound(self, socket: C, _protocol: Self::Info) -> Self::Future {
         async move {
-            let socket = BufReader::with_capacity(READ_BYTES, socket);
-            let stream = TlsAcceptor::from(self.server).accept(socket).await?;
-            Ok((peer_of(stream.get_ref().1)?, coalesced(stream.into())))
+            let (peer, stream) = self.accept(socket).await?;
+            Ok((peer, coalesced(stream)))
         }
         .boxed()
     }
@@ -251,9 +265,8 @@ impl<C: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgra
 
     fn upgrade_outbound(self, socket: C, _protocol: Self::Info) -> Self::Future {
         async move {
-            let socket = BufReader::with_capacity(READ_BYTES, socket);
-            let stream = TlsConnector::from(self.client).connect(no_name(), socket).await?;
-            Ok((peer_of(stream.get_ref().1)?, coalesced(stream.into())))
+            let (peer, stream) = self.connect(socket).await?;
+            Ok((peer, coalesced(stream)))
         }
         .boxed()
     }

@@ -4,6 +4,7 @@
 mod bench;
 mod copies;
 mod crowd;
+mod direct;
 mod failure;
 mod identify;
 mod latency;
