@@ -20,6 +20,7 @@ pub use crate::serve::retention::PROMPT_MARGIN;
 pub use crate::serve::self_check::verdicts::{Verdict, recorded_verdicts};
 use crate::serve::setup::ExecutorKind;
 pub use crate::serve::state_pool::SNAPSHOT_GAIN_MIN;
+pub use crate::serve::tasks::{ComputeTask, ComputeTasks};
 pub use crate::serve::unreadable::UnreadableExperts;
 pub use crate::speculation::draft_model::{DraftModel, DraftSetup, VocabularyMismatch};
 pub use crate::speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window};

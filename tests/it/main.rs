@@ -109,6 +109,8 @@ mod schemas;
 mod serve_first;
 mod settings;
 mod several_gpus;
+#[cfg(target_os = "linux")]
+mod short_calls;
 mod shutdown;
 mod small_disks;
 mod speculation;

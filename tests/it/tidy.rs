@@ -515,7 +515,7 @@ const SERVE: [(&str, &str); 6] = [
     ("scheduler", "scheduler load"),
     (
         "worker",
-        "busy recent pace watchdog state jobs drivers self_check device scratch batch executor tier remote_calls batches yielding worker",
+        "busy recent pace watchdog tasks state jobs drivers self_check device scratch batch executor tier remote_calls batches yielding worker",
     ),
     ("engine", "route_log session stage engine"),
 ];

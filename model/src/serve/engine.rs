@@ -38,6 +38,7 @@ use super::{
     session::{Session, SessionOptions},
     stage::StageSession,
     state::{EngineState, health::Health},
+    tasks::ComputeTasks,
     worker,
 };
 pub use crate::compat::options::EngineOptions;
@@ -187,6 +188,12 @@ impl Engine {
         state.shut_down();
         self.queue.wake();
         state.watchdog.unless_hung(state.ended()).await;
+    }
+
+    /// Runs tasks on the compute thread.
+    #[doc(hidden)]
+    pub fn tasks(&self) -> &ComputeTasks {
+        &self.queue.state.tasks
     }
 
     /// Whether a step has failed because trunk weights that stay on disk had changed or could not be read.

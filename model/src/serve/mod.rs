@@ -8,7 +8,7 @@
 //! | pools | `retention`, `disk`, [`pages`], `state_pool`, `pools`, `saved_rows` | the eviction policy, the store on disk, KV pages, the prefix cache, recurrent state, a stage's output rows |
 //! | admission | [`admission`] | which sessions have pages |
 //! | scheduler | [`scheduler`], `load` | which rows form the next batch; how many sessions compete |
-//! | worker | `busy`, `pace`, `watchdog`, `state`, `jobs` | what the compute thread shares with handles |
+//! | worker | `busy`, `pace`, `watchdog`, `tasks`, `state`, `jobs` | what the compute thread shares with handles |
 //! | | `drivers`, `self_check`, `batch`, `executor` | the device, its check against the CPU, and its tensors; one layer of a batch |
 //! | | `tier` | writing the prefix cache to disk, and restoring it |
 //! | | `remote_calls`, `batches`, `yielding`, `worker` | the compute thread, and the requests that it has open |
@@ -52,6 +52,7 @@ pub mod setup;
 pub mod stage;
 mod state;
 pub(crate) mod state_pool;
+pub(crate) mod tasks;
 mod tier;
 pub(crate) mod unreadable;
 pub mod verify;

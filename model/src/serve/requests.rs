@@ -277,7 +277,7 @@ pub(crate) struct RemoteCall {
     pub(crate) layer: u16,
     /// `[n, hidden]`
     pub(crate) rows: Vec<f32>,
-    /// The wire format of `rows`. Exact experts must not compute on [quantized](RowFormat::Quantized) rows.
+    /// The wire format of `rows`. Experts that read floats refuse [quantized](RowFormat::Quantized) rows.
     pub(crate) format: RowFormat,
     /// Expert indices, each with its row indices.
     pub(crate) experts: Vec<(u16, Vec<u32>)>,

@@ -35,6 +35,7 @@ use super::{
     pages::pages_for,
     routed::RoutedRows,
     setup::{EngineSetup, ExecutorKind},
+    tasks::ComputeTasks,
     unreadable::UnreadableExperts,
     watchdog::Watchdog,
 };
@@ -200,6 +201,7 @@ pub(crate) struct EngineState {
     pub(crate) predictor: PredictorHandle,
     pub(crate) watchdog: Watchdog,
     pub(crate) busy: Busy,
+    pub(crate) tasks: ComputeTasks,
     pub(crate) active_sessions: AtomicUsize,
     pub(crate) has_unreadable_trunk: AtomicBool,
     pipeline_depth: AtomicUsize,
@@ -247,6 +249,7 @@ impl EngineState {
             meter: Meter::default(),
             watchdog: Watchdog::default(),
             busy: Busy::default(),
+            tasks: ComputeTasks::default(),
             active_sessions: AtomicUsize::new(0),
             has_unreadable_trunk: AtomicBool::new(false),
             pipeline_depth,

@@ -2,7 +2,8 @@
 //!
 //! The thread alone owns the [`Executor`], so tensors need no locks. It computes batches layer by layer and serves
 //! queued jobs in between, so a peer's expert call usually waits for at most one layer of local work. Dense layers, and
-//! layers that run entirely on a GPU, may be computed several at a time.
+//! layers that run entirely on a GPU, may be computed several at a time. It also runs its
+//! [`tasks`](super::tasks) in between, which read and write the sockets of short calls.
 //!
 //! Every job gets a reply or a specific error, even after a panic. [`Worker::guarded`] catches panics, and fails all
 //! pending work with [`EngineError::Panicked`] or the [`DeviceFault`]. After a panic in a kernel, the thread continues
@@ -30,7 +31,7 @@ use tokio::sync::mpsc::{self, error::TryRecvError};
 
 use super::{
     batches::{Batches, Turn},
-    block_on::{block_on, block_until},
+    block_on::block_on,
     device_name::Device,
     drivers::{DriverError, open_kernels, retire_this_thread, work_limit},
     error::EngineError,
@@ -39,6 +40,7 @@ use super::{
     pages::pages_for,
     remote_calls::RemoteCalls,
     state::{EngineState, health::FAILURES_MAX},
+    tasks::TaskRunner,
     watchdog::{CallError, give_up, in_ticks, panic_message},
     yielding::Yielding,
 };
@@ -156,17 +158,19 @@ fn run(
             return false;
         }
     };
-    let _ = ready.send(Ok(kernels.class())); // `start_with` waits for this
+    let class = kernels.class();
     let _fault = FaultOnPanic(state.clone());
     let mut worker = Worker::new(kernels, state);
+    let _ = ready.send(Ok(class)); // `start_with` waits for this
     let mut job = None;
     loop {
         if let Some(yielding) = &mut yielding {
             yielding.give_way(&mut worker.executor);
         }
         let Some(turn) = worker.guarded(job.take(), &mut queue, &Instant::now) else { break };
+        worker.tasks.check();
         let Turn::Wait(until) = turn else { continue };
-        let Worker { batches, executor, remote_calls, .. } = &mut worker;
+        let Worker { batches, executor, remote_calls, tasks, .. } = &mut worker;
         executor.state().watchdog.rest();
         if let Some(cpu) = executor.kernels().cpu() {
             cpu.rest();
@@ -189,7 +193,7 @@ fn run(
                 queue.poll_recv(context)
             }
         });
-        let received = coel_gpu::internal::while_gpus_idle(|| block_until(awaited, until, poll_until));
+        let received = coel_gpu::internal::while_gpus_idle(|| tasks.wait(awaited, until, poll_until));
         if let Some(since) = stalled_since {
             let stall = since.elapsed();
             batches.note_stall(stall);
@@ -210,6 +214,8 @@ fn run(
     }
     // Reject new jobs before dropping the device, which can be slow if it is lost.
     queue.close();
+    // A task may be sending a job, which the next loop would wait for.
+    worker.tasks.close();
     // Drain the queue. Unlike dropping it, this also waits for jobs that are still being sent.
     while block_on(queue.recv()).is_some() {}
     let state = worker.executor.state().clone();
@@ -243,6 +249,7 @@ struct Worker {
     executor: Executor,
     batches: Batches,
     remote_calls: RemoteCalls,
+    tasks: TaskRunner,
     /// The reply to a disk cache resize, which is sent once the cache fits its new budget.
     shrinking: Option<JobReply<()>>,
     /// Pending changes, which are applied once no batch is in flight.
@@ -264,6 +271,7 @@ impl Worker {
         let batches = Batches::new(state.clone());
         Self {
             batches,
+            tasks: TaskRunner::new(&state.tasks),
             executor: Executor::new(kernels, state),
             remote_calls: RemoteCalls::default(),
             shrinking: None,
@@ -315,6 +323,7 @@ impl Worker {
         }
         self.executor.settle();
         self.remote_calls.step_all(&mut self.executor);
+        self.tasks.run_woken();
         self.batches.set_paused(!self.reconfigurations.is_empty() || !self.executor.has_trunk());
         let mut turn = self.batches.turn(&mut self.executor, clock);
         let can_reconfigure = !self.reconfigurations.is_empty() && !self.batches.has_batch_in_flight();
@@ -386,7 +395,11 @@ impl Worker {
             Job::Profile { threads, reply } => {
                 answer(reply, Ok(executor.kernels().cpu().and_then(|cpu| cpu.profile(threads))))
             }
-            Job::RunExperts { call, reply } => self.remote_calls.take(call, reply, executor),
+            Job::RunExperts { call, reply } => {
+                self.remote_calls.take(call, reply, executor);
+                // Send the reply before the next job.
+                self.tasks.run_woken();
+            }
             Job::Advance { advance, reply } => self.batches.ask(advance, reply),
             Job::Resume { resume, reply } => self.batches.resume(resume, reply),
             Job::ReadSaved { session, positions, reply } => answer(reply, Ok(self.batches.saved(session, positions))),

@@ -3,10 +3,12 @@
 
 use bytes::BytesMut;
 use coel_model::{
+    internal::EngineSettings,
     nn::{batch::Want, codec::RowFormat, expert_call::ExpertCall, router::Route, sums::SumStep},
     serve::{
         device::Device,
         engine::{Engine, EngineError, EngineOptions, block_on},
+        setup::ExecutorKind,
     },
     weights::{
         checkpoint::Checkpoint,
@@ -19,6 +21,7 @@ use coel_model::{
 use tempfile::TempDir;
 
 use crate::{
+    gpu,
     support::{rng, rows},
     whole::checkpoint,
 };
@@ -80,22 +83,34 @@ fn rungs_are_swapped_paged_and_reported_under_their_labels() {
 }
 
 #[test]
-fn a_lower_rung_takes_int8_rows_only_if_they_change_no_result() {
+fn an_expert_takes_int8_rows_only_if_they_change_no_result() {
     let dir = tempfile::tempdir().unwrap();
     let [packed, floats] = [Some(Encoding::Q4_0), None].map(|encoding| rung(&dir, encoding));
-    let (engine, hidden, id) = (start(&packed), packed.config().hidden_size, ExpertId { layer: 0, index: 0 });
+    let hidden = packed.config().hidden_size;
+    let id = ExpertId { layer: 0, index: 0 };
     let row = rows(1, hidden, &mut rng(1));
-    let call = |format: RowFormat| {
+    let call = |engine: &Engine, format: RowFormat| {
         let mut bytes = BytesMut::new();
         format.encode(&row, hidden, &mut bytes);
         let (rows, routes) = (format.decode(&bytes, 1, hidden).unwrap(), vec![vec![Route { expert: 0, weight: 1.0 }]]);
         let call = ExpertCall { layer: 0, hidden, rows, routes, steps: vec![SumStep::below(&row)] };
         block_on(engine.sum_experts(call, format)).map(|summed| summed.sums)
     };
-    for is_paged in [false, true] {
-        load(&engine, id, packed.expert(id).labelled(Q8), is_paged);
-        assert_eq!(call(RowFormat::Quantized).unwrap(), call(RowFormat::F32).unwrap());
-        load(&engine, id, floats.expert(id).labelled(Q8), is_paged);
-        assert!(matches!(call(RowFormat::Quantized), Err(EngineError::RowsWanted(_))));
+    let engine = start(&packed);
+    for (label, is_paged) in [(Q8, false), (Q8, true), (Exact, false), (Exact, true)] {
+        load(&engine, id, packed.expert(id).labelled(label), is_paged);
+        assert_eq!(call(&engine, RowFormat::Quantized).unwrap(), call(&engine, RowFormat::F32).unwrap());
+        load(&engine, id, floats.expert(id).labelled(label), is_paged);
+        assert!(matches!(call(&engine, RowFormat::Quantized), Err(EngineError::RowsWanted(_))));
     }
+    if gpu::gpu().is_some() {
+        let settings = EngineSettings { kv_tokens: 256, ..Default::default() };
+        let on_gpu = Engine::launch(gpu::device(), packed.spec().clone(), settings).unwrap();
+        load(&on_gpu, id, packed.expert(id), false);
+        assert_eq!(call(&on_gpu, RowFormat::Quantized).unwrap(), call(&on_gpu, RowFormat::F32).unwrap());
+    }
+    let settings = EngineSettings { executor: ExecutorKind::Burn, kv_tokens: 256, ..Default::default() };
+    let burn = Engine::launch(Device::Cpu, packed.spec().clone(), settings).unwrap();
+    load(&burn, id, packed.expert(id), false);
+    assert!(matches!(call(&burn, RowFormat::Quantized), Err(EngineError::RowsWanted(_))), "it does not round inputs");
 }

@@ -29,7 +29,7 @@ use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_model::nn::sums::ExpertSums;
 use coel_model::serve::expert_source::{ExpertOutputs, Share};
-use coel_store::internal::Nesting;
+use coel_placement::internal::Int8Inputs;
 use coel_store::{ExpertId, ModelId, NodeId, NodeLabels, Precision};
 use rand::Rng;
 
@@ -213,9 +213,11 @@ pub struct LayerCall {
     rounded: Vec<WirePrecision>,
     requests: CallRequests,
     differences: DifferenceCoding,
-    /// Hosts that turned out to hold the experts at exact precision, although the placement says otherwise.
-    exact_hosts: BTreeSet<NodeId>,
-    nesting: Nesting,
+    /// Hosts that have asked for unquantized rows, although `int8_inputs` says that they need none.
+    float_hosts: BTreeSet<NodeId>,
+    int8_inputs: Int8Inputs,
+    /// See [`Self::set_unwatched_since`].
+    unwatched_since: Option<Instant>,
     calls_together: usize,
     sums: ExpertSums,
     shares: Vec<Share>,
@@ -238,8 +240,9 @@ impl LayerCall {
             rounded: Vec::new(),
             requests: CallRequests::default(),
             differences: DifferenceCoding::default(),
-            exact_hosts: BTreeSet::new(),
-            nesting: Nesting::Nested,
+            float_hosts: BTreeSet::new(),
+            int8_inputs: Int8Inputs::OF_SLICES,
+            unwatched_since: None,
             calls_together: 1,
             call,
             model,
@@ -275,10 +278,15 @@ impl LayerCall {
         Self { requests, differences: DifferenceCoding { on_any_link, on_slow_link }, ..self }
     }
 
-    /// Sets the model's nesting. The lower rungs of a precision ladder are not slices, so their hosts need unquantized
-    /// rows. Call it before [`CallInput::Start`].
-    pub(crate) fn with_nesting(self, nesting: Nesting) -> Self {
-        Self { nesting, ..self }
+    /// Sets the precisions whose hosts get quantized rows. Call it before [`CallInput::Start`].
+    pub(crate) fn with_int8_inputs(self, int8_inputs: Int8Inputs) -> Self {
+        Self { int8_inputs, ..self }
+    }
+
+    /// Notes that the driver has been busy since this time, so that the next reply may have arrived at any time after
+    /// it. That delay does not count against the host or its link.
+    pub(crate) fn set_unwatched_since(&mut self, since: Option<Instant>) {
+        self.unwatched_since = since;
     }
 
     /// Sets the number of calls that start together, including this one. Call it before [`CallInput::Start`].
@@ -428,7 +436,7 @@ impl LayerCall {
         let attempt = AttemptId(self.next_attempt);
         self.next_attempt += 1;
         let is_here = host == self.replicas.home;
-        let is_sliced = !is_here && self.has_sliced(&assignment) && !turn.hosts.wants_rows(host, turn.now);
+        let is_sliced = !is_here && self.reads_int8(&assignment) && !turn.hosts.wants_rows(host, turn.now);
         let rows = assignment.rows();
         let precision = match self.wire {
             WireMode::Fixed(precision) => precision,
@@ -493,15 +501,13 @@ impl LayerCall {
         part
     }
 
-    /// Whether the host holds all experts of the assignment as slices.
-    fn has_sliced(&self, assignment: &Assignment) -> bool {
+    /// Whether the host rounds the input of all experts of the assignment to int8.
+    fn reads_int8(&self, assignment: &Assignment) -> bool {
         let host = assignment.host;
         let precision =
             |expert| self.replicas.of(expert).find(|(node, _)| *node == host).map(|(_, precision)| precision);
-        let is_sliced = |expert| precision(expert).is_some_and(|precision| precision != Precision::Exact);
-        self.nesting == Nesting::Nested
-            && !self.exact_hosts.contains(&host)
-            && assignment.pairs.iter().all(|pair| is_sliced(pair.expert))
+        let reads_int8 = |expert| precision(expert).is_some_and(|precision| self.int8_inputs.at(precision));
+        !self.float_hosts.contains(&host) && assignment.pairs.iter().all(|pair| reads_int8(pair.expert))
     }
 
     /// Whether other live nodes could compute every pair of the assignment.
@@ -541,21 +547,23 @@ impl LayerCall {
         };
         match header {
             ReplyHeader::Done { class, took_us } => {
-                let took = turn.now.saturating_duration_since(sent_at);
                 let rows = asked.experts.steps.len();
                 let pairs = assignment.pairs.len();
                 let bytes = bytes + frame.payload.len();
                 let round_trip = self.replicas.round_trip(host);
                 let at_host = Duration::from_micros(took_us.into());
-                turn.hosts.times(host).note(pairs, bytes, took, at_host);
                 let host_and_latency = at_host.saturating_add(round_trip.unwrap_or_default());
+                let [earliest, latest] = [self.unwatched_since.unwrap_or(turn.now), turn.now]
+                    .map(|arrival| arrival.saturating_duration_since(sent_at));
+                let took = host_and_latency.max(earliest).min(latest);
+                turn.hosts.times(host).note(pairs, bytes, took, at_host);
                 turn.hosts.answered(host, Answered { rows: pairs, rows_ahead, took, round_trip });
                 turn.hosts.travelled(host, rows, bytes, took.saturating_sub(host_and_latency), turn.now);
                 let class = turn.hosts.intern_class(host, &class);
                 self.accept(&assignment, &sums.unwrap_or_default(), Some(class.as_ref().into()));
             }
             ReplyHeader::RowsWanted if asked.format == RowFormat::Quantized => {
-                self.exact_hosts.insert(host);
+                self.float_hosts.insert(host);
                 turn.hosts.wanted_rows(host, turn.now);
                 self.place(assignment.pairs, turn);
             }

@@ -124,8 +124,8 @@ impl HostTable {
         }
     }
 
-    /// Records that the host asked for unquantized rows: it holds experts at exact precision that the log lists as
-    /// sliced.
+    /// Records that the host asked for unquantized rows: some of its experts read floats, for example because its
+    /// precision is higher than the log says.
     pub fn wanted_rows(&mut self, node: NodeId, now: Instant) {
         self.records.entry(node).or_default().wanted_rows_at = Some(now);
     }

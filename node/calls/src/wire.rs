@@ -46,7 +46,7 @@ const SUM_BYTES_MAX: usize = 9;
 pub struct Call {
     /// Identifies the model: see [`model_tag`].
     pub model: u32,
-    /// The encoding of the rows. [`RowFormat::Quantized`] is valid only if the host holds all the experts as slices.
+    /// The encoding of the rows. [`RowFormat::Quantized`] is valid only if all the experts read int8.
     pub format: RowFormat,
     /// The encoding of the sums in the reply.
     pub sums: SumFormat,
@@ -83,7 +83,7 @@ pub enum ReplyHeader {
         #[serde(rename = "t")]
         took_us: u32,
     },
-    /// The host now holds some of the experts at exact precision, and needs unquantized rows.
+    /// Some of the experts read floats, so the host needs unquantized rows.
     RowsWanted,
     /// The host does not hold these experts at the moment. Nothing was computed.
     NotHeld(Vec<ExpertId>),

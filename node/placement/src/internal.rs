@@ -7,6 +7,7 @@ pub use crate::budget::context::{kv_tokens_beside_cache, paging_kv_tokens};
 pub use crate::budget::disk_rate::{
     DISK_BYTES_S, DiskRateOffer, STAGE_CHUNK_BYTES_MAX, can_measure_disk, paged_chunk_rows, paged_row_s,
 };
+pub use crate::budget::inputs::Int8Inputs;
 pub use crate::budget::offer::AUTO_DISK_BYTES;
 pub use crate::budget::space::{SpaceOffer, SpaceReading, ample_space_bytes, trunk_in_space};
 pub use crate::budget::speed_report::OffloadSpeeds;

@@ -26,7 +26,7 @@ use coel_weights::{
 };
 
 pub(super) use self::calls::PendingCall;
-use super::{error::EngineError, pace::Work, self_check::SelfCheck, state::EngineState};
+use super::{error::EngineError, pace::Work, self_check::SelfCheck, setup::ExecutorKind, state::EngineState};
 use crate::{
     nn::{
         batch::Batch,
@@ -119,12 +119,12 @@ impl CacheSink for Sink<'_> {
 }
 
 /// Whether an expert refuses rows that were sent as int8. Even a quantized variant of a model may have float matrices,
-/// and int8 inputs would change their results.
-fn needs_float_rows(precision: Precision, weights: &Gated<Weight>) -> bool {
+/// and int8 inputs would change their results. Only the tuned kernels round their inputs at all.
+fn needs_float_rows(executor: ExecutorKind, weights: &Gated<Weight>) -> bool {
     let reads_floats = |weight: &Weight| {
         matches!(weight, Weight::Exact(_)) && !weight.encoding().is_some_and(Encoding::has_integer_kernel)
     };
-    precision == Precision::Exact
+    executor != ExecutorKind::Tuned
         || (weights.gate.rows() > 0 && reads_floats(&weights.gate))
         || reads_floats(&weights.up)
 }
@@ -266,7 +266,7 @@ impl Executor {
     pub(crate) fn load_expert(&mut self, id: ExpertId, tensors: &Tensors) -> Result<(), EngineError> {
         let precision = tensors.precision();
         let weights = expert_weights_with_spec(&self.state.spec, id, tensors)?;
-        let needs_floats = needs_float_rows(precision, &weights);
+        let needs_floats = needs_float_rows(self.state.settings.executor, &weights);
         tensors.note_files(&mut self.files);
         self.check_expert(id, &weights, tensors)?;
         if self.cpu.is_some() {
@@ -319,7 +319,7 @@ impl Executor {
             cpu.add_on_disk(id, tensors.precision(), &weights, &*self.kernels);
         }
         self.note_device();
-        self.needs_floats.insert(id, needs_float_rows(tensors.precision(), &weights));
+        self.needs_floats.insert(id, needs_float_rows(self.state.settings.executor, &weights));
         self.state.expert_on_disk(id, tensors.precision(), tensors.data_bytes());
         Ok(())
     }

@@ -345,9 +345,10 @@ fn rows_for_sliced_experts_are_quantized_unless_the_host_refuses_them() {
     };
     let mut home = home(&[&[0]], &[]);
     home.replicas.holders.insert(0, [(NodeId(2), Precision::Q8)].into());
-    let mut ladder = LayerCall::new(MODEL, call.clone(), home.replicas.clone()).with_nesting(Nesting::Separate);
+    let only_q4 = Int8Inputs([true, false, false]);
+    let mut ladder = LayerCall::new(MODEL, call.clone(), home.replicas.clone()).with_int8_inputs(only_q4);
     let effects = ladder.handle(CallInput::Start, &mut HostTable::default(), home.now, &mut home.rng);
-    assert_eq!(format(&effects).1, RowFormat::F32, "a rung is not a slice");
+    assert_eq!(format(&effects).1, RowFormat::F32, "this rung has float weights");
     let mut home = Home { machine: LayerCall::new(MODEL, call, home.replicas.clone()), ..home };
     let (attempt, sent) = format(&home.handle(CallInput::Start));
     assert_eq!(sent, RowFormat::Quantized);
@@ -356,6 +357,21 @@ fn rows_for_sliced_experts_are_quantized_unless_the_host_refuses_them() {
     assert_eq!((sent, home.hosts.is_cooling_down(NodeId(2), home.now)), (RowFormat::F32, false));
     // A host that asks for unquantized rows after receiving them has failed.
     assert!(matches!(home.handle(wanted(attempt))[0], CallEffect::Report { failure: HostFailure::Unasked, .. }));
+}
+
+#[test]
+fn the_time_that_a_reply_waits_for_a_busy_home_does_not_count_against_its_host() {
+    let estimate_after = |unwatched_ms: Option<u64>, read_ms: u64| {
+        let mut home = home(&[&[0]], &[(0, &[2])]);
+        let asked = home.asks_one(CallInput::Start);
+        home.machine.set_unwatched_since(unwatched_ms.map(|ms| home.now + Duration::from_millis(ms)));
+        home.now += Duration::from_millis(read_ms);
+        home.completes(asked.done());
+        home.hosts.estimate(NodeId(2), Some(Duration::from_millis(1)), 1)
+    };
+    assert!(estimate_after(None, 50) > estimate_after(None, 20));
+    assert_eq!(estimate_after(Some(0), 50), estimate_after(None, 1), "it probably took the round trip");
+    assert_eq!(estimate_after(Some(20), 50), estimate_after(None, 20), "it had not arrived before");
 }
 
 #[test]

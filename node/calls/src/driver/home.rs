@@ -2,13 +2,18 @@
 //!
 //! Each request of an engine runs as one task that does the I/O for a [`LayerCall`], which makes all decisions. The
 //! task reports one outcome for each attempt, unless the call ends first.
+//!
+//! The task of a short call runs on the engine's compute thread and uses direct sockets, so it wakes no other thread.
+//! Longer calls run on the mesh's runtime, where their frames are encoded and sent while the engine computes.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use coel_base::metrics::Metrics;
+use coel_gossip::internal::DirectPool;
 use coel_gossip::{Frame, Handle, PeerId, RequestError};
+use coel_model::internal::ComputeTasks;
 use coel_model::lossy::Reduction;
 use coel_model::nn::adapter::RowAdapter;
 use coel_model::nn::codec::RowFormat;
@@ -19,7 +24,9 @@ use coel_model::serve::engine::{Engine, EngineError};
 use coel_model::serve::expert_source::{ExpertRequest, SourceError};
 use coel_os::sync::lock;
 use coel_placement::WayReport;
-use coel_store::internal::{ModelSnapshot, Nesting};
+use coel_placement::budget::ModelSizes;
+use coel_placement::internal::Int8Inputs;
+use coel_store::internal::ModelSnapshot;
 use coel_store::{ExpertId, ModelId, NodeId, NodeLabels};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -35,11 +42,14 @@ use crate::wire::{CallRequests, PROTOCOL};
 
 /// Users' log filters name this target.
 const LOG: &str = "coel_node::deployment::experts::caller";
+/// The most values in the rows of a short call. Its frames then fit a socket's buffers, so they travel while the
+/// compute thread is busy.
+const SHORT_CALL_VALUES_MAX: usize = 16 << 10;
 
 /// The node's state and settings when a call begins.
 pub struct CallSetup {
     pub model: ModelId,
-    pub nesting: Nesting,
+    pub sizes: Arc<ModelSizes>,
     /// The engine that has the call's layer.
     pub engine: Engine,
     pub wire: WireMode,
@@ -77,6 +87,14 @@ pub struct Home {
     gossip: Handle,
     metrics: Arc<Metrics>,
     runtime: tokio::runtime::Handle,
+    /// Set if all requests come from one engine.
+    compute_thread: Option<Arc<ComputeThread>>,
+}
+
+/// Where an engine's short calls run.
+struct ComputeThread {
+    tasks: ComputeTasks,
+    sockets: DirectPool,
 }
 
 impl Home {
@@ -88,13 +106,29 @@ impl Home {
         // Lets a test keep this machine's real load out of the choice of hosts.
         let are_equal = std::env::var_os("COEL_TEST_EQUAL_HOSTS").is_some();
         let hosts = if are_equal { HostTable::ignoring_timings() } else { HostTable::default() };
-        Self { hosts: Arc::new(Mutex::new(hosts)), gossip, metrics, runtime: tokio::runtime::Handle::current() }
+        let runtime = tokio::runtime::Handle::current();
+        Self { hosts: Arc::new(Mutex::new(hosts)), gossip, metrics, runtime, compute_thread: None }
+    }
+
+    /// A home for the requests of one engine, which shares this one's statistics.
+    #[must_use]
+    pub fn for_engine(&self, engine: &Engine) -> Self {
+        let sockets = DirectPool::new(self.gossip.clone(), PROTOCOL);
+        let compute_thread = ComputeThread { tasks: engine.tasks().clone(), sockets };
+        Self { compute_thread: Some(Arc::new(compute_thread)), ..self.clone() }
     }
 
     /// Starts the call for an engine's `request`.
     pub fn ask(&self, node: Arc<dyn HomeNode>, request: ExpertRequest) {
         let home = self.clone();
-        self.runtime.spawn(async move { drive(&home, &*node, request).await });
+        let is_short = request.call.rows.len() <= SHORT_CALL_VALUES_MAX;
+        match self.compute_thread.as_ref().filter(|thread| is_short && thread.tasks.is_open()) {
+            Some(thread) => thread.tasks.start(Box::pin(async move { drive(&home, &*node, request).await })),
+            None => {
+                let home = Self { compute_thread: None, ..home };
+                self.runtime.spawn(async move { drive(&home, &*node, request).await });
+            }
+        }
     }
 
     /// Records the gossiped free compute (0 to 255) of some hosts.
@@ -180,22 +214,22 @@ impl Drop for Running<'_> {
     }
 }
 
-/// Runs one call to completion.
+/// Runs one call to completion, on the home's compute thread if it has one.
 async fn drive(home: &Home, node: &dyn HomeNode, request: ExpertRequest) {
     let ExpertRequest { call, mut reply } = request;
     let layer = call.layer;
     let experts = call.routes.iter().flatten().map(|route| route.expert).collect();
     // Dropping the request without a reply fails it.
     let Some(setup) = node.begin(layer, experts) else { return };
-    let CallSetup { model, nesting, engine, wire, reductions, mut mesh, guard: _guard } = setup;
+    let CallSetup { model, sizes, engine, wire, reductions, mut mesh, guard: _guard } = setup;
     let requests = CallRequests::of(&call, reply.requests(), reply.adapters());
     let call = LayerCall::new(model, call, replicas_to_ask(&mut mesh, node))
-        .with_nesting(nesting)
+        .with_int8_inputs(Int8Inputs::of_layer(&sizes, layer))
         .one_of(reply.calls_together())
         .rounded(wire)
         .with_requests(requests, reductions);
     let mut running = Running { call, hosts: &home.hosts };
-    let mut pending = FuturesUnordered::<BoxFuture<'static, CallInput>>::new();
+    let mut pending = FuturesUnordered::<BoxFuture<'_, CallInput>>::new();
     let mut input = CallInput::Start;
     loop {
         if matches!(input, CallInput::Start | CallInput::MeshChanged(_)) {
@@ -208,10 +242,9 @@ async fn drive(home: &Home, node: &dyn HomeNode, request: ExpertRequest) {
         for effect in effects {
             match effect {
                 CallEffect::Send { attempt, host, frame, deadline } => {
-                    let gossip = home.gossip.clone();
                     let peer = mesh.peer(host);
                     home.metrics.expert_bytes_sent.inc_by(bytes(&frame));
-                    pending.push(send(gossip, peer, attempt, frame, deadline).boxed());
+                    pending.push(send(home, peer, attempt, frame, deadline).boxed());
                 }
                 CallEffect::Compute { attempt, experts } => {
                     // `adapters` is `None` only if the call has already finished, so the attempt needs no outcome.
@@ -250,6 +283,7 @@ async fn drive(home: &Home, node: &dyn HomeNode, request: ExpertRequest) {
         };
         if let CallInput::Reply { frame, .. } = &input {
             home.metrics.expert_bytes_received.inc_by(bytes(frame));
+            running.call.set_unwatched_since(home.compute_thread.as_ref().and_then(|on| on.tasks.unwatched_since()));
         }
     }
 }
@@ -279,11 +313,16 @@ fn source_error(layer: u16, error: &CallError, node: &dyn HomeNode) -> SourceErr
 }
 
 /// Sends one frame, and returns the attempt's outcome.
-async fn send(gossip: Handle, peer: Option<PeerId>, attempt: AttemptId, frame: Frame, deadline: Duration) -> CallInput {
+async fn send(home: &Home, peer: Option<PeerId>, attempt: AttemptId, frame: Frame, deadline: Duration) -> CallInput {
     let Some(peer) = peer else {
         return CallInput::Failed { attempt, reason: "it is no longer a member".into() };
     };
-    match gossip.request(peer, PROTOCOL, frame, deadline).await {
+    let reply = match &home.compute_thread {
+        Some(thread) => thread.sockets.request(peer, frame, deadline).await,
+        // Boxed, so that the state of a short call stays small.
+        None => Box::pin(home.gossip.request(peer, PROTOCOL, frame, deadline)).await,
+    };
+    match reply {
         Ok(frame) => CallInput::Reply { attempt, frame },
         Err(RequestError::TimedOut { .. }) => CallInput::DeadlineReached { attempt },
         Err(error) => CallInput::Failed { attempt, reason: error.to_string() },

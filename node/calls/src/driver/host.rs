@@ -2,6 +2,9 @@
 //!
 //! Each frame gets one reply, in order, and is validated before anything is computed. A host needs no knowledge of
 //! homes or placements, because an expert's weights never change within a model.
+//!
+//! A stream is served on the mesh's runtime at first. One on a direct socket then moves to the compute thread of the
+//! engine that its latest call went to, which reads the next call and writes its reply without waking another thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -9,15 +12,17 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use coel_base::metrics::Metrics;
+use coel_gossip::internal::DIRECT_IDLE_TIMEOUT;
 use coel_gossip::{Frame, FrameStream, Incoming, PeerId, StreamError};
+use coel_model::internal::{ComputeTask, ComputeTasks};
 use coel_model::nn::adapter::RowAdapter;
-use coel_model::nn::codec::RowFormat;
 use coel_model::serve::engine::{Engine, EngineError, Summed};
 use coel_placement::ids;
 use coel_store::{BlobId, ExpertId, Precision};
 use coel_transfer::uploads::Uploads;
 use futures::future::BoxFuture;
-use tokio::sync::Semaphore;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{debug, debug_span, warn};
 
 use crate::class;
@@ -26,7 +31,8 @@ use crate::wire::{Call, CallRequests, ReplyHeader, decode_call_with, encode_done
 /// Users' log filters name this target.
 const LOG: &str = "coel_node::deployment::experts::host";
 /// Maximum number of concurrent streams, each with at most one call in memory. A home uses a few. Further streams are
-/// dropped, and their homes fail over to another replica.
+/// dropped, and their homes fail over to another replica. The same limit applies to direct sockets, whose homes
+/// then use other streams.
 const STREAMS_MAX: usize = 64;
 
 /// A model as a host has it loaded.
@@ -87,30 +93,80 @@ pub fn serve(incoming: Incoming, handles: Host) -> BoxFuture<'static, ()> {
 }
 
 async fn accept(mut incoming: Incoming, handles: Host) {
-    let permits = Arc::new(Semaphore::new(STREAMS_MAX));
-    while let Some((peer, stream)) = incoming.next().await {
+    let [multiplexed, direct] = [(); 2].map(|()| Arc::new(Semaphore::new(STREAMS_MAX)));
+    while let Some((_, stream)) = incoming.next().await {
+        let permits = if stream.is_direct() { &direct } else { &multiplexed };
         let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
-        let handles = handles.clone();
-        tokio::spawn(async move {
-            let _permit = permit;
-            if let Err(error) = answer(peer, stream, &handles).await {
-                debug!(target: LOG, %peer, error = error.to_string(), "an expert stream ended");
+        let server = Server {
+            handles: handles.clone(),
+            mesh: Handle::current(),
+            thread: None,
+            wanted_thread: None,
+            _permit: permit,
+        };
+        tokio::spawn(serve_stream(stream, server));
+    }
+}
+
+/// The state of one stream's server.
+struct Server {
+    handles: Host,
+    /// The mesh's runtime.
+    mesh: Handle,
+    /// The compute thread that the server runs on, if any.
+    thread: Option<ComputeTasks>,
+    /// The compute thread of the latest call's engine.
+    wanted_thread: Option<ComputeTasks>,
+    _permit: OwnedSemaphorePermit,
+}
+
+fn serve_stream(mut stream: FrameStream, mut server: Server) -> ComputeTask {
+    Box::pin(async move {
+        match answer(&mut stream, &mut server).await {
+            Ok(Some(thread)) => {
+                server.thread = Some(thread.clone());
+                thread.spawn(serve_stream(stream, server));
             }
-        });
-    }
+            Ok(None) => {}
+            Err(error) => {
+                debug!(target: LOG, peer = %stream.peer(), error = error.to_string(), "an expert stream ended");
+            }
+        }
+    })
 }
 
-async fn answer(peer: PeerId, mut stream: FrameStream, handles: &Host) -> Result<(), StreamError> {
-    while let Some(frame) = stream.recv().await? {
-        let _priority_over_uploads = handles.uploads.yield_to_call();
-        let reply = compute(peer, frame, handles).await;
+/// Replies to calls until the stream ends, or until it should move to the returned thread.
+async fn answer(stream: &mut FrameStream, server: &mut Server) -> Result<Option<ComputeTasks>, StreamError> {
+    if server.thread.is_some() {
+        stream.move_here()?;
+    }
+    let uploads = server.handles.uploads.clone();
+    while let Some(frame) = next_call(stream).await? {
+        let _priority_over_uploads = uploads.yield_to_call();
+        let reply = compute(stream.peer(), frame, server).await;
         stream.send(&reply).await?;
+        let is_better = |wanted: &ComputeTasks| server.thread.as_ref() != Some(wanted) && wanted.is_open();
+        if stream.is_direct()
+            && let Some(thread) = server.wanted_thread.take().filter(is_better)
+        {
+            return Ok(Some(thread));
+        }
     }
-    Ok(())
+    Ok(None)
 }
 
-async fn compute(peer: PeerId, frame: Frame, handles: &Host) -> Frame {
-    let since = Instant::now();
+async fn next_call(stream: &mut FrameStream) -> Result<Option<Frame>, StreamError> {
+    if stream.is_direct() {
+        tokio::time::timeout(DIRECT_IDLE_TIMEOUT, stream.recv()).await.unwrap_or(Ok(None))
+    } else {
+        stream.recv().await
+    }
+}
+
+async fn compute(peer: PeerId, frame: Frame, server: &mut Server) -> Frame {
+    let Server { handles, mesh, thread, wanted_thread, .. } = server;
+    // Time in the socket's buffer counts as the host's, or the home would take a busy host for a slow link.
+    let since = thread.as_ref().and_then(ComputeTasks::unwatched_since).unwrap_or_else(Instant::now);
     let decoded = decode_call_with(&frame);
     // The call may wait for an adapter or for the engine, and no budget covers its frame.
     drop(frame);
@@ -127,17 +183,15 @@ async fn compute(peer: PeerId, frame: Frame, handles: &Host) -> Frame {
     let Some(HostedModel { engine, held, adapters }) = handles.node.model(model, call.layer) else {
         return encode_reply(&ReplyHeader::NotHeld(asked.into_iter().collect()));
     };
+    *wanted_thread = Some(engine.tasks().clone());
     let missing: Vec<_> = asked.iter().copied().filter(|expert| !held.contains_key(expert)).collect();
     if !missing.is_empty() {
         return encode_reply(&ReplyHeader::NotHeld(missing));
     }
     let precisions: BTreeSet<_> = asked.iter().map(|expert| held[expert]).collect();
-    if format == RowFormat::Quantized && precisions.contains(&Precision::Exact) {
-        return encode_reply(&ReplyHeader::RowsWanted);
-    }
     let pairs_served = call.slots() as u64;
     let class = class_at(engine.expert_class(), &precisions);
-    let adapters = match load_adapters(&*adapters, call.layer, &requests).await {
+    let adapters = match load_adapters(adapters, call.layer, &requests, mesh).await {
         Ok(adapters) => adapters,
         Err(error) => {
             warn!(target: LOG, %peer, %error, "an expert call needs an adapter that cannot be loaded");
@@ -167,16 +221,26 @@ async fn compute(peer: PeerId, frame: Frame, handles: &Host) -> Frame {
     }
 }
 
-/// The adapter of each row, fetched from peers if necessary.
+/// The adapter of each row, fetched from peers if necessary. That may start further tasks, so it runs on the `mesh`'s
+/// runtime.
 async fn load_adapters(
-    source: &dyn AdapterSource,
+    source: Box<dyn AdapterSource>,
     layer: u16,
     requests: &CallRequests,
+    mesh: &Handle,
 ) -> Result<Vec<RowAdapter>, AdapterLoadError> {
     let layer = usize::from(layer);
-    let mut known = BTreeMap::new();
-    for version in requests.versions().flatten().collect::<BTreeSet<_>>() {
-        known.insert(version, source.load(version, layer..layer + 1).await?);
+    let versions: BTreeSet<_> = requests.versions().flatten().collect();
+    if versions.is_empty() {
+        return Ok(requests.versions().map(|_| None).collect());
     }
+    let loading = mesh.spawn(async move {
+        let mut known = BTreeMap::new();
+        for version in versions {
+            known.insert(version, source.load(version, layer..layer + 1).await?);
+        }
+        Ok::<_, AdapterLoadError>(known)
+    });
+    let known = loading.await.map_err(|error| AdapterLoadError::Unavailable(error.to_string()))??;
     Ok(requests.versions().map(|version| version.and_then(|version| known[&version].clone())).collect())
 }

@@ -10,6 +10,7 @@ mod checks;
 pub(crate) mod context;
 pub(crate) mod disk_rate;
 mod expert_table;
+pub(crate) mod inputs;
 pub(crate) mod layers;
 mod limits;
 pub(crate) mod noise;
@@ -45,6 +46,7 @@ use coel_weights::slicing::quantized::ExactOnly;
 use serde::Serialize;
 
 use self::expert_table::ExpertTable;
+use self::inputs::Int8Inputs;
 use crate::ids;
 
 pub use checks::TooSmall;
@@ -359,8 +361,7 @@ impl ModelSizes {
 
     /// Bytes transferred per token in a call to a host with experts at this precision: the row and the returned sum.
     pub fn row_bytes(&self, precision: Precision) -> u64 {
-        let format =
-            if precision == Precision::Exact || self.is_ladder() { RowFormat::F32 } else { RowFormat::Quantized };
+        let format = if Int8Inputs::of_model(self).at(precision) { RowFormat::Quantized } else { RowFormat::F32 };
         (format.bytes(self.expert_row_width) + self.expert_row_width * SUM_BYTES) as u64
     }
 

@@ -202,7 +202,8 @@ impl Speeds {
 
     /// Transmission time of a row and its sum in seconds, excluding latency.
     pub(crate) fn row_s(&self, home: NodeId, host: NodeId) -> f64 {
-        let is_sliced = self.sliced_hosts.contains(&host);
+        // A quantized checkpoint's exact experts take the same rows as slices.
+        let is_sliced = self.sliced_hosts.contains(&host) || self.row_bytes <= self.sliced_row_bytes;
         let size_vs_exact = |wire: &WirePrecision| wire.bytes(is_sliced) / WirePrecision::Exact.bytes(is_sliced);
         let exact = if is_sliced { self.sliced_row_bytes } else { self.row_bytes };
         let bytes = exact * self.wire.get(&home).map_or(1.0, size_vs_exact);

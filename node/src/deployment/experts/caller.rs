@@ -80,7 +80,12 @@ impl ModelCaller {
     /// A caller for the layers of one engine. It shares this caller's host table, but has its own
     /// [`Arrangement`], so that the engine's prefix cache stays valid when experts of other layers move.
     pub(crate) fn for_engine(&self, engine: &Engine) -> Self {
-        Self::with_home(self.home.clone(), self.node.handles.clone(), engine.layers(), engine.settings().lossy)
+        Self::with_home(
+            self.home.for_engine(engine),
+            self.node.handles.clone(),
+            engine.layers(),
+            engine.settings().lossy,
+        )
     }
 
     fn with_home(home: Home, handles: Arc<ModelCallerHandles>, layers: Range<usize>, lossy: LossySettings) -> Self {
@@ -211,7 +216,7 @@ impl HomeNode for CallerNode {
         let model = loaded.engine_for(ExpertId { layer, index: 0 })?;
         Some(CallSetup {
             model: model.meta.id,
-            nesting: model.meta.sizes.rungs().nesting(),
+            sizes: model.meta.sizes.clone(),
             engine: model.engine,
             wire: view.resolve_wire(*wire),
             reductions: view.resolve_lossy(self.lossy, *wire),
