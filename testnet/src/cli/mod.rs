@@ -20,6 +20,7 @@ use coel_node::runtime::signals::Stop;
 use coel_store::{Bounds, Split};
 
 use crate::bench::agent::Agent;
+use crate::bench::calls::Calls;
 use crate::bench::full_size::FullSize;
 use crate::bench::kills::Kills;
 use crate::bench::ladder::Ladder;
@@ -30,7 +31,7 @@ use crate::bench::pipeline::Pipeline;
 use crate::bench::shift::Shift;
 use crate::bench::soak::Soak;
 use crate::bench::speculation::Speculation;
-use crate::bench::{agreement, calls, crossover, household, links, memory, placement, pull, weights};
+use crate::bench::{agreement, crossover, household, links, memory, placement, pull, weights};
 use crate::checkpoint::bundled;
 use crate::checkpoint::remote::{self, Remote};
 use crate::cluster::flags::ExecutorArg;
@@ -183,7 +184,7 @@ enum Bench {
     /// Throughput and delay accuracy of shaped links.
     Links,
     /// Overhead of a remote expert call.
-    Calls,
+    Calls(Calls),
     /// Accuracy of the speeds that `coel plan` predicts, on random meshes.
     Predictions {
         /// How many meshes, each of two to five emulated machines.
@@ -237,6 +238,7 @@ impl Bench {
                 | Self::Paging(_)
                 | Self::Paper(_)
                 | Self::Links
+                | Self::Calls(Calls { model: Some(_), .. })
                 | Self::Predictions { .. }
                 | Self::Optimum { .. }
                 | Self::Crossover { run: true, .. }
@@ -257,9 +259,13 @@ impl Args {
     fn needs_exact_links(&self) -> bool {
         match &self.command {
             Some(Command::Run(run)) => run.is_household(),
-            Some(Command::Bench(Bench::Pipeline(_) | Bench::Speculation(_) | Bench::Paging(_) | Bench::Paper(_))) => {
-                true
-            }
+            Some(Command::Bench(
+                Bench::Pipeline(_)
+                | Bench::Speculation(_)
+                | Bench::Paging(_)
+                | Bench::Paper(_)
+                | Bench::Calls(Calls { model: Some(_), .. }),
+            )) => true,
             _ => false,
         }
     }
@@ -420,7 +426,7 @@ async fn run_bench(bench: &Bench, mesh: &mut Mesh) -> Result<()> {
         Bench::Weights { layers, .. } => weights::measure(mesh, *layers).await,
         Bench::Shift(shift) => shift.measure(mesh).await,
         Bench::Ladder(ladder) => ladder.run(mesh.launcher()).await,
-        Bench::Calls => calls::measure(mesh.folder()).await,
+        Bench::Calls(calls) => calls.run(&without_speculation, mesh.folder()).await,
         Bench::Links => links::measure(mesh.folder()).await,
         Bench::Predictions { meshes, first, at_once } => {
             predictions::measure(*first..first.saturating_add(*meshes), *at_once).await
