@@ -24,7 +24,7 @@ use coel_model::serve::device::{self, Device};
 use coel_model::serve::scratch::gpu_memory;
 use coel_model::weights::input::fault;
 use coel_os::access::create_private_folder;
-use coel_os::channel::{PATH_BYTES_MAX, short_temp_dir};
+use coel_os::channel::{PATH_BYTES_MAX, connect, short_temp_dir};
 use coel_os::process::limit_free_heap;
 use coel_store::internal::make_logs_private;
 use coel_store::{Blobs, Log, LogError, drop_ballast, take_ballast};
@@ -69,6 +69,10 @@ const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 const RESTART_PORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval between attempts to bind a port that is in use.
 const PORT_RETRY: Duration = Duration::from_millis(250);
+/// Time to wait for a command such as `coel ls`, which locks the folder of a stopped node while it reads it.
+const READER_TIMEOUT: Duration = Duration::from_secs(3);
+/// An empty file in the data folder, from the time that its node leaves a mesh until it is in another.
+const LEFT_MARKER: &str = "left";
 const BALLAST_PERIOD: Duration = Duration::from_secs(60);
 
 /// The way in which a node enters a mesh.
@@ -86,7 +90,7 @@ pub enum Origin {
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// Another process has locked the data folder.
-    #[error("the data folder {} is in use by another coel process; stop its node with `coel stop`, or choose another folder with --data", .0.display())]
+    #[error("the data folder {} is in use by another coel process; stop its node with `coel stop`, give it new flags with `coel restart`, or choose another folder with --data", .0.display())]
     InUse(PathBuf),
     /// The data folder is in a mesh already.
     #[error("the data folder {} already belongs to a mesh; start it with `coel up --data {}`, or choose another folder with --data", .0.display(), shell_path(.0))]
@@ -178,6 +182,11 @@ pub(crate) fn had_mesh(data: &Path) -> bool {
     data.join("index").exists() || !mesh::membership::bootstrap::read(data).is_empty()
 }
 
+/// Whether the folder has no mesh because its node has left one, and not because its log was lost.
+pub(crate) fn has_left(data: &Path) -> bool {
+    data.join(LEFT_MARKER).exists()
+}
+
 /// Like [`run`], with control over what stops the node. `started` also gets the limits on the selected device.
 pub(crate) async fn run_until(
     mut config: NodeConfig,
@@ -190,7 +199,7 @@ pub(crate) async fn run_until(
     let tls =
         config.tls.as_ref().map(TlsFiles::load).transpose().map_err(|error| RunError::Fatal(error.to_string()))?;
     create_private_folder(&data).map_err(data_fault(&data))?;
-    let lock_file = lock(&data)?;
+    let lock_file = lock_after_readers(&data).await?;
     make_logs_private(&data);
     // Tells `coel logs` when a node last started. The node itself does not need it.
     let _ = lock_file.set_modified(SystemTime::now());
@@ -453,6 +462,8 @@ async fn keep_ballast(data: PathBuf) {
 fn forget_mesh(data: &Path) -> Result<(), RunError> {
     // Opening the cache with a budget of 0 deletes it.
     drop(prompt_cache::open(data.to_owned(), 0));
+    // Without the marker, the user only has to create the next mesh with `coel up --new`.
+    let _ = File::create(data.join(LEFT_MARKER));
     let log = data.join("log");
     std::fs::remove_dir_all(&log).map_err(io(log.display().to_string()))
 }
@@ -470,6 +481,25 @@ pub fn lock(data: &Path) -> Result<File, RunError> {
         Err(TryLockError::WouldBlock) => Err(RunError::InUse(data.to_owned())),
         Err(TryLockError::Error(source)) => Err(data_fault(&path)(source)),
     }
+}
+
+/// Like [`lock`], but waits briefly for a process that is not a node.
+async fn lock_after_readers(data: &Path) -> Result<File, RunError> {
+    let deadline = tokio::time::Instant::now() + READER_TIMEOUT;
+    loop {
+        match lock(data) {
+            Err(RunError::InUse(_)) if tokio::time::Instant::now() < deadline && !is_served(data).await => {
+                tokio::time::sleep(PORT_RETRY).await;
+            }
+            locked => return locked,
+        }
+    }
+}
+
+/// Whether a node accepts connections on the folder's control socket.
+async fn is_served(data: &Path) -> bool {
+    let Some(node) = NodeFile::read(data) else { return false };
+    connect(&node.socket).await.is_ok()
 }
 
 /// Starts the node's tasks, and runs until one of them ends or a stop is requested.

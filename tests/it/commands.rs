@@ -8,13 +8,14 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use coel_node::control::{Request, ask};
+use coel_node::control::{NodeFile, Request, ask};
 use coel_node::status::Status;
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Child;
 use tokio::sync::mpsc;
 
-use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, run, turn, unloaded};
+use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, guarded, launcher, run, turn, unloaded};
 
 const PARIS: &str = "The capital of France is Paris.";
 const LOOPBACK: &str = "--listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --priority normal";
@@ -146,7 +147,7 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
     let again = run(again).await;
     assert_eq!(again.printed(), PARIS);
     assert!(again.stderr.contains("ignoring --memory 1GiB") && !again.stderr.contains("Importing"), "{again:#?}");
-    for said in ["COEL_DISK", "API is still open", "`coel stop`"] {
+    for said in ["COEL_DISK", "API is still open", "`coel restart`"] {
         assert!(again.stderr.contains(said), "{said}: {again:#?}");
     }
     assert!(!again.stderr.contains("COEL_NAME") && !again.stderr.contains("hunter2"), "{again:#?}");
@@ -191,7 +192,7 @@ async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_char
         unused = vocab["~"].as_u64().unwrap();
     });
     model.edit("config.json", |config| config["eos_token_id"] = unused.into());
-    model.edit("tokenizer_config.json", |config| config["eos_token"] = serde_json::Value::Null);
+    model.edit("tokenizer_config.json", |config| config["eos_token"] = Value::Null);
     // Rename these two tokens, which would otherwise be recognized as stop tokens by name.
     for file in ["tokenizer.json", "tokenizer_config.json", "chat_template.jinja"].map(|name| model.dir().join(name)) {
         let text = std::fs::read_to_string(&file).unwrap();
@@ -236,7 +237,7 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
     assert!(up.stderr.contains("with a context of 2048 tokens"), "{up:#?}");
     let status = coel_at(data, ["status"]).await;
     assert!(status.printed().contains("context   2048 tokens"), "{status:#?}");
-    let json: serde_json::Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
+    let json: Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
     assert!(json.get("context_tokens").is_none() && json["deployment"]["context_tokens"] == 2048, "{json}");
     assert_eq!(json["deployment"]["context_limit"], 2048);
     assert!(coel_at(data, ["ps"]).await.printed().contains("fixture"));
@@ -258,6 +259,92 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
     assert!(std::fs::read_to_string(data.join("coel.log")).unwrap().contains(" is up: "));
     assert!(coel_at(data, ["logs"]).await.printed().contains(" is up: "));
     assert_eq!(coel_at(data, ["logs", "-n", "2"]).await.printed().lines().count(), 2);
+}
+
+/// `coel ARGS`, with the settings of [`LOOPBACK`] in variables, for a command that does not take them as flags.
+async fn on_loopback(data: &Path, args: &[&str]) -> Ended {
+    let mut command = command(data, args, "");
+    let words: Vec<_> = LOOPBACK.split(' ').collect();
+    command.envs(words.chunks(2).map(|pair| (format!("COEL_{}", pair[0][2..].to_uppercase()), pair[1])));
+    run(command).await
+}
+
+#[tokio::test]
+async fn everyday_commands_need_no_running_node() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let data = &folder.path().join("data");
+    let _detached = Detached(data);
+    let json = async |args: &[&str]| -> Value {
+        serde_json::from_str(coel_at(data, args.iter().chain(&["--json"])).await.printed()).unwrap()
+    };
+    assert_eq!([json(&["ls"]).await, json(&["ps"]).await], [json!([]), json!([])]);
+    for verb in ["show", "rm"] {
+        on_loopback(data, &[verb, "tiny"]).await.refused(1, &["unknown model 'tiny'", "has no models"]);
+    }
+    assert!(!data.exists(), "none of them creates a mesh");
+
+    let pulled = on_loopback(data, &["pull", fixture().to_str().unwrap(), "--name", "tiny"]).await;
+    assert!(pulled.printed().starts_with("tiny  ") && !pulled.stderr.contains("INFO"), "{pulled:#?}");
+    coel_at(data, ["status"]).await.refused(1, &["no node runs"]);
+    assert!(coel_at(data, ["ls"]).await.printed().contains("tiny (default)"));
+    assert_eq!(json(&["ps"]).await, json!([]));
+    coel_at(data, ["show", "other"]).await.refused(1, &["unknown model 'other'", "tiny"]);
+    let stopped = json(&["show", "tiny"]).await;
+    assert_eq!(stopped["state"], "unloaded");
+    assert_eq!(stopped["holders"][0]["parts"], stopped["holders"][0]["parts_total"]);
+
+    // The folder gives the same facts as its node.
+    on_loopback(data, &["serve", "--detach", "--model", "tiny"]).await.printed();
+    let running = json(&["show", "tiny"]).await;
+    for fact in ["id", "default", "size_bytes", "source", "family", "parameters", "context_limit", "capabilities"] {
+        assert!(!running[fact].is_null() && running[fact] == stopped[fact], "{fact}: {running} {stopped}");
+    }
+    coel_at(data, ["stop"]).await.printed();
+
+    on_loopback(data, &["rm", "tiny"]).await.printed();
+    assert_eq!(json(&["ls"]).await, json!([]));
+}
+
+#[tokio::test]
+async fn restart_applies_new_flags_and_leaves_the_node_running_if_it_refuses() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let data = folder.path();
+    let _detached = Detached(data);
+    let pid = || NodeFile::read(data).unwrap().pid;
+    coel_at(data, ["restart"]).await.refused(1, &["belongs to no mesh"]);
+    let up = ["up", "--new", "--detach", "--name", "desk", "--memory", "200MiB", "--api-key", "hunter2"];
+    run(command(data, &up, LOOPBACK)).await.printed();
+    let first = pid();
+    coel_at(data, ["up", "--detach", "--memory", "300MiB"]).await.refused(0, &["ignoring", "`coel restart`"]);
+    coel_at(data, ["up", "--memory", "300MiB"]).await.refused(1, &["is in use", "`coel restart`"]);
+    coel_at(data, ["restart", "--kv-tokens", "0", "--api-key", "hunter2"]).await.refused(2, &["--kv-tokens"]);
+    coel_at(data, ["restart", "--memory", "300MiB"]).await.refused(1, &["pass --api-key again"]);
+    assert_eq!(pid(), first);
+
+    coel_at(data, ["restart", "--memory", "300MiB", "--api-key", "hunter2"]).await.printed();
+    let status: Status = ask(data, &Request::Status, |_, _, _| ()).await.unwrap();
+    assert_eq!((status.name.as_str(), status.own.memory_budget_bytes), ("desk", 300 << 20));
+    assert_ne!(pid(), first);
+}
+
+#[tokio::test]
+async fn run_creates_a_mesh_after_leave_but_not_after_a_lost_log() {
+    let _turn = turn().await;
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [desk, attic] = folders.each_ref().map(|folder| folder.path());
+    let _detached = [attic, desk].map(Detached);
+    let model = fixture();
+    let ask_model = ["run", model.to_str().unwrap(), QUESTION];
+    on_loopback(desk, &["up", "--new", "--detach"]).await.printed();
+    on_loopback(attic, &["join", coel_at(desk, ["invite"]).await.printed(), "--detach"]).await.printed();
+    coel_at(attic, ["leave"]).await.printed();
+    coel_at(attic, ["stop"]).await.printed();
+    on_loopback(attic, &["up", "--model", ask_model[1]]).await.refused(1, &["belongs to no mesh"]);
+    assert_eq!(on_loopback(attic, &ask_model).await.printed(), PARIS);
+    std::fs::remove_dir_all(attic.join("log")).unwrap();
+    on_loopback(attic, &ask_model).await.refused(1, &["belongs to no mesh"]);
 }
 
 #[tokio::test]

@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use coel_store::internal::{MeshState, import_note};
 use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{AttachedManifest, BlobEntry, BlobError, BlobId, Blobs, Manifest, ModelId, NodeId, PartKey};
+use coel_store::{
+    AttachedManifest, BlobEntry, BlobError, BlobId, Blobs, Manifest, ModelDetails, ModelId, NodeId, PartKey,
+};
 
 use super::encoders::read_note;
 use super::inventory::fate::Fate;
@@ -131,6 +133,16 @@ pub(crate) fn manifest_of(
         .or_else(|| held(attached?.id))
         .or_else(|| Some(registry?.get(model)?.manifest.clone()))
         .or_else(|| held(model))
+}
+
+/// The manifest of any model on a stopped node's disk, with the rungs of its ladder.
+pub(crate) fn stored_manifest(model: ModelId, details: &ModelDetails, blobs: &Blobs) -> Option<Arc<Manifest>> {
+    let embedder = details.embedder.as_ref().map(|entry| Arc::new(entry.manifest()));
+    let stored = embedder.or_else(|| manifest_of(model, details.attached, blobs, None))?;
+    match &details.ladder {
+        Some(ladder) if ladder.fits(&stored) => Some(Arc::new(ladder.combine(&stored))),
+        _ => Some(stored),
+    }
 }
 
 /// The key under which the slices of an exact blob are [noted](Blobs::noted) until a manifest lists them.

@@ -9,7 +9,8 @@ use humantime::format_duration;
 
 use super::console::{note, single_line};
 use super::paths::{self, PullSource};
-use super::{ClientArgs, Failure, Pull, ScopedArgs, print, until_interrupted};
+use super::up::{self, Lifetime};
+use super::{ClientArgs, Failure, Pull, ScopedArgs, on_demand, print, until_interrupted};
 use crate::config::DataArgs;
 use crate::control::request::{self, Import};
 use crate::control::{ControlRequest, InviteInfo, Scope};
@@ -65,7 +66,9 @@ pub async fn leave(data: DataArgs) -> Result<(), Failure> {
     let mut progress = print::Progress::new();
     let show_progress = move |report| progress.show(report);
     Scope::from(&*data.dir).follow::<()>(ControlRequest::Leave, show_progress).await?;
-    note("Left the mesh.");
+    note(
+        "Left the mesh. The node has stopped, and keeps its weights. `coel join INVITE` joins another mesh, and `coel run MODEL` creates one.",
+    );
     Ok(())
 }
 
@@ -120,7 +123,12 @@ pub async fn import(
 }
 
 /// `coel model pull`.
-pub async fn pull(Pull { location, client, name, wait, page }: Pull) -> Result<(), Failure> {
+pub fn pull(arguments: Pull) -> Result<(), Failure> {
+    let data = arguments.client.data.dir.clone();
+    on_demand::with_any_node(&data, || up::origin_in(&data, Lifetime::Command), pull_on_node(arguments))
+}
+
+async fn pull_on_node(Pull { location, client, name, wait, page }: Pull) -> Result<(), Failure> {
     let location = match location {
         PullSource::Location(location) => location,
         PullSource::Ollama(model) => return import(&model, &[], client, name, wait).await,

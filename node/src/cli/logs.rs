@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use coel_model::weights::input::fault;
 use coel_os::{program, service};
@@ -64,24 +64,43 @@ impl Logs {
     }
 }
 
-/// The output of the node that runs on `data`, or that ran there last.
-fn find(data: &Path) -> Result<Source, Failure> {
-    let modified = |path: &Path| fs::metadata(path).and_then(|file| file.modified()).ok();
-    let log = data.join(LOG_NAME);
+fn modified(path: &Path) -> Option<SystemTime> {
+    fs::metadata(path).and_then(|file| file.modified()).ok()
+}
+
+/// When a node last started on `data`.
+fn last_start(data: &Path) -> Option<SystemTime> {
     // A starting node touches node.json and the lock before it logs that it is up, so an older log is from an earlier
     // run. Both files are checked: only the lock remains after a stop, but earlier releases do not touch it.
-    let started = modified(&data.join("node.json")).max(modified(&data.join("lock")));
-    let logged = modified(&log);
+    modified(&data.join("node.json")).max(modified(&data.join("lock")))
+}
+
+/// The definition and the output of the service that runs the node on `data`, or that ran it last.
+fn find_service(data: &Path) -> Option<(PathBuf, Source)> {
+    let started = last_start(data);
+    let logged = modified(&data.join(LOG_NAME));
     let has_own_node = started.or(logged).is_some();
-    let services = [false, true].into_iter().filter_map(installed_service); // user service first, then system
-    for (definition, source) in services {
+    let mut services = [false, true].into_iter().filter_map(installed_service); // user service first, then system
+    services.find(|(definition, _)| {
         // `None`, for a missing file, is older than any time.
-        let is_log_older = logged < started.or(modified(&definition));
-        if is_log_older && (!has_own_node || may_serve(&definition, data)) {
-            note(format_args!("The output of the service {}:", definition.display()));
-            return Ok(source);
-        }
+        let is_log_older = logged < started.or(modified(definition));
+        is_log_older && (!has_own_node || may_serve(definition, data))
+    })
+}
+
+/// The definition of the service that runs the node on `data`.
+pub(super) fn service_of(data: &Path) -> Option<PathBuf> {
+    find_service(data).map(|(definition, _)| definition)
+}
+
+/// The output of the node that runs on `data`, or that ran there last.
+fn find(data: &Path) -> Result<Source, Failure> {
+    if let Some((definition, source)) = find_service(data) {
+        note(format_args!("The output of the service {}:", definition.display()));
+        return Ok(source);
     }
+    let log = data.join(LOG_NAME);
+    let logged = modified(&log);
     if logged.is_none() {
         return Err(Failure::new(unusable_folder(data).unwrap_or_else(|| {
             format!(
@@ -90,7 +109,7 @@ fn find(data: &Path) -> Result<Source, Failure> {
             )
         })));
     }
-    if logged < started {
+    if logged < last_start(data) {
         note(
             "This log is from an earlier run. The node was last started without --detach, and prints to its terminal.",
         );

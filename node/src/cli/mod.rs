@@ -26,6 +26,7 @@ mod local;
 mod logs;
 mod model_arg;
 mod models;
+mod on_demand;
 pub mod paths;
 mod plan;
 pub(crate) mod policies;
@@ -34,6 +35,7 @@ pub(crate) mod print;
 mod provision;
 mod read_only;
 mod recover;
+mod restart;
 mod run;
 mod service;
 mod settings;
@@ -87,7 +89,12 @@ enum Command {
     /// Start a node.
     ///
     /// Settings come from flags, COEL_* variables, coel.toml in the data folder, and earlier starts, in that order of precedence.
+    #[command(visible_alias = "serve")]
     Up(Box<up::Up>),
+    /// Restart the node in the background, with new flags.
+    ///
+    /// Takes the settings of `coel up`, and keeps the remembered ones that are not given. Starts the node if it is stopped.
+    Restart(Box<restart::Restart>),
     /// Stop the running node, or unload one model.
     ///
     /// Waits until the node has stopped, and succeeds if none runs. The node stays a member of its mesh and keeps its weights.
@@ -280,7 +287,8 @@ enum Model {
     },
     /// Download a checkpoint and register it.
     ///
-    /// The nodes fetch one copy between them; files in the Hugging Face cache are used in place.
+    /// The nodes fetch one copy between them; files in the Hugging Face cache are used in place. If no node runs, starts one
+    /// for the duration of this command.
     Pull(Pull),
     /// Register the models stored on this node's disk, after a lost log or a change of mesh.
     Restore {
@@ -397,6 +405,11 @@ impl Failure {
         Self { message: message.to_string(), code: 2 }
     }
 
+    /// A usage error from a command line that the program has built itself.
+    fn of_parser(error: clap::Error) -> Self {
+        Self::usage(error.to_string().trim_start_matches("error: ").trim_end())
+    }
+
     /// The failure of a node that its service manager should not start again.
     fn lasting(message: impl ToString) -> Self {
         Self { message: message.to_string(), code: coel_os::service::final_exit_code() }
@@ -434,8 +447,10 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn execute(cli: Cli) -> Result<(), Failure> {
     let (may_serve, filter) = match cli.command {
-        Command::Up(_) | Command::Join { .. } => (true, NODE_FILTER),
-        Command::Run(_) => (true, CHAT_FILTER),
+        Command::Up(_) | Command::Restart(_) | Command::Join { .. } => (true, NODE_FILTER),
+        Command::Run(_) | Command::Pull(_) | Command::Rm(_) | Command::Model(Model::Pull(_) | Model::Rm(_)) => {
+            (true, CHAT_FILTER)
+        }
         _ => (false, COMMAND_FILTER),
     };
     if may_serve {
@@ -448,6 +463,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
     match cli.command {
         Command::Run(run) => run.run(),
         Command::Up(up) => up.run(),
+        Command::Restart(restart) => restart.run(),
         Command::Stop(stop) => block_on(stop.run()),
         Command::Join { invite, detach, data, node } => up::join(invite, detach, &data.dir, *node),
         Command::Invite { invites: Some(Invites::Ls { client }), .. } => block_on(client::invites(client)),
@@ -473,14 +489,14 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Model(Model::Import { dir, rungs, client, name, wait }) => {
             block_on(client::import(&dir, &rungs, client, name, wait))
         }
-        Command::Pull(pull) | Command::Model(Model::Pull(pull)) => block_on(client::pull(pull)),
+        Command::Pull(pull) | Command::Model(Model::Pull(pull)) => client::pull(pull),
         Command::Model(Model::Restore { client, name }) => block_on(client::restore(client, name)),
         Command::Ps { client } => block_on(models::running(client)),
         Command::Ls(list) | Command::Model(Model::Ls(list)) => block_on(models::list(list)),
         Command::Show(named) | Command::Model(Model::Show(named)) => block_on(named.show()),
         Command::Model(Model::Load(load)) => block_on(load.run()),
         Command::Model(Model::Unload(named)) => block_on(named.unload()),
-        Command::Rm(named) | Command::Model(Model::Rm(named)) => block_on(named.remove()),
+        Command::Rm(named) | Command::Model(Model::Rm(named)) => named.remove(),
         Command::Model(Model::Default(default)) => block_on(default.run()),
         Command::Model(Model::Alias(alias)) => block_on(alias.run()),
         Command::Model(Model::Template(template)) => block_on(template.run()),

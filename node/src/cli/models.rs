@@ -9,12 +9,15 @@ use serde::de::DeserializeOwned;
 
 use super::console::{note, single_line};
 use super::joined::NOT_SYNCED;
+use super::on_demand::{self, Found, Models};
 use super::print::{self, Progress};
 use super::{ClientArgs, Failure, until_ctrl_c};
+use crate::control::data_folder::unusable_folder;
 use crate::control::description::Description;
 use crate::control::models::{self, Removed};
 use crate::control::{ControlError, ControlRequest, Scope};
 use crate::monitor::status::{ModelState, ModelSummary};
+use crate::runtime::{self, Origin};
 
 const NO_MODELS: &str = "has no models; add one with `coel pull` or `coel model import`";
 
@@ -91,7 +94,11 @@ async fn summaries(data: &Path) -> Result<Vec<ModelSummary>, Failure> {
 
 /// `coel model ls`.
 pub async fn list(List { client, verbose }: List) -> Result<(), Failure> {
-    let status = Scope::from(&*client.data.dir).status().await?;
+    let status = match Models::of(&client.data.dir).await? {
+        Models::Running(status) => *status,
+        Models::Stopped { models, .. } => return list_stopped(&models.summaries(), &client, verbose),
+        Models::None => return list_stopped(&[], &client, verbose),
+    };
     if client.output.json {
         return print::json(&status.model_list());
     }
@@ -107,9 +114,33 @@ pub async fn list(List { client, verbose }: List) -> Result<(), Failure> {
     Ok(print::models::removals(&mut out, &status.removals)?)
 }
 
+fn list_stopped(models: &[ModelSummary], client: &ClientArgs, verbose: bool) -> Result<(), Failure> {
+    if client.output.json {
+        return print::json(&models);
+    }
+    if models.is_empty() {
+        note(format_args!(
+            "The data folder {} has no models; add one with `coel run` or `coel pull`.",
+            client.data.dir.display()
+        ));
+        return Ok(());
+    }
+    Ok(print::models::list(&mut std::io::stdout(), models, verbose)?)
+}
+
 /// `coel ps`.
 pub async fn running(client: ClientArgs) -> Result<(), Failure> {
-    let status = Scope::from(&*client.data.dir).status().await?;
+    let data = &client.data.dir;
+    let Found::Running(status) = on_demand::find(data).await? else {
+        if let Some(why) = unusable_folder(data) {
+            return Err(Failure::new(why));
+        }
+        if client.output.json {
+            return print::json(&Vec::<ModelSummary>::new());
+        }
+        note(format_args!("No model is loaded, because no node runs on {}. `coel up` starts one.", data.display()));
+        return Ok(());
+    };
     let mut models = status.model_list();
     models.retain(|model| model.state != ModelState::Unloaded);
     if client.output.json {
@@ -130,9 +161,19 @@ impl Named {
         send(Scope::new(&self.client.data.dir, &self.model), request).await
     }
 
+    fn not_in_folder(&self) -> Failure {
+        let data = self.client.data.dir.display();
+        Failure::new(format!("unknown model '{}'; the data folder {data} has no models", self.model))
+    }
+
     /// `coel model show`.
     pub async fn show(self) -> Result<(), Failure> {
-        let model: Description = ask(Scope::new(&self.client.data.dir, &self.model), ControlRequest::ModelShow).await?;
+        let data = &self.client.data.dir;
+        let model: Description = match Models::of(data).await? {
+            Models::Running(_) => ask(Scope::new(data, &self.model), ControlRequest::ModelShow).await?,
+            Models::Stopped { models, .. } => models.describe(&self.model)?,
+            Models::None => return Err(self.not_in_folder()),
+        };
         if self.client.output.json {
             return print::json(&model);
         }
@@ -150,7 +191,13 @@ impl Named {
     }
 
     /// `coel model rm`.
-    pub async fn remove(self) -> Result<(), Failure> {
+    pub fn remove(self) -> Result<(), Failure> {
+        let data = &self.client.data.dir;
+        let origin = || if runtime::has_mesh(data) { Ok(Origin::Existing) } else { Err(self.not_in_folder()) };
+        on_demand::with_any_node(data, origin, self.remove_on_node())
+    }
+
+    async fn remove_on_node(&self) -> Result<(), Failure> {
         super::adapter_files::save_all(Scope::new(&self.client.data.dir, &self.model)).await?;
         let removed: Removed = self.send(ControlRequest::ModelRemove).await?;
         if self.client.output.json {

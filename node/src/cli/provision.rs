@@ -300,6 +300,19 @@ fn takes_imports(status: &StatusDocument) -> bool {
     status.leader.is_some() || status.local
 }
 
+/// Waits until a node that has just started can add or remove a model. After [`LEADER_TIMEOUT`] the node's own refusal
+/// explains more than a longer wait.
+pub async fn until_writable(data: &Path) -> Result<(), Failure> {
+    let deadline = Instant::now() + LEADER_TIMEOUT;
+    interruptible(async {
+        while !takes_imports(&Scope::from(data).status().await?) && Instant::now() < deadline {
+            sleep(POLL_PERIOD).await;
+        }
+        Ok(())
+    })
+    .await
+}
+
 /// Polls the status until the node knows which models the mesh has. If a running import may register the wanted name,
 /// also waits for that import.
 async fn settled_status(data: &Path, wanted: &WantedModel) -> Result<StatusDocument, Failure> {

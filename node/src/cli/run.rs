@@ -58,7 +58,8 @@ impl Run {
                 return work(false).await;
             }
             startup.avoid_taken_ports();
-            up::with_node(&startup, up::origin_for(wanted, data)?, Lifetime::Command, work(true)).await
+            let origin = up::origin_for(wanted, data, Lifetime::Command)?;
+            up::with_node(&startup, origin, Lifetime::Command, work(true)).await
         })
     }
 }
@@ -78,8 +79,8 @@ async fn suggest_q8(data: &Path, model: &ModelInfo, is_own_node: bool) {
 fn q8_hint(Q8Gain { all_weights, experts_only, has_peers }: Q8Gain, model: &str, is_own_node: bool) -> String {
     let how = match (has_peers, is_own_node) {
         (false, true) => "run this command",
-        (false, false) => "restart the node",
-        (true, _) => "restart each node",
+        (false, false) => "run `coel restart`",
+        (true, _) => "run `coel restart` on each node",
     };
     let at_once = experts_only.filter(|_| !is_own_node).map(|gain| {
         let command = format!("coel model precision ..q8 {}", shell_flag("--model", model));
@@ -101,6 +102,6 @@ mod tests {
         let gain = Q8Gain { all_weights: 1.74, experts_only: Some(1.4), has_peers: false };
         let (own, running) = (q8_hint(gain, "my model", true), q8_hint(gain, "my model", false));
         assert!(own.contains("1.7 times") && own.contains("run this command") && !own.contains("coel model"), "{own}");
-        assert!(running.contains("restart the node") && running.contains("--model 'my model'`"), "{running}");
+        assert!(running.contains("`coel restart`") && running.contains("--model 'my model'`"), "{running}");
     }
 }

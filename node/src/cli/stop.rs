@@ -33,14 +33,7 @@ impl Stop {
             return Named { model, client }.unload().await;
         }
         let data = &self.data.dir;
-        if let Some(why) = unusable_folder(data) {
-            return Err(Failure::new(why));
-        }
-        let stuck = |_| {
-            let process = NodeFile::read(data).map_or("a coel process".into(), |node| format!("process {}", node.pid));
-            Failure::new(format!("{process} still uses {} after {} s", data.display(), STOP_TIMEOUT.as_secs()))
-        };
-        match timeout(STOP_TIMEOUT, stop(data)).await.map_err(stuck)?? {
+        match stop(data).await? {
             Some(node) => note(format_args!("Stopped {}. `coel up` starts it again.", single_line(&node.name))),
             None => note(format_args!("No node runs on the data folder {}.", data.display())),
         }
@@ -49,7 +42,18 @@ impl Stop {
 }
 
 /// Stops the node, if one is running, and waits until it has released the data folder.
-async fn stop(data: &Path) -> Result<Option<NodeFile>, ControlError> {
+pub(super) async fn stop(data: &Path) -> Result<Option<NodeFile>, Failure> {
+    if let Some(why) = unusable_folder(data) {
+        return Err(Failure::new(why));
+    }
+    let stuck = |_| {
+        let process = NodeFile::read(data).map_or("a coel process".into(), |node| format!("process {}", node.pid));
+        Failure::new(format!("{process} still uses {} after {} s", data.display(), STOP_TIMEOUT.as_secs()))
+    };
+    Ok(timeout(STOP_TIMEOUT, until_stopped(data)).await.map_err(stuck)??)
+}
+
+async fn until_stopped(data: &Path) -> Result<Option<NodeFile>, ControlError> {
     let node = loop {
         let node = NodeFile::read(data);
         match Scope::from(data).ask(ControlRequest::Stop).await {
@@ -67,7 +71,7 @@ async fn stop(data: &Path) -> Result<Option<NodeFile>, ControlError> {
     Ok(node)
 }
 
-fn is_in_use(data: &Path) -> bool {
+pub(super) fn is_in_use(data: &Path) -> bool {
     // Check that the lock file exists first, because taking the lock would create it.
     data.join("lock").exists() && matches!(runtime::lock(data), Err(RunError::InUse(_)))
 }

@@ -11,7 +11,7 @@ use escape::{JsonLines, TextFields};
 /// A node's default filter: coel's own events, and dependency warnings except those that unauthenticated peers can
 /// trigger at will. Targets match by prefix, so `coel` covers all of its crates.
 pub const NODE_FILTER: &str = "warn,coel=info,openraft=off,libp2p_yamux=error,libp2p_identify=error";
-/// The filter of a node that shares its terminal with a chat. The chat itself reports failed requests.
+/// The filter of a node that runs for the duration of a command. A chat itself reports failed requests.
 pub const CHAT_FILTER: &str = "off,coel=warn,coel_node::deployment::generation=error";
 /// The filter of all other commands.
 pub const COMMAND_FILTER: &str = "warn";

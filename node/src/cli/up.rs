@@ -15,13 +15,14 @@ use tracing::warn;
 use super::chat::api::{ChatApi, Node};
 use super::console::note;
 use super::detach::{self, DetachArgs, Role};
+use super::on_demand::{self, Found};
 use super::provision::{self, WantedModel};
 use super::{Failure, draft, interruptible, joined};
 use crate::config::spelling::unquote;
 use crate::config::{
     DataArgs, FILE_NAME, Flags, Limits, NodeConfig, Settings, Size, StartArgs, Startup, remember_has_api_key,
 };
-use crate::control::{ControlError, NodeFile, Scope};
+use crate::control::NodeFile;
 use crate::mesh::admission::invite::Invite;
 use crate::runtime::{self, Exit, Origin, RunError, Shutdown};
 use crate::util::workers;
@@ -29,9 +30,6 @@ use crate::util::workers;
 /// A failure within this period counts as a failed start. Budgets are checked against the model only after the node has
 /// begun to listen.
 const STARTUP_PERIOD: Duration = Duration::from_secs(30);
-/// Time to wait for another process that holds the data folder but does not accept commands yet.
-const OTHER_START_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_PERIOD: Duration = Duration::from_millis(200);
 
 /// `coel up`.
 #[derive(Debug, Args)]
@@ -93,14 +91,14 @@ impl Up {
             let may_reuse = !self.new && (to_provide.is_some() || role == Role::Launcher);
             if may_reuse && uses_running_node(data, &given).await? {
                 if model.is_none() && given.ignored(data).is_empty() {
-                    note(format_args!("A node is already running on {}", data.display()));
+                    note(format_args!("A node is already running on {}. `coel restart` restarts it.", data.display()));
                 }
                 return provide(true).await;
             }
             let origin = if self.new {
                 Origin::New
             } else if let Some(model) = &model {
-                origin_for(model, data)?
+                origin_for(model, data, Lifetime::UntilStopped)?
             } else {
                 Origin::Existing
             };
@@ -177,22 +175,15 @@ pub fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<()
 /// Whether another process runs a node on `data`. If so, prints the options in `given` that it ignores. Waits for a
 /// node that is still starting.
 pub async fn uses_running_node(data: &Path, given: &StartArgs) -> Result<bool, Failure> {
-    let deadline = Instant::now() + OTHER_START_TIMEOUT;
-    let node = loop {
-        match Scope::from(data).status().await {
-            Ok(status) => break Node::local(status.name.clone(), &status.api),
-            // A process that holds the lock but does not accept commands may be a node that is still starting.
-            Err(ControlError::NotRunning(_)) => match runtime::lock(data) {
-                Err(error @ RunError::InUse(_)) if Instant::now() > deadline => return Err(error.into()),
-                Err(RunError::InUse(_)) => tokio::time::sleep(POLL_PERIOD).await,
-                _ => return Ok(false),
-            },
-            Err(error) => return Err(error.into()),
-        }
-    };
+    let Found::Running(status) = on_demand::find(data).await? else { return Ok(false) };
+    let node = Node::local(status.name.clone(), &status.api);
     let ignored = given.ignored(data);
     if !ignored.is_empty() {
-        note(format_args!("A node is already running on {}; ignoring {}", data.display(), ignored.join(", ")));
+        note(format_args!(
+            "A node is already running on {}; ignoring {}. To apply that, use `coel restart` with the same options.",
+            data.display(),
+            ignored.join(", ")
+        ));
     }
     let api_key = given.args.api_key.clone().or_else(|| Flags::in_file(data).ok()?.api_key);
     if let Some(api_key) = api_key.filter(|key| !key.trim().is_empty()) {
@@ -212,11 +203,12 @@ async fn warn_unless_required(node: &Node, api_key: String) {
     } else {
         return;
     };
-    note(format_args!("Warning: the running node {problem}. To apply this key, run `coel stop` first."));
+    note(format_args!("Warning: the running node {problem}. To apply this key, pass it to `coel restart`."));
 }
 
-/// Chooses how to start a node for `model`. A mesh is created only in a folder that has no trace of another one.
-pub fn origin_for(model: &WantedModel, data: &Path) -> Result<Origin, Failure> {
+/// Chooses how to start a node that is to get a model. A mesh is created only in a folder that has no trace of another
+/// one. A command may also create one after `coel leave`, but not `coel up`, which a supervisor may run at any exit.
+pub fn origin_in(data: &Path, lifetime: Lifetime) -> Result<Origin, Failure> {
     if runtime::has_mesh(data) {
         return Ok(Origin::Existing);
     }
@@ -224,11 +216,20 @@ pub fn origin_for(model: &WantedModel, data: &Path) -> Result<Origin, Failure> {
         let file = data.join(FILE_NAME);
         return Err(Failure::new(format!("{} has an invite; run `coel join` first", file.display())));
     }
-    if runtime::had_mesh(data) {
+    let starts_afresh = lifetime == Lifetime::Command && runtime::has_left(data);
+    if runtime::had_mesh(data) && !starts_afresh {
         return Err(RunError::NoMesh(data.to_owned()).into());
     }
-    model.check_obtainable()?;
     Ok(Origin::New)
+}
+
+/// Like [`origin_in`], but creates no mesh for a model that cannot be obtained.
+pub fn origin_for(model: &WantedModel, data: &Path, lifetime: Lifetime) -> Result<Origin, Failure> {
+    let origin = origin_in(data, lifetime)?;
+    if matches!(origin, Origin::New) {
+        model.check_obtainable()?;
+    }
+    Ok(origin)
 }
 
 /// Starts a node and runs `work` once it listens. The node stops if `work` fails.

@@ -3,7 +3,8 @@
 use coel_api::internal::capabilities;
 use coel_api::service::ModelDetails;
 use coel_model::internal::USER_TEMPLATE;
-use coel_store::{ModelId, NodeId, NodeLabels};
+use coel_store::internal::MeshState;
+use coel_store::{Manifest, ModelId, NodeId, NodeLabels};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::encoders::owner;
@@ -48,13 +49,25 @@ pub(crate) struct Holder {
 impl Description {
     pub(super) fn of(deployment: &LocalDeployment) -> Self {
         let id = deployment.model;
-        let state = deployment.view.mesh();
-        let summary = deployment.summary();
         let meta = deployment.view.model_meta(id);
         let of_embedder = deployment.encoders.details(id);
         let embedder_tokens = of_embedder.as_ref().map(|details| details.context_tokens);
         let details =
             of_embedder.or_else(|| meta.as_ref().map(|meta| ModelDetails::new(meta.sizes.spec(), &meta.text)));
+        Self {
+            context_tokens: embedder_tokens.or_else(|| deployment.requests.max_model_len()),
+            holders: holders(id, &deployment.view),
+            ..Self::of_record(&deployment.view.mesh(), id, deployment.summary(), details)
+        }
+    }
+
+    /// The facts that need no running node.
+    pub(super) fn of_record(
+        state: &MeshState,
+        id: ModelId,
+        summary: ModelSummary,
+        details: Option<ModelDetails>,
+    ) -> Self {
         let pinned = state.registration(id).and_then(|model| model.source.clone());
         let provenance = state.record(id).details.provenance.as_ref();
         let place = provenance.map(|provenance| with_label(&provenance.place, &state.labels()));
@@ -64,11 +77,11 @@ impl Description {
             family: details.as_ref().map(|details| details.family.clone()),
             parameters: details.as_ref().map(|details| details.parameters),
             weight_type: summary.source_type.clone().or_else(|| Some(details.as_ref()?.weight_type.clone())),
-            context_tokens: embedder_tokens.or_else(|| deployment.requests.max_model_len()),
+            context_tokens: None,
             context_limit: details.as_ref().map(|details| details.context_tokens),
             capabilities: abilities.into_iter().map(Into::into).collect(),
             custom_template: state.record(id).details.files.get(USER_TEMPLATE).is_some_and(|text| !text.is_empty()),
-            holders: holders(id, &deployment.view),
+            holders: Vec::new(),
             summary,
         }
     }
@@ -82,14 +95,20 @@ fn with_label(place: &str, labels: &NodeLabels) -> String {
     }
 }
 
+/// A model's parts without its configuration and tokenizer files.
+pub(super) fn weight_parts(manifest: &Manifest) -> Vec<ModelPart<'_>> {
+    let mut parts = ModelPart::all(manifest);
+    parts.retain(|part| !matches!(part.name, PartName::File(_)));
+    parts
+}
+
 fn holders(id: ModelId, view: &MeshView) -> Vec<Holder> {
     let census = view.census();
     let state = view.mesh();
     // The census lists an embedding model under another id.
     let is_model = |listed: ModelId| listed == id || (state.is_embedder(id) && owner(&state, listed).0 == id);
     let Some(stored) = census.facts.models.iter().find(|stored| is_model(stored.id)) else { return Vec::new() };
-    let mut weights = ModelPart::all(&stored.manifest);
-    weights.retain(|part| !matches!(part.name, PartName::File(_)));
+    let weights = weight_parts(&stored.manifest);
     let labels = state.labels();
     let each = census.facts.disks.iter().filter_map(|(&node_id, disk)| {
         let contents = disk.models.get(&stored.id)?;

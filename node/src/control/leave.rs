@@ -2,6 +2,7 @@
 
 pub(crate) mod order;
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,13 +80,18 @@ async fn check_capacity(view: &MeshView, models: &[ModelHandles]) -> anyhow::Res
     for ModelHandles { view, .. } in models {
         check_not_upgrading(view)?;
         if view.resident().is_some_and(|resident| resident.shares.is_none()) {
-            once_known(view, view.changes(), || view.plan_facts().can_spare(node)).await?;
+            once_known(view, view.changes(), || view.plan_facts().can_spare(node)).await.map_err(with_unload)?;
         }
     }
     if models.iter().any(|model| model.view.resident().is_some_and(|resident| resident.shares.is_some())) {
-        once_known(view, view.changes(), || view.model_inputs().can_spare(node).map_err(unplaceable)).await?;
+        let can_spare = || view.model_inputs().can_spare(node).map_err(unplaceable);
+        once_known(view, view.changes(), can_spare).await.map_err(with_unload)?;
     }
     Ok(())
+}
+
+fn with_unload(why: impl Display) -> anyhow::Error {
+    anyhow!("{why}\nAn unloaded model needs no memory: `coel model unload MODEL` lets this node leave")
 }
 
 /// The steps of leaving on a real node.

@@ -34,6 +34,7 @@ pub(crate) mod request;
 mod scope;
 mod server;
 pub mod settings;
+pub(crate) mod stopped;
 pub(crate) mod stored;
 pub(crate) mod template;
 #[cfg(test)]

@@ -22,7 +22,7 @@ use crate::mesh::membership::readmission::{Readmitted, remove_note};
 use crate::mesh::membership::{bootstrap, members, orphan, removal};
 use crate::util::ids;
 
-use super::{Origin, RunError, forget_mesh, io};
+use super::{LEFT_MARKER, Origin, RunError, forget_mesh, io};
 
 /// Time that an existing member waits for the inviter's reply.
 const REJOIN_DEADLINE: Duration = Duration::from_secs(5);
@@ -135,6 +135,7 @@ pub(super) async fn open_log(
             }
         }
     };
+    remove_note(&data.join(LEFT_MARKER)).map_err(io("the record of leaving"))?;
     info!(node = %log.node_id(), mesh = %log.mesh_id(), peer = %gossip.local_peer_id(), "in the mesh");
     Ok(log)
 }

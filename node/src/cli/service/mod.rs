@@ -93,8 +93,8 @@ impl Service {
 fn unit(manager: &dyn Manager, scope: Scope, data: &Path, flags: Vec<OsString>) -> Result<Unit, Failure> {
     let data = std::path::absolute(data)?;
     let up_words = ["coel".into(), "up".into(), "--data".into(), data.clone().into()];
-    let Cli { command, .. } = super::arguments::parse(up_words.into_iter().chain(flags.iter().cloned()))
-        .map_err(|error| Failure::usage(error.to_string().trim_start_matches("error: ").trim_end()))?;
+    let Cli { command, .. } =
+        super::arguments::parse(up_words.into_iter().chain(flags.iter().cloned())).map_err(Failure::of_parser)?;
     let up = if let super::Command::Up(up) = command { Some(*up) } else { None };
     let Some(Up { new: false, node, model, detach, .. }) = up else {
         return Err(Failure::usage(

@@ -12,7 +12,7 @@ use tracing::warn;
 
 use super::stock::{Stock, StockError};
 use super::{Shares, Step};
-use crate::catalog::blob_users::{OnDisk, UsedBlobs, has_weights, manifest_blobs, manifest_of, models_on_disk};
+use crate::catalog::blob_users::{OnDisk, UsedBlobs, has_weights, manifest_blobs, models_on_disk, stored_manifest};
 use crate::catalog::inventory::ledger::{DiskLedger, Tenant};
 use crate::catalog::unregistered::{self, Unregistered};
 use crate::util::system::run_blocking;
@@ -256,15 +256,7 @@ pub(super) async fn read_log(data: &Path) -> (Arc<MeshState>, Option<NodeId>) {
 fn models_of(log: &MeshState, blobs: &Blobs) -> Vec<(ModelId, Option<Arc<Manifest>>)> {
     if let Some(default) = log.default.or(log.models.keys().next().copied()) {
         let others = log.models.keys().copied().filter(|id| *id != default);
-        let manifest = |id| {
-            let details = &log.record(id).details;
-            let embedder = details.embedder.as_ref().map(|entry| Arc::new(entry.manifest()));
-            let stored = embedder.or_else(|| manifest_of(id, details.attached, blobs, None))?;
-            match &details.ladder {
-                Some(ladder) if ladder.fits(&stored) => Some(Arc::new(ladder.combine(&stored))),
-                _ => Some(stored),
-            }
-        };
+        let manifest = |id| stored_manifest(id, &log.record(id).details, blobs);
         return [default].into_iter().chain(others).map(|id| (id, manifest(id))).collect();
     }
     // The log lists no model, so the one with the most bytes on this disk counts as the default.

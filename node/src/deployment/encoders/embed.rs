@@ -9,9 +9,10 @@ use coel_model::internal::EmbeddingTokenizer;
 use coel_model::internal::encoder::text::Input;
 use coel_placement::internal::encoders::{Lane, chunks};
 use coel_store::ModelId;
+use coel_store::internal::MeshState;
 use tokio_util::sync::CancellationToken;
 
-use super::job::{Config, Job};
+use super::job::{Config, Job, Registered};
 use super::{Encoders, Record};
 use crate::mesh::ModelOffer;
 use crate::util::system::run_blocking;
@@ -83,20 +84,26 @@ impl Encoders {
 
     /// `None` unless the model is an embedding model or a reranker.
     pub fn details(&self, model: ModelId) -> Option<ModelDetails> {
-        let encoder = self.find(model).ok()?;
-        let mut details = ModelDetails::default();
-        let Config::Embedder(config) = &encoder.config else { return None };
-        details.family = config.family().into();
-        details.parameters = config.parameters();
-        details.layers = config.layers();
-        details.hidden_size = config.dimensions();
-        details.is_gguf = encoder.entry.is_gguf;
-        details.weight_type = encoder.entry.weight_type.clone();
-        details.size_bytes = encoder.entry.weights.bytes;
+        let mut details = embedder_details(&self.0.view.mesh(), model)?;
         details.memory_bytes = self.memory_bytes(model);
-        details.context_tokens = config.tokens_max;
         Some(details)
     }
+}
+
+/// What the log says of an embedding model or a reranker. `None` for any other model.
+pub(crate) fn embedder_details(state: &MeshState, model: ModelId) -> Option<ModelDetails> {
+    let encoder = Registered::find(state, model).ok()?;
+    let Config::Embedder(config) = &encoder.config else { return None };
+    let mut details = ModelDetails::default();
+    details.family = config.family().into();
+    details.parameters = config.parameters();
+    details.layers = config.layers();
+    details.hidden_size = config.dimensions();
+    details.is_gguf = encoder.entry.is_gguf;
+    details.weight_type = encoder.entry.weight_type.clone();
+    details.size_bytes = encoder.entry.weights.bytes;
+    details.context_tokens = config.tokens_max;
+    Some(details)
 }
 
 /// The number of inputs in each job of up to `tokens`. With several `hosts`, the last job of each is cut into quarters,

@@ -33,6 +33,7 @@ use coel_model::internal::image::Image;
 use coel_model::internal::{ChatImages, Yields};
 use coel_os::sync::lock;
 use coel_placement::internal::encoders::{Attempt, Lane};
+use coel_store::internal::MeshState;
 use coel_store::{ModelId, NodeId};
 use futures::future::join_all;
 use tokio::sync::{OnceCell, watch};
@@ -40,6 +41,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use self::drain::OpenRequests;
+pub(crate) use self::embed::embedder_details;
 use self::host::Hosted;
 use self::job::{Job, Registered};
 use self::lanes::Lanes;
@@ -114,6 +116,12 @@ impl Record {
     fn change<T>(&self, change: impl FnOnce(&mut Usage) -> T) -> T {
         change(&mut lock(&self.usage))
     }
+}
+
+/// A model's input and output modalities, according to the log.
+pub(crate) fn model_kind(state: &MeshState, model: ModelId) -> ModelKind {
+    let fallback = if state.is_embedder(model) { ModelKind::Embedding } else { ModelKind::Text };
+    Registered::find(state, model).map_or(fallback, |encoder| encoder.kind())
 }
 
 /// Whether a dispatch has failed because every node lacks the memory. No other failure blames the model.
@@ -227,8 +235,7 @@ impl Encoders {
     }
 
     pub fn kind(&self, model: ModelId) -> ModelKind {
-        let fallback = if self.0.view.mesh().is_embedder(model) { ModelKind::Embedding } else { ModelKind::Text };
-        self.find(model).map_or(fallback, |encoder| encoder.kind())
+        model_kind(&self.0.view.mesh(), model)
     }
 
     /// The live members that have the model's encoder in memory.

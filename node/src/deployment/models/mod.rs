@@ -55,6 +55,19 @@ pub(crate) enum UnknownModel {
     NoMatch { asked: String, names: Vec<String> },
 }
 
+impl UnknownModel {
+    /// The error for a name that none of the models in `log` has.
+    pub fn among(log: &MeshState, asked: &str) -> Self {
+        let mut names: Vec<_> = log.registrations().map(|(_, model)| model.name.clone()).collect();
+        names.sort_unstable();
+        if names.is_empty() {
+            Self::NoModels { asked: asked.into() }
+        } else {
+            Self::NoMatch { asked: asked.into(), names }
+        }
+    }
+}
+
 /// One deployment for each registered model, loaded or not. Cloning is cheap.
 #[derive(Clone)]
 pub(crate) struct LocalDeployments(Arc<Inner>);
@@ -147,13 +160,7 @@ impl LocalDeployments {
         if let Some(progress) = self.view().import_progress(Some(asked)) {
             return UnknownModel::Importing { asked: asked.into(), progress };
         }
-        let mut names: Vec<_> = log.registrations().map(|(_, model)| model.name.clone()).collect();
-        names.sort_unstable();
-        if names.is_empty() {
-            UnknownModel::NoModels { asked: asked.into() }
-        } else {
-            UnknownModel::NoMatch { asked: asked.into(), names }
-        }
+        UnknownModel::among(log, asked)
     }
 
     /// The current version of a model that has been replaced.
@@ -248,7 +255,7 @@ impl LocalDeployments {
 }
 
 /// Resolves any name that the API accepts, or a unique prefix of an id.
-fn resolve(state: &MeshState, asked: &str) -> Option<ModelId> {
+pub(crate) fn resolve(state: &MeshState, asked: &str) -> Option<ModelId> {
     let default = || state.default.filter(|_| DEFAULT_NAMES.contains(&asked));
     let by_api_name = || {
         let models = registered_models(state);

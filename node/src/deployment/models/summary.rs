@@ -3,11 +3,14 @@
 use std::fmt;
 
 use coel_api::internal::ModelKind;
-use coel_store::{NodeId, Precision};
+use coel_store::internal::MeshState;
+use coel_store::{ModelDetails, ModelId, NodeId, Precision};
 use serde::{Deserialize, Serialize};
 
 use super::LocalDeployments;
+use crate::budget::ModelSizes;
 use crate::deployment::LocalDeployment;
+use crate::deployment::encoders::model_kind;
 use crate::deployment::generation::CacheHits;
 use crate::mesh::view::progress::{WorkKind, WorkStatus};
 use crate::placement::{Counts, Residence};
@@ -124,6 +127,26 @@ pub struct ModelSummary {
 }
 
 impl ModelSummary {
+    /// What the log and the model's `sizes` say. The other fields are those of a model that is not in memory.
+    pub(crate) fn of_record(state: &MeshState, id: ModelId, sizes: Option<&ModelSizes>) -> Self {
+        let record = state.record(id);
+        let is_quantized = |name: &String| !["F32", "F16", "BF16"].contains(&name.as_str());
+        let embedder = record.details.embedder.as_ref();
+        let embedder_quantization = embedder.map(|it| it.weight_type.clone()).filter(is_quantized);
+        Self {
+            id: id.to_string(),
+            name: record.registration.name.clone(),
+            kind: model_kind(state, id),
+            aliases: state.aliases.iter().filter(|(_, of)| **of == id).map(|(alias, _)| alias.clone()).collect(),
+            default: state.default == Some(id),
+            pinned: record.pinned,
+            source_type: sizes.and_then(source_type).or(embedder_quantization),
+            rungs: sizes.map(|sizes| RungNames::of(sizes.rungs())).unwrap_or_default(),
+            size_bytes: size_bytes(&record.details, sizes),
+            ..Self::default()
+        }
+    }
+
     /// The state as shown to users. A load that has a problem is `unavailable`.
     pub(crate) fn state_in_words(&self) -> &'static str {
         let is_stuck = self.state == ModelState::Loading && self.problem.is_some();
@@ -219,24 +242,14 @@ impl LocalDeployment {
             _ => progress.problem.or_else(peer_problem).or_else(|| view.why_encoder_is_lost(id)),
         };
         let problem = problem.or_else(|| self.loaded.adapters().why_lost().filter(|_| state != ModelState::Loading));
-        let is_quantized = |name: &String| !["F32", "F16", "BF16"].contains(&name.as_str());
-        let embedder_quantization = embedder.map(|it| it.weight_type.clone()).filter(is_quantized);
         let holders = agreed.members.keys().copied().filter(|&node| holds_parts(node) && (!local || node == own));
         ModelSummary {
-            id: id.to_string(),
             name: self.name(),
-            kind: self.encoders.kind(id),
-            aliases: agreed.aliases.iter().filter(|(_, of)| **of == id).map(|(alias, _)| alias.clone()).collect(),
-            default: agreed.default == Some(id),
-            pinned: agreed.record(id).pinned,
             local,
             unregistered,
             state,
             waiting_for: if state == ModelState::Loading { self.readiness.of_loaded().waiting_for } else { None },
             problem,
-            source_type: meta.as_ref().and_then(|meta| source_type(&meta.sizes)).or(embedder_quantization),
-            rungs: meta.as_ref().map(|meta| RungNames::of(meta.sizes.rungs())).unwrap_or_default(),
-            size_bytes: self.size_bytes(),
             memory_bytes: self.loaded.ledger_bytes() + self.encoders.memory_bytes(id),
             share_bytes: resident.as_ref().and_then(|resident| resident.share(own)),
             shares: shares.collect(),
@@ -251,15 +264,20 @@ impl LocalDeployment {
             loads: counts.loads_total,
             prefix_cache: self.requests.cache_hits(),
             prefills: view.work().into_iter().filter(|work| work.is_for(WorkKind::Prefill, &id.to_string())).collect(),
+            ..ModelSummary::of_record(&agreed, id, meta.as_ref().map(|meta| &*meta.sizes))
         }
     }
 
-    /// The size of the weights as imported, or of a ladder's highest rung.
     pub(crate) fn size_bytes(&self) -> Option<u64> {
-        if let Some(embedder) = &self.view.mesh().record(self.model).details.embedder {
-            return Some(embedder.weights.bytes);
-        }
-        let sizes = self.view.model_meta(self.model)?.sizes.clone();
-        Some(sizes.stored_trunk_bytes(Precision::Exact) + sizes.experts_bytes(Precision::Exact))
+        let meta = self.view.model_meta(self.model);
+        size_bytes(&self.view.mesh().record(self.model).details, meta.as_ref().map(|meta| &*meta.sizes))
+    }
+}
+
+/// The size of a model's weights as imported, or of a ladder's highest rung.
+fn size_bytes(details: &ModelDetails, sizes: Option<&ModelSizes>) -> Option<u64> {
+    match &details.embedder {
+        Some(embedder) => Some(embedder.weights.bytes),
+        None => sizes.map(|sizes| sizes.stored_trunk_bytes(Precision::Exact) + sizes.experts_bytes(Precision::Exact)),
     }
 }
