@@ -1,8 +1,9 @@
-//! The layout of help on a terminal: commands in groups, and a short `-h` for commands that take a node's settings.
+//! The layout of help on a terminal: examples first, commands in groups, and a short `-h` for commands that take a
+//! node's settings.
 //!
 //! Man pages and completions are generated without this layout, so they describe every flag.
 
-use clap::{Arg, Args, Command};
+use clap::{Arg, ArgAction, Args, Command};
 
 use crate::config::StartArgs;
 
@@ -21,6 +22,23 @@ const COMMON_SETTINGS: [&str; 6] = ["name", "memory", "kv_tokens", "device", "ap
 /// The other flags that only `--help` shows.
 const RARE_FLAGS: [&str; 3] = ["log_format", "require_mesh", "mesh_marker"];
 
+/// The examples that a help page starts with, by command. The first entry is that of the program.
+const EXAMPLES: [(&str, &[&str]); 9] = [
+    ("coel", &["run MODEL \"Name a planet.\"", "up --model MODEL"]),
+    ("run", &["run MODEL", "run MODEL \"Name a planet.\""]),
+    ("chat", &["chat --model MODEL", "chat \"Name a planet.\""]),
+    ("pull", &["pull MODEL"]),
+    ("show", &["show MODEL"]),
+    ("rm", &["rm MODEL"]),
+    ("up", &["up --model MODEL --detach"]),
+    ("restart", &["restart --memory 8GiB"]),
+    ("generate", &["generate --model MODEL \"Once upon\""]),
+];
+/// Stands for `MODEL` in the examples. It is small enough for any machine.
+const EXAMPLE_MODEL: &str = "ibm-granite/granite-3.1-1b-a400m-instruct";
+/// clap's own template.
+const COMMAND_TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n{all-args}{after-help}";
+
 /// Applies the layout to the program's command.
 pub fn arrange(program: Command) -> Command {
     let settings = StartArgs::augment_args(Command::default());
@@ -38,7 +56,32 @@ pub fn arrange(program: Command) -> Command {
     let template = format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n{commands}\n{style}Options:{style:#}\n{{options}}"
     );
-    shorten(program).mut_subcommands(shorten).help_template(template)
+    let program = shorten(program).mut_subcommands(|command| with_examples(shorten(command), COMMAND_TEMPLATE));
+    with_examples(program.mut_subcommand("run", |run| without_settings(run, &settings)), &template)
+}
+
+/// Sets the command's help to its examples, if it has any, followed by `template`. As part of the template they are
+/// never wrapped, so they can be copied.
+fn with_examples(command: Command, template: &str) -> Command {
+    let Some((_, examples)) = EXAMPLES.iter().find(|(name, _)| *name == command.get_name()) else { return command };
+    let style = *command.get_styles().get_header();
+    let heading = if examples.len() == 1 { "Example" } else { "Examples" };
+    let mut text = format!("{style}{heading}:{style:#}\n");
+    for example in *examples {
+        text += &format!("  coel {}\n", example.replace("MODEL", EXAMPLE_MODEL));
+    }
+    command.help_template(format!("{text}\n{template}"))
+}
+
+/// Hides a node's `settings`, which the command still accepts, and makes `--help` as brief as `-h`.
+fn without_settings(command: Command, settings: &Command) -> Command {
+    let is_setting = |arg: &Arg| settings.get_arguments().any(|setting| setting.get_id() == arg.get_id());
+    let help = Arg::new("help").short('h').long("help").action(ArgAction::HelpShort).help("Print help");
+    command
+        .mut_args(|arg| if is_setting(&arg) { arg.hide(true) } else { arg })
+        .disable_help_flag(true)
+        .arg(help.help_heading(None))
+        .after_help("Also takes a node's flags, such as --memory 8GiB; `coel up --help` lists them.")
 }
 
 /// Renders the list of commands in groups. clap supports only one heading for all commands, so the group headings are
@@ -90,6 +133,30 @@ mod tests {
             assert!(flags(&long).contains(&arg.get_long().unwrap()), "{}", arg.get_id());
         }
         assert!(flags(&help("coel generate -h")).contains(&"precision"));
+    }
+
+    #[test]
+    fn help_starts_with_examples_that_parse_and_fit_80_columns() {
+        for (name, examples) in EXAMPLES {
+            let text = help(&format!("coel {name} --help").replace("coel coel", "coel"));
+            assert!(text.starts_with("Example"), "{text}");
+            for line in text.lines().skip(1).take(examples.len()) {
+                let (plain, quoted) = line.split_once('"').unwrap_or((line, ""));
+                let words = plain.split_whitespace().chain(quoted.strip_suffix('"'));
+                arrange(command()).try_get_matches_from(words).unwrap();
+                assert!(line.len() <= 80, "{line}");
+            }
+        }
+        assert!(help("coel --help").lines().nth(1).unwrap().contains(EXAMPLE_MODEL));
+    }
+
+    #[test]
+    fn the_help_of_run_fits_two_screens_and_leaves_the_settings_to_up() {
+        let parse = |line: &str| arrange(command()).term_width(80).try_get_matches_from(line.split(' '));
+        let text = parse("coel run --help").unwrap_err().to_string();
+        assert!(text.lines().count() <= 2 * 24 && text.contains("`coel up --help`"), "{text}");
+        assert!(flags(&text).contains(&"max-tokens") && !flags(&text).contains(&"memory"), "{text}");
+        parse("coel run org/name --memory 8GiB --relay false").unwrap();
     }
 
     #[test]

@@ -24,7 +24,9 @@ const Q8_FLAGS: &str = "--precision ..q8 --trunk ..q8";
 /// `coel run`.
 #[derive(Debug, Args)]
 pub struct Run {
-    /// A checkpoint folder, a GGUF file, a Hugging Face name such as ORG/NAME[@REVISION][:Q4_K_M], a precision ladder such as ORG/NAME:Q2_K..Q8_0 or ORG/NAME:auto, another location that `coel model pull` accepts, or the name of a model in the mesh or in Ollama's store.
+    /// A Hugging Face name (ORG/NAME[:Q4_K_M]), a checkpoint folder, a GGUF file, or a name from `coel ls` or `ollama ls`.
+    ///
+    /// Any other location that `coel pull` accepts works too, such as the precision ladder ORG/NAME:Q2_K..Q8_0.
     model: String,
     #[command(flatten)]
     chat: ChatArgs,

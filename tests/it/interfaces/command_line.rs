@@ -51,6 +51,18 @@ pub async fn is_accepted(line: &str) -> bool {
             let ended = run(command(&format!("{line}=1 --help"))).await;
             !["unexpected argument", "unrecognized subcommand"].iter().any(|error| ended.stderr.contains(error))
         }
+        // The help of `coel run` leaves out the node's settings.
+        ("env", line) => {
+            let (path, variable) = line.rsplit_once(' ').unwrap();
+            // The help shows a variable that is set with its value, and the list has it that way.
+            let name = variable.split_once('=').map_or(variable, |(name, _)| name);
+            let mut program = coel_node::cli::command();
+            program.build();
+            let mut words = path.split(' ');
+            let start = (words.next() == Some("coel")).then_some(&program);
+            let found = words.fold(start, |command, word| command.and_then(|command| command.find_subcommand(word)));
+            found.is_some_and(|command| command.get_arguments().any(|arg| arg.get_env().is_some_and(|it| it == name)))
+        }
         ("variable", name) => {
             let mut grep = Command::new("grep");
             grep.args(["-rqF", "--include=*.rs", "--exclude=*tests.rs", "--exclude-dir=tests", &format!("\"{name}\"")]);

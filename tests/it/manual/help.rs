@@ -26,6 +26,8 @@ impl Help {
     pub fn parse(text: &str) -> Self {
         let mut help = Self::default();
         let mut section = None;
+        let after_examples = text.split_once("\n\n").filter(|_| text.starts_with("Example"));
+        let text = after_examples.map_or(text, |(_, rest)| rest);
         for line in text.lines().filter(|line| !line.trim().is_empty()) {
             let (indent, line) = (line.len() - line.trim_start().len(), line.trim());
             if let Some(usage) = line.strip_prefix("Usage: ") {
