@@ -51,6 +51,9 @@ async fn piped(mut command: Command, input: &str) -> String {
     String::from_utf8(guarded(child.wait_with_output()).await.unwrap().stdout).unwrap()
 }
 
+/// The line editor enables bracketed paste when it is ready for input, so this sequence marks the prompt.
+const PROMPT: &str = "\x1b[?2004h";
+
 /// A command on a pseudo-terminal.
 pub struct Terminal {
     pub child: Child,
@@ -61,14 +64,19 @@ pub struct Terminal {
 
 #[cfg(target_os = "linux")]
 impl Terminal {
-    pub fn start(mut command: Command) -> Self {
+    pub fn start(command: Command) -> Self {
+        Self::with_columns(command, 80)
+    }
+
+    pub fn with_columns(mut command: Command, columns: u16) -> Self {
         use std::os::fd::FromRawFd;
         use std::os::unix::process::CommandExt;
         let (mut master, mut slave) = (0, 0);
-        let (name, mode, size) = (std::ptr::null_mut(), std::ptr::null(), std::ptr::null());
-        // SAFETY: the optional arguments are null, and on success both descriptors are new and owned by nothing else.
+        let (name, mode) = (std::ptr::null_mut(), std::ptr::null());
+        let size = libc::winsize { ws_row: 24, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
+        // SAFETY: the optional arguments are null or valid, and on success both descriptors are new and owned by nothing else.
         let (keyboard, terminal) = unsafe {
-            assert_eq!(libc::openpty(&mut master, &mut slave, name, mode, size), 0);
+            assert_eq!(libc::openpty(&mut master, &mut slave, name, mode, &size), 0);
             (File::from_raw_fd(master), File::from_raw_fd(slave))
         };
         command.env("TERM", "xterm").stdin(terminal.try_clone().unwrap()).stdout(terminal.try_clone().unwrap());
@@ -166,6 +174,9 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
     }
     let lines = piped(command(data, &["chat"], ""), &format!("{QUESTION}\n\n{QUESTION}\n")).await;
     assert!(lines.starts_with(PARIS) && lines.lines().count() == 2, "{lines}");
+    assert_ne!(piped(command(data, &["chat"], "--max-tokens 4"), "/exit\n").await, "", "a piped line is a message");
+    let words = run(command(data, &["chat", "--verbose"], QUESTION)).await;
+    assert!(words.printed() == PARIS && words.stderr.contains(" tokens/s"), "{words:#?}");
 
     #[cfg(target_os = "linux")]
     for mut command in [command(data, &["chat", QUESTION], ""), launcher().coel(["completions", "bash"])] {
@@ -180,8 +191,6 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_characters() {
-    // The line editor enables bracketed paste when it is ready for input, so this sequence marks the prompt.
-    const PROMPT: &str = "\x1b[?2004h";
     const UP: &str = "\x1b[A";
     let _turn = turn().await;
     // This model emits ESC instead of a full stop, and never emits an end-of-text token.
@@ -214,6 +223,47 @@ async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_char
     terminal.keyboard.write_all(b"\x04").unwrap();
     assert!(guarded(terminal.child.wait()).await.unwrap().success());
     assert!(std::fs::read_to_string(data.path().join("chat_history")).unwrap().contains(QUESTION));
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn the_interactive_chat_has_commands_quotes_and_word_wrap() {
+    let _turn = turn().await;
+    let data = tempfile::tempdir().unwrap();
+    let model = fixture();
+    let chat = command(data.path(), &["run", model.to_str().unwrap(), "--system", "Be brief."], LOOPBACK);
+    let mut terminal = Terminal::with_columns(chat, 20);
+    terminal.exchange("", PROMPT).await;
+    let mut enter = async |line: &str, expected: &str| {
+        let shown = terminal.exchange(&format!("{line}\r"), PROMPT).await;
+        assert!(shown.contains(expected), "no {expected:?} after {line:?}: {shown:?}");
+        shown
+    };
+    let prompt_tokens = |shown: String| -> usize {
+        shown.split_once("prompt    ").unwrap().1.split(' ').next().unwrap().parse().unwrap()
+    };
+    enter("/list", "unknown command /list").await;
+    enter("/show system", "Be brief.").await;
+    enter("/set verbose", "are on").await;
+    let with_system = prompt_tokens(enter(QUESTION, "tokens/s").await);
+    enter("/set system", "Removed").await;
+    enter("/clear", "new conversation").await;
+    enter("\"\"\"", "").await;
+    enter(QUESTION, "... ").await;
+    let without_system = prompt_tokens(enter("\"\"\"", "The capital of\r\nFrance is Paris.").await);
+    assert!(without_system < with_system);
+
+    enter("/set parameter num_predict 2", "Set max_tokens to 2").await;
+    enter("/save trip", "trip.json").await;
+    enter("/load fixture", "new conversation with fixture").await;
+    assert_eq!(prompt_tokens(enter(QUESTION, "reply     2 token").await), without_system);
+    enter("/set parameter num_predict", "Reset").await;
+    enter("/load trip", "Continuing 2 messages with fixture").await;
+    assert!(prompt_tokens(enter(QUESTION, "reply     2 token").await) > 2 * without_system);
+    enter("/load other", "unknown model 'other'").await;
+    enter("/show", "abilities completion").await;
+    terminal.keyboard.write_all(b"/bye\r").unwrap();
+    assert!(guarded(terminal.child.wait()).await.unwrap().success());
 }
 
 /// Stops a detached node even if its test fails.

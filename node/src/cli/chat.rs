@@ -4,42 +4,53 @@
 //! control characters escaped.
 
 pub(super) mod api;
+mod commands;
 mod failover;
 mod images;
 mod input;
+mod interactive;
 mod prefill;
+mod session;
 
 use std::io::{self, ErrorKind, IsTerminal, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::Args;
 use coel_api::service::ModelInfo;
 use coel_model::weights::input::path::clean;
 use coel_os::signals::{Stop, StopSignals};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::console::{ReplyText, note};
 use super::print::slow_replies;
+use super::wrap::{WordWrap, terminal_columns};
 use super::{Failure, interruptible, stdin, until_ctrl_c};
 use crate::config::Flags;
 use crate::control::{ControlError, Scope, adapters};
 use crate::monitor::status::StatusDocument;
 use api::{ChatApi, Delta, Finished, Node, ReplyError};
 use failover::Failover;
-use input::{Line, LineEditor};
-
-const HELP: &str = "/clear  start a new conversation\n/image  attach a file to the next message: /image FILE\n\
-                    /exit   quit (or Ctrl-D)\nCtrl-C  stop the reply\n\
-                    Up, Down and Ctrl-R recall earlier messages.";
+use session::{ChosenModel, Session};
 
 /// The arguments that `coel chat` and `coel run` share.
 #[derive(Debug, Args)]
 pub struct ChatArgs {
-    /// Send this message, after any text piped to stdin, print the reply and exit.
+    /// Send these words after any piped text, print the reply and exit.
     ///
     /// Without a prompt the chat is interactive on a terminal; otherwise each line of stdin is a message.
-    prompt: Option<String>,
-    /// Attach this PNG, JPEG, WebP, GIF or BMP file to the first message; may be repeated.
+    prompt: Vec<String>,
+    /// System message for the conversation.
+    #[arg(long, value_name = "TEXT")]
+    system: Option<String>,
+    /// Print the token counts and speed of each reply.
+    #[arg(long, short)]
+    verbose: bool,
+    /// Do not wrap replies between words on a terminal.
+    #[arg(long, alias = "no-word-wrap")]
+    nowordwrap: bool,
+    /// Attach an image to the first message.
+    ///
+    /// It may be a PNG, JPEG, WebP, GIF or BMP file. The flag may be repeated.
     #[arg(long, value_name = "FILE")]
     image: Vec<PathBuf>,
     /// The files of `image` once they are read, as content parts.
@@ -49,16 +60,16 @@ pub struct ChatArgs {
     #[arg(long, value_name = "NAME")]
     adapter: Option<String>,
     /// Sampling temperature; 0 is greedy.
-    #[arg(long, default_value_t = 0.0)]
-    temperature: f32,
+    #[arg(long, value_name = "NUMBER", default_value_t = 0.0)]
+    temperature: f64,
     /// Maximum length of a reply, in tokens.
     #[arg(long, value_name = "N")]
     max_tokens: Option<usize>,
     #[arg(long, requires = "prompt", help = stdin::SHORT_HELP, long_help = stdin::HELP)]
     stdin: bool,
-    /// Another node's API, to continue on if this one is lost; may be repeated.
+    /// Another node's API, to continue on if this one is lost.
     ///
-    /// It gets the API key. The mesh's other nodes are tried after it, if their APIs can be reached from here.
+    /// The flag may be repeated. That node gets the API key. The mesh's other nodes are tried after it, if their APIs can be reached from here.
     #[arg(long, value_name = "URL", value_parser = Node::parse)]
     fallback: Vec<Node>,
 }
@@ -72,17 +83,15 @@ impl ChatArgs {
         Ok(())
     }
 
-    /// The body of each request, without its messages.
-    fn request(&self, model: Option<String>) -> Value {
-        let stream_options = json!({ "include_usage": true, "include_progress": true });
-        let mut request = json!({ "stream": true, "stream_options": stream_options, "temperature": self.temperature });
+    fn session(&self, model: ChosenModel) -> Session {
+        let mut parameters = Map::new();
+        if self.temperature != 0.0 {
+            parameters.insert("temperature".into(), self.temperature.into());
+        }
         if let Some(max_tokens) = self.max_tokens {
-            request["max_tokens"] = max_tokens.into();
+            parameters.insert("max_tokens".into(), max_tokens.into());
         }
-        if let Some(model) = model {
-            request["model"] = model.into();
-        }
-        request
+        Session { model, system: self.system.clone().filter(|text| !text.is_empty()), parameters, messages: Vec::new() }
     }
 }
 
@@ -97,34 +106,48 @@ pub async fn chat(scope: Scope<'_>, mut args: ChatArgs, api_key: Option<String>)
         }
         status => Some(status?),
     };
-    let ChosenModel { id, name: model_name } = choose_model(scope, status.as_ref(), args.adapter.as_deref()).await?;
-    let request = args.request(id);
+    let session = args.session(choose_model(scope, status.as_ref(), args.adapter.as_deref()).await?);
+    let model_name = session.model.name.clone();
+    if let (Some(status), None, [word]) = (&status, scope.model, &args.prompt[..])
+        && status.models.iter().any(|model| model.name == *word)
+        && io::stderr().is_terminal()
+    {
+        note("(This sends the name as a message. To chat with that model, pass it to --model.)");
+    }
     let local = status.as_ref().map(|status| {
         let name = format!("node {}", status.labels().get(status.node_id).unwrap_or(&status.name));
         Node::local(name, &status.api)
     });
     let api = ChatApi::new(api_key.or_else(|| Flags::in_file(data).ok()?.api_key))?;
     // Refuse an embedding model before the user types a message. Other errors are left to the first request.
-    if let (Some(node), Some(id)) = (&local, request["model"].as_str())
+    if let (Some(node), Some(id)) = (&local, session.model.id.as_deref())
         && let Ok(Ok(listed)) = tokio::time::timeout(api::LISTING_TIMEOUT, api.model(node, id)).await
     {
         listed.check_chats(&model_name)?;
     }
-    let mut nodes = Failover::new(api, request, local, args.fallback.clone()).expect("a local node or a fallback");
-    if args.prompt.is_none() {
+    let mut nodes = Failover::new(api, local, args.fallback.clone()).expect("a local node or a fallback");
+    if args.prompt.is_empty() {
         // Learn the fallback nodes now, in case the local node fails before the first message.
         nodes.learn_nodes().await;
     }
     let attached = std::mem::take(&mut args.attached);
-    let mut conversation =
-        Conversation { nodes, messages: Vec::new(), attached, omitted_images: 0, route: None, busy_nodes: Vec::new() };
+    let mut conversation = Conversation {
+        nodes,
+        session,
+        attached,
+        shows_speed: args.verbose,
+        wraps_words: !args.nowordwrap,
+        omitted_images: 0,
+        route: None,
+        busy_nodes: Vec::new(),
+    };
     conversation.note_busy_nodes(status.map(|status| status.deployment.busy_nodes).unwrap_or_default());
-    if args.prompt.is_none() && io::stdin().is_terminal() {
+    if args.prompt.is_empty() && io::stdin().is_terminal() {
         note(format_args!("Chatting with {}. /help lists commands; Ctrl-D quits.", model_name));
         let mut terminate = StopSignals::new(&[Stop::Terminate])?;
         // Dropping the chat restores the terminal.
         return tokio::select! {
-            ended = interactive(&mut conversation, data) => ended,
+            ended = interactive::run(&mut conversation, data) => ended,
             _ = terminate.next() => Err(Failure::new("terminated")),
         };
     }
@@ -133,14 +156,6 @@ pub async fn chat(scope: Scope<'_>, mut args: ChatArgs, api_key: Option<String>)
         Err(ReplyError::Output(error)) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
         ended => Ok(ended?),
     }
-}
-
-/// The model or adapter to chat with.
-struct ChosenModel {
-    /// The `model` field of requests. `None` selects the mesh's default model.
-    id: Option<String>,
-    /// Its name in messages to the user.
-    name: String,
 }
 
 /// Resolves the scope's model and `adapter`. Without the local node's `status`, a fallback node resolves the names.
@@ -155,15 +170,18 @@ async fn choose_model(
             Some(adapter) => Some(format!("{}:{adapter}", scope.model.unwrap_or("default"))),
             None => scope.model.map(str::to_owned),
         };
-        return Ok(ChosenModel { id, name: scope.model.unwrap_or("the mesh's default model").to_owned() });
+        let name = scope.model.unwrap_or("the mesh's default model").to_owned();
+        let base = scope.model.map(str::to_owned);
+        return Ok(ChosenModel { id, name, base, adapter: adapter.map(str::to_owned) });
     };
     let model = selected_model(status)?;
+    let base = Some(model.name.clone());
     let Some(adapter) = adapter else {
-        return Ok(ChosenModel { id: Some(model.id.as_str().to_owned()), name: model.name.clone() });
+        return Ok(ChosenModel { id: Some(model.id.clone()), name: model.name.clone(), base, adapter: None });
     };
     // Pin the version's id, so that failover continues with the same weights.
     let id = adapters::pinned_id(scope, adapter).await?;
-    Ok(ChosenModel { id: Some(id), name: adapter.to_owned() })
+    Ok(ChosenModel { id: Some(id), name: adapter.to_owned(), base, adapter: Some(adapter.to_owned()) })
 }
 
 /// The model that the status describes, or why there is none.
@@ -179,7 +197,8 @@ pub(super) fn selected_model(status: &StatusDocument) -> Result<&ModelInfo, Fail
 
 /// Non-interactive chat: sends the prompt, or each line of stdin. Stops at the first error.
 async fn scripted(conversation: &mut Conversation, args: ChatArgs) -> Result<(), ReplyError> {
-    if let Some(prompt) = args.prompt {
+    if !args.prompt.is_empty() {
+        let prompt = args.prompt.join(" ");
         let message = read_input(move || stdin::before_prompt(prompt, args.stdin)).await?;
         return conversation.send(&message).await;
     }
@@ -198,43 +217,6 @@ async fn scripted(conversation: &mut Conversation, args: ChatArgs) -> Result<(),
     }
 }
 
-async fn interactive(conversation: &mut Conversation, data: &Path) -> Result<(), Failure> {
-    let mut editor = LineEditor::open(data)?;
-    let mut was_interrupted = false;
-    loop {
-        let line = match editor.read().await? {
-            Line::Text(line) => line,
-            Line::Interrupted if !was_interrupted => {
-                was_interrupted = true;
-                note("Press Ctrl-C again or Ctrl-D to quit.");
-                continue;
-            }
-            Line::Interrupted | Line::End => return Ok(()),
-        };
-        was_interrupted = false;
-        match line.trim() {
-            "" => {}
-            "/exit" | "/quit" | "/bye" => return Ok(()),
-            "/help" | "/?" => note(HELP),
-            "/clear" => {
-                conversation.messages.clear();
-                conversation.attached.clear();
-                note("Started a new conversation.");
-            }
-            "/image" => note("Give a file: /image FILE"),
-            command if command.starts_with("/image ") => conversation.attach(command["/image ".len()..].trim()),
-            message => match conversation.send(message).await {
-                Ok(()) | Err(ReplyError::Interrupted) => note(""),
-                Err(ReplyError::ContextFull(why)) => {
-                    note(format_args!("error: {why}\n/clear starts a new conversation."))
-                }
-                Err(ReplyError::Refused(why) | ReplyError::Unavailable(why)) => note(format_args!("error: {why}")),
-                Err(error) => return Err(error.into()),
-            },
-        }
-    }
-}
-
 async fn read_input(read: impl FnOnce() -> io::Result<String> + Send + 'static) -> Result<String, ReplyError> {
     let read = until_ctrl_c(input::on_thread(read)).await.ok_or(ReplyError::Interrupted)?;
     // The outer error is from the thread, and the inner one from the read.
@@ -243,7 +225,9 @@ async fn read_input(read: impl FnOnce() -> io::Result<String> + Send + 'static) 
 
 struct Conversation {
     nodes: Failover,
-    messages: Vec<Value>,
+    session: Session,
+    shows_speed: bool,
+    wraps_words: bool,
     /// The images of the next message.
     attached: Vec<Value>,
     /// The number of images that the node omitted from the previous prompt.
@@ -255,14 +239,16 @@ struct Conversation {
 }
 
 impl Conversation {
-    fn attach(&mut self, path: &str) {
-        match clean(path).map_err(anyhow::Error::from).and_then(|path| images::read(&path)) {
-            Ok(image) => {
-                self.attached.push(image);
-                note("The image goes with your next message.");
-            }
-            Err(why) => note(format_args!("error: {why}")),
-        }
+    fn attach(&mut self, path: &str) -> anyhow::Result<()> {
+        self.attached.push(images::read(&clean(path)?)?);
+        Ok(())
+    }
+
+    /// Forgets the messages, and keeps the settings.
+    fn clear(&mut self) {
+        self.session.messages.clear();
+        self.attached.clear();
+        self.omitted_images = 0;
     }
 
     /// Reports the busy nodes that slow replies, whenever that set changes.
@@ -278,20 +264,25 @@ impl Conversation {
     /// Prints the reply to `message` as it arrives, until Ctrl-C. A partial reply stays in the conversation; a message
     /// that got none is removed, because chat templates expect the roles to alternate.
     async fn send(&mut self, message: &str) -> Result<(), ReplyError> {
-        self.messages.push(images::message(std::mem::take(&mut self.attached), message));
+        self.session.messages.push(images::message(std::mem::take(&mut self.attached), message));
         // This client drops old images before sending, and the node may omit more.
-        let unsent_images = images::omit_oldest(&mut self.messages);
-        let mut reply = ReplyPrinter::new();
-        let streamed = until_ctrl_c(self.nodes.stream(&self.messages, |delta| reply.print(delta))).await;
+        let unsent_images = images::omit_oldest(&mut self.session.messages);
+        let mut reply = ReplyPrinter::new(self.wraps_words);
+        let request = self.session.request();
+        let prompt = self.session.prompt();
+        let streamed = until_ctrl_c(self.nodes.stream(&request, &prompt, |delta| reply.print(delta))).await;
         let streamed = streamed.unwrap_or(Err(ReplyError::Interrupted));
         let line_ended = reply.end(matches!(streamed, Ok(_) | Err(ReplyError::Interrupted)));
         if streamed.is_ok() || !reply.content.is_empty() {
-            self.messages.push(json!({ "role": "assistant", "content": reply.content }));
+            self.session.messages.push(json!({ "role": "assistant", "content": reply.content }));
         } else {
-            self.messages.pop();
+            self.session.messages.pop();
         }
-        let Finished { was_cut_off, route, omitted_images } = streamed?;
+        let Finished { was_cut_off, route, omitted_images, speed } = streamed?;
         line_ended.map_err(ReplyError::Output)?;
+        if let Some(speed) = speed.filter(|_| self.shows_speed) {
+            note(speed);
+        }
         let omitted_more = omitted_images > self.omitted_images;
         self.omitted_images = omitted_images;
         if omitted_more || unsent_images > 0 {
@@ -317,14 +308,43 @@ impl Conversation {
 struct ReplyPrinter {
     content: String,
     is_reasoning: bool,
-    shown_content: ReplyText,
-    shown_reasoning: ReplyText,
+    shown_content: ShownText,
+    shown_reasoning: ShownText,
+}
+
+/// Text as it is written: escaped and wrapped for a terminal, and unchanged otherwise.
+struct ShownText {
+    escaped: ReplyText,
+    wrap: Option<WordWrap>,
+}
+
+impl ShownText {
+    fn new(is_for_terminal: bool, columns: Option<usize>) -> Self {
+        Self { escaped: ReplyText::new(is_for_terminal), wrap: columns.map(WordWrap::new) }
+    }
+
+    fn push(&mut self, piece: &str) -> String {
+        let escaped = self.escaped.push(piece);
+        match &mut self.wrap {
+            Some(wrap) => wrap.push(&escaped),
+            None => escaped.into_owned(),
+        }
+    }
+
+    fn finish(&mut self) -> String {
+        let rest = self.escaped.finish();
+        match &mut self.wrap {
+            Some(wrap) => wrap.push(rest) + &wrap.finish(),
+            None => rest.to_owned(),
+        }
+    }
 }
 
 impl ReplyPrinter {
-    fn new() -> Self {
-        let shown_content = ReplyText::new(io::stdout().is_terminal());
-        let shown_reasoning = ReplyText::new(true);
+    fn new(wraps_words: bool) -> Self {
+        let columns = terminal_columns().filter(|_| wraps_words);
+        let shown_content = ShownText::new(io::stdout().is_terminal(), columns);
+        let shown_reasoning = ShownText::new(true, columns);
         Self { content: String::new(), is_reasoning: false, shown_content, shown_reasoning }
     }
 
@@ -348,7 +368,7 @@ impl ReplyPrinter {
 
     fn end_reasoning(&mut self) {
         if std::mem::take(&mut self.is_reasoning) {
-            note(format_args!("{}\n", self.shown_reasoning.finish()));
+            let _ = writeln!(io::stderr(), "\x1b[2m{}\x1b[0m\n", self.shown_reasoning.finish());
         }
     }
 

@@ -46,6 +46,7 @@ mod template;
 mod train;
 mod up;
 mod weights;
+mod wrap;
 mod write_model;
 
 use std::ffi::OsString;

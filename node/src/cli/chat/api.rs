@@ -2,9 +2,10 @@
 //!
 //! Invariant: prompts and the API key go to the given node only, never through a proxy or a redirect.
 
+use std::fmt;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use coel_api::internal::{PrefillProgress, api_url};
@@ -82,6 +83,48 @@ pub struct Finished {
     pub route: Option<RouteUsage>,
     /// The number of the prompt's images that the model did not get.
     pub omitted_images: usize,
+    /// `None` if the reply broke off before its usage record.
+    pub speed: Option<Speed>,
+}
+
+/// The token counts of a reply, and its times as this client saw them.
+#[derive(Debug, Default, PartialEq)]
+pub struct Speed {
+    prompt_tokens: u64,
+    cached_tokens: u64,
+    reply_tokens: u64,
+    /// From the request to the first token. It includes any wait for the model.
+    first_token: Duration,
+    /// From the first token to the last.
+    decode: Duration,
+}
+
+impl Speed {
+    fn of(usage: &Value) -> Option<Self> {
+        Some(Self {
+            prompt_tokens: usage["prompt_tokens"].as_u64()?,
+            cached_tokens: usage["prompt_tokens_details"]["cached_tokens"].as_u64().unwrap_or(0),
+            reply_tokens: usage["completion_tokens"].as_u64()?,
+            ..Self::default()
+        })
+    }
+}
+
+impl fmt::Display for Speed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { prompt_tokens, cached_tokens, reply_tokens, first_token, decode } = self;
+        let first_s = first_token.as_secs_f64();
+        writeln!(
+            f,
+            "prompt    {prompt_tokens} tokens, {cached_tokens} of them cached; first token after {first_s:.2} s"
+        )?;
+        write!(f, "reply     {reply_tokens} token(s)")?;
+        // The first token comes from the prefill.
+        if *reply_tokens > 1 && !decode.is_zero() {
+            write!(f, ", {:.1} tokens/s", (reply_tokens - 1) as f64 / decode.as_secs_f64())?;
+        }
+        Ok(())
+    }
 }
 
 /// A model's entry in `/v1/models`.
@@ -147,6 +190,7 @@ pub struct ChatApi {
 pub struct ReplyStream {
     response: Response,
     silence_max: Duration,
+    sent_at: Instant,
 }
 
 impl ChatApi {
@@ -207,10 +251,11 @@ impl ChatApi {
     }
 
     async fn post(&self, node: &Node, body: &Value, silence_max: Duration) -> Result<ReplyStream, ReplyError> {
+        let sent_at = Instant::now();
         let response =
             unless_silent(silence_max, self.request(Method::POST, node, "/v1/chat/completions").json(body).send())
                 .await?;
-        Ok(ReplyStream { response: accepted(response, silence_max).await?, silence_max })
+        Ok(ReplyStream { response: accepted(response, silence_max).await?, silence_max, sent_at })
     }
 
     /// The model with this id.
@@ -237,6 +282,7 @@ impl ReplyStream {
     pub async fn read(mut self, mut on_delta: impl FnMut(Delta<'_>) -> io::Result<()>) -> Result<Finished, ReplyError> {
         let mut events = EventReader::default();
         let mut prefill_line = Some(PrefillLine::default());
+        let mut first_token_at = None;
         loop {
             if let Some((line, progress)) = prefill_line.as_mut().zip(events.prefill.take()) {
                 line.show(progress);
@@ -245,12 +291,18 @@ impl ReplyStream {
             // Once the reply has begun, a progress line would overwrite its text.
             let mut on_delta = |delta: Delta<'_>| {
                 prefill_line = None;
+                first_token_at.get_or_insert_with(Instant::now);
                 on_delta(delta)
             };
             match chunk.and_then(|chunk| chunk.ok_or_else(|| lost("the reply ended early"))) {
                 Ok(chunk) => {
                     let is_complete = events.read(&chunk, &mut on_delta)?;
                     if is_complete {
+                        if let Some(speed) = &mut events.finished.speed {
+                            let first_token_at = first_token_at.unwrap_or_else(Instant::now);
+                            speed.first_token = first_token_at - self.sent_at;
+                            speed.decode = first_token_at.elapsed();
+                        }
                         return Ok(events.finished);
                     }
                 }
@@ -320,6 +372,9 @@ impl EventReader {
             let choice = &event["choices"][0];
             self.has_finish_reason |= choice["finish_reason"].is_string();
             self.finished.was_cut_off |= choice["finish_reason"] == "length";
+            if let Some(speed) = Speed::of(&event["usage"]) {
+                self.finished.speed = Some(speed);
+            }
             if let Some(usage) = event["usage"].get("coel") {
                 self.finished.route = serde_json::from_value(usage.clone()).ok();
             }
@@ -349,6 +404,19 @@ mod tests {
         let end = stream.bytes().position(|byte| reader.read(&[byte], &mut on_delta).unwrap());
         assert_eq!((end, reader.finished.was_cut_off), (Some(stream.len() - 1), true));
         assert_eq!(seen, ["Reasoning(\"Hm\")", "Content(\"Köln\")"]);
+    }
+
+    #[test]
+    fn the_decode_rate_leaves_out_the_first_token() {
+        let usage = serde_json::json!({
+            "prompt_tokens": 30, "completion_tokens": 21, "prompt_tokens_details": { "cached_tokens": 16 },
+        });
+        let counts = Speed::of(&usage).unwrap();
+        let speed = Speed { first_token: Duration::from_millis(250), decode: Duration::from_secs(2), ..counts };
+        let expected =
+            "prompt    30 tokens, 16 of them cached; first token after 0.25 s\nreply     21 token(s), 10.0 tokens/s";
+        assert_eq!(speed.to_string(), expected);
+        assert!(Speed { reply_tokens: 1, ..speed }.to_string().ends_with("1 token(s)"));
     }
 
     #[test]

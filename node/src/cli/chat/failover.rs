@@ -19,8 +19,6 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Sends each message to the node that served the last one, or else to the first other node that replies.
 pub struct Failover {
     api: ChatApi,
-    /// The request body, without its messages.
-    request: Value,
     local: Option<Node>,
     /// The nodes that the user gave with `--fallback`.
     listed: Vec<Node>,
@@ -31,9 +29,9 @@ pub struct Failover {
 
 impl Failover {
     /// `None` if there is no node to ask.
-    pub fn new(api: ChatApi, request: Value, local: Option<Node>, listed: Vec<Node>) -> Option<Self> {
+    pub fn new(api: ChatApi, local: Option<Node>, listed: Vec<Node>) -> Option<Self> {
         let current = local.as_ref().or(listed.first())?.clone();
-        Some(Self { api, request, local, listed, learned: Vec::new(), current })
+        Some(Self { api, local, listed, learned: Vec::new(), current })
     }
 
     /// Refreshes the list of fallback nodes from the local node. Does nothing after a failover to another node.
@@ -56,9 +54,10 @@ impl Failover {
         nodes
     }
 
-    /// Streams the reply to `messages`. Dropping the future cancels the reply.
+    /// Streams the reply to `messages`. `request` has the other fields. Dropping the future cancels the reply.
     pub async fn stream(
         &mut self,
+        request: &Value,
         messages: &[Value],
         mut on_delta: impl FnMut(Delta<'_>) -> io::Result<()>,
     ) -> Result<Finished, ReplyError> {
@@ -74,7 +73,7 @@ impl Failover {
             let mut not_ready = None;
             let mut refused = None;
             for node in &nodes {
-                let Some(body) = partial.request(&self.request, messages) else {
+                let Some(body) = partial.request(request, messages) else {
                     return Ok(Finished { was_cut_off: true, ..Finished::default() });
                 };
                 let error = match self.api.send(node, &body, nodes.len() > 1).await {

@@ -48,13 +48,13 @@ impl LineEditor {
         Ok(Self { editor: Arc::new(Mutex::new(editor)), history })
     }
 
-    pub async fn read(&mut self) -> Result<Line, ReadlineError> {
+    pub async fn read(&mut self, prompt: &'static str) -> Result<Line, ReadlineError> {
         let editor = self.editor.clone();
         let history = self.history.clone();
         let mode = TerminalMode::save();
         let line = on_thread(move || {
             let mut editor = lock(&editor);
-            let line = editor.readline("> ");
+            let line = editor.readline(prompt);
             let _ = editor.append_history(&history);
             line
         });
