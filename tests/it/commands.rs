@@ -422,6 +422,51 @@ async fn a_joiner_names_the_mesh_and_knows_its_models() {
     coel_at(attic, ["show", "other"]).await.refused(1, &["unknown model 'other'"]);
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_terminal_gets_events_unless_it_asks_for_logs() {
+    let _turn = turn().await;
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [desk, attic] = folders.each_ref().map(|folder| folder.path());
+    let _detached = [attic, desk].map(Detached);
+    let up = |flags: &str| {
+        let mut up = command(desk, &["up", "--name", "desk"], &format!("{LOOPBACK} {flags}"));
+        up.env_remove("RUST_LOG").env_remove("COEL_LOG_FORMAT");
+        up
+    };
+    let mut terminal = Terminal::start(up("--new"));
+    let mut shown = terminal.exchange("", "desk is up: http://127.0.0.1:").await;
+    shown += &terminal.exchange("", "Next: add a model with `coel pull").await;
+    coel_at(desk, ["pull", fixture().to_str().unwrap()]).await.printed();
+    shown += &terminal.exchange("", "fixture is ready").await;
+    let invite = coel_at(desk, ["invite"]).await.printed().to_owned();
+    on_loopback(attic, &["join", &invite, "--detach", "--name", "attic", "--memory", "0"]).await.printed();
+    shown += &terminal.exchange("", "attic joined the mesh.").await;
+    assert_eq!(coel_at(attic, ["chat", QUESTION]).await.printed(), PARIS);
+    let log = std::fs::read_to_string(attic.join("coel.log")).unwrap();
+    assert!(log.contains(" INFO ") && !log.contains("--memory"), "a client needs no memory: {log}");
+    coel_at(attic, ["leave"]).await.printed();
+    shown += &terminal.exchange("", "attic left the mesh.").await;
+    assert!(shown.contains("Next: run `coel chat`") && !shown.contains("INFO") && !shown.contains("WARN"), "{shown}");
+    for data in [attic, desk] {
+        coel_at(data, ["stop"]).await.printed();
+    }
+
+    let mut with_filter = up("");
+    with_filter.env("RUST_LOG", "coel=info");
+    for command in [up("--verbose"), up("--log-format text"), with_filter] {
+        let mut terminal = Terminal::start(command);
+        assert!(terminal.exchange("", "desk is up").await.contains("INFO"));
+        coel_at(desk, ["stop"]).await.printed();
+    }
+
+    let brief = on_loopback(attic, &["join", &invite, "--detach"]).await;
+    brief.refused(1, &["no member responds", "Start the node", "/ip4/127.0.0.1/tcp/", "--verbose"]);
+    let verbose = on_loopback(attic, &["join", &invite, "--detach", "--verbose"]).await;
+    let nested = "no peer was reached";
+    assert!(!brief.stderr.contains(nested) && verbose.stderr.contains(nested), "{brief:#?} {verbose:#?}");
+}
+
 /// Reads lines until a node announces that it is up.
 async fn until_up(output: &mut (impl AsyncBufReadExt + Unpin)) {
     let mut lines = output.lines();

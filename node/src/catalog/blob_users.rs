@@ -200,7 +200,7 @@ pub(crate) fn models_on_disk(blobs: &Blobs) -> Vec<OnDisk> {
 #[cfg(test)]
 mod tests {
     use coel_store::internal::EncoderEntry;
-    use coel_store::{Model, ModelDetails, Update};
+    use coel_store::{Model, Update};
 
     use super::*;
 

@@ -13,7 +13,7 @@ use coel_os::{child, durable};
 use tokio::time::sleep;
 
 use super::console::note;
-use super::{ERROR_PREFIX, Failure, until_ctrl_c};
+use super::{ERROR_PREFIX, Failure, telemetry, until_ctrl_c};
 use crate::control::{NodeFile, Scope};
 use crate::runtime;
 
@@ -34,6 +34,9 @@ pub struct DetachArgs {
     /// Returns once the node has started. `coel logs` shows its log, coel.log in the data folder. To start it at boot, use `coel service install`.
     #[arg(long, short)]
     pub detach: bool,
+    /// Show the node's log on a terminal instead of plain events. With --detach, show it until the node has started.
+    #[arg(id = "shows_log", long = "verbose", short = 'v')]
+    pub verbose: bool,
 }
 
 /// This process's role in a command that starts a node.
@@ -62,8 +65,15 @@ impl DetachArgs {
 /// Starts the background node with `input` as its standard input, and runs `work` once it listens.
 ///
 /// The node keeps running if `work` fails: a model that does not fit may only need more machines to join.
-pub async fn launch(data: &Path, input: &str, work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+pub async fn launch(
+    data: &Path,
+    input: &str,
+    args: DetachArgs,
+    work: impl Future<Output = Result<(), Failure>>,
+) -> Result<(), Failure> {
     let mut node = Background::spawn(data, input)?;
+    node.output.keeps_routine = args.verbose;
+    node.output.is_plain = telemetry::is_plain();
     let Some(started) = until_ctrl_c(node.started()).await else {
         let _ = child::terminate_detached(&mut node.process);
         return Err(Failure::new("interrupted; the node is stopping"));
@@ -154,6 +164,9 @@ fn open_log(path: &Path) -> io::Result<(File, File)> {
 /// Separates a node's messages and its final error from its routine log records.
 #[derive(Debug, Default)]
 struct Output {
+    keeps_routine: bool,
+    /// Whether warnings are shown as plain lines.
+    is_plain: bool,
     partial_line: Vec<u8>,
     /// The final error: the line that starts with [`ERROR_PREFIX`], and the lines after it.
     error: Option<String>,
@@ -166,11 +179,15 @@ impl Output {
         let end = self.partial_line.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
         let complete = Vec::from_iter(self.partial_line.drain(..end));
         let mut shown = Vec::new();
-        for line in String::from_utf8_lossy(&complete).lines().filter(|line| !is_routine(line)) {
+        let keeps_routine = self.keeps_routine;
+        for line in String::from_utf8_lossy(&complete).lines().filter(|line| keeps_routine || !is_routine(line)) {
             match (&mut self.error, line.strip_prefix(ERROR_PREFIX)) {
                 (Some(error), _) => error.extend(["\n", line]),
                 (None, Some(error)) => self.error = Some(error.to_owned()),
-                (None, None) => shown.push(line.to_owned()),
+                (None, None) => {
+                    let plain = telemetry::plain_line(line).filter(|_| self.is_plain);
+                    shown.push(plain.unwrap_or_else(|| line.to_owned()));
+                }
             }
         }
         shown

@@ -20,7 +20,7 @@ const OTHER: &str = "Other commands";
 /// The settings of a node that `-h` shows.
 const COMMON_SETTINGS: [&str; 6] = ["name", "memory", "kv_tokens", "device", "api", "api_key"];
 /// The other flags that only `--help` shows.
-const RARE_FLAGS: [&str; 3] = ["log_format", "require_mesh", "mesh_marker"];
+const RARE_FLAGS: [&str; 4] = ["log_format", "shows_log", "require_mesh", "mesh_marker"];
 
 /// The examples that a help page starts with, by command. The first entry is that of the program.
 const EXAMPLES: [(&str, &[&str]); 9] = [

@@ -15,6 +15,7 @@ pub mod console;
 mod detach;
 mod doctor;
 mod draft;
+mod events;
 mod help;
 mod history;
 mod inspect;
@@ -73,9 +74,9 @@ const ERROR_PREFIX: &str = "coel: ";
 #[derive(Debug, Parser)]
 #[command(name = "coel", version = crate::util::system::release(), arg_required_else_help = true)]
 struct Cli {
-    /// Format of log lines on stderr; RUST_LOG sets the level.
-    #[arg(long, global = true, env = "COEL_LOG_FORMAT", value_enum, default_value_t)]
-    log_format: LogFormat,
+    /// Format of log lines on stderr; RUST_LOG sets the level [default: text, or plain events on a terminal].
+    #[arg(long, global = true, env = "COEL_LOG_FORMAT", value_enum)]
+    log_format: Option<LogFormat>,
     #[command(subcommand)]
     command: Command,
 }
@@ -459,7 +460,12 @@ fn execute(cli: Cli) -> Result<(), Failure> {
     } else {
         end_on_closed_pipe();
     }
-    telemetry::init(cli.log_format, filter);
+    let is_verbose = match &cli.command {
+        Command::Up(up) => up.detach.verbose,
+        Command::Join { detach, .. } => detach.verbose,
+        _ => false,
+    };
+    telemetry::init_for_user(cli.log_format.or(is_verbose.then_some(LogFormat::Text)), filter);
     coel_model::gpu::internal::let_gpus_sleep();
     match cli.command {
         Command::Run(run) => run.run(),

@@ -25,7 +25,8 @@ pub(super) struct Restart {
 
 impl Restart {
     pub(super) fn run(self) -> Result<(), Failure> {
-        let role = DetachArgs { detach: true }.take_role()?;
+        let detached = DetachArgs { detach: true, verbose: false };
+        let role = detached.take_role()?;
         let startup = self.node.resolve(&self.data.dir).map_err(Failure::usage)?;
         let data = &startup.config.data;
         up::block_on(async {
@@ -36,7 +37,7 @@ impl Restart {
             if stop::stop(data).await?.is_none() {
                 note("No node was running.");
             }
-            detach::launch(data, "", async { Ok(()) }).await.map_err(|failure| {
+            detach::launch(data, "", detached, async { Ok(()) }).await.map_err(|failure| {
                 let advice = "The node is stopped. `coel up --detach` starts it with its earlier settings";
                 Failure { message: format!("{}\n{advice}", failure.message), ..failure }
             })

@@ -1,12 +1,19 @@
-//! Sets up `tracing` logs on stderr, as text or JSON. Commands print their own data to stdout.
+//! Sets up `tracing` logs on stderr, as text or JSON. A terminal gets only the warnings, as plain lines, unless logs
+//! were asked for. Commands print their own data to stdout.
 
 mod escape;
+mod plain;
+
+use std::io::IsTerminal;
+use std::sync::OnceLock;
 
 use clap::ValueEnum;
 use tracing_subscriber::EnvFilter;
 
 use super::console::{LogWriter, note};
 use escape::{JsonLines, TextFields};
+use plain::PlainLines;
+pub(super) use plain::from_log as plain_line;
 
 /// A node's default filter: coel's own events, and dependency warnings except those that unauthenticated peers can
 /// trigger at will. Targets match by prefix, so `coel` covers all of its crates.
@@ -15,6 +22,10 @@ pub const NODE_FILTER: &str = "warn,coel=info,openraft=off,libp2p_yamux=error,li
 pub const CHAT_FILTER: &str = "off,coel=warn,coel_node::deployment::generation=error";
 /// The filter of all other commands.
 pub const COMMAND_FILTER: &str = "warn";
+/// Replaces [`NODE_FILTER`] on a terminal, where the node prints events instead.
+const PLAIN_NODE_FILTER: &str = "off,coel=warn";
+
+static IS_PLAIN: OnceLock<bool> = OnceLock::new();
 
 /// Log targets of earlier releases, each with its current target.
 const MOVED: [(&str, &str); 27] = [
@@ -57,7 +68,30 @@ pub enum LogFormat {
     Json,
 }
 
-/// Starts logging, with `default_filter` unless `RUST_LOG` is set. A second call changes nothing.
+/// Whether stderr gets plain lines for a person instead of log records.
+pub(super) fn is_plain() -> bool {
+    IS_PLAIN.get() == Some(&true)
+}
+
+/// Starts logging, with `default_filter` unless `RUST_LOG` is set. `format` is the one that the user has asked for. A
+/// second call changes nothing.
+pub(super) fn init_for_user(format: Option<LogFormat>, default_filter: &str) {
+    let has_filter = std::env::var_os("RUST_LOG").is_some_and(|text| !text.is_empty());
+    let is_plain = format.is_none() && !has_filter && std::io::stderr().is_terminal();
+    if !*IS_PLAIN.get_or_init(|| is_plain) {
+        return init(format.unwrap_or_default(), default_filter);
+    }
+    let filter = EnvFilter::new(if default_filter == NODE_FILTER { PLAIN_NODE_FILTER } else { default_filter });
+    let subscriber = tracing_subscriber::fmt().with_env_filter(without_false_errors(filter));
+    let _ = subscriber.event_format(PlainLines).with_writer(|| LogWriter).try_init();
+}
+
+fn without_false_errors(filter: EnvFilter) -> EnvFilter {
+    // coel turns the index of CubeCL's kernel cache off, which CubeCL reports as an error.
+    filter.add_directive("cubecl_common::cache_file=off".parse().expect("a valid directive"))
+}
+
+/// Like [`init_for_user`], but always writes log records.
 pub fn init(format: LogFormat, default_filter: &str) {
     let filter = match std::env::var("RUST_LOG").map(|text| with_moved_targets(&text)) {
         // `EnvFilter::new` would report invalid directives with `eprintln!`, which can panic.
@@ -68,12 +102,10 @@ pub fn init(format: LogFormat, default_filter: &str) {
         }),
         _ => EnvFilter::new(default_filter),
     };
-    // coel turns the index of CubeCL's kernel cache off, which CubeCL reports as an error.
-    let filter = filter.add_directive("cubecl_common::cache_file=off".parse().expect("a valid directive"));
-    let subscriber = tracing_subscriber::fmt().with_env_filter(filter);
+    let subscriber = tracing_subscriber::fmt().with_env_filter(without_false_errors(filter));
     let _ = match format {
         LogFormat::Text => {
-            let has_colors = std::io::IsTerminal::is_terminal(&std::io::stderr());
+            let has_colors = std::io::stderr().is_terminal();
             subscriber.with_ansi(has_colors).fmt_fields(TextFields).with_writer(|| LogWriter).try_init()
         }
         LogFormat::Json => subscriber.json().with_writer(|| JsonLines(LogWriter)).try_init(),

@@ -17,7 +17,7 @@ use super::console::note;
 use super::detach::{self, DetachArgs, Role};
 use super::on_demand::{self, Found};
 use super::provision::{self, WantedModel};
-use super::{Failure, draft, interruptible, joined};
+use super::{Failure, draft, events, interruptible, joined};
 use crate::config::spelling::unquote;
 use crate::config::{
     DataArgs, FILE_NAME, Flags, Limits, NodeConfig, Settings, Size, StartArgs, Startup, remember_has_api_key,
@@ -103,11 +103,11 @@ impl Up {
                 Origin::Existing
             };
             if role == Role::Launcher {
-                return detach::launch(data, "", provide(true)).await;
+                return detach::launch(data, "", self.detach, provide(true)).await;
             }
             with_node(&startup, origin, Lifetime::UntilStopped, async {
                 create_marker();
-                provide(false).await
+                events::beside(data, provide(false)).await
             })
             .await
         })
@@ -161,9 +161,10 @@ pub fn join(invite: Option<String>, detach: DetachArgs, data: &Path, node: Start
         if role == Role::Launcher {
             // Pipe the invite to the background process. It reruns this command line, so it reads stdin if the invite
             // argument was `-`.
-            return detach::launch(&startup.config.data, &invite.to_string(), announce).await;
+            return detach::launch(&startup.config.data, &invite.to_string(), detach, announce).await;
         }
-        with_node(&startup, Origin::Join(invite), Lifetime::UntilStopped, announce).await
+        let work = events::beside(&startup.config.data, announce);
+        with_node(&startup, Origin::Join(invite), Lifetime::UntilStopped, work).await
     })
 }
 

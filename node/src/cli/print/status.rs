@@ -26,10 +26,7 @@ pub fn status(status: StatusDocument, verbose: bool) -> io::Result<String> {
     let status = &status.labelled();
     let mut out = Vec::new();
     let all = status.model_list();
-    let selected = all.iter().find(|model| status.selected_model().is_some_and(|selected| selected.id == model.id));
-    // A mesh with only embedding models or rerankers has no default model.
-    let first_encoder = all.first().filter(|first| !first.kind.generates() && status.any_import().is_none());
-    let model = selected.or(first_encoder);
+    let model = main_model(status, &all);
     wrapped(&mut out, |out| {
         served(out, status, model)?;
         writeln!(out, "next      {}", line(&next_step(status, model)))?;
@@ -58,6 +55,25 @@ pub fn status(status: StatusDocument, verbose: bool) -> io::Result<String> {
         }
     }
     Ok(String::from_utf8_lossy(&out).into_owned())
+}
+
+/// The model that the status is about.
+fn main_model<'a>(status: &StatusDocument, all: &'a [ModelSummary]) -> Option<&'a ModelSummary> {
+    let selected = all.iter().find(|model| status.selected_model().is_some_and(|selected| selected.id == model.id));
+    // A mesh with only embedding models or rerankers has no default model.
+    let first_encoder = all.first().filter(|first| !first.kind.generates() && status.any_import().is_none());
+    selected.or(first_encoder)
+}
+
+/// The `next` line of the status, unless the node is still waiting for something.
+pub fn next_step_when_settled(status: &StatusDocument) -> Option<String> {
+    let all = status.model_list();
+    let model = main_model(status, &all);
+    let is_settled = match model {
+        Some(model) => status.readiness.ready || !model.kind.generates(),
+        None => status.leader.is_some() && status.importing.is_none() && status.any_import().is_none(),
+    };
+    is_settled.then(|| next_step(status, model))
 }
 
 fn served(out: &mut impl Write, status: &StatusDocument, model: Option<&ModelSummary>) -> io::Result<()> {

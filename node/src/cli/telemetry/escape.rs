@@ -11,7 +11,7 @@ use tracing_subscriber::fmt::format::{DefaultVisitor, Writer};
 
 use crate::cli::console::{abridged, printable_json, single_line};
 
-const FIELD_CHARS_MAX: usize = 1000;
+pub const FIELD_CHARS_MAX: usize = 1000;
 
 /// The default text format of fields, with their values escaped and abridged.
 pub struct TextFields;

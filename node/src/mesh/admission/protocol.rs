@@ -62,8 +62,8 @@ const ADDRESSES_PER_FALLBACK: usize = 2;
 pub enum JoinError {
     /// No member answered at the invite's addresses.
     #[error(
-        "no member responds at the invite's addresses ({tried}): {why}; is the node that issued it running and \
-         reachable?"
+        "no member responds at the invite's addresses: {why}. Start the node that issued it, and allow its port in \
+         the firewall\nTried {tried}. With --verbose, the log has the error of each"
     )]
     Unreachable { tried: String, why: String },
     /// Members answered, but could not admit any node.
@@ -374,8 +374,15 @@ async fn ask_to_join(gossip: &Handle, host: PeerId, invite: &Invite, me: Newcome
 }
 
 fn unreachable_at(invite: &Invite, error: &DialError) -> JoinError {
-    let tried = invite.addresses.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-    JoinError::Unreachable { tried, why: error.to_string() }
+    info!(%error, "no member has responded");
+    let without_peer = |address: &Multiaddr| address.to_string().split("/p2p/").next().unwrap_or_default().to_owned();
+    let tried = Vec::from_iter(BTreeSet::from_iter(invite.addresses.iter().map(without_peer))).join(", ");
+    let why = match error {
+        DialError::Failed { refused: true, .. } => "its node does not listen there".to_owned(),
+        DialError::Failed { refused: false, .. } => "no connection succeeded".to_owned(),
+        DialError::NoAddress | DialError::TimedOut { .. } | DialError::ShutDown => error.to_string(),
+    };
+    JoinError::Unreachable { tried, why }
 }
 
 async fn send_message(stream: &mut FrameStream, message: &Message) -> Result<(), ExchangeError> {

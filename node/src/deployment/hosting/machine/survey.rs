@@ -311,7 +311,10 @@ impl Machine {
     /// Publishes the survey as this node's offer, unless it is already published.
     pub(super) fn offer(&mut self, model: &ModelFacts) {
         let Some(survey) = self.survey.as_mut().filter(|survey| !survey.is_offered) else { return };
-        if let Err(shortage) = &survey.whole {
+        // A client was told to load nothing, so it lacks nothing.
+        if let Err(shortage) = &survey.whole
+            && self.setup.request.limits.memory_bytes > 0
+        {
             let reason = shortage.to_string();
             warn!(reason, "this node cannot run all layers; it takes requests, and runs a stage if one fits");
         }

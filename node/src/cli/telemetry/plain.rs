@@ -1,0 +1,102 @@
+//! Formats warnings as plain lines for a person at a terminal, without times, levels or targets.
+
+use std::fmt::{self, Debug};
+
+use tracing::field::{Field, Visit};
+use tracing::{Event, Level, Subscriber};
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::registry::LookupSpan;
+
+use super::escape::FIELD_CHARS_MAX;
+use crate::cli::console::{abridged, single_line};
+
+/// The fields that hold the cause of what a message reports.
+const CAUSES: [&str; 4] = ["error", "reason", "why", "fault"];
+
+pub struct PlainLines;
+
+impl<S, N> FormatEvent<S, N> for PlainLines
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(&self, _: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+        let mut line = Line::default();
+        event.record(&mut line);
+        writeln!(writer, "{}: {line}", label(*event.metadata().level()))
+    }
+}
+
+fn label(level: Level) -> &'static str {
+    if level == Level::ERROR { "Error" } else { "Warning" }
+}
+
+/// A warning or an error from a text log, as a plain line. `None` for any other line.
+pub fn from_log(line: &str) -> Option<String> {
+    let (_time, record) = line.split_once(' ')?;
+    let (level, record) = record.trim_start().split_once(' ')?;
+    let level = [Level::WARN, Level::ERROR].into_iter().find(|known| known.as_str() == level)?;
+    let (_target, text) = record.split_once(": ")?;
+    Some(format!("{}: {text}", label(level)))
+}
+
+/// An event's fields, escaped and abridged.
+#[derive(Default)]
+struct Line {
+    message: String,
+    details: Vec<String>,
+    causes: Vec<String>,
+}
+
+impl Visit for Line {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        let value = single_line(&abridged(value, FIELD_CHARS_MAX)).into_owned();
+        match field.name() {
+            "message" => self.message = value,
+            name if CAUSES.contains(&name) => self.causes.push(value),
+            name => self.details.push(format!("{name} {value}")),
+        }
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        self.record_str(field, &format!("{value:?}"));
+    }
+}
+
+impl fmt::Display for Line {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)?;
+        if !self.details.is_empty() {
+            write!(f, " ({})", self.details.join(", "))?;
+        }
+        self.causes.iter().try_for_each(|cause| write!(f, ": {cause}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Seek};
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn a_warning_is_its_message_with_details_and_cause() {
+        let mut file = Arc::new(tempfile::tempfile().unwrap());
+        let subscriber = tracing_subscriber::fmt().event_format(PlainLines).with_writer(file.clone()).finish();
+        tracing::subscriber::with_default(subscriber, || {
+            tracing::warn!(error = %"the disk is full", model = "a\x1b[2J\nb", "cannot copy a model");
+        });
+        let mut text = String::new();
+        file.rewind().and_then(|()| file.read_to_string(&mut text)).unwrap();
+        assert_eq!(text, "Warning: cannot copy a model (model a␛[2J␊b): the disk is full\n");
+    }
+
+    #[test]
+    fn a_logged_warning_loses_its_time_and_target() {
+        let plain = from_log("2026-01-01T00:00:01Z  WARN coel_node::runtime: slow: very");
+        assert_eq!(plain.as_deref(), Some("Warning: slow: very"));
+        assert_eq!(from_log("desk is up: http://127.0.0.1:4680"), None);
+    }
+}
