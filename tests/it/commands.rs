@@ -352,6 +352,14 @@ async fn everyday_commands_need_no_running_node() {
     }
     coel_at(data, ["stop"]).await.printed();
 
+    #[cfg(target_os = "linux")]
+    {
+        // With the whole id, the row is too long for a terminal. A pipe gets it on one line.
+        let table = Terminal::start(command(data, &["ls", "--verbose"], "")).exchange("", "\r\n═").await;
+        assert!(table.lines().all(|line| line.chars().count() <= 80), "{table}");
+    }
+    assert!(coel_at(data, ["ls", "--verbose"]).await.printed().contains(stopped["id"].as_str().unwrap()));
+
     on_loopback(data, &["rm", "tiny"]).await.printed();
     assert_eq!(json(&["ls"]).await, json!([]));
 }

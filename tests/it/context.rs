@@ -47,10 +47,13 @@ async fn setting_a_minimum_context_lowers_precision_without_a_restart() {
     let data = mesh.create(node).await.unwrap().data();
     coel_at(&data, ["model", "import", model.dir().to_str().unwrap()]).await.printed();
     serves(&data, 5120, true).await;
-    for command in ["status", "plan"] {
-        let shown = coel_at(&data, [command]).await.printed().split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(shown.contains("5120 tokens") && shown.contains("`coel model context 16384`"), "{shown}");
-    }
+    let remedy = "`coel model context 16384`";
+    let status = coel_at(&data, ["status"]).await.printed().split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(status.contains("5120 tokens") && status.contains(remedy), "{status}");
+    // A plan prints only its most important advice, and has the rest in its JSON.
+    let plan = coel_at(&data, ["plan"]).await;
+    assert!(plan.printed().contains("5120 tokens") && plan.printed().matches("\nadvice ").count() == 1, "{plan:#?}");
+    assert!(coel_at(&data, ["plan", "--json"]).await.printed().contains(remedy));
 
     assert_eq!(coel_at(&data, ["model", "context", "8k"]).await.printed(), "8192");
     serves(&data, 8192, false).await;

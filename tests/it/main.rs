@@ -102,6 +102,7 @@ mod published_files;
 mod pull;
 mod recovery;
 mod removal;
+mod roles;
 mod rounded_stages;
 mod routes;
 mod safe_updates;

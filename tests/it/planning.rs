@@ -54,6 +54,10 @@ async fn plan_uses_the_routing_counts_of_each_home() {
     assert!(staged.printed().contains("split by layers (--split layers)"), "{}", staged.printed());
 
     let shown = coel_at(&data, ["plan"]).await;
+    for plan in [&staged, &shown] {
+        let mut rules = plan.printed().lines().filter(|line| line.starts_with('─')).peekable();
+        assert!(rules.peek().is_some() && rules.all(|rule| rule.chars().count() <= 80), "{}", plan.printed());
+    }
     let printed = shown.printed();
     assert!(
         ["node-2", "its own tokens", "the import's text", "of 6"].iter().all(|word| printed.contains(word)),
@@ -129,6 +133,7 @@ async fn plan_for_a_nodes_file_starts_with_a_verdict() {
     assert!(shown.starts_with("The model fits in the memory of these machines."), "{shown}");
     assert!(shown.contains("slower than with both the trunk and the experts at the lowest precision"), "{shown}");
     assert!(shown.contains("lower `--trunk` and `--precision` on each node"), "{shown}");
+    assert!(shown.matches("\nadvice ").count() == 1 && !shown.contains(" would "), "{shown}");
 
     let paged = plan("24MiB").await;
     let shown = paged.printed();

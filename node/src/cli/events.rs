@@ -106,7 +106,7 @@ impl Told {
         let mut lines = Vec::new();
         for model in &status.model_details {
             let was = before.remove(&model.id).map(|(_, line)| line);
-            let line = describe(model).or_else(|| was.clone()).unwrap_or_default();
+            let line = describe(model, status).or_else(|| was.clone()).unwrap_or_default();
             // A model that has been on the disk all along is no news.
             let is_news = was.map_or(model.state != ModelState::Unloaded, |was| was != line);
             if is_news && !line.is_empty() {
@@ -128,13 +128,20 @@ impl Told {
 }
 
 /// A model's state as a sentence. `None` for one that only leads to another.
-fn describe(model: &ModelSummary) -> Option<String> {
+fn describe(model: &ModelSummary, status: &StatusDocument) -> Option<String> {
     let name = &model.name;
     match (model.state, &model.problem) {
         (ModelState::Loading, Some(_)) => Some(format!("{name} is unavailable; `coel status` says why.")),
         (ModelState::Loading, None) => Some(format!("Loading {name}.")),
-        (ModelState::Loaded, _) => Some(format!("{name} is ready.")),
+        (ModelState::Loaded, _) => Some(format!("{name} is ready.{}", own_layers(model, status).unwrap_or_default())),
         (ModelState::Unloaded, _) => Some(format!("{name} is unloaded; a request loads it.")),
         (ModelState::Unloading | ModelState::Removing, _) => None,
     }
+}
+
+/// A sentence on the layers that this node runs. The status has roles only for the model that it describes.
+fn own_layers(model: &ModelSummary, status: &StatusDocument) -> Option<String> {
+    status.selected_model().filter(|selected| selected.id == model.id)?;
+    let own = status.nodes.iter().find(|node| node.node_id == status.node_id)?;
+    own.role.as_ref().filter(|role| role.runs_layers()).map(|role| format!(" This node runs {}.", role.headline()))
 }

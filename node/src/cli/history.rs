@@ -3,7 +3,10 @@
 use std::fmt::Display;
 use std::io::{self, Write};
 
+use unicode_width::UnicodeWidthStr;
+
 use super::console::{cell, note, printable_json};
+use super::wrap::{WordWrap, terminal_columns};
 use super::{ClientArgs, Failure, print};
 use crate::control::history::{HistoryItem, HistoryStream};
 use crate::monitor::history::HistoryEntry;
@@ -11,6 +14,8 @@ use crate::monitor::history::HistoryEntry;
 /// The width of the term column under `--follow`, where later terms are unknown. It holds those of a sole voter that
 /// has restarted hundreds of times.
 const FOLLOWED_TERM_WIDTH: usize = 10;
+/// With less room, effects are not wrapped.
+const EFFECT_WIDTH_MIN: usize = 20;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct History {
@@ -79,11 +84,21 @@ fn header(term_width: usize) -> io::Result<()> {
 }
 
 fn entry_row(entry: &HistoryEntry, term_width: usize) -> io::Result<()> {
-    row(&entry.index, &entry.term, entry.author.as_deref().unwrap_or("-"), &entry.effect, term_width)
+    let role = entry.role.as_ref().map(|role| format!(" (now: {})", role.text)).unwrap_or_default();
+    let effect = format!("{}{role}", entry.effect);
+    row(&entry.index, &entry.term, entry.author.as_deref().unwrap_or("-"), &effect, term_width)
 }
 
 fn row(index: &dyn Display, term: &dyn Display, author: &str, effect: &str, term_width: usize) -> io::Result<()> {
-    writeln!(io::stdout(), "{index:>6}  {term:>term_width$}  {:<14}  {}", cell(author), cell(effect))
+    let start = format!("{index:>6}  {term:>term_width$}  {:<14}  ", cell(author));
+    let indent = start.width();
+    let mut effect = cell(effect);
+    // In a pipe, each entry stays on one line.
+    if let Some(columns) = terminal_columns().filter(|columns| *columns >= indent + EFFECT_WIDTH_MIN) {
+        let mut wrap = WordWrap::new(columns - indent);
+        effect = (wrap.push(&effect) + &wrap.finish()).replace('\n', &format!("\n{:indent$}", ""));
+    }
+    writeln!(io::stdout(), "{start}{effect}")
 }
 
 async fn json_lines(mut stream: HistoryStream) -> Result<(), Failure> {

@@ -176,11 +176,17 @@ impl PlanArgs {
         if status.selected_summary().is_some_and(|model| model.state == ModelState::Unloaded) {
             note("The model is not loaded. This plan gives it the whole budget of every node that is up.");
         }
+        if status.deployment.pending.is_some() {
+            note(
+                "The nodes are downloading a new layout, which may differ from this plan; see `coel status --verbose`.",
+            );
+        }
         let labels = status.labels();
         print::relabel_plan(&mut proposal, &mut pipeline, &labels);
         details.relabel(&labels);
 
         show(&proposal, &pipeline, &details.rungs)?;
+        advise(&proposal, &pipeline, &details.rungs)?;
         print::measured_speeds(&mut std::io::stdout(), &details)?;
         print::source_type(&mut std::io::stdout(), details.source_type.as_deref(), &details.rungs)?;
         // `layers` counts only the layers that have experts.
@@ -217,16 +223,19 @@ impl PlanArgs {
         }
         let settings = MachineSettings { split, scratch_bytes, ..settings };
         let planned = plan_machines(model, &sizes, &machines, trace.as_ref(), answers, &settings);
-        let (proposal, mut pipeline) = planned.map_err(Failure::new)?;
+        let (proposal, pipeline) = planned.map_err(Failure::new)?;
         if self.client.output.json {
             let plan = Extended { base: proposal, extra: Stages { pipeline } };
             let plan = Extended { base: plan, extra: Rungs { rungs } };
             return print::json(&Extended { base: plan, extra: print::Source { source_type } });
         }
-        // The verdict takes the place of the line on paging below the tables.
-        let missing_bytes = pipeline.missing_bytes.take();
+        let missing_bytes = pipeline.missing_bytes;
         writeln!(super::console::stdout(), "{}", verdict(proposal.problem.is_some(), missing_bytes))?;
         show(&proposal, &pipeline, rungs)?;
+        // The verdict has given the advice on paging.
+        if missing_bytes.is_none() {
+            advise(&proposal, &pipeline, rungs)?;
+        }
         print::source_type(&mut std::io::stdout(), source_type, rungs)?;
         if pipeline.stages.is_empty() {
             show_trunks(&machines, &proposal, &pipeline, &sizes, rungs)?;
@@ -285,17 +294,27 @@ fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Resu
         print::staged_proposal(proposal, pipeline, rungs)?;
     }
     let context = pipeline.context_tokens.map(|tokens| match &pipeline.context_advice {
-        Some(advice) => format!("A context of {tokens} tokens is reserved. {advice}"),
+        Some(_) => format!("A context of {tokens} tokens is reserved."),
         None => format!("A context of {tokens} tokens is reserved, which is the model's limit."),
     });
-    let paging = pipeline
-        .missing_bytes
-        .map(|bytes| format!("Experts are paged from disk. {} more memory would end that.", Rounded::Up(bytes)));
     let recent = pipeline
         .recent_context_tokens
         .map(|tokens| format!("Speeds are for a context of about {tokens} tokens, as in recent requests."));
-    for line in recent.iter().chain(&paging).chain(&context).chain(&pipeline.tradeoff) {
-        writeln!(super::console::stdout(), "{}", single_line(line))?;
+    recent.into_iter().chain(context).try_for_each(|line| writeln!(std::io::stdout(), "{line}"))?;
+    Ok(())
+}
+
+/// Prints the one piece of advice that matters most. A problem, which the plan has shown, comes with its own.
+fn advise(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Result<(), Failure> {
+    let paging = pipeline
+        .missing_bytes
+        .map(|bytes| format!("Experts are paged from disk. {} more memory would end that.", Rounded::Up(bytes)));
+    let advice = paging
+        .or_else(|| pipeline.tradeoff.clone())
+        .or_else(|| print::best_alternative(proposal, rungs))
+        .or_else(|| pipeline.context_advice.clone());
+    if let Some(advice) = advice.filter(|_| proposal.problem.is_none()) {
+        writeln!(std::io::stdout(), "advice    {}", single_line(&advice))?;
     }
     Ok(())
 }

@@ -20,6 +20,7 @@ use serde::Serialize;
 
 use super::Failure;
 use super::console::{abridged, cell, message, note, printable_json, single_line};
+use super::wrap::terminal_columns;
 use crate::catalog::progress::{Phase, Report};
 use crate::catalog::work::{Pace, time_left};
 use crate::mesh::now_ms;
@@ -27,7 +28,7 @@ use crate::monitor::status::PlacementDetails;
 use crate::util::rung_names::RungNames;
 pub use description::description;
 pub use plan::proposal;
-pub(crate) use plan::{label_machines, relabel_plan, staged_proposal};
+pub(crate) use plan::{best_alternative, label_machines, relabel_plan, staged_proposal};
 pub use status::{next_step_when_settled, status};
 
 /// Maximum expert moves listed in text output. JSON output has all the moves in the log.
@@ -43,8 +44,17 @@ pub fn json(value: &impl Serialize) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A table whose columns are right-aligned from index `first_numeric` on.
+/// A table whose columns are right-aligned from index `first_numeric` on. It fits the terminal, whereas in a pipe its
+/// rows stay on one line, for scripts.
 pub fn table(header: &[&str], first_numeric: usize, rows: impl IntoIterator<Item = Vec<String>>) -> Table {
+    let mut table = wide_table(header, first_numeric, rows);
+    if let Some(columns) = terminal_columns() {
+        narrow::fit_terminal(&mut table, columns);
+    }
+    table
+}
+
+fn wide_table(header: &[&str], first_numeric: usize, rows: impl IntoIterator<Item = Vec<String>>) -> Table {
     let mut table = Table::new();
     table.load_style(UTF8_HORIZONTAL_ONLY).set_header(header.to_vec());
     for row in rows {
@@ -254,7 +264,7 @@ mod tests {
     fn tables_stay_aligned_with_wide_long_and_control_characters() {
         let id = "f".repeat(64);
         let names = ["日本語", "a\tb\n\x1b[2J", &id, &"x".repeat(100_000)];
-        let text = table(&["name", "n"], 1, names.map(|name| vec![name.to_owned(), "1".into()])).to_string();
+        let text = wide_table(&["name", "n"], 1, names.map(|name| vec![name.to_owned(), "1".into()])).to_string();
         assert!(text.contains("a␉b␊␛[2J") && text.contains(&id) && text.lines().count() < 20, "{text}");
         let columns = |line: &str| line.chars().count() + line.matches(['日', '本', '語']).count();
         let widths: Vec<_> = text.lines().filter(|line| line.ends_with("1 ")).map(columns).collect();

@@ -3,4 +3,5 @@
 pub mod dashboard;
 pub(crate) mod history;
 pub(crate) mod q8_gain;
+pub(crate) mod role;
 pub mod status;

@@ -27,13 +27,29 @@ pub fn wrapped(out: &mut impl Write, lines: impl FnOnce(&mut Vec<u8>) -> io::Res
     writeln!(out, "{}", table.load_style(NOTHING).trim_fmt())
 }
 
-/// Wraps the cells of a table that is too wide. Words are broken only if wrapping between them is not enough.
+/// The table in 80 columns.
 pub fn fit(mut table: Table) -> String {
+    constrain(&mut table, WIDTH);
+    table.trim_fmt()
+}
+
+/// Narrows a table that is wider than both a terminal of `columns` and 80 columns.
+pub fn fit_terminal(table: &mut Table, columns: usize) {
+    let limit = u16::try_from(columns).unwrap_or(u16::MAX).max(WIDTH);
+    // Each column has a space of padding on both sides, and all but the last are followed by a separator.
+    let width: u16 = table.column_max_content_widths().iter().map(|width| width + 3).sum();
+    if width.saturating_sub(1) > limit {
+        constrain(table, limit);
+    }
+}
+
+/// Wraps the cells of a table that is too wide. Words are broken only if wrapping between them is not enough.
+fn constrain(table: &mut Table, limit: u16) {
     let mut widths = table.column_max_content_widths();
-    let longest_words: Vec<_> = (0..widths.len()).map(|column| longest_word(&table, column)).collect();
+    let longest_words: Vec<_> = (0..widths.len()).map(|column| longest_word(table, column)).collect();
     // Each column has one space of padding, and every column but the last is followed by a separator.
     let table_width = widths.iter().map(|width| width + 2).sum::<u16>().saturating_sub(1);
-    let excess = table_width.saturating_sub(WIDTH);
+    let excess = table_width.saturating_sub(limit);
     for _ in 0..excess {
         // Narrow the column with the most room beyond its longest word. Among equals, narrow the widest.
         let slack = |column: usize| widths[column].saturating_sub(longest_words[column]);
@@ -45,7 +61,6 @@ pub fn fit(mut table: Table) -> String {
     for (column, width) in table.column_iter_mut().zip(widths) {
         column.set_padding((0, 1)).set_constraint(ColumnConstraint::Absolute(Width::Fixed(width + 1)));
     }
-    table.trim_fmt()
 }
 
 /// The length in characters of the longest word in a column, including its header.

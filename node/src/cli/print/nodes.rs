@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use super::{age, ago, line, narrow, table};
 use crate::config::Size;
+use crate::monitor::role::{Role, RoleKind};
 use crate::monitor::status::{Counts, MemberStatus, ModelState, StatusDocument};
 use crate::util::rung_names::RungNames;
 
@@ -21,22 +22,15 @@ fn state(node: &MemberStatus) -> String {
     format!("{liveness}{relay}{}", if node.leaving { ", leaving" } else { "" })
 }
 
-/// The layers and experts that are assigned to `node`.
+/// The role of `node`, with the precisions of what it holds.
 fn part(status: &StatusDocument, node: &MemberStatus) -> String {
-    if node.store_only {
-        return "storage only".into();
-    }
-    if status.model.is_none() || status.selected_summary().is_some_and(|model| model.state == ModelState::Unloaded) {
-        return "-".into();
-    }
-    let deployment = &status.deployment;
+    let is_unloaded = status.selected_summary().is_some_and(|model| model.state == ModelState::Unloaded);
     let rungs = &status.planning.rungs;
-    let stages: Vec<_> = deployment.stages_of(node.node_id).map(|stage| stage.hop.layers_text()).collect();
-    let layers = match node.trunk.map(|trunk| rungs.name(trunk)) {
-        _ if deployment.entry_only.contains(&node.node_id) => Some("no layers".into()),
-        Some(trunk) if stages.is_empty() => Some(format!("all layers ({trunk})")),
-        Some(trunk) => Some(format!("layers {} ({trunk})", stages.join(", "))),
-        None => None,
+    let layers = match (&node.role, node.trunk) {
+        (Some(role), _) if matches!(role.kind, RoleKind::Storage | RoleKind::Client) => return role.headline(),
+        _ if status.model.is_none() || is_unloaded || node.liveness == "down" => return "-".into(),
+        (Some(role), Some(trunk)) if role.runs_layers() => Some(format!("{} ({})", role.headline(), rungs.name(trunk))),
+        (role, _) => role.as_ref().map(Role::headline),
     };
     let Counts { q4, q8, exact } = node.precisions;
     let experts = match (node.experts_ready, node.experts) {

@@ -1,12 +1,12 @@
 //! Text output of `coel plan`.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 
 use coel_base::internal::shell_word;
 use coel_store::{NodeId, NodeLabels, Precision};
-use comfy_table::ColumnConstraint;
 
-use super::table;
+use super::{narrow, wide_table};
 use crate::cli::Failure;
 use crate::cli::console::{single_line, stdout};
 use crate::config::Size;
@@ -14,12 +14,10 @@ use crate::monitor::status::Counts;
 use crate::placement::{Alternative, Change, JudgedBy, Machine, PipelinePlan, Proposal, Share, StagePlan};
 use crate::util::rung_names::RungNames;
 
-/// The column "prefill tokens/s" in the plan of a model that is not split by layers.
-const PREFILL_COLUMN: usize = 6;
-/// The column "experts" in the plan of a model that is split by layers.
-const EXPERTS_COLUMN: usize = 3;
-/// The column "prefill tokens/s" in the table of routes.
-const ROUTE_PREFILL_COLUMN: usize = 3;
+/// The title of a column that only some plans have.
+const PREFILL: &str = "prefill tokens/s";
+/// A smaller change of speed is within the error of a prediction.
+const SPEED_CHANGE_MIN: f64 = 0.01;
 /// The smallest share that does not print as 0 %.
 const SHARE_SHOWN_MIN: f64 = 0.005;
 /// The smallest load that does not round to one request.
@@ -54,21 +52,10 @@ pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
     if is_dense(proposal) {
         return dense_proposal(proposal, rungs);
     }
-    let mut header = vec![
-        "node",
-        "experts",
-        "experts to fetch",
-        "free memory",
-        "remote rounds",
-        "decode tokens/s",
-        "bottleneck",
-        "routing from",
-    ];
+    let header =
+        ["node", "experts", "to fetch", "free memory", "remote rounds", "decode tokens/s", PREFILL, "bottleneck"];
     // Compute speed is unknown for machines from a `--nodes` file.
     let knows_prefill = proposal.homes.iter().any(|home| home.planned.prompt_tokens_s.is_some());
-    if knows_prefill {
-        header.insert(PREFILL_COLUMN, "prefill tokens/s");
-    }
     let is_first_plan = proposal.homes.iter().all(|home| home.now.experts == 0);
     let change = |now: String, planned: String| {
         if now == planned || is_first_plan { planned } else { format!("{now} → {planned}") }
@@ -77,29 +64,20 @@ pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
         let cell = |text_of: &dyn Fn(&Share) -> String| change(text_of(&home.now), text_of(&home.planned));
         let waits_for = home.waits_for.as_ref().filter(|(_, share)| *share >= SHARE_SHOWN_MIN);
         let tokens_s = |tokens_s: Option<f64>| tokens_s.map_or("none".into(), |tokens_s| format!("{tokens_s:.1}"));
-        let mut row = vec![
+        vec![
             home.name.clone(),
             cell(&|share| share.experts.to_string()),
             Size(home.fetch_bytes).to_string(),
             Size(home.free_bytes).to_string(),
             cell(&|share| format!("{:.1}", share.remote_rounds)),
             cell(&|share| tokens_s(share.tokens_s)),
+            cell(&|share| tokens_s(share.prompt_tokens_s)),
             waits_for.map_or("-".into(), |(host, share)| format!("{host}, {:.0} %", share * 100.0)),
-            match home.judged_by {
-                JudgedBy::OwnTokens => "its own tokens",
-                JudgedBy::ImportedText => "the import's text",
-                JudgedBy::Trace => "the trace",
-                JudgedBy::Chance => "uniform",
-            }
-            .into(),
-        ];
-        if knows_prefill {
-            row.insert(PREFILL_COLUMN, cell(&|share| tokens_s(share.prompt_tokens_s)));
-        }
-        row
+        ]
     });
     let mut out = stdout();
-    writeln!(out, "{}", table(&header, 1, rows))?;
+    writeln!(out, "{}", narrow_table(&header, 1, rows, (!knows_prefill).then_some(PREFILL)))?;
+    writeln!(out, "{}", routing_sources(proposal))?;
     let load = match proposal.answers {
         ..SEVERAL_REQUESTS_MIN => "one request".to_owned(),
         answers => format!("{} requests", (answers * 10.0).round() / 10.0),
@@ -123,19 +101,47 @@ pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
     conclusions(&mut out, proposal, rungs)
 }
 
+/// A table in 80 columns, without the column whose title is `omitted`.
+fn narrow_table(
+    header: &[&str],
+    first_numeric: usize,
+    rows: impl Iterator<Item = Vec<String>>,
+    omitted: Option<&str>,
+) -> String {
+    let is_shown = |title: &str| Some(title) != omitted;
+    let shown_cells = |row: Vec<String>| {
+        row.into_iter().zip(header).filter(|(_, title)| is_shown(title)).map(|(cell, _)| cell).collect()
+    };
+    let titles = Vec::from_iter(header.iter().copied().filter(|title| is_shown(title)));
+    narrow::fit(wide_table(&titles, first_numeric, rows.map(shown_cells)))
+}
+
+/// Says which tokens each home's predictions are based on.
+fn routing_sources(proposal: &Proposal) -> String {
+    let mut homes = BTreeMap::<&str, Vec<&str>>::new();
+    for home in &proposal.homes {
+        let source = match home.judged_by {
+            JudgedBy::OwnTokens => "from its own tokens",
+            JudgedBy::ImportedText => "from the import's text",
+            JudgedBy::Trace => "from the trace",
+            JudgedBy::Chance => "as uniform",
+        };
+        homes.entry(source).or_default().push(&home.name);
+    }
+    let each = homes.iter().map(|(source, names)| format!("{source} for {}", names.join(", ")));
+    format!("Routing is estimated {}.", Vec::from_iter(each).join("; "))
+}
+
 /// Whether the model has no experts. [`Proposal::layers`] counts only the layers that have some.
 fn is_dense(proposal: &Proposal) -> bool {
     proposal.layers == 0
 }
 
-/// The lines below the tables: a ladder's rungs, the alternatives and any problem.
+/// The lines below the tables: a ladder's rungs and any problem.
 fn conclusions(out: &mut impl Write, proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
     if !rungs.is_empty() && !proposal.replicas.is_empty() {
         let best = proposal.replicas.values().filter_map(|hosts| hosts.values().copied().max());
         writeln!(out, "The experts would be {}.", Counts::of(best).text(rungs))?;
-    }
-    for alternative in &proposal.alternatives {
-        writeln!(out, "{}", describe_alternative(alternative, proposal, rungs))?;
     }
     if let Some(problem) = &proposal.problem {
         writeln!(out, "problem   {problem}")?;
@@ -165,13 +171,8 @@ pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan, rung
         ]
     });
     let mut out = stdout();
-    let mut holdings = table(&["node", "layers", "trunk", "experts", "to fetch", "free memory"], 1, holding_rows);
-    if is_dense(proposal)
-        && let Some(experts) = holdings.column_mut(EXPERTS_COLUMN)
-    {
-        experts.set_constraint(ColumnConstraint::Hidden);
-    }
-    writeln!(out, "{holdings}")?;
+    let header = ["node", "layers", "trunk", "experts", "to fetch", "free memory"];
+    writeln!(out, "{}", narrow_table(&header, 1, holding_rows, is_dense(proposal).then_some("experts")))?;
     let routes = pipeline.routes.iter().map(|route| {
         let hops = route.stages.iter().filter_map(|&index| pipeline.stages.get(index));
         let hops: Vec<_> = hops.map(|stage| format!("{} {}", device(stage), layers(stage))).collect();
@@ -183,13 +184,10 @@ pub(crate) fn staged_proposal(proposal: &Proposal, pipeline: &PipelinePlan, rung
             rate_change(now.and_then(|now| now.prompt_tokens_s), route.prompt_tokens_s),
         ]
     });
-    let mut speeds = table(&["entry", "route", "decode tokens/s", "prefill tokens/s"], 2, routes);
     // Compute speed is unknown for machines from a `--nodes` file, and the prompt's length matters only to prefill.
     let knows_prefill = pipeline.routes.iter().any(|route| route.prompt_tokens_s.is_some());
-    if !knows_prefill && let Some(prefill) = speeds.column_mut(ROUTE_PREFILL_COLUMN) {
-        prefill.set_constraint(ColumnConstraint::Hidden);
-    }
-    writeln!(out, "{speeds}")?;
+    let header = ["entry", "route", "decode tokens/s", PREFILL];
+    writeln!(out, "{}", narrow_table(&header, 2, routes, (!knows_prefill).then_some(PREFILL)))?;
     let load = if knows_prefill {
         format!("with a prompt of {} tokens", pipeline.prompt_tokens)
     } else {
@@ -220,7 +218,7 @@ fn dense_proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure>
         vec![home.name.clone(), Size(home.free_bytes).to_string(), rate(tokens_s), rate(prompt_tokens_s)]
     });
     let mut out = stdout();
-    writeln!(out, "{}", table(&["node", "free memory", "decode tokens/s", "prefill tokens/s"], 1, rows))?;
+    writeln!(out, "{}", narrow_table(&["node", "free memory", "decode tokens/s", PREFILL], 1, rows, None))?;
     writeln!(
         out,
         "The model is dense: each node holds all of it, and requests go to the best copy. Speeds are predicted for one request per node."
@@ -228,8 +226,22 @@ fn dense_proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure>
     conclusions(&mut out, proposal, rungs)
 }
 
-/// Describes an alternative's effect on speed and precision.
-fn describe_alternative(alternative: &Alternative, proposal: &Proposal, rungs: &RungNames) -> String {
+/// Describes the alternative that gains the most speed and precision, if any gains some.
+pub(crate) fn best_alternative(proposal: &Proposal, rungs: &RungNames) -> Option<String> {
+    let now = proposal.outlook;
+    let gain = |alternative: &&Alternative| {
+        let then = alternative.outlook;
+        (then.tokens_s - now.tokens_s) / now.tokens_s.max(then.tokens_s).max(f64::MIN_POSITIVE) + then.exact - now.exact
+    };
+    // Only a lower precision is meant as a trade. The planner offers it only where it is clearly faster.
+    let helps = |it: &&Alternative| gain(it) > 0.0 || matches!(it.change, Change::Precision(_));
+    let mut helpful = Vec::from_iter(proposal.alternatives.iter().filter(helps));
+    helpful.sort_by(|a, b| gain(b).total_cmp(&gain(a)));
+    helpful.into_iter().find_map(|alternative| describe_alternative(alternative, proposal, rungs))
+}
+
+/// Describes an alternative's effect on speed and precision. `None` if it has none worth naming.
+fn describe_alternative(alternative: &Alternative, proposal: &Proposal, rungs: &RungNames) -> Option<String> {
     let name = |node| proposal.homes.iter().find(|home| home.node == node).map_or("a node", |home| home.name.as_str());
     let what = match alternative.change {
         Change::Memory(node) => format!("1 GiB more on {}", name(node)),
@@ -242,7 +254,7 @@ fn describe_alternative(alternative: &Alternative, proposal: &Proposal, rungs: &
     let now = proposal.outlook;
     let then = alternative.outlook;
     let mut effects = Vec::new();
-    if (then.tokens_s - now.tokens_s).abs() > now.tokens_s * 0.01 {
+    if (then.tokens_s - now.tokens_s).abs() > now.tokens_s * SPEED_CHANGE_MIN {
         let now = if now.tokens_s > 0.0 { format!("{:.1}", now.tokens_s) } else { "none".into() };
         effects.push(format!("{:.1} tokens/s on average instead of {now}", then.tokens_s));
     }
@@ -254,11 +266,5 @@ fn describe_alternative(alternative: &Alternative, proposal: &Proposal, rungs: &
             now.exact * 100.0
         ));
     }
-    if !effects.is_empty() {
-        format!("{what} would give {}.", effects.join(", and "))
-    } else if proposal.problem.is_some() {
-        format!("{what} would not be enough.")
-    } else {
-        format!("{what} would not help.")
-    }
+    (!effects.is_empty()).then(|| format!("{what} would give {}.", effects.join(", and ")))
 }

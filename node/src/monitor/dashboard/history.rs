@@ -7,11 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::internal::MeshState;
+use coel_store::internal::{MeshState, ModelRecord};
 use coel_store::{ModelId, NodeId, NodeLabels, Placement, Stages};
 use serde::Serialize;
 
 use super::parts::{Machine, Presence};
+use crate::monitor::role::{Condition, Role};
 use crate::monitor::status::record_of;
 
 const EVENTS_MAX: usize = 50;
@@ -36,7 +37,7 @@ pub enum Event {
     Placed { epoch: u64, added: usize, removed: usize },
     /// The stages changed. `stages` is 0 if each node runs all layers.
     Split { stages: usize },
-    /// A node has loaded experts, or reloaded them at another precision.
+    /// A node has loaded experts, or reloaded them at another precision. `experts` is the number that it then held.
     Loaded { node: NodeId, experts: usize },
     /// A node has fetched weights.
     Fetched { node: NodeId, bytes: u64 },
@@ -49,11 +50,7 @@ impl Event {
             (Self::Placed { added, removed, .. }, Self::Placed { epoch, added: more_added, removed: more_removed }) => {
                 Some(Self::Placed { epoch, added: added + more_added, removed: removed + more_removed })
             }
-            (Self::Loaded { node, experts }, Self::Loaded { node: later_node, experts: more })
-                if node == later_node =>
-            {
-                Some(Self::Loaded { node, experts: experts + more })
-            }
+            (Self::Loaded { node, .. }, Self::Loaded { node: later_node, .. }) if node == later_node => Some(later),
             (Self::Fetched { node, bytes }, Self::Fetched { node: later_node, bytes: more }) if node == later_node => {
                 Some(Self::Fetched { node, bytes: bytes.saturating_add(more) })
             }
@@ -182,7 +179,7 @@ fn differences(before: &Snapshot, now: &Snapshot) -> Vec<Event> {
         events.push(Event::Split { stages: now.stages.len() });
     }
     if !Arc::ptr_eq(&before.state, &now.state) {
-        events.extend(placed(before.placement(), now.placement()));
+        events.extend(placed(before.placement(), record_of(&now.state, now.model)));
     }
     events.extend(now.fetched_bytes.iter().filter_map(|(&node, &fetched)| {
         let bytes = fetched.saturating_sub(*before.fetched_bytes.get(&node)?);
@@ -192,11 +189,11 @@ fn differences(before: &Snapshot, now: &Snapshot) -> Vec<Event> {
 }
 
 /// The events between two placements.
-fn placed(before: Option<&Placement>, now: Option<&Placement>) -> Vec<Event> {
-    let Some(now) = now else { return Vec::new() };
+fn placed(before: Option<&Placement>, record: &ModelRecord) -> Vec<Event> {
+    let Some(now) = &record.placement else { return Vec::new() };
     let mut added = 0;
     let mut kept = 0;
-    let mut loaded = BTreeMap::<NodeId, usize>::new();
+    let mut loaded = BTreeSet::new();
     for (expert, replicas) in &now.replicas {
         let held = before.and_then(|before| before.replicas.get(expert));
         for (&node, replica) in replicas {
@@ -207,22 +204,22 @@ fn placed(before: Option<&Placement>, now: Option<&Placement>) -> Vec<Event> {
                 added += 1;
             }
             if replica.ready.is_some() && replica.ready != was.and_then(|was| was.ready) {
-                *loaded.entry(node).or_default() += 1;
+                loaded.insert(node);
             }
         }
     }
     let replicas_before = before.map_or(0, |before| before.replicas.values().map(BTreeMap::len).sum());
     let is_new_epoch = before.is_none_or(|before| before.epoch != now.epoch);
     let placed = Event::Placed { epoch: now.epoch.0, added, removed: replicas_before - kept };
-    let loaded = loaded.into_iter().map(|(node, experts)| Event::Loaded { node, experts });
+    let loaded = loaded
+        .into_iter()
+        .map(|node| Event::Loaded { node, experts: Role::of(record, node, Condition::Computing).experts });
     is_new_epoch.then_some(placed).into_iter().chain(loaded).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use coel_store::{Epoch, ExpertId, Member, ModelId, Peer, Precision, Replica, Slot, Stage};
-
-    use coel_store::internal::ModelRecord;
 
     use super::*;
 
@@ -306,6 +303,9 @@ mod tests {
         let later = 4 + MERGE_WINDOW_MS;
         history.note(at(placement(2, &[&[(A, true)], &[(A, true), (B, true)]])), later);
         assert_eq!(events(&history)[3..], [loaded(B, 1)], "a later occurrence is a separate event");
+        history.note(at(placement(3, &[&[(A, true)], &[(A, true)]])), later);
+        history.note(at(placement(4, &[&[(A, true), (B, true)], &[(A, true)]])), later);
+        assert_eq!(events(&history).last(), Some(&loaded(B, 1)), "the dropped expert no longer counts");
     }
 
     #[test]

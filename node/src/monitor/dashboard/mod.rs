@@ -27,7 +27,7 @@ pub use self::compat::follow;
 use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::mesh::view::polling::Pace;
 use crate::mesh::{MeshView, now_ms};
-use crate::monitor::status::{PlacementDetails, Selected, StatusSource, budget_bytes};
+use crate::monitor::status::{PlacementDetails, Selected, StatusSource, budget_bytes, role_of};
 use crate::util::ids;
 use coel_api::service::Overview;
 use history::{History, Snapshot};
@@ -249,6 +249,7 @@ fn machines(
         let machine = Machine {
             presence: if node == view.node() { Presence::Own } else { Presence::of(peer) },
             memory_bytes: offer.as_ref().map(|offer| budget_bytes(offer, devices.as_ref(), |_| true)),
+            role: role_of(view, model, node, offer.as_deref()),
             offer,
             stats: member_stats.stats.get(&node).cloned(),
             tokens_s: member_stats.speeds.of(node, Instant::now()),

@@ -5,7 +5,7 @@
 //! | `health` | this node, the leader, readiness, the replica and precision settings |
 //! | `words` | names (model, rungs, machines, devices), warnings, readiness text, named `moves`; needs the API key |
 //! | `models` | every model with its state, and the progress of imports, loads and background work; requires the API key |
-//! | `node/N` | a machine: presence, outside load, memory by kind, tokens per second, round-trip times |
+//! | `node/N` | a machine: presence, role, outside load, memory by kind, tokens per second, round-trip times |
 //! | `deployment` | the stages, this node's route, entry-only nodes and a pending layout, as in `coel status` but without names |
 //! | `layer/N` | one string per machine, with one [`mark`] per expert of the layer |
 //! | `use/N` | how often each expert is chosen, in tenths of the layer's average |
@@ -29,6 +29,7 @@ use crate::budget::Offer;
 use crate::catalog::imports::ImportProgress;
 use crate::deployment::ModelSummary;
 use crate::mesh::view::progress::WorkStatus;
+use crate::monitor::role::Role;
 use crate::monitor::status::{
     DeploymentStatus, Extended, HopStatus, MoveStatus, NodeAllowance, PlacementDetails, record_of,
 };
@@ -67,6 +68,7 @@ impl Presence {
 #[derive(Debug, Clone)]
 pub struct Machine {
     pub presence: Presence,
+    pub role: Role,
     pub offer: Option<Arc<Offer>>,
     /// The budget of all its devices.
     pub memory_bytes: Option<u64>,
@@ -163,7 +165,7 @@ fn moves(record: &ModelRecord, names: &BTreeMap<NodeId, String>) -> Vec<serde_js
 }
 
 fn describe(machine: &Machine, leaving: bool, allowance: Option<&NodeAllowance>) -> serde_json::Value {
-    let Machine { presence, offer, memory_bytes, stats, tokens_s } = machine;
+    let Machine { presence, role, offer, memory_bytes, stats, tokens_s } = machine;
     let stats = stats.as_ref().filter(|_| *presence != Presence::Down);
     let memory = stats.map(|stats| {
         let ledger = stats.ledger.unwrap_or_default();
@@ -181,6 +183,7 @@ fn describe(machine: &Machine, leaving: bool, allowance: Option<&NodeAllowance>)
         stats.map(|stats| stats.round_trip_us.iter().map(|(&node, &us)| (node, ms_to_one_decimal(us))).collect());
     json!({
         "presence": presence,
+        "role": role,
         "leaving": leaving,
         "load": allowance.and_then(NodeAllowance::describe),
         "stores_only": offer.as_ref().is_some_and(|offer| offer.store_only),
@@ -260,6 +263,7 @@ mod tests {
     use serde_json::Value;
 
     use super::super::history::Snapshot;
+    use crate::monitor::role::Condition;
 
     use super::*;
 
@@ -267,7 +271,8 @@ mod tests {
     const B: NodeId = NodeId(2);
 
     fn machine(presence: Presence, stats: Option<NodeStats>) -> Machine {
-        Machine { presence, offer: Some(Arc::default()), memory_bytes: Some(1000), stats, tokens_s: Some(7.04) }
+        let role = Role::of(&ModelRecord::default(), A, Condition::Computing);
+        Machine { presence, role, offer: Some(Arc::default()), memory_bytes: Some(1000), stats, tokens_s: Some(7.04) }
     }
 
     /// Two machines, of which one is down, and a model of one layer of two experts.

@@ -8,10 +8,11 @@ pub(crate) mod replicas;
 #[cfg(test)]
 mod tests;
 
-use coel_store::NodeId;
 use coel_store::internal::{Content, RetainedEntry};
+use coel_store::{Command, ModelId, NodeId, Update};
 use serde::{Deserialize, Serialize};
 
+use super::role::{Condition, Role};
 use effect::Describer;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,6 +27,9 @@ pub(crate) struct HistoryEntry {
     pub effect: String,
     /// The running hash of the log up to this entry, unless the outcome is unknown.
     pub digest: Option<String>,
+    /// The author's role afterwards, if the entry reports what it holds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role: Option<Role>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -52,6 +56,9 @@ impl HistoryEntry {
             Some(Some(refusal)) => (EntryOutcome::Refused, format!("refused ({refusal}): {proposed}")),
             None => (EntryOutcome::Unknown, format!("proposed: {proposed}")),
         };
+        let reported = reported_model(&entry.content, describer.implied_model());
+        let reported = reported.zip(entry.author).filter(|_| outcome == EntryOutcome::Applied);
+        let role = reported.map(|(model, node)| Role::of(entry.state.record(model), node, Condition::Computing));
         let digest = u128::from_be_bytes(entry.state.applied.digest);
         Self {
             index: entry.index,
@@ -62,6 +69,18 @@ impl HistoryEntry {
             outcome,
             effect,
             digest: entry.replay.is_some().then(|| format!("{digest:032x}")),
+            role,
         }
+    }
+}
+
+/// The model of an entry in which its author reports what it has loaded or dropped.
+fn reported_model(content: &Content, implied: Option<ModelId>) -> Option<ModelId> {
+    let is_report = |command: &Command| matches!(command, Command::Ready { .. } | Command::NotReady { .. });
+    match content {
+        Content::Command(command) if is_report(command) => implied,
+        Content::Update(Update::Command { model, command }) if is_report(command) => Some(*model),
+        Content::Update(Update::Running { model, .. }) => Some(*model),
+        _ => None,
     }
 }

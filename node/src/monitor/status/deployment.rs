@@ -13,6 +13,7 @@ use crate::budget::StageOffer;
 use crate::deployment::hosting::Loaded;
 use crate::deployment::stages;
 use crate::mesh::ModelView;
+use crate::monitor::role;
 
 /// The deployment of the served model, as one node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,9 +69,7 @@ impl HopStatus {
 
     /// The layers as text: `0-11`, or `7`.
     pub(crate) fn layers_text(&self) -> String {
-        let [first, end] = self.layers;
-        let last = end.saturating_sub(1);
-        if first == last { first.to_string() } else { format!("{first}-{last}") }
+        role::layers_text(&self.layers)
     }
 }
 

@@ -12,10 +12,12 @@ use serde::{Deserialize, Serialize};
 
 use super::devices::budget_bytes;
 use super::paging::StagedNode;
-use super::{Ages, Counts, DeploymentStatus, Selected, StatusSource};
+use super::{Ages, Counts, DeploymentStatus, Selected, StatusSource, record_of};
 use crate::budget::Offer;
 use crate::catalog::registry::ModelMeta;
+use crate::mesh::MeshView;
 use crate::mesh::membership::releases::OtherRelease;
+use crate::monitor::role::{Condition, Role};
 use crate::util::ids;
 
 /// A member, as the reporting node sees it. A new field needs a default.
@@ -54,6 +56,9 @@ pub(crate) struct MemberStatus {
     /// Whether it only stores weights for the others, and computes nothing.
     #[serde(default)]
     pub store_only: bool,
+    /// What it does for the selected model. `None` from a node of an older release.
+    #[serde(default)]
+    pub role: Option<Role>,
     /// Its disk quota for weights, if it has one.
     pub disk_budget_bytes: Option<u64>,
     /// Bytes of its placed experts that exceed its memory allowance and are paged. `None` if the reporting node does
@@ -90,6 +95,20 @@ fn liveness_label(peer: Option<&PeerView>) -> &'static str {
         Some(Liveness::Suspect) => "suspect",
         Some(Liveness::Down) | None => "down",
     }
+}
+
+/// A member's role for `model`, as this node sees it. `offer` is the member's offer to that model.
+pub(crate) fn role_of(view: &MeshView, model: Option<ModelId>, node: NodeId, offer: Option<&Offer>) -> Role {
+    let condition = if view.down().contains(&node) {
+        Condition::Down
+    } else if offer.is_some_and(|offer| offer.store_only) {
+        Condition::StoreOnly
+    } else if view.budget_of(node) == Some(0) {
+        Condition::WithoutMemory
+    } else {
+        Condition::Computing
+    };
+    Role::of(record_of(&view.mesh(), model), node, condition)
 }
 
 /// The inputs that are read once for the statuses of all members.
@@ -210,6 +229,7 @@ impl StatusSource {
             compute_headroom: headroom.map(|status| f64::from(status.compute) / f64::from(u8::MAX)),
             memory_budget_bytes: inputs.budgets.get(&node_id).copied().unwrap_or(offered_bytes),
             store_only: offer.as_ref().is_some_and(|offer| offer.store_only),
+            role: Some(role_of(&self.view, inputs.model_id(), node_id, offer.as_deref())),
             disk_budget_bytes: offer.as_ref().and_then(|offer| offer.disk_bytes).filter(|it| *it != AUTO_DISK_BYTES),
             paged_bytes: offer.as_ref().and_then(|offer| inputs.paged_bytes(node_id, offer)),
             experts: placed().count(),

@@ -44,7 +44,7 @@ pub use extended::Extended;
 pub(crate) use gossip::GossipStatus;
 pub(crate) use gpus::GpuFallback;
 pub(crate) use ladder::LadderStatus;
-pub(crate) use members::MemberStatus;
+pub(crate) use members::{MemberStatus, role_of};
 pub(crate) use memory::MemoryStatus;
 pub(crate) use metrics::{update_loaded, update_node_metrics, update_placement};
 pub use models::RemovalStatus;

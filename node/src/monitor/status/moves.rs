@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use coel_store::{Move, NodeId};
+use coel_store::{Cause, Move, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::config::Size;
@@ -62,7 +62,12 @@ impl MoveStatus {
             ("lowered the precision of", Count(recorded.lowered, "expert")),
             ("raised the precision of", Count(recorded.raised, "expert")),
         ];
-        clauses.extend(counts.iter().filter(|(_, count)| count.0 > 0).map(|(verb, count)| format!("{verb} {count}")));
+        // The record of a change of members counts the changes on all nodes, of which this one may have none.
+        let is_about_members = matches!(recorded.cause, Cause::Joined | Cause::Left | Cause::Down);
+        let mut subject = is_about_members.then_some("the mesh ");
+        for (verb, count) in counts.iter().filter(|(_, count)| count.0 > 0) {
+            clauses.push(format!("{}{verb} {count}", subject.take().unwrap_or_default()));
+        }
         if recorded.paged_bytes > 0 {
             clauses.push(format!("serves {} from disk", Size(recorded.paged_bytes)));
         }
@@ -93,8 +98,6 @@ impl fmt::Display for Count {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::Cause;
-
     use super::*;
 
     fn describe(recorded: &Move) -> MoveStatus {
@@ -120,6 +123,13 @@ mod tests {
             Size(3 << 20)
         );
         assert_eq!(describe(&shed).text, expected);
+    }
+
+    #[test]
+    fn the_changes_after_a_join_are_not_ascribed_to_the_new_member() {
+        let mut join = Move::new(NodeId(1), Cause::Joined);
+        join.added = 256;
+        assert_eq!(describe(&join).text, "laptop: joined, the mesh added 256 replicas");
     }
 
     #[test]

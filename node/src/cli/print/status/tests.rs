@@ -9,6 +9,7 @@ fn document(model: &str, other: &str) -> Value {
     let node = |id: u64, name: &str, liveness: &str| {
         json!({"node_id": id, "name": name, "peer_id": "", "liveness": liveness, "leaving": false, "voter": id == 1,
                "experts": 0, "experts_ready": 0, "precisions": {"q4": 0, "q8": 0, "exact": 0}, "trunk": "q8",
+               "role": {"kind": "all_layers", "layers": [], "experts": 0, "text": "all layers"},
                "memory_budget_bytes": 1_867_970_380})
     };
     let (info, own) =
