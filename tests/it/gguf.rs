@@ -149,6 +149,12 @@ async fn a_mesh_pulls_serves_verifies_and_exports_a_split_gguf_unchanged() {
     for shard in ["tiny-Q8_0-00001-of-00002.gguf", "tiny-Q8_0-00002-of-00002.gguf"] {
         assert_same_file(&exported.join(shard), &published.path("Q8_0").join(shard));
     }
+    let alone = published.folder.path().join("alone");
+    for _ in 0..2 {
+        let said = coel_at(&b, ["weights", "export", "default", text(&alone), "--gguf"]).await;
+        assert_eq!(said.printed().matches("wrote ").count(), 2, "{said:#?}");
+        assert_eq!(crate::weights::hashes(&alone), crate::weights::hashes(&published.path("Q8_0")));
+    }
     // The id is a hash of every weight, so an equal id shows that the weights are identical.
     for source in [exported, published.path(&Q8.replace("00001-of", "00002-of"))] {
         assert_eq!(json(&coel_at(&a, ["model", "import", text(&source), "--json"]).await), pulled, "{source:?}");

@@ -157,7 +157,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
         std::fs::remove_file(path(&data, row)).unwrap();
     }
     let found = coel_at(&data, ["weights", "verify", "--json"]).await;
-    found.refused(1, &["slices are damaged", "--repair"]);
+    found.refused(1, &["of weights are damaged", "--repair"]);
     let (steps, report) = events(&found);
     let named = |steps: &[Value], did: &str| -> BTreeSet<String> {
         let steps = steps.iter().filter(|step| step["did"] == did);
@@ -187,14 +187,21 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     repaired.printed();
     assert_eq!(named(&events(&repaired).0, "repaired"), flipped, "{repaired:?}");
     assert_eq!(hashes_now(), before);
-    coel_at(&data, ["weights", "verify"]).await.printed();
+    let verified = coel_at(&data, ["weights", "verify", MODEL]).await;
+    assert!(verified.printed().contains(&format!("{MODEL} (exact): ")), "{verified:#?}");
+    assert!(coel_at(&data, ["weights", "ls"]).await.printed().starts_with(&format!("model     {MODEL}\n")));
 
     // This node has only some of the experts. The export fetches the others from peers, and discards them afterwards.
     let out = tempfile::tempdir().unwrap();
     let dir = out.path().join("again");
     let export = ["weights".as_ref(), "export".as_ref(), dir.as_os_str()];
-    coel_at(&data, export).await.printed();
+    let exported = coel_at(&data, export).await;
     assert_eq!(hashes(&dir), source());
+    let said = exported.printed();
+    assert!(source().keys().all(|name| said.contains(&format!("wrote {}", dir.join(name).display()))), "{said}");
+    assert!(said.contains(" came from node-"), "{said}");
+    let refused = coel_at(&data, ["weights", "export", MODEL, out.path().join("no").to_str().unwrap(), "--gguf"]).await;
+    refused.refused(1, &["not imported from a GGUF file"]);
     let here = |listing: Listing| listing.slices.into_iter().filter(|row| row.here).map(|row| row.blob).collect();
     let (now, then): (Vec<_>, Vec<_>) = (here(ls(&data, &[]).await), mine.iter().map(|row| row.blob).collect());
     assert_eq!(now, then);
@@ -269,7 +276,11 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     let fetching = start(&second, all);
     until(&mut mesh, 1, "the download has begun", |status| status.own.bytes_fetched > before + (4 << 20)).await;
     interrupt(fetching).await;
-    coel_at(&second, all).await.printed();
+    let resumed = coel_at(&second, ["weights", "fetch", MODEL, "--all", "--precision", "exact", "--json"]).await;
+    let done: Value = serde_json::from_str(resumed.printed().lines().last().unwrap()).unwrap();
+    let sources = done["sources"].as_object().unwrap();
+    assert!(done["model"] == MODEL && sources.keys().eq(["a"]), "{done}");
+    assert!(sources["a"].as_u64() <= done["did"]["fetched"]["bytes"].as_u64(), "{done}");
     let exact = |row: &&SliceRow| row.slice == "exact";
     let listing = ls(&second, &[]).await;
     assert!(listing.slices.iter().filter(exact).all(|row| row.here), "{listing:#?}");

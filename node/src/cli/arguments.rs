@@ -89,8 +89,11 @@ impl Kind {
             Self::Time if value.ends_with(char::is_alphabetic) && next.parse::<u64>().is_ok() => true,
             Self::Time | Self::Whole(..) => !next.starts_with('-') && spelling::parse_duration(&both, None).is_ok(),
             Self::Ranges if next.starts_with(',') => true,
-            // Without a comma, the next word could be a positional argument, if the command takes any.
-            Self::Ranges => is_item && (value.ends_with(',') || command.get_positionals().next().is_none()),
+            Self::Ranges if value.ends_with(',') => is_item,
+            // Without a comma, the next word could be a positional argument: a required one, or a model such as `7b`.
+            Self::Ranges => {
+                is_item && !next.contains(char::is_alphabetic) && !command.get_positionals().any(Arg::is_required_set)
+            }
             _ => false,
         }
     }
@@ -390,6 +393,8 @@ mod tests {
             ("weights ls --layer 1, 2 4 - 5 --json", "layer", "1, 2 4 - 5"),
             ("weights push --layer 1, 2 3", "node", "3"),
             ("weights export --shard 5000000 gb", "dir", "gb"),
+            ("weights export tiny out --gguf", "model_name", "tiny"),
+            ("weights fetch --layer 3 7b", "model_name", "7b"),
             ("chat --temperature 0,7", "temperature", "0.7"),
             ("service install -- --kv-tokens 32k", "flags", "--kv-tokens|32k"),
         ] {

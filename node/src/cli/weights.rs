@@ -4,35 +4,38 @@
 //! with the same code and under the folder's lock. Progress goes to stderr: a bar on a terminal, periodic lines
 //! otherwise. With `--json`, progress and results go to stdout, one event per line.
 
+mod summary;
 mod which;
 
 use std::io::{ErrorKind, IsTerminal, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use coel_cloud::Location;
 use coel_store::{Precision, drop_ballast};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::console::note;
+use super::console::{note, single_line};
 use super::paths;
 use super::print::LINE_PERIOD;
 use super::read_only::ShadowFolder;
-use super::{Failure, ScopedArgs, print, until_interrupted};
+use super::{Failure, ScopedArgs, print, until_ctrl_c, until_interrupted};
 use crate::catalog::inventory::parts::{Extent, Selection};
 use crate::catalog::progress::Report as Progress;
 use crate::config::Size;
 use crate::control::data_folder::unusable_folder;
 use crate::control::weights::{
-    Did, FetchFrom, FullListing, Group, Listing, Report, Step, Talk, Task, leftover_notice, precision_named,
+    Details, Did, ExportFiles, FetchFrom, FullListing, Report, Step, Talk, Task, leftover_notice, precision_named,
     run_stopped,
 };
 use crate::control::{ControlError, ControlRequest, Reply, Scope};
 use crate::mesh::now_ms;
+use crate::monitor::status::Extended;
 use crate::runtime::{self, RunError};
+use summary::Totals;
 use which::Which;
 
 /// Minimum interval between progress events with `--json`.
@@ -41,21 +44,21 @@ const EVENT_PERIOD: Duration = Duration::from_millis(250);
 /// `coel weights`.
 #[derive(Debug, Subcommand)]
 pub enum Weights {
-    /// List slices: which nodes hold them, and what fetching them would take.
+    /// List the weights of each model by precision: which nodes hold them, and what fetching them would take.
     Ls {
         #[command(flatten)]
         which: Which,
-        /// Only slices that are assigned to the node but missing.
+        /// Only weights that are assigned to the node but missing.
         #[arg(long)]
         missing: bool,
-        /// Only slices held by this node (id or name); with --missing, those it lacks.
+        /// Only weights held by this node (id or name); with --missing, those it lacks.
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
-        /// Also show when slices were verified, and where a fetch would get them.
+        /// Also show when weights were verified, and where a fetch would get them.
         #[arg(long, short)]
         verbose: bool,
         #[command(flatten)]
-        client: ScopedArgs,
+        client: ModelArgs,
     },
     /// Download weights to this node and verify those present. Defaults to the weights assigned to it.
     Fetch {
@@ -79,17 +82,17 @@ pub enum Weights {
         #[arg(long)]
         no_cloud: bool,
         #[command(flatten)]
-        client: ScopedArgs,
+        client: ModelArgs,
     },
-    /// Verify the hashes of the weights on this node's disk. Without --model, those of every model.
+    /// Verify the hashes of the weights on this node's disk. Without a model, those of every model.
     Verify {
-        /// Replace damaged or missing slices, from local exact weights, peers or the cloud.
+        /// Replace damaged or missing weights, from local exact weights, peers or the cloud.
         #[arg(long)]
         repair: bool,
         #[command(flatten)]
-        client: ScopedArgs,
+        client: ModelArgs,
     },
-    /// Delete weights that are not assigned to this node. Copies that `coel model replicas` asks for are kept. Without --model, covers every model, and abandoned pulls on all live nodes.
+    /// Delete weights that are not assigned to this node. Copies that `coel model replicas` asks for are kept. Without a model, covers every model, and abandoned pulls on all live nodes.
     Gc {
         /// Stop deleting once at most this much is left.
         #[arg(long, value_name = "SIZE")]
@@ -101,20 +104,27 @@ pub enum Weights {
         #[arg(long, short, requires = "dry_run")]
         verbose: bool,
         #[command(flatten)]
-        client: ScopedArgs,
+        client: ModelArgs,
     },
     /// Export the model as a Hugging Face checkpoint, and a GGUF model also as its original files.
+    #[command(allow_missing_positional = true)]
     Export {
+        #[command(flatten)]
+        client: ModelArgs,
         /// A new or empty folder, or that of an interrupted export.
         dir: PathBuf,
         /// Maximum size of the tensors in one file.
         #[arg(long, value_name = "SIZE", default_value = "5GB")]
         shard: Size,
-        #[command(flatten)]
-        client: ScopedArgs,
+        /// Write only the original files of a GGUF model, which takes half the space.
+        #[arg(long, conflicts_with = "shard")]
+        gguf: bool,
     },
     /// Send weights to another node in advance. Defaults to the weights assigned to that node.
+    #[command(allow_missing_positional = true)]
     Push {
+        #[command(flatten)]
+        client: ModelArgs,
         /// Node id or name.
         node: String,
         #[command(flatten)]
@@ -125,9 +135,23 @@ pub enum Weights {
         /// q4, q8, exact or a rung's type [default: the assigned precision; exact or the lowest rung if not assigned to that node].
         #[arg(long, value_name = "PRECISION")]
         precision: Option<PrecisionName>,
-        #[command(flatten)]
-        client: ScopedArgs,
     },
+}
+
+/// [`ScopedArgs`], with the model as an argument too.
+#[derive(Debug, Args)]
+pub struct ModelArgs {
+    /// Name, id or alias of one of the mesh's models; the same as --model.
+    #[arg(id = "model_name", value_name = "MODEL", conflicts_with = "model")]
+    name: Option<String>,
+    #[command(flatten)]
+    scoped: ScopedArgs,
+}
+
+impl ModelArgs {
+    fn merged(self) -> ScopedArgs {
+        ScopedArgs { model: self.name.or(self.scoped.model), ..self.scoped }
+    }
 }
 
 /// The parts that `which` names, or `default` if it names none.
@@ -137,7 +161,7 @@ async fn select(which: &Which, default: Selection, client: &ScopedArgs) -> Resul
     }
     // The selection cannot be expanded by itself, so ask the node which parts the model has.
     let task = Task::Ls { which: Selection::All, missing: false, node: None };
-    let listing: Listing = run_task(client.scope(), task, &mut Screen::new(false)).await?;
+    let listing = listing(client.scope(), task).await?.labelled();
     which.within(&Extent::of_parts(listing.slices.iter().map(|row| row.part.as_str()))).map_err(Failure::new)
 }
 
@@ -181,23 +205,15 @@ impl Weights {
     /// Runs the subcommand.
     pub async fn run(self) -> Result<(), Failure> {
         let lists_drops = matches!(self, Self::Gc { verbose: true, .. });
+        let files = if matches!(self, Self::Export { gguf: true, .. }) { ExportFiles::Gguf } else { ExportFiles::All };
         let (task, client) = match self {
             Self::Ls { which, missing, node, verbose, client } => {
-                let row_per_slice = which.is_any();
+                let client = client.merged();
                 let task = Task::Ls { which: select(&which, Selection::All, &client).await?, missing, node };
-                let listing: FullListing = run_task(client.scope(), task, &mut Screen::new(false)).await?;
-                if client.output.json {
-                    return print::json(&listing);
-                }
-                let single_copies = listing.single_copies.iter().map(|single| single.message.clone());
-                let notices = Vec::from_iter(single_copies.chain(leftover_notice(listing.leftover_bytes)));
-                list(&listing.labelled(), row_per_slice, verbose)?;
-                for notice in notices {
-                    writeln!(std::io::stdout(), "{}", super::console::single_line(&notice))?;
-                }
-                return Ok(());
+                return list(&client, task, which.is_any(), verbose).await;
             }
             Self::Fetch { which, all, precision, from, cloud, no_cloud, client } => {
+                let client = client.merged();
                 let from = match (from, cloud) {
                     (Some(node), _) => FetchFrom::Node(node),
                     (None, Some(location)) => FetchFrom::Cloud(paths::location_for_node(location)?),
@@ -207,37 +223,83 @@ impl Weights {
                 let (which, precision) = resolve_transfer(&which, all, precision, &client).await?;
                 (Task::Fetch { which, precision, from }, client)
             }
-            Self::Verify { repair, client } => (Task::Verify { repair }, client),
+            Self::Verify { repair, client } => (Task::Verify { repair }, client.merged()),
             Self::Gc { keep, dry_run, client, .. } => {
-                (Task::Gc { keep_bytes: keep.map_or(0, |keep| keep.0), dry_run }, client)
+                (Task::Gc { keep_bytes: keep.map_or(0, |keep| keep.0), dry_run }, client.merged())
             }
-            Self::Export { dir, shard, client } => {
-                (Task::Export { dir: paths::for_node(&dir)?, shard_bytes: shard.0 }, client)
+            Self::Export { dir, shard, client, .. } => {
+                (Task::Export { dir: paths::for_node(&dir)?, shard_bytes: shard.0 }, client.merged())
             }
             Self::Push { node, which, all, precision, client } => {
+                let client = client.merged();
                 let (which, precision) = resolve_transfer(&which, all, precision, &client).await?;
                 (Task::Push { to: node, which, precision }, client)
             }
         };
         let mut screen = Screen::new(client.output.json);
         screen.lists_drops = lists_drops;
-        let outcome = run_task(client.scope(), task, &mut screen).await;
-        let report: Report = outcome.inspect_err(|failure| screen.fail(failure))?;
+        let outcome = run_task(client.scope(), task, files, &mut screen).await;
+        let report: Extended<Report, Details> = outcome.inspect_err(|failure| screen.fail(failure))?;
         screen.end(&report)?;
-        match report.fault {
+        match report.base.fault {
             Some(message) => Err(Failure { message, code: 1 }),
             None => Ok(()),
         }
     }
 }
 
+/// Runs a [`Task::Ls`].
+async fn listing(scope: Scope<'_>, task: Task) -> Result<FullListing, Failure> {
+    run_task(scope, task, ExportFiles::All, &mut Screen::new(false)).await
+}
+
+/// `coel weights ls`. Its text covers every model, unless the command names one, or some layers or experts.
+async fn list(client: &ScopedArgs, task: Task, row_per_slice: bool, verbose: bool) -> Result<(), Failure> {
+    let first = listing(client.scope(), task.clone()).await?;
+    if client.output.json {
+        return print::json(&first);
+    }
+    let mut out = std::io::stdout();
+    let mut show = |listing: FullListing| {
+        if let Some(name) = &listing.name {
+            writeln!(out, "model     {}", single_line(name))?;
+        }
+        writeln!(out, "{}", summary::table(&listing.labelled(), row_per_slice, verbose, now_ms()))
+    };
+    let single_copies = first.single_copies.iter().map(|single| single.message.clone());
+    let notices = Vec::from_iter(single_copies.chain(leftover_notice(first.leftover_bytes)));
+    let others = if client.model.is_none() && !row_per_slice { first.other_models.clone() } else { Vec::new() };
+    show(first)?;
+    for id in others {
+        let listed = listing(Scope::new(&client.data.dir, &id), task.clone());
+        // Ctrl-C must end the command, and not only the listing of this model.
+        match until_ctrl_c(listed).await {
+            Some(Ok(listing)) => show(listing)?,
+            Some(Err(failure)) => note(format_args!("A model was left out: {}", failure.message)),
+            None => return Err(Failure::new("interrupted")),
+        }
+    }
+    for notice in notices {
+        writeln!(out, "{}", single_line(&notice))?;
+    }
+    Ok(())
+}
+
 /// Runs the task on the node, until it ends or Ctrl-C is pressed. If no node is running and the task needs no peers,
 /// runs it in this process.
-async fn run_task<T: DeserializeOwned>(scope: Scope<'_>, task: Task, screen: &mut Screen) -> Result<T, Failure> {
+async fn run_task<T: DeserializeOwned>(
+    scope: Scope<'_>,
+    task: Task,
+    files: ExportFiles,
+    screen: &mut Screen,
+) -> Result<T, Failure> {
     let work = async {
-        let request = ControlRequest::weights(task.clone());
+        let request = match (&task, files) {
+            (Task::Export { dir, .. }, ExportFiles::Gguf) => ControlRequest::ExportGguf { dir: dir.clone() },
+            _ => ControlRequest::weights(task.clone()),
+        };
         match scope.converse(request, |reply| screen.show(&reply)).await {
-            Err(ControlError::NotRunning(_)) if needs_no_peers(&task) => run_offline(scope, task, screen).await,
+            Err(ControlError::NotRunning(_)) if needs_no_peers(&task) => run_offline(scope, task, files, screen).await,
             answer => Ok(answer?),
         }
     };
@@ -249,7 +311,12 @@ fn needs_no_peers(task: &Task) -> bool {
 }
 
 /// Runs the task on the data folder of a stopped node.
-async fn run_offline(Scope { data, model }: Scope<'_>, task: Task, screen: &mut Screen) -> Result<Value, Failure> {
+async fn run_offline(
+    Scope { data, model }: Scope<'_>,
+    task: Task,
+    files: ExportFiles,
+    screen: &mut Screen,
+) -> Result<Value, Failure> {
     let failed = |message| Failure { message, code: 1 };
     let denied = |error| failed(format!("{}: {error}; run this as the node's user", data.display()));
     // Check that this is a data folder first, so that no lock file or index is created in an unrelated folder.
@@ -280,7 +347,7 @@ async fn run_offline(Scope { data, model }: Scope<'_>, task: Task, screen: &mut 
         }
     };
     let (talk, mut replies) = Talk::new();
-    let work = run_stopped(shadow.as_ref().map_or(data, ShadowFolder::path), data, model, task, &talk);
+    let work = run_stopped(shadow.as_ref().map_or(data, ShadowFolder::path), data, model, task, files, &talk);
     tokio::pin!(work);
     let done = loop {
         tokio::select! {
@@ -299,6 +366,7 @@ struct Screen {
     style: Style,
     /// Whether text output has a line for each slice that would be deleted.
     lists_drops: bool,
+    totals: Totals,
 }
 
 enum Style {
@@ -319,10 +387,13 @@ impl Screen {
         } else {
             Style::Lines { last: Instant::now(), done: 0 }
         };
-        Self { style, lists_drops: false }
+        Self { style, lists_drops: false, totals: Totals::default() }
     }
 
     fn show(&mut self, reply: &Reply) {
+        if let Reply::Step(step) = reply {
+            self.totals.add(step);
+        }
         let is_listed = |did| is_notable(did) || (self.lists_drops && did == Did::WouldDrop);
         match (&mut self.style, reply) {
             // A wait for the cloud is reported as progress, but printed as a message.
@@ -373,18 +444,14 @@ impl Screen {
     }
 
     /// Prints the final report.
-    fn end(&mut self, report: &Report) -> Result<(), Failure> {
+    fn end(&mut self, report: &Extended<Report, Details>) -> Result<(), Failure> {
         match &self.style {
             Style::Json { .. } => return Ok(event("done", json!(report))?),
             Style::Terminal(bar) => bar.finish_and_clear(),
             Style::Lines { .. } => {}
         }
-        if report.did.is_empty() && report.fault.is_none() {
-            writeln!(std::io::stdout(), "nothing to do")?;
-        }
-        for (did, tally) in &report.did {
-            let slices = if tally.blobs == 1 { "slice" } else { "slices" };
-            writeln!(std::io::stdout(), "{} {slices} {}, {}", tally.blobs, did.words(), Size(tally.bytes))?;
+        for line in self.totals.lines(&report.base, &report.extra) {
+            writeln!(std::io::stdout(), "{}", single_line(&line))?;
         }
         if let Some(outcome) = &report.outcome {
             writeln!(super::console::stdout(), "{outcome}")?;
@@ -428,7 +495,7 @@ fn line(step: &Step) -> String {
     let slice = slice.map(|slice| format!(" {slice}")).unwrap_or_default();
     let note = step.note.as_ref().map(|note| format!(": {note}")).unwrap_or_default();
     let line = format!("{}{slice} {}, {}{note}", step.part, step.did.words(), Size(step.bytes));
-    super::console::single_line(&line).into_owned()
+    single_line(&line).into_owned()
 }
 
 /// Formats a progress line. `grown` is the number of bytes done since the previous line, which was printed `since` ago.
@@ -441,50 +508,6 @@ fn progress(what: &str, done: u64, total: u64, grown: u64, since: Duration) -> S
     format!("{what}: {} of {}, {}/s, {left}", Size(done), Size(total), Size(rate))
 }
 
-/// Prints the table of `coel weights ls`: one row per slice, or else per group of slices.
-fn list(listing: &Listing, row_per_slice: bool, verbose: bool) -> Result<(), Failure> {
-    let groups = if row_per_slice {
-        listing.slices.iter().map(|row| Group { what: row.part.clone(), row: row.clone() }).collect()
-    } else {
-        listing.groups()
-    };
-    // The columns "verified here" and "source".
-    let hidden = if verbose { 0..0 } else { 4..6 };
-    let now = now_ms();
-    let rows = groups.into_iter().map(|Group { what, row }| {
-        let own = row.here.then(|| listing.node.clone());
-        let nodes: Vec<_> = own.into_iter().chain(row.others).collect();
-        let mut cells = vec![
-            what,
-            row.slice,
-            if nodes.is_empty() { "unknown".into() } else { nodes.join(", ") },
-            if row.wanted { "yes" } else { "no" }.into(),
-            match (row.here, row.verified_ms) {
-                (false, _) => "-".into(),
-                (true, None) => "not yet".into(),
-                (true, Some(at)) => ago(now.saturating_sub(at)),
-            },
-            row.from.join(", "),
-            Size(row.bytes).to_string(),
-            row.fetch_bytes.map_or("-".into(), |bytes| Size(bytes).to_string()),
-        ];
-        cells.drain(hidden.clone());
-        cells
-    });
-    let mut header = vec!["part", "slice", "held by", "assigned here", "verified here", "source", "size", "to fetch"];
-    header.drain(hidden.clone());
-    writeln!(std::io::stdout(), "{}", print::table(&header, header.len() - 2, rows))?;
-    Ok(())
-}
-
-/// Formats an age in its largest whole unit, as in `3 h ago`.
-fn ago(ms: u64) -> String {
-    let seconds = ms / 1000;
-    let units = [(86_400, "d"), (3600, "h"), (60, "min"), (1, "s")];
-    let unit = units.into_iter().find(|(length, _)| seconds >= *length);
-    unit.map_or("just now".into(), |(length, unit)| format!("{} {unit} ago", seconds / length))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -494,12 +517,6 @@ mod tests {
         let said = progress("fetching from attic", 30 << 20, 100 << 20, 20 << 20, Duration::from_secs(2));
         assert_eq!(said, "fetching from attic: 30.0 MiB of 100.0 MiB, 10.0 MiB/s, 7 s left");
         assert!(progress("x", 1, 2, 0, Duration::from_secs(2)).ends_with("stalled"));
-    }
-
-    #[test]
-    fn times_are_shown_in_the_largest_unit() {
-        let said = [0, 999, 59_000, 60_000, 7_200_000, 200_000_000].map(ago);
-        assert_eq!(said, ["just now", "just now", "59 s ago", "1 min ago", "2 h ago", "2 d ago"]);
     }
 
     #[test]

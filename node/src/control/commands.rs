@@ -76,9 +76,10 @@ pub(super) async fn run_weights_task(
     node: &NodeHandles,
     asked: Option<&str>,
     task: weights::Task,
+    files: weights::ExportFiles,
 ) -> anyhow::Result<Value> {
     let (talk, said) = weights::Talk::new();
-    let work = weights::run_named(node, asked, task, &talk);
+    let work = weights::run_named(node, asked, task, files, &talk);
     forward_replies(conversation, said, node.importer.cloud.waits(), work).await
 }
 

@@ -13,6 +13,7 @@ use super::error::NoLogYet;
 use super::handles::{ModelHandles, Models, NodeHandles};
 use super::models::ModelCommands;
 use super::request::{ControlRequest, RequestLine};
+use super::weights::{ExportFiles, Task};
 use super::{Conversation, Reply, adapters, adding, cache, history, invites, keys, losses, plan, settings};
 use crate::import::recognition::registered_as;
 use crate::import::restore::brought;
@@ -49,7 +50,7 @@ impl Precondition {
             Leave | Invite { .. } | Revoke { .. } | Forget { .. } | Kick { .. } => Self::Confirmed,
             Import(_) | ImportLadder(_) | Pull(_) | Restore { .. } => Self::Confirmed,
             ModelIdentify { .. } | ModelPull { .. } => Self::Confirmed,
-            Precision { .. } | Place { .. } | Weights { .. } => Self::Confirmed,
+            Precision { .. } | Place { .. } | Weights { .. } | ExportGguf { .. } => Self::Confirmed,
             ModelLoad { .. } | ModelUnload | ModelRemove | ModelDefault | ModelTemplate { .. } => Self::Member,
             ModelAlias { .. } | ModelUnalias { .. } => Self::Member,
             ModelShow | ModelQ8Gain | ModelAwait | ModelLocate | ModelBrought => Self::Member,
@@ -167,7 +168,11 @@ impl Target {
             }
             Weights { task, environment } => {
                 let node = self.with_cloud(environment.as_ref());
-                commands::run_weights_task(client, &node, self.asked.as_deref(), task).await
+                commands::run_weights_task(client, &node, self.asked.as_deref(), task, ExportFiles::All).await
+            }
+            ExportGguf { dir } => {
+                let task = Task::Export { dir, shard_bytes: u64::MAX };
+                commands::run_weights_task(client, node, self.asked.as_deref(), task, ExportFiles::Gguf).await
             }
 
             ModelLoad { pin } => json(&self.models()?.load(client, pin).await?),

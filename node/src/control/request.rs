@@ -105,6 +105,9 @@ pub(crate) enum ControlRequest {
         environment: Option<Environment>,
     },
 
+    /// Exports a model as its original GGUF files alone, and returns the same as a [`Task::Export`].
+    ExportGguf { dir: PathBuf },
+
     /// Sets or clears the pin, if given. Returns the model's summary once this node serves it.
     ModelLoad { pin: Option<bool> },
     /// Returns the model's summary.

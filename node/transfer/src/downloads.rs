@@ -346,6 +346,9 @@ impl Downloads {
                     match wrote {
                         Ok(()) => {
                             self.metrics.bytes_fetched.inc_by(bytes);
+                            if let Some(source) = self.schedule.source_of(blob, chunk) {
+                                self.watch.count(blob, bytes, || self.name(source));
+                            }
                             self.schedule.stored(blob, chunk);
                         }
                         Err(error @ BlobError::Corrupt { .. }) => self.report_corrupt_chunk(blob, chunk, bytes, &error),

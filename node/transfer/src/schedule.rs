@@ -368,6 +368,11 @@ impl Schedule {
         }
     }
 
+    /// The source of a chunk that has arrived and is not stored yet.
+    pub(super) fn source_of(&self, blob: BlobId, chunk: u32) -> Option<Source> {
+        self.storing.get(&(blob, chunk)).map(|(source, _)| *source)
+    }
+
     /// Records that a chunk was verified and written.
     pub fn stored(&mut self, blob: BlobId, chunk: u32) {
         self.storing.remove(&(blob, chunk));

@@ -2,8 +2,8 @@
 //!
 //! The download task writes it. Status and progress reports and peers' status queries read it.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Instant;
 
 use coel_os::sync::lock;
@@ -35,6 +35,22 @@ struct Seen {
     distrusted: BTreeMap<String, Distrusted>,
     /// [`WANTED`] or [`READ`] for each blob that this node has claimed.
     claims: BTreeMap<BlobId, u8>,
+    tallies: Vec<Weak<SourceTally>>,
+}
+
+/// Counts the verified bytes that each source delivers of some blobs, for as long as it lives.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct SourceTally {
+    blobs: BTreeSet<BlobId>,
+    bytes: Mutex<BTreeMap<String, u64>>,
+}
+
+impl SourceTally {
+    /// The bytes so far, by the source's name.
+    pub fn bytes(&self) -> BTreeMap<String, u64> {
+        lock(&self.bytes).clone()
+    }
 }
 
 /// Tells peers that this node is downloading a blob from the cloud, or intends to. Dropping it releases the claim.
@@ -67,6 +83,23 @@ impl DownloadWatch {
 
     pub(super) fn set_arrived(&self, blob: BlobId, bytes: u64) {
         self.seen().arrived.insert(blob, bytes);
+    }
+
+    /// Starts counting where the chunks of `blobs` come from.
+    #[doc(hidden)]
+    pub fn tally(&self, blobs: BTreeSet<BlobId>) -> Arc<SourceTally> {
+        let tally = Arc::new(SourceTally { blobs, bytes: Mutex::default() });
+        let mut seen = self.seen();
+        seen.tallies.retain(|tally| tally.strong_count() > 0);
+        seen.tallies.push(Arc::downgrade(&tally));
+        tally
+    }
+
+    /// Records a verified chunk.
+    pub(super) fn count(&self, blob: BlobId, bytes: u64, source: impl Fn() -> String) {
+        for tally in self.seen().tallies.iter().filter_map(Weak::upgrade).filter(|it| it.blobs.contains(&blob)) {
+            *lock(&tally.bytes).entry(source()).or_default() += bytes;
+        }
     }
 
     /// Clears the progress of a deleted blob.

@@ -10,7 +10,7 @@ use coel_base::internal::shell_path;
 use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, ModelId, Slice};
 
 use super::stock::Stock;
-use super::{Did, FetchFrom, Report, Step, Stocks, Talk, count};
+use super::{Did, FetchFrom, Report, Step, Stocks, Talk};
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::progress::Phase;
 use crate::deployment::hosting::corruption::is_corrupt;
@@ -121,18 +121,20 @@ pub(super) async fn verify(stocks: &Stocks, repair: bool, talk: &Talk) -> anyhow
     let fault = if damaged == 0 {
         None
     } else if !repair {
-        Some(format!("{} damaged; `coel weights verify --repair` replaces what is damaged", are(damaged)))
+        Some(format!(
+            "{} of weights are damaged; `coel weights verify --repair` replaces them",
+            report.size(Did::Damaged)
+        ))
     } else if failed > 0 {
-        Some(format!("{} still damaged: {}", are(failed), first_failure.unwrap_or_default()))
+        Some(format!(
+            "{} of weights are still damaged: {}",
+            report.size(Did::Failed),
+            first_failure.unwrap_or_default()
+        ))
     } else {
         None
     };
     Ok(Report { fault, ..report })
-}
-
-/// The [`count`] of `blobs`, followed by "is" or "are".
-fn are(blobs: u64) -> String {
-    format!("{} {}", count(blobs), if blobs == 1 { "is" } else { "are" })
 }
 
 /// Verifies a blob, and returns the error if it is damaged.

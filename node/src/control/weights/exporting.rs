@@ -28,12 +28,14 @@ use coel_model::weights::model_files::is_extra;
 use coel_model::weights::parts::{Part, PartKind, part_kinds};
 use coel_os::durable;
 use coel_os::file::{FileExt, Stamp, folder_lock};
+use coel_os::sync::lock;
 use coel_store::internal::reclaim_space;
 use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, Precision, Slice, free_disk_bytes, replace_file};
 
 use self::originals::Originals;
+use super::details::ExportedFile;
 use super::stock::Stock;
-use super::{Did, FetchFrom, Report, Step, Talk};
+use super::{Did, ExportFiles, FetchFrom, Report, Step, Talk};
 use crate::catalog::encoders::{UNKNOWN_GGUF_TOWER, read_note};
 use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of};
 use crate::catalog::progress::Phase;
@@ -66,22 +68,37 @@ enum FolderError {
     Full { dir: PathBuf, free: Size, missing: Size },
 }
 
-/// Writes the checkpoint to `dir`, in weight files of at most `shard_bytes` bytes of tensors.
+/// Writes the checkpoint to `dir`, in weight files of at most `shard_bytes` bytes of tensors, unless `wanted` leaves
+/// it out.
 ///
 /// # Errors
 /// Weights are missing, or the folder cannot be written. Repeating the export resumes it.
-pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) -> anyhow::Result<Report> {
+pub async fn export(
+    stock: &Stock,
+    dir: &Path,
+    shard_bytes: u64,
+    wanted: ExportFiles,
+    talk: &Talk,
+) -> anyhow::Result<Report> {
+    let is_gguf_alone = wanted == ExportFiles::Gguf;
+    let not_gguf = || anyhow!("'{}' was not imported from a GGUF file; export it without --gguf", stock.model_name());
     // For a ladder, export the rung of the registered file, because the configuration describes that one.
     let stock = &Stock { manifest: stock.stored_manifest()?, ..stock.clone() };
     let folder = dir.to_owned();
     // Check the folder before anything is fetched.
     run_blocking(move || target::check_folder(&folder)).await.map_err(FolderError::Io)?;
     if stock.is_encoder() {
+        if is_gguf_alone && stock.encoder().is_some_and(|entry| !entry.is_gguf) {
+            return Err(not_gguf());
+        }
         return Box::pin(export_embedder(stock, dir, talk)).await;
     }
     let mut files = metadata_files(stock).await?;
     let (_, config) = files.iter().find(|(name, _)| name == "config.json").context("the model has no config.json")?;
     let spec = ModelSpec::from_bytes(config)?;
+    if is_gguf_alone && !spec.is_gguf() {
+        return Err(not_gguf());
+    }
     let all_parts = ModelPart::all(&stock.manifest);
     let weights: Vec<_> = all_parts.iter().filter(|part| !matches!(part.name, PartName::File(_))).collect();
     if stock.running.is_none() {
@@ -102,7 +119,7 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         files.insert(0, tower.config.processor_file());
     }
     let checkpoint_blobs: Vec<_> = sources.iter().map(|(_, part)| part.exact().id).collect();
-    let checkpoint_bytes: u64 = stock.manifest.source().total_bytes();
+    let checkpoint_bytes: u64 = if is_gguf_alone { 0 } else { stock.manifest.source().total_bytes() };
     let mut originals: Option<Originals> = None;
     let mut originals_notice = None;
     if spec.is_gguf() {
@@ -110,6 +127,7 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         let with_room = obtained.and_then(|found| found.check_room(dir, checkpoint_bytes).map(|()| found));
         match with_room {
             Ok(found) => originals = Some(found),
+            Err(why) if is_gguf_alone => bail!("cannot export the original GGUF files: {why}"),
             Err(why) => originals_notice = Some(format!("the export lacks the original GGUF files: {why}")),
         }
     }
@@ -121,7 +139,7 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
             tower_notice = None;
         }
     }
-    let files = Arc::new(files);
+    let files = Arc::new(if is_gguf_alone { Vec::new() } else { files });
     let mut types = Types::new(spec.dtype());
     // Start over if a part turns out to have other element types than predicted.
     let target = loop {
@@ -129,7 +147,11 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
         parts.extend(tower.as_ref().map(|tower| tower.header.clone()));
         let folder = dir.to_owned();
         let files = files.clone();
-        let mut assembly = Assembly::with_tower(&spec, &parts, tower.is_some(), shard_bytes);
+        let mut assembly = if is_gguf_alone {
+            Assembly { files: Vec::new(), runs: vec![Vec::new(); parts.len()], index: None }
+        } else {
+            Assembly::with_tower(&spec, &parts, tower.is_some(), shard_bytes)
+        };
         let mut blob_headers: Vec<_> = parts.iter().map(Part::header).collect();
         if let Some(originals) = &originals {
             originals.extend(&mut assembly, &checkpoint_blobs);
@@ -141,7 +163,8 @@ pub async fn export(stock: &Stock, dir: &Path, shard_bytes: u64, talk: &Talk) ->
             break opened;
         }
     };
-    run_blocking(move || target.finish(&files)).await?;
+    let written = run_blocking(move || target.finish(&files)).await?;
+    lock(&talk.details).files = written;
     let rung_notice = stock.ladder().map(|_| format!("exported the rung {}", stock.rung_names().name(exported(stock))));
     let notices = rung_notice.into_iter().chain(tower_notice).chain(originals_notice);
     let outcome = notices.reduce(|first, second| format!("{first}; {second}"));
@@ -167,7 +190,8 @@ async fn export_embedder(stock: &Stock, dir: &Path, talk: &Talk) -> anyhow::Resu
     if !is_complete {
         bail!("the weights changed while they were read; export again");
     }
-    run_blocking(move || target.finish(&[])).await?;
+    let written = run_blocking(move || target.finish(&[])).await?;
+    lock(&talk.details).files = written;
     let fault = originals.verify(dir).await;
     Ok(Report { fault, ..talk.report(None) })
 }
@@ -243,14 +267,13 @@ async fn metadata_files(stock: &Stock) -> anyhow::Result<Vec<(String, Vec<u8>)>>
 /// Fails if a stopped node lacks any exact weights.
 fn check_complete(stock: &Stock, weights: &[&ModelPart<'_>]) -> anyhow::Result<()> {
     let missing = weights.iter().map(|part| part.exact()).filter(|exact| !stock.blobs.has(&exact.id));
-    let (count, bytes) = missing.fold((0, 0), |(count, bytes), exact| (count + 1, bytes + exact.bytes));
-    if count == 0 {
+    let bytes: u64 = missing.map(|exact| exact.bytes).sum();
+    if bytes == 0 {
         return Ok(());
     }
     Err(anyhow!(
-        "{count} of {} parts ({}) are not stored here at {} precision; start the node and export again: it \
+        "{} of weights are not stored here at {} precision; start the node and export again: it \
          fetches them from its peers (`coel up --data {}`)",
-        weights.len(),
         Size(bytes),
         stock.rung_names().name(exported(stock)),
         shell_path(&stock.data)
@@ -572,9 +595,11 @@ impl Target {
         Ok(Written::Whole)
     }
 
-    /// Renames the weight files into place, then writes the index and the small `files` in order.
-    fn finish(&self, files: &[(String, Vec<u8>)]) -> Result<(), FolderError> {
+    /// Renames the weight files into place, then writes the index and the small `files` in order. Returns all files.
+    fn finish(&self, files: &[(String, Vec<u8>)]) -> Result<Vec<ExportedFile>, FolderError> {
+        let mut written = Vec::new();
         for (OutputFile { file, state }, layout) in self.files.iter().zip(&self.assembly.files) {
+            written.push(ExportedFile { path: self.dir.join(&layout.name), bytes: layout.bytes });
             if *state == State::Partial {
                 let partial = self.dir.join(format!("{}{PARTIAL}", layout.name));
                 let whole = self.dir.join(&layout.name);
@@ -588,8 +613,12 @@ impl Target {
             let path = self.dir.join(name);
             let parent = path.parent().map_or(Ok(()), fs::create_dir_all);
             parent.and_then(|()| replace_file(&path, bytes)).map_err(|error| explain(&path, &error))?;
+            written.push(ExportedFile { path, bytes: bytes.len() as u64 });
         }
-        Ok(())
+        if self.assembly.index.is_none() && files.is_empty() {
+            durable::sync_folder(&self.dir).map_err(|error| explain(&self.dir, &error))?;
+        }
+        Ok(written)
     }
 
     fn explain(&self, file: usize, error: &io::Error) -> FolderError {

@@ -16,7 +16,7 @@ use tokio::time::interval;
 
 use super::running::{Running, Sources};
 use super::stock::Stock;
-use super::{Did, FetchFrom, Report, Shares, Step, Talk, count};
+use super::{Did, FetchFrom, Report, Shares, Step, Talk};
 use crate::catalog::inventory::copies::Way;
 use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of, slot_of};
 use crate::catalog::progress::Phase;
@@ -110,7 +110,7 @@ pub(super) async fn fetch(
     running.offer_inventory().await;
     let report = talk.report(None);
     let fault = faults.first().map(|first| {
-        let failed = count(report.blobs(Did::Failed));
+        let failed = report.size(Did::Failed);
         let also =
             skipped_cloud.map(|source| format!(", and without --no-cloud it also asks {source}")).unwrap_or_default();
         format!("{failed} could not be fetched: {first}. Progress is saved; run the same command again to resume{also}")
@@ -153,16 +153,19 @@ async fn download_pending(
     let running = stock.running()?;
     let mut names = BTreeSet::new();
     let mut ranges = Vec::new();
-    let mut total = 0;
+    let mut by_source = BTreeMap::<String, u64>::new();
     for (part, precision) in chosen {
         for (slice, blob) in part.at(*precision) {
-            if blob.is_pending() && from.cloud_of(stock, part, slice).is_some() {
+            if blob.is_pending()
+                && let Some(cloud) = from.cloud_of(stock, part, slice)
+            {
                 names.insert(part.name.clone());
                 ranges.extend(stock.slices(&part.name).map(|(kind, _)| (kind, *precision)));
-                total += blob.bytes;
+                *by_source.entry(cloud.name).or_default() += blob.bytes;
             }
         }
     }
+    let total: u64 = by_source.values().sum();
     let Some(hosting) = running.hosting.as_ref().filter(|_| total > 0) else { return Ok(BTreeSet::new()) };
     let before = hosting.cloud.bytes_read();
     let mut tick = interval(TICK);
@@ -171,7 +174,9 @@ async fn download_pending(
         tokio::select! {
             recorded = &mut recording => {
                 let resume = |error| anyhow!("{error}. Progress is saved; run the same command again to resume");
-                return recorded.map(|_| names).map_err(resume);
+                recorded.map_err(resume)?;
+                by_source.into_iter().for_each(|(source, bytes)| talk.received(source, bytes));
+                return Ok(names);
             }
             _ = tick.tick() => {
                 talk.progress(&Phase::new("downloading"), total.min(hosting.cloud.bytes_read() - before), total);

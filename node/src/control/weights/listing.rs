@@ -69,6 +69,12 @@ pub(crate) struct FullListing {
     /// The size of this node's files that belong to no model.
     #[serde(default)]
     pub leftover_bytes: u64,
+    /// The model's name.
+    #[serde(default)]
+    pub name: Option<String>,
+    /// The ids of the mesh's other models, sorted by name.
+    #[serde(default)]
+    pub other_models: Vec<String>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -158,7 +164,11 @@ pub(super) async fn list(
         let mut ledger = stocks.ledger();
         ledger.reserved.ids.extend(stocks.restorable());
         let leftover_bytes = ledger.leftover_bytes(&files);
+        let mut others = Vec::from_iter(stock.state.registrations().filter(|(id, _)| *id != stock.model));
+        others.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
         Ok(FullListing {
+            name: Some(stock.model_name()),
+            other_models: others.iter().map(|(id, _)| id.to_string()).collect(),
             model: stock.model.to_string(),
             node,
             node_id: stock.node,

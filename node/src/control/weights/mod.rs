@@ -19,6 +19,7 @@
 
 mod checking;
 mod cleaning;
+mod details;
 mod exporting;
 mod fetching;
 mod leaving;
@@ -48,11 +49,14 @@ use crate::budget::Unmet;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
 use crate::catalog::inventory::succession::successor;
 use crate::catalog::progress::{self, Phase};
+use crate::config::Size;
 use crate::mesh::foreground::Need;
+use crate::monitor::status::Extended;
 use crate::util::rung_names::RungNames;
 use crate::util::system::run_blocking;
 
 pub use crate::compat::in_weights::{Stock, run};
+pub(crate) use details::Details;
 pub(crate) use leaving::hand_over;
 pub(crate) use leftovers::leftover_notice;
 pub(crate) use listing::FullListing;
@@ -113,6 +117,14 @@ impl Task {
     fn covers_disk(&self) -> bool {
         matches!(self, Self::Verify { .. } | Self::Gc { .. })
     }
+}
+
+/// The files that a [`Task::Export`] writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ExportFiles {
+    All,
+    /// The original GGUF files alone.
+    Gguf,
 }
 
 /// The sources that a fetch may use.
@@ -232,6 +244,11 @@ impl Report {
     pub fn blobs(&self, did: Did) -> u64 {
         self.did.get(&did).map_or(0, |tally| tally.blobs)
     }
+
+    /// The total size of the blobs with this outcome.
+    fn size(&self, did: Did) -> Size {
+        Size(self.did.get(&did).map_or(0, |tally| tally.bytes))
+    }
 }
 
 /// Sends a task's progress events and totals them for its report.
@@ -239,13 +256,14 @@ impl Report {
 pub struct Talk {
     to: mpsc::Sender<Reply>,
     report: Mutex<Report>,
+    details: Mutex<Details>,
 }
 
 impl Talk {
     /// Creates the sender and its receiver.
     pub fn new() -> (Self, mpsc::Receiver<Reply>) {
         let (to, heard) = mpsc::channel(64);
-        (Self { to, report: Mutex::default() }, heard)
+        (Self { to, report: Mutex::default(), details: Mutex::default() }, heard)
     }
 
     /// Reports a step. It is counted even if the receiver is gone.
@@ -263,6 +281,11 @@ impl Talk {
         let _ = self.to.try_send(progress::Report::step(phase, done, total).into());
     }
 
+    /// Records that `bytes` were downloaded from a peer or a cloud location.
+    fn received(&self, source: String, bytes: u64) {
+        *lock(&self.details).sources.entry(source).or_default() += bytes;
+    }
+
     /// The totals so far, with `fault`.
     fn report(&self, fault: Option<String>) -> Report {
         let report = lock(&self.report);
@@ -272,7 +295,7 @@ impl Talk {
 
 /// Runs the task on `stock`.
 pub(crate) async fn run_one(stock: &stock::Stock, task: Task, talk: &Talk) -> anyhow::Result<serde_json::Value> {
-    run_on(&Stocks::new(vec![Ok((stock.clone(), Deployment::default()))]).await?, task, talk).await
+    run_on(&Stocks::new(vec![Ok((stock.clone(), Deployment::default()))]).await?, task, ExportFiles::All, talk).await
 }
 
 /// The weights of `model`. If the task lists, moves or deletes slices, waits until the model is sliced.
@@ -303,22 +326,24 @@ pub(crate) async fn run_named(
     node: &NodeHandles,
     asked: Option<&str>,
     task: Task,
+    files: ExportFiles,
     talk: &Talk,
 ) -> anyhow::Result<serde_json::Value> {
     if let Models::One(only) = &node.models {
         let model = only().ok_or(stock::StockError::NoModel)?;
-        return run_one(&stock::Stock::of(node, &model).await?, task, talk).await;
+        let stock = stock::Stock::of(node, &model).await?;
+        return run_on(&Stocks::new(vec![Ok((stock, Deployment::default()))]).await?, task, files, talk).await;
     }
-    let done = run_here(node, asked, task.clone(), talk).await?;
+    let done = run_here(node, asked, task.clone(), files, talk).await?;
     // Only a full `gc` of all models also sweeps the other members.
     let dry_run = match task {
         Task::Gc { keep_bytes: 0, dry_run } if asked.is_none() => dry_run,
         _ => return Ok(done),
     };
-    let mut report: Report = serde_json::from_value(done)?;
+    let Extended::<Report, Details> { base: mut report, extra } = serde_json::from_value(done)?;
     let elsewhere = leftovers::sweep_members(&node.view, dry_run).await;
     report.outcome = report.outcome.into_iter().chain(elsewhere).reduce(|first, next| format!("{first}. {next}"));
-    Ok(serde_json::json!(report))
+    Ok(serde_json::to_value(Extended { base: report, extra })?)
 }
 
 /// Does the part of [`run_named`] that concerns this node's own disk.
@@ -326,6 +351,7 @@ async fn run_here(
     node: &NodeHandles,
     asked: Option<&str>,
     task: Task,
+    files: ExportFiles,
     talk: &Talk,
 ) -> anyhow::Result<serde_json::Value> {
     let is_importing = node.importer.imports.is_running() || node.view.has_unlisted_blobs();
@@ -358,7 +384,7 @@ async fn run_here(
     }
     let mut stocks = Stocks::new(stocks).await?;
     stocks.is_stale = is_stale;
-    run_on(&stocks, task, talk).await
+    run_on(&stocks, task, files, talk).await
 }
 
 /// Runs the task on the data folder of a stopped node, whose lock the caller holds. The task opens `folder`, which is
@@ -368,6 +394,7 @@ pub(crate) async fn run_stopped(
     data: &Path,
     model: Option<&str>,
     task: Task,
+    files: ExportFiles,
     talk: &Talk,
 ) -> anyhow::Result<serde_json::Value> {
     let wanted = match model {
@@ -392,13 +419,13 @@ pub(crate) async fn run_stopped(
     };
     stocks.is_stale = is_stale;
     stocks.models.iter_mut().for_each(|(stock, _)| stock.data = data.to_owned());
-    run_on(&stocks, task, talk).await
+    run_on(&stocks, task, files, talk).await
 }
 
-async fn run_on(stocks: &Stocks, task: Task, talk: &Talk) -> anyhow::Result<serde_json::Value> {
+async fn run_on(stocks: &Stocks, task: Task, files: ExportFiles, talk: &Talk) -> anyhow::Result<serde_json::Value> {
     let removals = stocks.models.iter().map(|(stock, _)| Box::pin(until_removed(stock)));
     tokio::select! {
-        done = perform(stocks, task, talk) => done,
+        done = perform(stocks, task, files, talk) => done,
         (why, ..) = futures::future::select_all(removals) => Err(why),
     }
 }
@@ -416,7 +443,7 @@ async fn until_removed(stock: &stock::Stock) -> anyhow::Error {
 }
 
 /// Runs the task. For a task that does not [cover the disk](Task::covers_disk), `stocks` has exactly one model.
-async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> anyhow::Result<serde_json::Value> {
+async fn perform(stocks: &Stocks, task: Task, files: ExportFiles, talk: &Talk) -> anyhow::Result<serde_json::Value> {
     let (stock, shares) = &stocks.models[0];
     if let Task::Fetch { precision: Some(precision), .. } | Task::Push { precision: Some(precision), .. } = task {
         precision_named(&stock.rung_names(), precision.name())?;
@@ -459,12 +486,21 @@ async fn perform(stocks: &Stocks, task: Task, talk: &Talk) -> anyhow::Result<ser
         }
         Task::Verify { repair } => checking::verify(stocks, repair, talk).await?,
         Task::Gc { keep_bytes, dry_run } => cleaning::clean(stocks, keep_bytes, dry_run, talk).await?,
-        Task::Export { dir, shard_bytes } => exporting::export(stock, &dir, shard_bytes, talk).await?,
+        Task::Export { dir, shard_bytes } => exporting::export(stock, &dir, shard_bytes, files, talk).await?,
         Task::Push { to, which, precision } => pushing::push_to(stock, &to, which, precision, talk).await?,
     };
     let skipped = stocks.skipped.as_ref().map(|why| format!("a model was left out: {why}"));
     let report = Report { fault: report.fault.or(skipped), ..report };
-    Ok(serde_json::to_value(report)?)
+    let mut details = lock(&talk.details).clone();
+    details.model = stocks.models.iter().all(|(other, _)| other.model == stock.model).then(|| stock.model_name());
+    // A model and its tower share one count.
+    let each_model = stocks.models.chunk_by(|(a, _), (b, _)| a.model == b.model).map(|same| &same[0].0);
+    for running in each_model.filter_map(|stock| stock.running.as_ref()) {
+        for (source, bytes) in lock(&running.received).iter() {
+            *details.sources.entry(source.clone()).or_default() += bytes;
+        }
+    }
+    Ok(serde_json::to_value(Extended { base: report, extra: details })?)
 }
 
 /// Parses `--precision`: a rung's type (case-insensitive), or `q4`, `q8` or `exact`.
@@ -472,9 +508,4 @@ pub(crate) fn precision_named(rungs: &RungNames, name: &str) -> anyhow::Result<P
     let Some(list) = rungs.list() else { return Ok(name.parse::<Precision>()?) };
     let single_rung = rungs.parse(name).ok().filter(|bounds| bounds.lowest() == bounds.highest());
     single_rung.map(Bounds::lowest).with_context(|| format!("the model has no rung '{name}'; its rungs are {list}"))
-}
-
-/// Formats a number of blobs, such as `3 slices`.
-fn count(blobs: u64) -> String {
-    if blobs == 1 { "1 slice".into() } else { format!("{blobs} slices") }
 }

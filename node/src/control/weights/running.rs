@@ -3,6 +3,7 @@
 //! Invariants: downloaded data is kept however a task ends; the cloud is read only for blobs that no peer has, and by
 //! only one node if several want the same blob.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -114,6 +115,8 @@ pub struct Running {
     pub(super) registry: ModelRegistry,
     /// Downloads the ranges of a ladder that have no hash yet. `None` for pushes, which never read the cloud.
     pub(super) hosting: Option<ModelHosting>,
+    /// The bytes that [`Self::bring`] has downloaded from each source. Clones share them.
+    pub(super) received: Arc<Mutex<BTreeMap<String, u64>>>,
 }
 
 impl Running {
@@ -148,6 +151,22 @@ impl Running {
     /// # Errors
     /// [`FetchError`]. Downloaded data is kept.
     pub async fn bring(
+        &self,
+        stock: &Stock,
+        part: &ModelPart<'_>,
+        missing: &[(Slice, &BlobEntry)],
+        from: &Sources,
+    ) -> Result<(), FetchError> {
+        // Count all of the part's blobs, because a slice may be made from exact weights that are downloaded for it.
+        let tally = self.fetcher.watch().tally(part.blobs.iter().map(|(_, blob)| blob.id).collect());
+        let brought = self.bring_retrying(stock, part, missing, from).await;
+        for (source, bytes) in tally.bytes() {
+            *lock(&self.received).entry(source).or_default() += bytes;
+        }
+        brought
+    }
+
+    async fn bring_retrying(
         &self,
         stock: &Stock,
         part: &ModelPart<'_>,

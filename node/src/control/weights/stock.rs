@@ -96,6 +96,7 @@ impl Stock {
             complain: node.complain.clone(),
             registry: importer.registry.clone(),
             hosting: None,
+            received: Arc::default(),
         };
         Ok(Self {
             data: importer.data.clone(),
