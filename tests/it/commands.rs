@@ -8,13 +8,14 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use coel_node::control::{Request, ask};
+use coel_node::control::{NodeFile, Request, ask};
 use coel_node::status::Status;
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Child;
 use tokio::sync::mpsc;
 
-use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, run, turn, unloaded};
+use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, guarded, launcher, run, turn, unloaded};
 
 const PARIS: &str = "The capital of France is Paris.";
 const LOOPBACK: &str = "--listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --priority normal";
@@ -50,6 +51,9 @@ async fn piped(mut command: Command, input: &str) -> String {
     String::from_utf8(guarded(child.wait_with_output()).await.unwrap().stdout).unwrap()
 }
 
+/// The line editor enables bracketed paste when it is ready for input, so this sequence marks the prompt.
+const PROMPT: &str = "\x1b[?2004h";
+
 /// A command on a pseudo-terminal.
 pub struct Terminal {
     pub child: Child,
@@ -60,14 +64,19 @@ pub struct Terminal {
 
 #[cfg(target_os = "linux")]
 impl Terminal {
-    pub fn start(mut command: Command) -> Self {
+    pub fn start(command: Command) -> Self {
+        Self::with_columns(command, 80)
+    }
+
+    pub fn with_columns(mut command: Command, columns: u16) -> Self {
         use std::os::fd::FromRawFd;
         use std::os::unix::process::CommandExt;
         let (mut master, mut slave) = (0, 0);
-        let (name, mode, size) = (std::ptr::null_mut(), std::ptr::null(), std::ptr::null());
-        // SAFETY: the optional arguments are null, and on success both descriptors are new and owned by nothing else.
+        let (name, mode) = (std::ptr::null_mut(), std::ptr::null());
+        let size = libc::winsize { ws_row: 24, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
+        // SAFETY: the optional arguments are null or valid, and on success both descriptors are new and owned by nothing else.
         let (keyboard, terminal) = unsafe {
-            assert_eq!(libc::openpty(&mut master, &mut slave, name, mode, size), 0);
+            assert_eq!(libc::openpty(&mut master, &mut slave, name, mode, &size), 0);
             (File::from_raw_fd(master), File::from_raw_fd(slave))
         };
         command.env("TERM", "xterm").stdin(terminal.try_clone().unwrap()).stdout(terminal.try_clone().unwrap());
@@ -146,7 +155,7 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
     let again = run(again).await;
     assert_eq!(again.printed(), PARIS);
     assert!(again.stderr.contains("ignoring --memory 1GiB") && !again.stderr.contains("Importing"), "{again:#?}");
-    for said in ["COEL_DISK", "API is still open", "`coel stop`"] {
+    for said in ["COEL_DISK", "API is still open", "`coel restart`"] {
         assert!(again.stderr.contains(said), "{said}: {again:#?}");
     }
     assert!(!again.stderr.contains("COEL_NAME") && !again.stderr.contains("hunter2"), "{again:#?}");
@@ -165,6 +174,9 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
     }
     let lines = piped(command(data, &["chat"], ""), &format!("{QUESTION}\n\n{QUESTION}\n")).await;
     assert!(lines.starts_with(PARIS) && lines.lines().count() == 2, "{lines}");
+    assert_ne!(piped(command(data, &["chat"], "--max-tokens 4"), "/exit\n").await, "", "a piped line is a message");
+    let words = run(command(data, &["chat", "--verbose"], QUESTION)).await;
+    assert!(words.printed() == PARIS && words.stderr.contains(" tokens/s"), "{words:#?}");
 
     #[cfg(target_os = "linux")]
     for mut command in [command(data, &["chat", QUESTION], ""), launcher().coel(["completions", "bash"])] {
@@ -179,8 +191,6 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_characters() {
-    // The line editor enables bracketed paste when it is ready for input, so this sequence marks the prompt.
-    const PROMPT: &str = "\x1b[?2004h";
     const UP: &str = "\x1b[A";
     let _turn = turn().await;
     // This model emits ESC instead of a full stop, and never emits an end-of-text token.
@@ -191,7 +201,7 @@ async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_char
         unused = vocab["~"].as_u64().unwrap();
     });
     model.edit("config.json", |config| config["eos_token_id"] = unused.into());
-    model.edit("tokenizer_config.json", |config| config["eos_token"] = serde_json::Value::Null);
+    model.edit("tokenizer_config.json", |config| config["eos_token"] = Value::Null);
     // Rename these two tokens, which would otherwise be recognized as stop tokens by name.
     for file in ["tokenizer.json", "tokenizer_config.json", "chat_template.jinja"].map(|name| model.dir().join(name)) {
         let text = std::fs::read_to_string(&file).unwrap();
@@ -215,6 +225,47 @@ async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_char
     assert!(std::fs::read_to_string(data.path().join("chat_history")).unwrap().contains(QUESTION));
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn the_interactive_chat_has_commands_quotes_and_word_wrap() {
+    let _turn = turn().await;
+    let data = tempfile::tempdir().unwrap();
+    let model = fixture();
+    let chat = command(data.path(), &["run", model.to_str().unwrap(), "--system", "Be brief."], LOOPBACK);
+    let mut terminal = Terminal::with_columns(chat, 20);
+    terminal.exchange("", PROMPT).await;
+    let mut enter = async |line: &str, expected: &str| {
+        let shown = terminal.exchange(&format!("{line}\r"), PROMPT).await;
+        assert!(shown.contains(expected), "no {expected:?} after {line:?}: {shown:?}");
+        shown
+    };
+    let prompt_tokens = |shown: String| -> usize {
+        shown.split_once("prompt    ").unwrap().1.split(' ').next().unwrap().parse().unwrap()
+    };
+    enter("/list", "unknown command /list").await;
+    enter("/show system", "Be brief.").await;
+    enter("/set verbose", "are on").await;
+    let with_system = prompt_tokens(enter(QUESTION, "tokens/s").await);
+    enter("/set system", "Removed").await;
+    enter("/clear", "new conversation").await;
+    enter("\"\"\"", "").await;
+    enter(QUESTION, "... ").await;
+    let without_system = prompt_tokens(enter("\"\"\"", "The capital of\r\nFrance is Paris.").await);
+    assert!(without_system < with_system);
+
+    enter("/set parameter num_predict 2", "Set max_tokens to 2").await;
+    enter("/save trip", "trip.json").await;
+    enter("/load fixture", "new conversation with fixture").await;
+    assert_eq!(prompt_tokens(enter(QUESTION, "reply     2 token").await), without_system);
+    enter("/set parameter num_predict", "Reset").await;
+    enter("/load trip", "Continuing 2 messages with fixture").await;
+    assert!(prompt_tokens(enter(QUESTION, "reply     2 token").await) > 2 * without_system);
+    enter("/load other", "unknown model 'other'").await;
+    enter("/show", "abilities completion").await;
+    terminal.keyboard.write_all(b"/bye\r").unwrap();
+    assert!(guarded(terminal.child.wait()).await.unwrap().success());
+}
+
 /// Stops a detached node even if its test fails.
 struct Detached<'a>(&'a Path);
 
@@ -236,7 +287,7 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
     assert!(up.stderr.contains("with a context of 2048 tokens"), "{up:#?}");
     let status = coel_at(data, ["status"]).await;
     assert!(status.printed().contains("context   2048 tokens"), "{status:#?}");
-    let json: serde_json::Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
+    let json: Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
     assert!(json.get("context_tokens").is_none() && json["deployment"]["context_tokens"] == 2048, "{json}");
     assert_eq!(json["deployment"]["context_limit"], 2048);
     assert!(coel_at(data, ["ps"]).await.printed().contains("fixture"));
@@ -258,6 +309,100 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
     assert!(std::fs::read_to_string(data.join("coel.log")).unwrap().contains(" is up: "));
     assert!(coel_at(data, ["logs"]).await.printed().contains(" is up: "));
     assert_eq!(coel_at(data, ["logs", "-n", "2"]).await.printed().lines().count(), 2);
+}
+
+/// `coel ARGS`, with the settings of [`LOOPBACK`] in variables, for a command that does not take them as flags.
+async fn on_loopback(data: &Path, args: &[&str]) -> Ended {
+    let mut command = command(data, args, "");
+    let words: Vec<_> = LOOPBACK.split(' ').collect();
+    command.envs(words.chunks(2).map(|pair| (format!("COEL_{}", pair[0][2..].to_uppercase()), pair[1])));
+    run(command).await
+}
+
+#[tokio::test]
+async fn everyday_commands_need_no_running_node() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let data = &folder.path().join("data");
+    let _detached = Detached(data);
+    let json = async |args: &[&str]| -> Value {
+        serde_json::from_str(coel_at(data, args.iter().chain(&["--json"])).await.printed()).unwrap()
+    };
+    assert_eq!([json(&["ls"]).await, json(&["ps"]).await], [json!([]), json!([])]);
+    for verb in ["show", "rm"] {
+        on_loopback(data, &[verb, "tiny"]).await.refused(1, &["unknown model 'tiny'", "has no models"]);
+    }
+    assert!(!data.exists(), "none of them creates a mesh");
+
+    let pulled = on_loopback(data, &["pull", fixture().to_str().unwrap(), "--name", "tiny"]).await;
+    assert!(pulled.printed().starts_with("tiny  ") && !pulled.stderr.contains("INFO"), "{pulled:#?}");
+    coel_at(data, ["status"]).await.refused(1, &["no node runs"]);
+    assert!(coel_at(data, ["ls"]).await.printed().contains("tiny (default)"));
+    assert_eq!(json(&["ps"]).await, json!([]));
+    coel_at(data, ["show", "other"]).await.refused(1, &["unknown model 'other'", "tiny"]);
+    let stopped = json(&["show", "tiny"]).await;
+    assert_eq!(stopped["state"], "unloaded");
+    assert_eq!(stopped["holders"][0]["parts"], stopped["holders"][0]["parts_total"]);
+
+    // The folder gives the same facts as its node.
+    on_loopback(data, &["serve", "--detach", "--model", "tiny"]).await.printed();
+    let running = json(&["show", "tiny"]).await;
+    for fact in ["id", "default", "size_bytes", "source", "family", "parameters", "context_limit", "capabilities"] {
+        assert!(!running[fact].is_null() && running[fact] == stopped[fact], "{fact}: {running} {stopped}");
+    }
+    coel_at(data, ["stop"]).await.printed();
+
+    #[cfg(target_os = "linux")]
+    {
+        // With the whole id, the row is too long for a terminal. A pipe gets it on one line.
+        let table = Terminal::start(command(data, &["ls", "--verbose"], "")).exchange("", "\r\n═").await;
+        assert!(table.lines().all(|line| line.chars().count() <= 80), "{table}");
+    }
+    assert!(coel_at(data, ["ls", "--verbose"]).await.printed().contains(stopped["id"].as_str().unwrap()));
+
+    on_loopback(data, &["rm", "tiny"]).await.printed();
+    assert_eq!(json(&["ls"]).await, json!([]));
+}
+
+#[tokio::test]
+async fn restart_applies_new_flags_and_leaves_the_node_running_if_it_refuses() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let data = folder.path();
+    let _detached = Detached(data);
+    let pid = || NodeFile::read(data).unwrap().pid;
+    coel_at(data, ["restart"]).await.refused(1, &["belongs to no mesh"]);
+    let up = ["up", "--new", "--detach", "--name", "desk", "--memory", "200MiB", "--api-key", "hunter2"];
+    run(command(data, &up, LOOPBACK)).await.printed();
+    let first = pid();
+    coel_at(data, ["up", "--detach", "--memory", "300MiB"]).await.refused(0, &["ignoring", "`coel restart`"]);
+    coel_at(data, ["up", "--memory", "300MiB"]).await.refused(1, &["is in use", "`coel restart`"]);
+    coel_at(data, ["restart", "--kv-tokens", "0", "--api-key", "hunter2"]).await.refused(2, &["--kv-tokens"]);
+    coel_at(data, ["restart", "--memory", "300MiB"]).await.refused(1, &["pass --api-key again"]);
+    assert_eq!(pid(), first);
+
+    coel_at(data, ["restart", "--memory", "300MiB", "--api-key", "hunter2"]).await.printed();
+    let status: Status = ask(data, &Request::Status, |_, _, _| ()).await.unwrap();
+    assert_eq!((status.name.as_str(), status.own.memory_budget_bytes), ("desk", 300 << 20));
+    assert_ne!(pid(), first);
+}
+
+#[tokio::test]
+async fn run_creates_a_mesh_after_leave_but_not_after_a_lost_log() {
+    let _turn = turn().await;
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [desk, attic] = folders.each_ref().map(|folder| folder.path());
+    let _detached = [attic, desk].map(Detached);
+    let model = fixture();
+    let ask_model = ["run", model.to_str().unwrap(), QUESTION];
+    on_loopback(desk, &["up", "--new", "--detach"]).await.printed();
+    on_loopback(attic, &["join", coel_at(desk, ["invite"]).await.printed(), "--detach"]).await.printed();
+    coel_at(attic, ["leave"]).await.printed();
+    coel_at(attic, ["stop"]).await.printed();
+    on_loopback(attic, &["up", "--model", ask_model[1]]).await.refused(1, &["belongs to no mesh"]);
+    assert_eq!(on_loopback(attic, &ask_model).await.printed(), PARIS);
+    std::fs::remove_dir_all(attic.join("log")).unwrap();
+    on_loopback(attic, &ask_model).await.refused(1, &["belongs to no mesh"]);
 }
 
 #[tokio::test]
@@ -283,6 +428,51 @@ async fn a_joiner_names_the_mesh_and_knows_its_models() {
         assert!(shown.contains(fact), "{fact}: {shown}");
     }
     coel_at(attic, ["show", "other"]).await.refused(1, &["unknown model 'other'"]);
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_terminal_gets_events_unless_it_asks_for_logs() {
+    let _turn = turn().await;
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [desk, attic] = folders.each_ref().map(|folder| folder.path());
+    let _detached = [attic, desk].map(Detached);
+    let up = |flags: &str| {
+        let mut up = command(desk, &["up", "--name", "desk"], &format!("{LOOPBACK} {flags}"));
+        up.env_remove("RUST_LOG").env_remove("COEL_LOG_FORMAT");
+        up
+    };
+    let mut terminal = Terminal::start(up("--new"));
+    let mut shown = terminal.exchange("", "desk is up: http://127.0.0.1:").await;
+    shown += &terminal.exchange("", "Next: add a model with `coel pull").await;
+    coel_at(desk, ["pull", fixture().to_str().unwrap()]).await.printed();
+    shown += &terminal.exchange("", "fixture is ready").await;
+    let invite = coel_at(desk, ["invite"]).await.printed().to_owned();
+    on_loopback(attic, &["join", &invite, "--detach", "--name", "attic", "--memory", "0"]).await.printed();
+    shown += &terminal.exchange("", "attic joined the mesh.").await;
+    assert_eq!(coel_at(attic, ["chat", QUESTION]).await.printed(), PARIS);
+    let log = std::fs::read_to_string(attic.join("coel.log")).unwrap();
+    assert!(log.contains(" INFO ") && !log.contains("--memory"), "a client needs no memory: {log}");
+    coel_at(attic, ["leave"]).await.printed();
+    shown += &terminal.exchange("", "attic left the mesh.").await;
+    assert!(shown.contains("Next: run `coel chat`") && !shown.contains("INFO") && !shown.contains("WARN"), "{shown}");
+    for data in [attic, desk] {
+        coel_at(data, ["stop"]).await.printed();
+    }
+
+    let mut with_filter = up("");
+    with_filter.env("RUST_LOG", "coel=info");
+    for command in [up("--verbose"), up("--log-format text"), with_filter] {
+        let mut terminal = Terminal::start(command);
+        assert!(terminal.exchange("", "desk is up").await.contains("INFO"));
+        coel_at(desk, ["stop"]).await.printed();
+    }
+
+    let brief = on_loopback(attic, &["join", &invite, "--detach"]).await;
+    brief.refused(1, &["no member responds", "Start the node", "/ip4/127.0.0.1/tcp/", "--verbose"]);
+    let verbose = on_loopback(attic, &["join", &invite, "--detach", "--verbose"]).await;
+    let nested = "no peer was reached";
+    assert!(!brief.stderr.contains(nested) && verbose.stderr.contains(nested), "{brief:#?} {verbose:#?}");
 }
 
 /// Reads lines until a node announces that it is up.

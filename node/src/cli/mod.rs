@@ -15,6 +15,7 @@ pub mod console;
 mod detach;
 mod doctor;
 mod draft;
+mod events;
 mod help;
 mod history;
 mod inspect;
@@ -26,6 +27,7 @@ mod local;
 mod logs;
 mod model_arg;
 mod models;
+mod on_demand;
 pub mod paths;
 mod plan;
 pub(crate) mod policies;
@@ -34,6 +36,7 @@ pub(crate) mod print;
 mod provision;
 mod read_only;
 mod recover;
+mod restart;
 mod run;
 mod service;
 mod settings;
@@ -44,6 +47,7 @@ mod template;
 mod train;
 mod up;
 mod weights;
+mod wrap;
 mod write_model;
 
 use std::ffi::OsString;
@@ -70,9 +74,9 @@ const ERROR_PREFIX: &str = "coel: ";
 #[derive(Debug, Parser)]
 #[command(name = "coel", version = crate::util::system::release(), arg_required_else_help = true)]
 struct Cli {
-    /// Format of log lines on stderr; RUST_LOG sets the level.
-    #[arg(long, global = true, env = "COEL_LOG_FORMAT", value_enum, default_value_t)]
-    log_format: LogFormat,
+    /// Format of log lines on stderr; RUST_LOG sets the level [default: text, or plain events on a terminal].
+    #[arg(long, global = true, env = "COEL_LOG_FORMAT", value_enum)]
+    log_format: Option<LogFormat>,
     #[command(subcommand)]
     command: Command,
 }
@@ -87,7 +91,12 @@ enum Command {
     /// Start a node.
     ///
     /// Settings come from flags, COEL_* variables, coel.toml in the data folder, and earlier starts, in that order of precedence.
+    #[command(visible_alias = "serve")]
     Up(Box<up::Up>),
+    /// Restart the node in the background, with new flags.
+    ///
+    /// Takes the settings of `coel up`, and keeps the remembered ones that are not given. Starts the node if it is stopped.
+    Restart(Box<restart::Restart>),
     /// Stop the running node, or unload one model.
     ///
     /// Waits until the node has stopped, and succeeds if none runs. The node stays a member of its mesh and keeps its weights.
@@ -280,7 +289,8 @@ enum Model {
     },
     /// Download a checkpoint and register it.
     ///
-    /// The nodes fetch one copy between them; files in the Hugging Face cache are used in place.
+    /// The nodes fetch one copy between them; files in the Hugging Face cache are used in place. If no node runs, starts one
+    /// for the duration of this command.
     Pull(Pull),
     /// Register the models stored on this node's disk, after a lost log or a change of mesh.
     Restore {
@@ -397,6 +407,11 @@ impl Failure {
         Self { message: message.to_string(), code: 2 }
     }
 
+    /// A usage error from a command line that the program has built itself.
+    fn of_parser(error: clap::Error) -> Self {
+        Self::usage(error.to_string().trim_start_matches("error: ").trim_end())
+    }
+
     /// The failure of a node that its service manager should not start again.
     fn lasting(message: impl ToString) -> Self {
         Self { message: message.to_string(), code: coel_os::service::final_exit_code() }
@@ -434,8 +449,10 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
 
 fn execute(cli: Cli) -> Result<(), Failure> {
     let (may_serve, filter) = match cli.command {
-        Command::Up(_) | Command::Join { .. } => (true, NODE_FILTER),
-        Command::Run(_) => (true, CHAT_FILTER),
+        Command::Up(_) | Command::Restart(_) | Command::Join { .. } => (true, NODE_FILTER),
+        Command::Run(_) | Command::Pull(_) | Command::Rm(_) | Command::Model(Model::Pull(_) | Model::Rm(_)) => {
+            (true, CHAT_FILTER)
+        }
         _ => (false, COMMAND_FILTER),
     };
     if may_serve {
@@ -443,11 +460,17 @@ fn execute(cli: Cli) -> Result<(), Failure> {
     } else {
         end_on_closed_pipe();
     }
-    telemetry::init(cli.log_format, filter);
+    let is_verbose = match &cli.command {
+        Command::Up(up) => up.detach.verbose,
+        Command::Join { detach, .. } => detach.verbose,
+        _ => false,
+    };
+    telemetry::init_for_user(cli.log_format.or(is_verbose.then_some(LogFormat::Text)), filter);
     coel_model::gpu::internal::let_gpus_sleep();
     match cli.command {
         Command::Run(run) => run.run(),
         Command::Up(up) => up.run(),
+        Command::Restart(restart) => restart.run(),
         Command::Stop(stop) => block_on(stop.run()),
         Command::Join { invite, detach, data, node } => up::join(invite, detach, &data.dir, *node),
         Command::Invite { invites: Some(Invites::Ls { client }), .. } => block_on(client::invites(client)),
@@ -473,14 +496,14 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Model(Model::Import { dir, rungs, client, name, wait }) => {
             block_on(client::import(&dir, &rungs, client, name, wait))
         }
-        Command::Pull(pull) | Command::Model(Model::Pull(pull)) => block_on(client::pull(pull)),
+        Command::Pull(pull) | Command::Model(Model::Pull(pull)) => client::pull(pull),
         Command::Model(Model::Restore { client, name }) => block_on(client::restore(client, name)),
         Command::Ps { client } => block_on(models::running(client)),
         Command::Ls(list) | Command::Model(Model::Ls(list)) => block_on(models::list(list)),
         Command::Show(named) | Command::Model(Model::Show(named)) => block_on(named.show()),
         Command::Model(Model::Load(load)) => block_on(load.run()),
         Command::Model(Model::Unload(named)) => block_on(named.unload()),
-        Command::Rm(named) | Command::Model(Model::Rm(named)) => block_on(named.remove()),
+        Command::Rm(named) | Command::Model(Model::Rm(named)) => named.remove(),
         Command::Model(Model::Default(default)) => block_on(default.run()),
         Command::Model(Model::Alias(alias)) => block_on(alias.run()),
         Command::Model(Model::Template(template)) => block_on(template.run()),
