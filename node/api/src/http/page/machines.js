@@ -6,6 +6,8 @@ import { bytes, count, element, list, milliseconds, renew } from "./text.js";
 
 /** The state of a machine that is not known to be up, and its colour. */
 const ABSENT = { suspect: ["Not responding", "bad"], down: ["Down", "bad"], unheard: ["Not seen yet", ""] };
+/** The same for the roles in which a machine serves nothing, as in `node/src/monitor/role.rs`. */
+const NOT_SERVING = { down: ABSENT.down, storage: ["Storage only", ""], client: ["Client", ""], loading: ["Loading", "busy"], idle: ["Idle", ""] };
 
 const cards = new Map();
 
@@ -36,7 +38,7 @@ function fillCard(card, machine, mesh, isSelected) {
   card.dataset.presence = machine.presence;
   renew(button, machine.name);
   button.setAttribute("aria-pressed", isSelected);
-  const [state, colour] = stateOf(machine, mesh);
+  const [state, colour] = stateOf(machine);
   renew(badge, state);
   badge.className = `badge ${colour}`;
   const ms = machine.id === mesh.self ? undefined : between(mesh, mesh.self, machine.id);
@@ -48,41 +50,24 @@ function fillCard(card, machine, mesh, isSelected) {
   renew(figures, element("small", {}, memoryUse(machine)), " ", element("small", {}, speed));
 }
 
-const stagesOf = ({ id }, mesh) => mesh.deployment.stages.filter(({ node }) => node === id);
-
-/** Whether the machine runs the whole trunk, as all do that have room for it unless the model is split by layers. */
-function runsAllLayers(machine, mesh) {
-  const { layers, stages, entry_only: entryOnly } = mesh.deployment;
-  return layers > 0 && !stages.length && !entryOnly.includes(machine.id) && machine.memory?.trunk > 0;
-}
-
 /** The machine's state in a word or two, and its colour. */
-function stateOf(machine, mesh) {
-  if (ABSENT[machine.presence]) return ABSENT[machine.presence];
-  if (machine.leaving) return ["Leaving", "busy"];
-  if (machine.stores_only) return ["Storage only", ""];
-  if (mesh.isUnloaded) return ["Idle", ""];
-  if (machine.memory_budget === 0) return ["Client", ""];
-  const stages = stagesOf(machine, mesh);
-  const isLoading = machine.ready < machine.placed || stages.some(({ state }) => state === "loading");
-  if (isLoading) return ["Loading", "busy"];
-  if (stages.length || machine.ready || runsAllLayers(machine, mesh)) return ["Ready", "good"];
-  return machine.memory?.loading ? ["Loading", "busy"] : ["Idle", ""];
+function stateOf({ presence, leaving, role, placed }) {
+  if (ABSENT[presence]) return ABSENT[presence];
+  if (leaving) return ["Leaving", "busy"];
+  return NOT_SERVING[role.kind] ?? (role.experts < placed ? NOT_SERVING.loading : ["Ready", "good"]);
 }
 
 /** What the machine holds of the model, in a line or two. */
-function holdings(machine, mesh) {
-  if (machine.stores_only) return ["Stores weights for the others"];
-  if (mesh.isUnloaded) return ["No layers or experts"];
+function holdings({ role, placed, held }, mesh) {
+  if (role.kind === "down") return ["Serves nothing"];
+  if (role.kind === "storage") return ["Stores weights for the others"];
   const { layers } = mesh.deployment;
-  const ranges = stagesOf(machine, mesh).map((stage) => stage.layers);
-  const layerCount = ranges.reduce((sum, [start, end]) => sum + end - start, 0);
+  const layerCount = role.layers.reduce((sum, [start, end]) => sum + end - start, 0);
   const lines = [];
-  if ((layerCount === layers && ranges.length === 1) || runsAllLayers(machine, mesh)) lines.push(`All ${count(layers, "layer")}`);
-  else if (ranges.length) lines.push(`${layerCount === 1 ? "Layer" : "Layers"} ${list(ranges.map(layerRange))}`);
-  if (machine.ready < machine.placed) lines.push(`${machine.ready} of ${count(machine.placed, "expert")} loaded`);
-  else if (machine.ready) lines.push(`${machine.ready} of ${count(mesh.experts.length, "expert")}, ${span(mesh, machine.held)}`);
-  if (machine.presence === "down") return ["Serves nothing", ...(lines.length ? [`Assigned: ${lines[0].replace(/^\w/, (first) => first.toLowerCase())}`] : [])];
+  if (role.kind === "all_layers") lines.push(layers ? `All ${count(layers, "layer")}` : "All layers");
+  if (layerCount) lines.push(`${layerCount === 1 ? "Layer" : "Layers"} ${list(role.layers.map(layerRange))}`);
+  if (role.kind !== "idle" && role.experts < placed) lines.push(`${role.experts} of ${count(placed, "expert")} loaded`);
+  else if (role.experts) lines.push(`${role.experts} of ${count(mesh.experts.length, "expert")}, ${span(mesh, held)}`);
   return lines.length ? lines : ["No layers or experts"];
 }
 
