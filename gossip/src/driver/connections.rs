@@ -30,6 +30,8 @@ const STALE_AFTER_QUIC: Duration = Duration::from_secs(2);
 const STALE_AFTER_TCP: Duration = Duration::from_secs(10);
 /// The same after either end has lost its address.
 const STALE_AFTER_MOVE: Duration = Duration::from_millis(500);
+/// A spare that has replaced a silent connection for this long may carry streams, so it is not closed under them.
+const SPARE_KEPT_AFTER: Duration = Duration::from_millis(500);
 /// Silence after which a connection has missed a ping.
 const PING_OVERDUE: Duration = Duration::from_secs(16);
 /// Time after which an unanswered probe may be repeated.
@@ -66,6 +68,8 @@ struct Connection {
     other_answered: Option<Instant>,
     /// One end has lost its address since the last answer.
     moved: bool,
+    /// It is a spare that has taken over for [`SPARE_KEPT_AFTER`].
+    is_kept: bool,
 }
 
 impl Connection {
@@ -102,6 +106,7 @@ impl Connections {
             probed: None,
             other_answered: None,
             moved: false,
+            is_kept: false,
         });
         let mut open: Vec<_> = connections.iter_mut().filter(|connection| !connection.closing).collect();
         if open.len() <= CONNECTIONS_PER_PEER_MAX {
@@ -164,6 +169,7 @@ impl Connections {
     pub fn answered(&mut self, peer: &PeerId, id: ConnectionId, now: Instant) -> Vec<ConnectionId> {
         let Some(connections) = self.0.get_mut(peer) else { return Vec::new() };
         let Some(index) = connections.iter().position(|connection| connection.id == id) else { return Vec::new() };
+        let was_replaced = connections[index].other_answered.is_some_and(|since| now >= since + SPARE_KEPT_AFTER);
         for connection in connections.iter_mut() {
             if connection.id == id {
                 connection.last_answer = now;
@@ -177,8 +183,11 @@ impl Connections {
         let (older, newer) = connections.split_at_mut(index + 1);
         let mut spares = Vec::new();
         for spare in newer.iter_mut().filter(|other| other.is_redial_of(&older[index])) {
-            spare.closing = true;
-            spares.push(spare.id);
+            spare.is_kept |= was_replaced;
+            if !spare.is_kept {
+                spare.closing = true;
+                spares.push(spare.id);
+            }
         }
         spares
     }
@@ -306,6 +315,20 @@ mod tests {
         }
         assert_eq!(table.answered(&peer, id(0), now), [id(3)]);
         assert_eq!(table.answered(&peer, id(0), now), [], "it is closing already");
+    }
+
+    #[test]
+    fn a_spare_that_has_taken_streams_outlasts_the_return_of_the_older_connection() {
+        let start = Instant::now();
+        let dialled = outbound(remote(), PortUse::New);
+        let (mut table, peer) = connected(&[dialled.clone(), dialled], start);
+        table.start_probes(&peer, start);
+        table.answered(&peer, id(1), start);
+        assert_eq!(table.preferred(&peer), [id(1)]);
+        for seconds in [3, 20] {
+            assert_eq!(table.answered(&peer, id(0), start + seconds * SECOND), []);
+        }
+        assert_eq!(table.preferred(&peer), [id(0)]);
     }
 
     #[test]

@@ -147,7 +147,14 @@ impl Substreams {
     fn register(&self, peer: PeerId, id: ConnectionId, remote: &Multiaddr, is_dialled: bool) -> Handler {
         let (opens, requested) = mpsc::unbounded_channel();
         let closed = CancellationToken::new();
-        let connection = Connection { opens, permits: HashMap::new(), is_preferred: false, remote: remote.clone(), is_dialled, closed };
+        let connection = Connection {
+            opens,
+            permits: HashMap::new(),
+            is_preferred: false,
+            remote: remote.clone(),
+            is_dialled,
+            closed,
+        };
         lock(&self.0).connections.entry(peer).or_default().insert(id, connection);
         Handler { registry: self.0.clone(), peer, id, requested }
     }

@@ -17,6 +17,7 @@ use super::facts::ResidencyFacts;
 use super::needs::{BEST, Level, Rooms};
 use super::packing::{Shares, Tenant};
 use super::planner::{BUSY_GAP, Missing, ModelPlanner, Stay, Step};
+use crate::usage::concurrency::Concurrency;
 
 /// A model that was used within this time is active. A model that is idle for `LONG_IDLE` may be unloaded to raise an
 /// active model's precision.
@@ -528,7 +529,8 @@ impl<'a> Round<'a> {
         }
         let settings = &self.facts.state.settings;
         let load = self.planner.loads.get(&model).filter(|_| settings.replicas.is_none());
-        tenant.requests = load.map_or(0, |load| load.concurrency().total as usize);
+        tenant.requests =
+            load.map(|load| load.concurrency()).filter(Concurrency::is_heavy).map_or(0, |it| it.total as usize);
         tenant.copies_kept = settings.replicas().max(tenant.requests);
         let ready_at = self.planner.stays.get(&model).and_then(|stay| stay.ready_at);
         if (tenant.weight > 1 || tenant.is_pinned) && ready_at.is_some_and(|at| self.now >= at + COPY_AFTER) {

@@ -221,8 +221,9 @@ impl Planner<'_> {
         let input = self.input;
         let mut users = old.merit.timings.iter().filter(|(node, _)| input.has_users(**node));
         let is_nearer = users.any(|(node, before)| new.merit.timings[node].is_local_beside(*before));
-        let has_queue =
-            !input.is_replication_fixed && input.concurrency.total > QUEUE_PER_STAGE * old.merit.stage_count as f64;
+        let load = &input.concurrency;
+        let is_crowded = load.is_heavy() && load.total > QUEUE_PER_STAGE * old.merit.stage_count as f64;
+        let has_queue = !input.is_replication_fixed && is_crowded;
         is_nearer || (has_queue && outputs_more(new, old, QUEUE_GAIN))
     }
 

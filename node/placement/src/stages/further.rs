@@ -193,7 +193,8 @@ impl Routes<'_> {
         let least_tokens = growing.map(|device| device.kv_tokens).min().unwrap_or(usize::MAX);
         let mut found = search(&Search { planner, chain, kept: self.kept, taken: &self.taken });
         let mut tokens = planner.context(chain[0].device);
-        while found.is_none() && tokens > least_tokens {
+        // A number of replicas that the user has set is one of full replicas.
+        while found.is_none() && tokens > least_tokens && !planner.input.is_replication_fixed {
             tokens /= 2;
             let mut shorter = planner.clone();
             free.iter().for_each(|&device| shorter.limit_context(device, tokens));

@@ -21,6 +21,9 @@ const FARTHER_MAX: f64 = 0.5;
 /// A deployed replica stays until it exceeds those limits by this factor.
 pub(super) const DEPLOYED_SLACK: f64 = 2.0;
 
+/// Whether a layer has too few copies among some stages.
+type LacksCopies<'a> = &'a dyn Fn(&[Fitted], usize) -> bool;
+
 /// The experts that nodes without a stage hold.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Spill {
@@ -41,20 +44,24 @@ impl Planner<'_> {
         // A site that gets a route takes no deployed replica from a site that still has users.
         let other_sites = if input.is_replication_fixed { 0 } else { further.preferred.saturating_sub(1) };
         for copies in 2..=(input.replicas + other_sites).min(input.devices.len()) {
-            self.keep_replicas(chain, kept, copies, &mut all);
+            // A route with a shorter context cannot take over every request.
+            let short =
+                Vec::from_iter(all.iter().filter(|it| further.short_contexts.contains_key(&it.device)).cloned());
+            let lacks_copies = |all: &[Fitted], layer| copies_of(all, layer) < copies + copies_of(&short, layer);
+            self.keep_replicas(chain, kept, &lacks_copies, &mut all);
             if copies <= input.replicas {
-                self.add_replicas(chain, copies, &mut all);
+                self.add_replicas(chain, &lacks_copies, &mut all);
             }
         }
         (self.without_loose_pieces(chain, all.split_off(chain.len())), further)
     }
 
-    /// Adds to `all` the replicas in `kept` that are still useful, and whose layers have fewer than `copies` stages.
-    fn keep_replicas(&self, chain: &[Fitted], kept: &Stages, copies: usize, all: &mut Vec<Fitted>) {
+    /// Adds to `all` the replicas in `kept` that are still useful, and whose layers lack copies.
+    fn keep_replicas(&self, chain: &[Fitted], kept: &Stages, lacks_copies: LacksCopies<'_>, all: &mut Vec<Fitted>) {
         for (device, budget) in self.input.devices.iter().enumerate() {
             let Some(stage) = kept.get(&budget.slot) else { continue };
             let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
-            if layers.end <= self.layers.count() && layers.clone().all(|layer| copies_of(all, layer) < copies) {
+            if layers.end <= self.layers.count() && layers.clone().all(|layer| lacks_copies(all, layer)) {
                 let starts_at_stage = chain.iter().any(|stage| stage.layers.start == layers.start);
                 let ends_at_stage = chain.iter().any(|stage| stage.layers.end == layers.end);
                 // A piece of a multi-device replica was already evaluated together with the other pieces.
@@ -69,13 +76,13 @@ impl Planner<'_> {
         }
     }
 
-    /// Adds to `all` new replicas of the stages whose layers have fewer than `copies` stages. A replica covers as many
+    /// Adds to `all` new replicas of the stages whose layers lack copies. A replica covers as many
     /// consecutive stages as one device can hold, or else one stage on several devices.
-    fn add_replicas(&self, chain: &[Fitted], copies: usize, all: &mut Vec<Fitted>) {
+    fn add_replicas(&self, chain: &[Fitted], lacks_copies: LacksCopies<'_>, all: &mut Vec<Fitted>) {
         for (index, stage) in chain.iter().enumerate() {
-            let lacks_copies = |stage: &&Fitted| stage.layers.clone().all(|layer| copies_of(all, layer) < copies);
+            let is_lacking = |stage: &&Fitted| stage.layers.clone().all(|layer| lacks_copies(all, layer));
             // This stage and those after it, up to the first that has enough copies.
-            let lacking: Vec<&Fitted> = chain[index..].iter().take_while(lacks_copies).collect();
+            let lacking: Vec<&Fitted> = chain[index..].iter().take_while(is_lacking).collect();
             if lacking.is_empty() {
                 continue;
             }

@@ -16,6 +16,8 @@ const FALL_WINDOWS: usize = 30;
 /// A node's mean is rounded up unless it exceeds a whole number by less than this, so that a load still counts if it
 /// is spread thinly over many nodes.
 const ROUNDING_MIN: f64 = 0.1;
+/// Fewer requests than this, such as an agent's, decode in one batch at little cost.
+const HEAVY_REQUESTS: f64 = 8.0;
 
 /// The concurrent requests that a plan provides for.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -36,6 +38,11 @@ impl Concurrency {
 
     pub fn at(&self, node: NodeId) -> f64 {
         self.by_node.get(&node).copied().unwrap_or(0.0)
+    }
+
+    /// Whether the load justifies downloads to nodes that the layout does not need otherwise.
+    pub fn is_heavy(&self) -> bool {
+        self.total >= HEAVY_REQUESTS
     }
 
     /// Whether a request may wait for another.
