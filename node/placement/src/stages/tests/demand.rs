@@ -255,7 +255,7 @@ fn a_queue_gets_replicas_at_its_own_site() {
 #[test]
 fn small_nodes_relieve_a_complete_copy_only_while_requests_queue() {
     let mut mesh = Mesh::at_sites(SMALL, vec![holding(SMALL, 1.2), half(), half()], Vec::new());
-    assert_eq!(mesh.run(&[(1, 2)], 600), NOTHING);
+    assert_eq!(mesh.run(&[(1, 7)], 600), NOTHING);
     assert_eq!(mesh.stages(), []);
     mesh.causes();
     mesh.run(&[(1, 16)], 150);
