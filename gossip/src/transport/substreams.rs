@@ -320,7 +320,7 @@ mod tests {
         let streams = Substreams::default();
         let peer = PeerId::random();
         let ids = [0, 1].map(ConnectionId::new_unchecked);
-        let mut handlers = ids.map(|id| streams.register(peer, id));
+        let mut handlers = ids.map(|id| streams.register(peer, id, &Multiaddr::empty(), true));
         streams.prefer(&peer, &ids[1..]);
         let mut opens: Vec<_> = (0..NEGOTIATING_MAX).map(|_| Box::pin(streams.open(peer, "/experts"))).collect();
         assert!(opens.iter_mut().all(|open| open.now_or_never().is_none()));
