@@ -23,7 +23,7 @@ use crate::transport::stream::{self, FrameStream};
 /// Time without a request after which a server should close a direct socket.
 pub const DIRECT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time after which a pool stops using an idle socket, so that no request races with the server's timeout.
-const IDLE_MAX: Duration = Duration::from_secs(50);
+pub(crate) const IDLE_MAX: Duration = Duration::from_secs(50);
 /// Maximum sockets per peer. Further concurrent requests take multiplexed streams.
 const SOCKETS_MAX: usize = 4;
 /// The pause before the next socket is opened, after one has broken. Each failed open doubles it.

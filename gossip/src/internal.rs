@@ -3,6 +3,7 @@
 pub use crate::beat::{PERIOD, Source, sleep, timeout};
 pub use crate::direct::{DIRECT_IDLE_TIMEOUT, DirectPool};
 pub use crate::membership::counts::UpdateCounts;
+pub use crate::polled::{PolledStream, open_polled};
 
 /// The rules for opening and closing connections, for the simulator.
 pub mod connections {

@@ -39,6 +39,7 @@ mod identity;
 #[doc(hidden)]
 pub mod internal;
 pub mod membership;
+mod polled;
 mod transport;
 
 /// Name of the gossip stream protocol.

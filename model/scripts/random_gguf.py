@@ -13,6 +13,7 @@ three do in DeepSeek-V4, at 3.6 GB each. `tiny-N` is no published model: it has 
 Nemotron 3 Nano has the types of a Q4_K_M file too, which are mostly Q5_0 and Q8_0 at its widths. Its first seven
 layers, 3 GB in all, have about the proportions of the whole model.
 GLM-4.7-Flash is mostly Q4_K and Q6_K. Its one dense layer is left out unless all 47 layers are written.
+`dense-27b` is no published model either: it has 27 billion weights in Qwen3's layers, with the types of Q4_K_M.
 Weights have zero mean and embeddings are large, so tokens spread evenly over the experts.
 """
 
@@ -238,6 +239,31 @@ def qwen15(path: str, layers: int, vocab: int) -> Model:
         model.add(at + "ffn_gate_shexp.weight", "Q4_0", shared, hidden)
         model.add(at + "ffn_up_shexp.weight", "Q4_0", shared, hidden)
         model.add(at + "ffn_down_shexp.weight", "Q4_0", hidden, shared)
+    return model
+
+
+def dense_27b(path: str, layers: int, vocab: int) -> Model:
+    hidden, width, heads, kv_heads, head = 5120, 17408, 64, 8, 128
+    model = Model(path, "qwen3", layers, hidden, vocab)
+    model.writer.add_file_type(15)  # Q4_K_M
+    add_attention_keys(model.writer, heads, kv_heads, head)
+    model.writer.add_rope_freq_base(1e6)
+    model.writer.add_feed_forward_length(width)
+    model.add("token_embd.weight", "Q4_K", vocab, hidden, spread=2.0)
+    model.add_norm("output_norm", hidden)
+    model.add("output.weight", "Q6_K", vocab, hidden)
+    for layer in range(layers):
+        at = f"blk.{layer}."
+        more: Kind = "Q6_K" if layer % 2 else "Q4_K"
+        for name, size in (("attn", hidden), ("attn_q", head), ("attn_k", head), ("ffn", hidden)):
+            model.add_norm(f"{at}{name}_norm", size)
+        model.add(at + "attn_q.weight", "Q4_K", heads * head, hidden)
+        model.add(at + "attn_k.weight", "Q4_K", kv_heads * head, hidden)
+        model.add(at + "attn_v.weight", more, kv_heads * head, hidden)
+        model.add(at + "attn_output.weight", "Q4_K", hidden, heads * head)
+        model.add(at + "ffn_gate.weight", "Q4_K", width, hidden)
+        model.add(at + "ffn_up.weight", "Q4_K", width, hidden)
+        model.add(at + "ffn_down.weight", more, hidden, width)
     return model
 
 
@@ -488,6 +514,7 @@ SHAPES: dict[str, tuple[Callable[[str, int, int], Model], int, int]] = {
     "nemotron-3-nano": (nemotron_3_nano, 52, 131072),
     "glm-4.7-flash": (glm_flash, 47, 154880),
     "gpt-oss-20b": (gpt_oss, 24, 201088),
+    "dense-27b": (dense_27b, 70, 151936),
     **{f"tiny-{experts}": (partial(tiny, experts), 40, 1024) for experts in (64, 256, 768)},
 }
 

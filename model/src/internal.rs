@@ -48,6 +48,16 @@ pub mod disk {
     pub use crate::serve::disk::{EntryInfo, ModelCache, PromptCache, Refusal, Stored, StoredModel, fuzz};
 }
 
+/// Matmuls that idle peers share.
+pub mod shares {
+    pub use coel_common::internal::HELPERS_MAX;
+
+    pub use crate::nn::shares::call::{
+        CopyDigests, HelpRefusal, HelperLink, HelperLost, HelperPeer, HelperSource, MatmulPart, PartCall, PartOutcome,
+        PartOutputs, PartReply, ProductPart,
+    };
+}
+
 /// The read rate of the disk that holds the weights.
 pub mod disk_rate {
     pub use crate::offload::disk::probe::{PROBED_EXPERTS_MAX, StoredExpert, probe};

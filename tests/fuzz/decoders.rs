@@ -44,6 +44,9 @@ use coel_store::{BlobEntry, BlobId, ExpertId, FileEntry, Manifest, MeshId, NodeI
 use coel_train::{Batch, Device, LayerState, Pass, Rows, Segment, Stage, Worker};
 use data_encoding::BASE64URL_NOPAD;
 
+#[path = "shares.rs"]
+mod shares;
+
 /// Size limit of CBOR messages.
 const BYTES_MAX: usize = 1 << 20;
 
@@ -87,6 +90,8 @@ pub const DECODERS: &[Decoder] = &[
         samples: expert_calls,
     },
     Decoder { name: "expert-reply", accepts: is_expert_reply, samples: expert_replies },
+    Decoder { name: "help-request", accepts: shares::is_request, samples: shares::requests },
+    Decoder { name: "help-reply", accepts: shares::is_reply, samples: shares::replies },
     Decoder { name: "stage-message", accepts: stages::accepts, samples: stages::samples },
     Decoder { name: "stage-query", accepts: |bytes| Query::decode(bytes).is_ok(), samples: stage_queries },
     Decoder { name: "stage-answer", accepts: |bytes| Answer::decode(bytes).is_ok(), samples: stage_answers },

@@ -110,6 +110,7 @@ mod schemas;
 mod serve_first;
 mod settings;
 mod several_gpus;
+mod shared_matmuls;
 #[cfg(target_os = "linux")]
 mod short_calls;
 mod shutdown;

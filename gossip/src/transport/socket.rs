@@ -9,10 +9,10 @@
 //! server := TLS handshake, accept byte, frames
 //! ```
 
-use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{io, net};
 
 use futures::future::Either;
 use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -32,43 +32,78 @@ const UNACKNOWLEDGED_TIMEOUT: Duration = Duration::from_secs(5);
 /// The bytes of a stream: multiplexed on one of the swarm's connections, or on a direct socket.
 pub(crate) type Carrier = Either<Stream, Box<Secured<Socket>>>;
 
-/// A TCP socket that can move between tokio runtimes. `None` after a failed move.
-pub(crate) struct Socket(Option<Compat<TcpStream>>);
+/// A TCP socket that can move between tokio runtimes, or leave them.
+pub(crate) enum Socket {
+    Watched(Compat<TcpStream>),
+    /// It wakes no task, so its owner must poll it.
+    Unwatched(net::TcpStream),
+    /// After a failed move.
+    Lost,
+}
 
 impl Socket {
     fn new(tcp: TcpStream) -> Self {
-        Self(Some(tcp.compat()))
+        Self::Watched(tcp.compat())
     }
 
     /// Makes the current runtime wait for this socket, instead of the previous one.
     pub fn move_here(&mut self) -> io::Result<()> {
-        let tcp = self.0.take().ok_or(io::ErrorKind::NotConnected)?.into_inner();
-        *self = Self::new(TcpStream::from_std(tcp.into_std()?)?);
+        *self = Self::new(TcpStream::from_std(self.take()?)?);
         Ok(())
     }
 
-    fn tcp(&mut self) -> io::Result<Pin<&mut Compat<TcpStream>>> {
-        self.0.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
+    pub fn leave_runtime(&mut self) -> io::Result<()> {
+        *self = Self::Unwatched(self.take()?);
+        Ok(())
+    }
+
+    /// The socket, still in non-blocking mode.
+    fn take(&mut self) -> io::Result<net::TcpStream> {
+        match std::mem::replace(self, Self::Lost) {
+            Self::Watched(tcp) => tcp.into_inner().into_std(),
+            Self::Unwatched(tcp) => Ok(tcp),
+            Self::Lost => Err(io::ErrorKind::NotConnected.into()),
+        }
+    }
+}
+
+fn unless_blocked(result: io::Result<usize>) -> Poll<io::Result<usize>> {
+    match result {
+        Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => Poll::Pending,
+        result => Poll::Ready(result),
     }
 }
 
 impl AsyncRead for Socket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut [u8]) -> Poll<io::Result<usize>> {
-        self.tcp()?.poll_read(cx, into)
+        match &mut *self {
+            Self::Watched(tcp) => Pin::new(tcp).poll_read(cx, into),
+            Self::Unwatched(tcp) => unless_blocked(io::Read::read(tcp, into)),
+            Self::Lost => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+        }
     }
 }
 
 impl AsyncWrite for Socket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.tcp()?.poll_write(cx, bytes)
+        match &mut *self {
+            Self::Watched(tcp) => Pin::new(tcp).poll_write(cx, bytes),
+            Self::Unwatched(tcp) => unless_blocked(io::Write::write(tcp, bytes)),
+            Self::Lost => Poll::Ready(Err(io::ErrorKind::NotConnected.into())),
+        }
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.tcp()?.poll_flush(cx)
+    /// TCP has no buffer to flush.
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 
     fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.tcp()?.poll_close(cx)
+        match &mut *self {
+            Self::Watched(tcp) => Pin::new(tcp).poll_close(cx),
+            Self::Unwatched(tcp) => Poll::Ready(tcp.shutdown(net::Shutdown::Write)),
+            Self::Lost => Poll::Ready(Ok(())),
+        }
     }
 }
 

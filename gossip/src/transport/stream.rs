@@ -101,6 +101,13 @@ impl FrameStream {
         moved.map_err(|cause| self.error(cause.into()))
     }
 
+    /// Takes a direct stream's socket from its runtime. Nothing wakes a task for it afterwards.
+    pub(crate) fn leave_runtime(&mut self) -> io::Result<()> {
+        let Either::Right(tls) = self.framed.io() else { return Err(io::ErrorKind::Unsupported.into()) };
+        let (buffered, _) = tls.get_mut();
+        buffered.get_mut().leave_runtime()
+    }
+
     /// Sends one frame and flushes it.
     ///
     /// Not cancel-safe: if the future is dropped partway, later sends fail with [`StreamError::Torn`].

@@ -5,6 +5,11 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::CHUNK_ROWS;
+pub use crate::shares::{
+    HELPERS_MAX, PIECE_ROWS,
+    division::{Divisible, Division, HelperPace},
+    tuner::{Allotted, IdleHelper, ReplyArrival, ShareTuner, SharedTimes},
+};
 
 /// Maximum rows of a chunk that cannot be split: a Gemma 4 image. It runs alone, in the buffers of a full batch.
 pub const WHOLE_ROWS_MAX: usize = 280;

@@ -5,6 +5,7 @@
 //! | [`footprint`], [`inventory`], [`window`], [`slots`], [`ledger`] | the memory that a range of layers needs, and that an engine uses |
 //! | [`router`], [`routed`], [`trace`] | the experts chosen for a row, their counts, and recordings of them |
 //! | [`sums`], [`rounding`], [`codec`] | fixed-point expert sums, and the precision and encoding of expert calls |
+//! | `shares` | the part of a matmul that idle peers compute |
 //!
 //! Nothing here depends on a GPU or an engine, so the planner does not either. `coel-model` re-exports these modules.
 
@@ -18,6 +19,7 @@ pub mod ledger;
 pub mod rounding;
 pub mod routed;
 pub mod router;
+mod shares;
 pub mod slots;
 pub mod sums;
 pub mod trace;

@@ -16,6 +16,7 @@
 //! | [`rounding`] | optional lossy rounding of rows and sums sent between machines |
 //! | [`codec`] | the wire encoding of rows and sums |
 //! | [`forward`] | the forward pass over kernels, trunk and KV cache |
+//! | `shares` | matmuls of which idle peers compute a part |
 //! | `tiles` | the forward pass of a chunk that is longer than a batch |
 //! | `on_device` | routing and reduction on a GPU |
 //! | `mtp` | drafts from the multi-token prediction layer |
@@ -39,6 +40,7 @@ mod on_device;
 pub mod outputs;
 pub mod rope;
 mod scaling;
+pub(crate) mod shares;
 pub(crate) mod tiles;
 pub mod trunk;
 pub mod wire_costs;

@@ -23,6 +23,7 @@ use super::{
     embedding::Embedding,
     ngrams::NgramTables,
     router::Selector,
+    shares::product::MatrixCatalog,
 };
 
 /// The weights of a range of layers, excluding routed experts.
@@ -110,6 +111,15 @@ impl Trunk {
     /// Bytes of the tensors as stored.
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    pub(crate) fn precision(&self) -> Precision {
+        self.precision
+    }
+
+    /// Set if helpers may share its matmuls.
+    pub(crate) fn catalog(&self) -> Option<&MatrixCatalog> {
+        self.blocks.fused()?.catalog()
     }
 
     /// The precision and size in bytes of a layer's shared expert.

@@ -64,6 +64,8 @@ const DECODE_ROWS_KEPT: usize = 32;
 /// hold pages that the other waits for. Decoding sessions are not affected, since they send their next request well
 /// within this time.
 const IDLE_GRACE: Duration = Duration::from_secs(1);
+/// The longest time from the end of a decode step to the request for the next.
+const TOKEN_GAP_MAX: Duration = Duration::from_millis(100);
 
 /// The worker's next action after a turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,6 +121,8 @@ pub(super) struct Batches {
     fetches: BTreeMap<SessionId, Vec<Fetch>>,
     load: Load,
     long: LongChunks,
+    /// The end of the latest batch.
+    completed_at: Option<Instant>,
 }
 
 impl Batches {
@@ -150,6 +154,7 @@ impl Batches {
             fetches: BTreeMap::new(),
             load: Load::default(),
             long: LongChunks::new(&state),
+            completed_at: None,
             state,
         }
     }
@@ -402,6 +407,11 @@ impl Batches {
         self.paused = paused;
     }
 
+    /// Whether a request is open, or a reply may be between two tokens.
+    pub(super) fn is_in_use(&self, now: Instant) -> bool {
+        !self.requests.is_empty() || self.completed_at.is_some_and(|at| now < at + TOKEN_GAP_MAX)
+    }
+
     /// Whether a batch or a restore from disk is in flight.
     pub(super) fn has_batch_in_flight(&self) -> bool {
         !self.in_flight.is_empty() || self.tier.as_ref().is_some_and(Tier::is_restoring)
@@ -613,10 +623,13 @@ impl Batches {
             tier.note_batch(now);
         }
         self.long.device_limit.note_computed(chunks.iter().map(|chunk| chunk.rows).sum());
-        // Only a lone chunk without drafts, and with logits for at most one row, is a sample of the engine's speed.
+        self.completed_at = Some(now);
+        // Only a lone chunk without drafts or helpers, and with logits for at most one row, is a sample of the engine's
+        // speed.
         if let [BatchEntry { drafts: 0, .. }] = &batch.entries[..]
             && let [chunk] = batch.batch.chunks()
             && (chunk.wanted <= 1 || self.saved_rows.is_some())
+            && !executor.was_helped()
         {
             self.state.pace(|pace| pace.note_batch(chunk.past, chunk.tokens.len(), took));
         }

@@ -50,6 +50,7 @@ use crate::{
         codec::RowFormat,
         expert_call::ExpertCall,
         router::GateBias,
+        shares::call::{CopyDigests, HelpRefusal, PartCall, PartReply},
         sums::ExpertSums,
         trunk::needed_tensors,
     },
@@ -401,6 +402,18 @@ impl Engine {
     /// Sets the source of remote experts. Without one, a missing expert is an [`EngineError::NotHeld`].
     pub fn set_source(&self, source: Arc<dyn ExpertSource>) {
         self.queue.state.set_source(source);
+    }
+
+    /// The digests of the weights with which the engine would share another node's matmuls now.
+    #[doc(hidden)]
+    pub async fn offer_help(&self) -> Result<Arc<CopyDigests>, HelpRefusal> {
+        self.queue.ask(|reply| Job::OfferHelp { reply }).await.unwrap_or(Err(HelpRefusal::NoCopy))
+    }
+
+    /// Computes part of another node's matmul. The call need not be valid.
+    #[doc(hidden)]
+    pub async fn compute_part(&self, call: PartCall) -> Result<PartReply, HelpRefusal> {
+        self.queue.ask(|reply| Job::ComputePart { call, reply }).await.unwrap_or(Err(HelpRefusal::NoCopy))
     }
 
     /// Loads the earlier precision plans listed in `peer`, the cache note of a node whose cache files are being copied.

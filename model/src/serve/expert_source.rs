@@ -56,6 +56,12 @@ pub trait ExpertSource: Send + Sync {
     fn tolerance(&self) -> Option<Arc<Tolerance>> {
         None
     }
+
+    /// Finds idle peers that share the engine's matmuls. Only for coel's other crates.
+    #[doc(hidden)]
+    fn helpers(&self) -> Option<Arc<dyn crate::nn::shares::call::HelperSource>> {
+        None
+    }
 }
 
 /// Identifies a placement of experts. Equal arrangements compute identical rows.

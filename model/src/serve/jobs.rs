@@ -19,6 +19,7 @@ use super::{
     state::EngineState,
     verify::Verified,
 };
+use crate::nn::shares::call::{CopyDigests, HelpRefusal, PartCall, PartReply};
 
 /// Queue capacity. A job may hold a chunk of rows, so this also bounds memory.
 pub(crate) const JOBS_MAX: usize = 16;
@@ -103,6 +104,14 @@ pub(crate) enum Job {
     RunExperts {
         call: RemoteCall,
         reply: JobReply<Computed>,
+    },
+    /// Asks whether the engine would share another node's matmuls, and with which weights.
+    OfferHelp {
+        reply: JobReply<Result<Arc<CopyDigests>, HelpRefusal>>,
+    },
+    ComputePart {
+        call: PartCall,
+        reply: JobReply<Result<PartReply, HelpRefusal>>,
     },
     /// Wakes the thread, because a session was dropped or an awaited result has arrived.
     Wake,

@@ -53,7 +53,7 @@ pub(crate) fn digest(parts: &[&[u8]]) -> [u8; 32] {
 }
 
 /// A 64-bit [`digest`]. It never equals [`Lineage::UNCACHEABLE`] or [`Lineage::TOKENS`].
-fn handle(parts: &[&[u8]]) -> u64 {
+pub(super) fn handle(parts: &[&[u8]]) -> u64 {
     let digest = digest(parts);
     u64::from_le_bytes(std::array::from_fn(|index| digest[index])).max(2)
 }

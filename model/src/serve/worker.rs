@@ -44,7 +44,7 @@ use super::{
     watchdog::{CallError, give_up, in_ticks, panic_message},
     yielding::Yielding,
 };
-use crate::system::guest::Yields;
+use crate::{nn::shares::call::HelpRefusal, system::guest::Yields};
 
 /// Extra timeout per loaded byte, on top of a step's limit, since the weights may come from a slow disk.
 const LOAD_SECONDS_PER_BYTE: f64 = 1e-7;
@@ -86,8 +86,8 @@ pub(super) fn start_with(
             None
         };
         let _ended = EndedOnDrop(state.clone());
-        // Polling keeps the core warm, since a core is slower for a while after it sleeps. Low-priority nodes never
-        // poll.
+        // Polling keeps the core warm, since a core is slower for a while after it sleeps. Low-priority nodes poll
+        // only while they share another node's matmuls.
         let may_poll = device == Device::Cpu && state.settings.yields == Yields::Never;
         let device_works = run(open, state.clone(), queue, ready, may_poll, yielding);
         if device_works {
@@ -172,11 +172,12 @@ fn run(
         let Turn::Wait(until) = turn else { continue };
         let Worker { batches, executor, remote_calls, tasks, .. } = &mut worker;
         executor.state().watchdog.rest();
-        if let Some(cpu) = executor.kernels().cpu() {
+        let expects_part_until = executor.expects_part_until();
+        if let Some(cpu) = executor.kernels().cpu().filter(|_| expects_part_until.is_none()) {
             cpu.rest();
         }
         let stalled_since = batches.wait_for_disk().then(Instant::now);
-        let poll_until = if may_poll { batches.poll_until() } else { None };
+        let poll_until = batches.poll_until().filter(|_| may_poll).max(expects_part_until);
         let holds_scores = executor.kernels().cpu().is_some_and(|cpu| cpu.holds_scores());
         let free_scores_at = holds_scores.then(|| Instant::now() + SCORES_KEPT_FOR);
         let until = [until, free_scores_at].into_iter().flatten().min();
@@ -398,6 +399,15 @@ impl Worker {
             Job::RunExperts { call, reply } => {
                 self.remote_calls.take(call, reply, executor);
                 // Send the reply before the next job.
+                self.tasks.run_woken();
+            }
+            Job::OfferHelp { reply } if self.batches.is_in_use(Instant::now()) => {
+                answer(reply, Ok(Err(HelpRefusal::Busy)))
+            }
+            Job::OfferHelp { reply } => answer(reply, Ok(executor.digests().ok_or(HelpRefusal::NoCopy))),
+            Job::ComputePart { call, reply } => {
+                let is_busy = self.batches.is_in_use(Instant::now());
+                answer(reply, if is_busy { Ok(Err(HelpRefusal::Busy)) } else { executor.compute_part(&call) });
                 self.tasks.run_woken();
             }
             Job::Advance { advance, reply } => self.batches.ask(advance, reply),

@@ -25,6 +25,7 @@ mod routers;
 mod routing;
 mod self_check;
 mod several_gpus;
+mod shares;
 mod slices;
 mod speculation;
 mod stages;

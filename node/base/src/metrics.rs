@@ -74,6 +74,15 @@ pub struct Metrics {
     pub rows_pruned: Counter,
     /// (row, expert) pairs computed for other homes.
     pub rows_served: Counter,
+    /// Parts of matmuls that helpers computed for this node.
+    #[doc(hidden)]
+    pub matmul_parts_received: Counter,
+    /// Parts that this node computed itself, because a helper's reply was late.
+    #[doc(hidden)]
+    pub matmul_parts_late: Counter,
+    /// Parts that this node computed for others.
+    #[doc(hidden)]
+    pub matmul_parts_served: Counter,
     /// Expert calls that failed or timed out.
     pub expert_calls_failed: Counter,
     /// Bytes of expert calls that this home sent to peers.
@@ -186,6 +195,9 @@ impl Default for Metrics {
             rows_fused: Counter::default(),
             rows_pruned: Counter::default(),
             rows_served: Counter::default(),
+            matmul_parts_received: Counter::default(),
+            matmul_parts_late: Counter::default(),
+            matmul_parts_served: Counter::default(),
             expert_calls_failed: Counter::default(),
             expert_bytes_sent: Counter::default(),
             expert_bytes_received: Counter::default(),
@@ -244,6 +256,9 @@ impl Default for Metrics {
             ("rows_fused", "Prompt rows merged into a similar row instead of being sent", &metrics.rows_fused),
             ("rows_pruned", "Prompt rows that skipped their remote experts", &metrics.rows_pruned),
             ("rows_served", "(row, expert) pairs computed here for other homes", &metrics.rows_served),
+            ("matmul_parts_received", "Parts of matmuls that idle peers computed", &metrics.matmul_parts_received),
+            ("matmul_parts_late", "Parts of matmuls taken back from a late peer", &metrics.matmul_parts_late),
+            ("matmul_parts_served", "Parts of matmuls computed here for peers", &metrics.matmul_parts_served),
             ("expert_calls_failed", "Expert calls that failed or timed out", &metrics.expert_calls_failed),
             ("requests", "Generations started", &metrics.requests),
             ("requests_failed", "Generations that ended with an error", &metrics.requests_failed),

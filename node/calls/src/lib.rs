@@ -17,6 +17,7 @@
 //! | [`class`] | the text form of kernel classes, and its validation; pure |
 //! | [`wait`] | how long a request waits while the hosts of its experts are unavailable; pure |
 //! | [`loopback`] | in-process calls, to measure their effect on a model's predictions |
+//! | `shares` | calls for part of any matmul, to idle peers with the same weights |
 //! | `driver` | the I/O of homes and hosts |
 //!
 //! The supported paths of its items are those that `coel-node` re-exports.
@@ -46,6 +47,7 @@ pub mod internal;
 pub mod loopback;
 mod paging;
 mod requests;
+mod shares;
 pub mod wait;
 pub mod way;
 pub mod wire;

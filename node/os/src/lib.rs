@@ -25,6 +25,7 @@ pub mod net;
 pub mod page_cache;
 pub mod path;
 mod portable;
+pub mod power;
 pub mod priority;
 pub mod process;
 mod procfs;

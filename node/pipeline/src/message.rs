@@ -10,6 +10,7 @@ use coel_store::NodeId;
 use crate::images::{Images, Span};
 use crate::rounding::{Packing, coarser};
 use crate::route::Hop;
+use crate::settings::HOPS_MAX;
 
 /// Maximum number of kernel classes in a [`Tally`].
 pub(crate) const CLASSES_MAX: usize = 64;
@@ -232,6 +233,9 @@ pub struct Tally {
     /// The coarsest precision to which rows were rounded, between stages or in expert calls.
     #[doc(hidden)]
     pub rounded: WirePrecision,
+    /// The nodes that have shared a stage's matmuls, each once.
+    #[doc(hidden)]
+    pub helpers: Vec<NodeId>,
     /// The precision of each stage's input. Stages append theirs to `Open`, and chunks carry the whole list. It is
     /// empty for a lossless request.
     pub(crate) inputs: Vec<WirePrecision>,
@@ -311,6 +315,11 @@ impl Tally {
         self.profile = other.profile;
         self.reuse = self.reuse.and(other.reuse);
         self.rounded = coarser(self.rounded, other.rounded);
+        for helper in other.helpers {
+            if self.helpers.len() < HOPS_MAX && !self.helpers.contains(&helper) {
+                self.helpers.push(helper);
+            }
+        }
         for class in other.classes {
             if self.classes.len() < CLASSES_MAX && !self.classes.contains(&class) {
                 self.classes.push(class);

@@ -140,6 +140,7 @@ impl Writer<'_> {
         self.put([refuses_drafts, proposes].map(u8::from));
         self.put([rank(tally.rounded)]);
         self.list(&tally.inputs, |precision| [rank(precision)]);
+        self.list(&tally.helpers, |helper| helper.0.to_le_bytes());
     }
 
     fn images(&mut self, images: &Images) {
@@ -344,7 +345,8 @@ impl<'a> Reader<'a> {
             Profile { compute, slowest, load: self.u32()?, refuses_drafts: self.flag()?, proposes: self.flag()? };
         let rounded = self.precision()?;
         let inputs = (0..self.len("stages", HOPS_MAX)?).map(|_| self.precision()).collect::<Result<_, _>>()?;
-        Ok(Tally { pairs_local, pairs_remote, classes, profile, rounded, inputs, ..Tally::default() })
+        let helpers = (0..self.len("helpers", HOPS_MAX)?).map(|_| self.u64().map(NodeId)).collect::<Result<_, _>>()?;
+        Ok(Tally { pairs_local, pairs_remote, classes, profile, rounded, inputs, helpers, ..Tally::default() })
     }
 
     fn precision(&mut self) -> Result<WirePrecision, WireError> {

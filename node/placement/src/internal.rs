@@ -27,6 +27,7 @@ pub use crate::models::outlook::{expected_kv_tokens, is_starved, obstacle};
 pub use crate::models::paging::PagingForecast;
 pub use crate::proposal::error::{DoesNotFit, ProposalError, SmallMachine};
 pub use crate::proposal::machines::{MachineGpu, MachineSettings};
+pub use crate::stages::SITE_S;
 pub use crate::usage::users::EntryTokens;
 
 /// The planner of vision towers and embedding models.

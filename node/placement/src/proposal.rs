@@ -4,6 +4,7 @@
 
 pub(crate) mod alternatives;
 pub(crate) mod error;
+mod helpers;
 pub(crate) mod machines;
 pub(crate) mod pipeline;
 mod prefill;

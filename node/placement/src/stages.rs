@@ -38,6 +38,7 @@ pub(crate) use self::contenders::Merit;
 pub(crate) use self::decision::{Decision, Mode, NoChain};
 pub(crate) use self::layout::{Forecast, StagedPlan};
 pub(crate) use self::load::Pressure;
+pub use self::timing::SITE_S;
 use crate::budget::layers::LayerSums;
 use crate::budget::{ExpertSizes, ModelSizes};
 use crate::cost::device::{Depth, DeviceSpeed};

@@ -300,7 +300,8 @@ fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Resu
     let recent = pipeline
         .recent_context_tokens
         .map(|tokens| format!("Speeds are for a context of about {tokens} tokens, as in recent requests."));
-    for line in recent.iter().chain(&pipeline.replication).chain(&context) {
+    let helped = print::helped_speeds(proposal, pipeline);
+    for line in recent.iter().chain(&helped).chain(&pipeline.replication).chain(&context) {
         writeln!(std::io::stdout(), "{}", single_line(line))?;
     }
     Ok(())

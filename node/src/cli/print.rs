@@ -28,7 +28,7 @@ use crate::monitor::status::PlacementDetails;
 use crate::util::rung_names::RungNames;
 pub use description::description;
 pub use plan::proposal;
-pub(crate) use plan::{best_alternative, label_machines, relabel_plan, staged_proposal};
+pub(crate) use plan::{best_alternative, helped_speeds, label_machines, relabel_plan, staged_proposal};
 pub use status::{next_step_when_settled, status};
 
 /// Maximum expert moves listed in text output. JSON output has all the moves in the log.

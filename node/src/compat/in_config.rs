@@ -260,6 +260,7 @@ impl From<Config> for NodeConfig {
             kl_budget: None,
             gate_kl: None,
             speculates: true,
+            shares_matmuls: true,
             draft_source: None,
             draft: None,
         }

@@ -40,7 +40,11 @@ pub struct HostHandles {
 /// Serves expert calls until the swarm stops. The calls of one stream are answered in order.
 pub async fn serve_experts(incoming: Incoming, handles: HostHandles) {
     let HostHandles { loaded, metrics, uploads } = handles;
-    host::serve_models(incoming, Hosts { find: Arc::new(move |_| Some(loaded.clone())), metrics, uploads }).await;
+    host::serve_models(
+        incoming,
+        Hosts { find: Arc::new(move |_| Some(loaded.clone())), metrics, uploads, spare_cpu: None },
+    )
+    .await;
 }
 
 /// Periodically checks whether this node has been excluded from the mesh, until the node stops.

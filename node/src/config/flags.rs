@@ -273,6 +273,13 @@ pub(crate) struct Flags {
     #[arg(long, env = "COEL_SPECULATE", value_name = "on|off", help_heading = RESOURCES, hide_possible_values = true)]
     #[serde(deserialize_with = "keys::boolean")]
     pub speculate: Option<bool>,
+    /// Let an idle peer with the same weights compute part of each token, with identical output [default: on].
+    ///
+    /// It applies between CPUs that each hold the whole model, and only while it is faster. With `off`, this node neither
+    /// asks for help nor gives any.
+    #[arg(long, env = "COEL_SHARE_MATMULS", value_name = "on|off", help_heading = RESOURCES, hide_possible_values = true)]
+    #[serde(deserialize_with = "keys::boolean")]
+    pub share_matmuls: Option<bool>,
     /// A small model that drafts tokens for models with the same vocabulary: a checkpoint folder, a GGUF file, a
     /// Hub name or a name in Ollama's store.
     ///
@@ -291,7 +298,7 @@ pub(super) const EVERY_FLAG: &str = "--name laptop --listen /ip4/127.0.0.1/tcp/0
      --priority normal --gate-bias 0.5,1 --quality int8 --shed false --executor burn --standby false \
      --predictor off --api-pull --threads 3 --cache-disk 0 --auto-paging false --check-token-ids false \
      --fuse 0.98 --prune auto --gate-kl 0 --train-memory 0 --speculate false --draft org/name \
-     --require-key --tls-cert /a/cert.pem --tls-key /a/key.pem --keep-reasoning false";
+     --require-key --tls-cert /a/cert.pem --tls-key /a/key.pem --keep-reasoning false --share-matmuls false";
 
 impl Flags {
     /// The settings that all of the node's engines share. Hosting adds the layers and sizes of each.
@@ -361,6 +368,7 @@ impl Flags {
             gate_kl: self.gate_kl.or(below.gate_kl),
             train_memory: self.train_memory.or(below.train_memory),
             speculate: self.speculate.or(below.speculate),
+            share_matmuls: self.share_matmuls.or(below.share_matmuls),
             draft: self.draft.or(below.draft),
         }
     }

@@ -168,6 +168,7 @@ pub(crate) struct NodeConfig {
     /// `--gate-kl`, if it is on.
     pub gate_kl: Option<f64>,
     pub speculates: bool,
+    pub shares_matmuls: bool,
     /// `--draft`, unless speculation is off or the node only stores weights.
     pub draft_source: Option<PathBuf>,
     /// The draft model, once the command has loaded it and subtracted its memory from `limits`.
@@ -272,6 +273,7 @@ impl Flags {
             kl_budget: None,
             gate_kl: args.gate_kl.map(|budget| f64::from(budget.nats())).filter(|nats| *nats > 0.0),
             speculates,
+            shares_matmuls: args.share_matmuls.unwrap_or(true),
             draft_source: args.draft.filter(|_| speculates && !args.store_only),
             draft: None,
             engine,

@@ -8,6 +8,7 @@ use coel_store::ModelId;
 use coel_transfer::uploads::Uploads;
 
 use super::experts::host::{self, Hosts};
+use super::experts::shares::SpareCpu;
 use super::experts::wire::{self, model_tag};
 use super::hosting::{LoadProgress, watch_space};
 use super::{DeploymentHandles, LocalDeployment, LocalDeployments, encoders, stages};
@@ -31,7 +32,8 @@ pub(crate) fn start(
         let registered = registered.borrow();
         registered.iter().find(|(id, _)| model_tag(**id) == tag).map(|(_, deployment)| deployment.loaded.clone())
     };
-    let hosts = Hosts { find: Arc::new(find_loaded), metrics, uploads };
+    let spare_cpu = deployments.shared().config.shares_matmuls.then(|| SpareCpu::new(view.gossip().clone()));
+    let hosts = Hosts { find: Arc::new(find_loaded), metrics, uploads, spare_cpu };
     spawn("experts", calls.serve(wire::PROTOCOL, Access::Members, |calls| host::serve_models(calls, hosts)));
 
     let all = deployments.clone();

@@ -59,13 +59,17 @@ impl LocalDeployment {
     pub(super) fn host_until(&self, stop: CancellationToken) -> BoxTask {
         let config = &self.wiring.config;
         let caller = self.wiring.caller.clone();
+        let shares_matmuls = config.shares_matmuls;
         let settings = Settings {
             request: Request::of(config),
             engine: config.engine.clone(),
             devices: config.devices().to_vec(),
             split: config.split,
             loads_mtp: config.speculates,
-            source_for: Box::new(move |engine| Arc::new(caller.for_engine(engine))),
+            source_for: Box::new(move |engine| {
+                let caller = caller.for_engine(engine);
+                Arc::new(if shares_matmuls { caller.with_helpers() } else { caller })
+            }),
             broker: self.wiring.broker.clone(),
             caches: Some(Caches { view: self.view.whole().clone(), data: config.data.clone() }),
         };

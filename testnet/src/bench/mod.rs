@@ -20,6 +20,7 @@ pub(crate) mod paper;
 pub(crate) mod pipeline;
 pub mod placement;
 pub mod pull;
+pub(crate) mod reply;
 mod rig;
 mod samples;
 pub(crate) mod shift;

@@ -28,6 +28,7 @@ use crate::bench::models::Models;
 use crate::bench::paging::Paging;
 use crate::bench::paper::Paper;
 use crate::bench::pipeline::Pipeline;
+use crate::bench::reply::Reply;
 use crate::bench::shift::Shift;
 use crate::bench::soak::Soak;
 use crate::bench::speculation::Speculation;
@@ -185,6 +186,8 @@ enum Bench {
     Links,
     /// Overhead of a remote expert call.
     Calls(Calls),
+    /// One reply with an idle second machine, against one machine and llama.cpp's RPC.
+    Reply(Reply),
     /// Accuracy of the speeds that `coel plan` predicts, on random meshes.
     Predictions {
         /// How many meshes, each of two to five emulated machines.
@@ -238,6 +241,7 @@ impl Bench {
                 | Self::Paging(_)
                 | Self::Paper(_)
                 | Self::Links
+                | Self::Reply(_)
                 | Self::Calls(Calls { model: Some(_), .. })
                 | Self::Predictions { .. }
                 | Self::Optimum { .. }
@@ -264,6 +268,7 @@ impl Args {
                 | Bench::Speculation(_)
                 | Bench::Paging(_)
                 | Bench::Paper(_)
+                | Bench::Reply(_)
                 | Bench::Calls(Calls { model: Some(_), .. }),
             )) => true,
             _ => false,
@@ -427,6 +432,7 @@ async fn run_bench(bench: &Bench, mesh: &mut Mesh) -> Result<()> {
         Bench::Shift(shift) => shift.measure(mesh).await,
         Bench::Ladder(ladder) => ladder.run(mesh.launcher()).await,
         Bench::Calls(calls) => calls.run(&without_speculation, mesh.folder()).await,
+        Bench::Reply(reply) => reply.run(mesh.launcher()).await,
         Bench::Links => links::measure(mesh.folder()).await,
         Bench::Predictions { meshes, first, at_once } => {
             predictions::measure(*first..first.saturating_add(*meshes), *at_once).await

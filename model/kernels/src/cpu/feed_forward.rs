@@ -399,10 +399,7 @@ unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, bat
                     low_rank::add(sums, &terms[index * BLOCK_ROWS..]);
                 }
             }
-            match expert.gate.activation() {
-                Activation::Silu => primitives::silu_times(isa, gates.as_flattened_mut(), ups.as_flattened()),
-                other => activate(isa, other, gates.as_flattened_mut(), ups.as_flattened()),
-            }
+            apply_activation(isa, expert.gate.activation(), gates.as_flattened_mut(), ups.as_flattened());
             for (to, from) in activated.iter_mut().zip(gates) {
                 to[half] = *from;
             }
@@ -420,6 +417,15 @@ unsafe fn gate_up<const HELD: usize>(isa: Isa, item: Item<'_>, group: usize, bat
                 }
             }
         }
+    }
+}
+
+/// `gate = activation(gate, up)`, elementwise.
+#[inline(always)]
+pub(super) fn apply_activation(isa: Isa, activation: Activation, gate: &mut [f32], up: &[f32]) {
+    match activation {
+        Activation::Silu => primitives::silu_times(isa, gate, up),
+        other => activate(isa, other, gate, up),
     }
 }
 

@@ -48,6 +48,7 @@ pub mod kv_cache;
 pub(crate) mod lanes;
 pub(crate) mod low_rank;
 pub(crate) mod packed;
+mod parts;
 mod pooling;
 pub mod primitives;
 mod product;

@@ -35,6 +35,7 @@ impl Executor {
     pub(crate) fn begin(&mut self, input: BatchInput, journals: Vec<Option<Journaled>>) -> Result<Batch, EngineError> {
         self.tick();
         self.choose_predictor();
+        self.gather_helpers();
         self.gate_bias = self.state.gate_bias();
         self.fit_scratch(input.chunks.iter().map(|chunk| chunk.tokens.len()).sum());
         self.queue(|context| {

@@ -55,6 +55,7 @@ mod loans;
 mod mtp;
 mod on_device;
 mod prefetch;
+mod shares;
 mod speed;
 mod stream;
 mod tiles;
@@ -77,6 +78,7 @@ pub(crate) struct Executor {
     /// Created when the first expert is put on disk.
     disk: Option<DiskOffload>,
     loans: loans::Loans,
+    shares: shares::ShareState,
     call_window: Option<call_window::CallWindow>,
     /// Mapped files that weights may still be read from.
     files: MappedFiles,
@@ -146,6 +148,7 @@ impl Executor {
             cpu,
             disk: None,
             loans: loans::Loans::default(),
+            shares: shares::ShareState::default(),
             call_window: None,
             files: MappedFiles::default(),
             computing: false,
@@ -238,12 +241,14 @@ impl Executor {
         self.state.predictor.set_shape(Shape::of(&self.state.spec, self.state.layers(), tensors)?);
         self.state.trunk_loaded(trunk.bytes());
         self.trunk = Some((trunk, cache));
+        self.forget_digests();
         Ok(())
     }
 
     /// Frees the trunk and the KV cache. Sessions can still be opened.
     pub(crate) fn unload_trunk(&mut self) {
         self.unload_mtp();
+        self.forget_digests();
         if self.trunk.take().is_some() {
             self.state.trunk_loaded(0);
         }
@@ -264,6 +269,7 @@ impl Executor {
 
     /// Makes an expert resident, replacing any other copy.
     pub(crate) fn load_expert(&mut self, id: ExpertId, tensors: &Tensors) -> Result<(), EngineError> {
+        self.forget_digests();
         let precision = tensors.precision();
         let weights = expert_weights_with_spec(&self.state.spec, id, tensors)?;
         let needs_floats = needs_float_rows(self.state.settings.executor, &weights);
@@ -293,6 +299,7 @@ impl Executor {
 
     /// Registers an expert on disk, to be read on demand. Replaces any other copy.
     pub(crate) fn load_expert_on_disk(&mut self, id: ExpertId, tensors: &Tensors) -> Result<(), EngineError> {
+        self.forget_digests();
         // Only shapes and types are needed here. Converting each expert would read the whole model.
         let weights = match blank_expert(&self.state.spec, id, tensors) {
             Some([gate, up, down]) => Gated { gate, up, down },
@@ -341,6 +348,7 @@ impl Executor {
 
     /// Drops an expert, and returns whether it was held.
     pub(crate) fn drop_expert(&mut self, id: ExpertId) -> bool {
+        self.forget_digests();
         self.state.expert_dropped(id);
         self.needs_floats.remove(&id);
         let on_disk = self.remove_from_disk(id);
@@ -509,6 +517,9 @@ impl Executor {
 
     /// Computes the batch's experts that are in memory, and the shared expert. Some may have been `launched` already.
     fn run_held(&mut self, batch: &Batch, launched: Option<Launched>) -> Result<LayerOutputs, EngineError> {
+        if let Some(outputs) = self.run_shared(batch) {
+            return outputs;
+        }
         let needs_launch = |id: ExpertId| launched.as_ref().is_none_or(|launched| !launched.has(id.index));
         // A launch on the device includes the shared expert.
         let with_shared = launched.is_none();

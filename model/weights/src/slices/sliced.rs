@@ -3,6 +3,8 @@
 //! A [`Sliced`] matrix has a base slice and optionally a refine slice, each of exactly the length that its shape
 //! implies. A [`Weight`] is either that or an exact matrix.
 
+use std::ops::Range;
+
 use super::{
     Precision,
     cell::{BASE_CELL, BLOCK_ROWS, GROUP, NIBBLES, REFINE_CELL, cells},
@@ -72,6 +74,22 @@ impl Sliced {
         (self.base, self.refine)
     }
 
+    /// See [`Weight::row_range`].
+    fn row_range(&self, range: Range<usize>) -> Option<Self> {
+        if range.start > range.end || range.end > self.rows || !range.start.is_multiple_of(BLOCK_ROWS) {
+            return None;
+        }
+        let cells = range.start / BLOCK_ROWS * self.groups()..range.end.div_ceil(BLOCK_ROWS) * self.groups();
+        let cut = |bytes: &WeightBytes, cell: usize| bytes.slice(cells.start * cell..cells.end * cell);
+        let base = cut(&self.base, BASE_CELL)?;
+        let refine = match &self.refine {
+            Some(refine) => Some(cut(refine, REFINE_CELL)?),
+            None => None,
+        };
+        let bias = self.epilogue.bias.as_ref().map(|bias| bias[range.clone()].into());
+        Some(Self { rows: range.len(), cols: self.cols, base, refine, epilogue: Epilogue { bias, ..self.epilogue } })
+    }
+
     pub fn precision(&self) -> Precision {
         if self.refine.is_some() { Precision::Q8 } else { Precision::Q4 }
     }
@@ -132,6 +150,16 @@ impl Weight {
         match self {
             Weight::Exact(_) => Precision::Exact,
             Weight::Sliced(sliced) => sliced.precision(),
+        }
+    }
+
+    /// Rows `range` as a weight that shares this one's memory, with their part of the bias. `None` if out of bounds, or
+    /// if slices would be cut within a block. Only for coel's other crates.
+    #[doc(hidden)]
+    pub fn row_range(&self, range: Range<usize>) -> Option<Self> {
+        match self {
+            Weight::Exact(matrix) => matrix.row_range(range).map(Weight::Exact),
+            Weight::Sliced(sliced) => sliced.row_range(range).map(Weight::Sliced),
         }
     }
 

@@ -55,6 +55,9 @@ pub struct RouteUsage {
     /// The nodes on other machines that slowed the request because other programs kept their CPUs busy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub busy_nodes: Vec<String>,
+    /// The idle nodes that computed parts of the request's matmuls.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub helpers: Vec<String>,
     /// The cached tokens that were restored from disk, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cached_tokens_disk: Option<u64>,
@@ -77,9 +80,11 @@ impl RouteUsage {
 
     /// Adds a completion of the same request that ended later.
     pub fn add(&mut self, mut later: Self) {
-        // `later` gets the busy nodes of both. All fields that are not summed below come from it.
-        self.busy_nodes.retain(|node| !later.busy_nodes.contains(node));
-        later.busy_nodes.append(&mut self.busy_nodes);
+        // `later` gets the busy nodes and helpers of both. All fields that are not summed below come from it.
+        for (own, all) in [(&mut self.busy_nodes, &mut later.busy_nodes), (&mut self.helpers, &mut later.helpers)] {
+            own.retain(|node| !all.contains(node));
+            all.append(own);
+        }
         let sum = |a: Option<u64>, b: Option<u64>| match (a, b) {
             (Some(a), Some(b)) => Some(a.saturating_add(b)),
             _ => a.or(b),

@@ -18,7 +18,7 @@ use coel_model::internal::{ComputeTask, ComputeTasks};
 use coel_model::nn::adapter::RowAdapter;
 use coel_model::serve::engine::{Engine, EngineError, Summed};
 use coel_placement::ids;
-use coel_store::{BlobId, ExpertId, Precision};
+use coel_store::{BlobId, ExpertId, ModelId, Precision};
 use coel_transfer::uploads::Uploads;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -26,6 +26,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{debug, debug_span, warn};
 
 use crate::class;
+use crate::shares::helper::answer_request;
+use crate::shares::wire::is_help_request;
 use crate::wire::{Call, CallRequests, ReplyHeader, decode_call_with, encode_done_with, encode_reply};
 
 /// Users' log filters name this target.
@@ -64,6 +66,9 @@ pub trait AdapterSource: Send + Sync {
 pub trait HostNode: Send + Sync {
     /// The model with this [tag](crate::wire::model_tag), if it is loaded.
     fn model(&self, tag: u32, layer: u16) -> Option<HostedModel>;
+
+    /// The engine that runs all layers of the model with this tag, if the node may share other nodes' matmuls now.
+    fn spare_engine(&self, tag: u32) -> Option<(ModelId, Engine)>;
 }
 
 /// The node handles for serving expert calls.
@@ -165,6 +170,9 @@ async fn next_call(stream: &mut FrameStream) -> Result<Option<Frame>, StreamErro
 
 async fn compute(peer: PeerId, frame: Frame, server: &mut Server) -> Frame {
     let Server { handles, mesh, thread, wanted_thread, .. } = server;
+    if is_help_request(&frame) {
+        return answer_request(frame, handles, wanted_thread).await;
+    }
     // Time in the socket's buffer counts as the host's, or the home would take a busy host for a slow link.
     let since = thread.as_ref().and_then(ComputeTasks::unwatched_since).unwrap_or_else(Instant::now);
     let decoded = decode_call_with(&frame);

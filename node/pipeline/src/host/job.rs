@@ -118,6 +118,9 @@ pub struct Outcome {
     /// For a `Run`: the coarsest precision of its input and its expert calls.
     #[doc(hidden)]
     pub rounded: WirePrecision,
+    /// For a `Run`: the nodes that have shared its matmuls.
+    #[doc(hidden)]
+    pub helpers: Vec<NodeId>,
     /// This stage's [lineage](crate::Open::lineage), or `None` if it is unchanged.
     pub lineage: Option<u64>,
     /// The engine's 256-bit form of `lineage`, or empty if there is none.

@@ -423,6 +423,7 @@ impl Session {
             profile,
             reuse: outcome.reuse,
             rounded: outcome.rounded,
+            helpers: mem::take(&mut outcome.helpers),
             ..Tally::default()
         });
         if let Some(lineage) = outcome.lineage {

@@ -22,7 +22,7 @@ pub(crate) const BYTES_S: f64 = 17e9;
 /// Payload throughput of gigabit Ethernet.
 const LINK_BYTES_S: f64 = 117e6;
 /// The default and the minimum overhead of a call, excluding network latency: encoding, thread wake-ups and decoding.
-const CALL_S: f64 = 0.2e-3;
+pub(crate) const CALL_S: f64 = 0.2e-3;
 const CALL_S_MIN: f64 = 0.05e-3;
 
 /// The speeds of nodes and of the links between them.

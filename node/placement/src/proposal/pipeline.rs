@@ -43,6 +43,10 @@ pub struct PipelinePlan {
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication: Option<String>,
+    /// The decode speed of one request while the other complete copies are idle and share its matmuls. It lists only
+    /// the nodes that gain.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub helped_tokens_s: BTreeMap<NodeId, f64>,
 }
 
 /// A range of layers on one device.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
 use coel_store::NodeId;
 
+use super::helpers::helped_tokens_s;
 use super::pipeline::{PipelinePlan, alternatives};
 use super::{Proposal, Share};
 use crate::cost::device::Depth;
@@ -43,6 +44,9 @@ pub(super) fn annotate(
             forward(&mut proposal, input, &mut merit);
         } else if matches!(decision.mode, Mode::Whole(_)) && merit.pages {
             proposal.alternatives = alternatives(input, proposal.outlook);
+        }
+        if matches!(decision.mode, Mode::Whole(_)) && !merit.pages && !input.concurrency.is_several() {
+            pipeline.helped_tokens_s = helped_tokens_s(&proposal, &pipeline.trunks, input);
         }
         pipeline.tradeoff = tradeoff(input, &merit, name);
     }

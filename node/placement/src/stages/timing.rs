@@ -22,7 +22,7 @@ const CONTENTION: f64 = 0.25;
 /// The largest round-trip time that is assumed to occur within one LAN.
 pub(super) const LAN_S: f64 = 5e-3;
 /// The smallest round-trip time between two sites.
-pub(super) const SITE_S: f64 = 2.0 * LAN_S;
+pub const SITE_S: f64 = 2.0 * LAN_S;
 
 /// The fraction of requests that arrive at each of `nodes`. A node without traffic counts less the farther it is from
 /// the rest. Otherwise the hypothetical requests of an idle, distant server would outweigh all others.

@@ -226,6 +226,16 @@ fn dense_proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure>
     conclusions(&mut out, proposal, rungs)
 }
 
+/// Names the homes that decode faster while their peers are idle, if there are any.
+pub(crate) fn helped_speeds(proposal: &Proposal, pipeline: &PipelinePlan) -> Option<String> {
+    let speeds = proposal.homes.iter().filter_map(|home| {
+        let tokens_s = pipeline.helped_tokens_s.get(&home.node)?;
+        Some(format!("{tokens_s:.1} tokens/s on {}", home.name))
+    });
+    let speeds = speeds.reduce(|list, next| format!("{list}, {next}"))?;
+    Some(format!("With idle peers computing part of each token, decode reaches {speeds}."))
+}
+
 /// Describes the alternative that gains the most speed and precision, if any gains some.
 pub(crate) fn best_alternative(proposal: &Proposal, rungs: &RungNames) -> Option<String> {
     let now = proposal.outlook;

@@ -207,6 +207,10 @@ fn attention(out: &mut impl Write, status: &StatusDocument, model: Option<&Model
         writeln!(out, "disk      {}", line(&single.message))?;
     }
     super::measured_speeds(out, &status.planning)?;
+    if !status.helpers.is_empty() {
+        let names = Vec::from_iter(status.helpers.iter().map(|&helper| name_of(status, helper)));
+        writeln!(out, "helpers   {} computed part of this node's recent replies", line(&names.join(", ")))?;
+    }
     if let Some(slow) = super::slow_replies(&status.deployment.busy_nodes) {
         writeln!(out, "slow      {slow}")?;
     }

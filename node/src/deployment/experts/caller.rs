@@ -7,9 +7,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_calls::internal::{CallSetup, Home, HomeNode, LiveHosts, Paging, live_hosts};
+use coel_calls::internal::{CallSetup, Home, HomeNode, LiveHosts, Paging, Recruiter, RecruiterHandles, live_hosts};
 use coel_gossip::{PeerId, PeerView};
 use coel_model::gate::ExpertCosts;
+use coel_model::internal::shares::HelperSource;
 use coel_model::internal::{RemoteExperts, Tolerance};
 use coel_model::lossy::{LossySettings, Reduction};
 use coel_model::nn::rounding::{WireMode, WirePrecision};
@@ -23,6 +24,7 @@ use coel_store::{ExpertId, NodeId, NodeLabels};
 use super::arrangement::KnownArrangement;
 #[doc(hidden)]
 pub use super::call::CallError;
+use super::shares::helper_candidates;
 use super::watch::watch_replicas;
 pub use crate::compat::caller::{Caller, CallerHandles};
 use crate::deployment::hosting::{Loaded, WeakLoaded};
@@ -53,6 +55,7 @@ pub(crate) struct ModelCaller {
     node: Arc<CallerNode>,
     /// Caches the live hosts. The members' adverts are read only when this cache is refreshed, not for every token.
     live: Memo<(Version<MeshState>, PeersVersion), LiveHosts>,
+    recruiter: Option<Arc<Recruiter>>,
 }
 
 /// The node as the calls of one engine see it.
@@ -90,7 +93,31 @@ impl ModelCaller {
 
     fn with_home(home: Home, handles: Arc<ModelCallerHandles>, layers: Range<usize>, lossy: LossySettings) -> Self {
         let arrangement = KnownArrangement::new(handles.view.node(), layers, &handles.view.snapshot());
-        Self { home, node: Arc::new(CallerNode { handles, arrangement, lossy }), live: Memo::default() }
+        Self {
+            home,
+            node: Arc::new(CallerNode { handles, arrangement, lossy }),
+            live: Memo::default(),
+            recruiter: None,
+        }
+    }
+
+    /// Lets idle peers share the engine's matmuls.
+    ///
+    /// # Panics
+    /// Outside of a tokio runtime.
+    pub(crate) fn with_helpers(self) -> Self {
+        let ModelCallerHandles { loaded, view, metrics, .. } = &*self.node.handles;
+        let Some(loaded) = loaded.upgrade() else { return self };
+        let own_view = view.clone();
+        let recruiter = Recruiter::new(RecruiterHandles {
+            model: view.id(),
+            gossip: view.gossip().clone(),
+            runtime: tokio::runtime::Handle::current(),
+            metrics: metrics.clone(),
+            record: loaded.help_record().clone(),
+            candidates: Box::new(move || helper_candidates(&own_view)),
+        });
+        Self { recruiter: Some(Arc::new(recruiter)), ..self }
     }
 
     fn view(&self) -> &ModelView {
@@ -192,6 +219,10 @@ impl ExpertSource for ModelCaller {
         let state = view.snapshot();
         let meta = view.meta()?;
         self.node.arrangement.tolerance(&state, &meta.sizes, &view.offer().limits())
+    }
+
+    fn helpers(&self) -> Option<Arc<dyn HelperSource>> {
+        Some(self.recruiter.clone()?)
     }
 
     fn reduction(&self) -> Reduction {

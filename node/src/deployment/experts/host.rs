@@ -6,10 +6,12 @@ use std::sync::Arc;
 use coel_calls::internal::{AdapterLoadError, AdapterSource, Host, HostNode, HostedModel};
 use coel_gossip::Incoming;
 use coel_model::nn::adapter::RowAdapter;
-use coel_store::{BlobId, ExpertId};
+use coel_model::serve::engine::Engine;
+use coel_store::{BlobId, ExpertId, ModelId};
 use coel_transfer::uploads::Uploads;
 use futures::future::BoxFuture;
 
+use super::shares::SpareCpu;
 use super::wire::model_tag;
 pub use crate::compat::tasks::{HostHandles, serve_experts as serve};
 use crate::deployment::adapters::AdapterError;
@@ -23,6 +25,8 @@ pub(crate) struct Hosts {
     pub find: Arc<dyn Fn(u32) -> Option<Loaded> + Send + Sync>,
     pub metrics: Arc<Metrics>,
     pub uploads: Uploads,
+    /// `None` if the node shares no matmuls.
+    pub spare_cpu: Option<SpareCpu>,
 }
 
 /// Serves expert calls until the swarm stops.
@@ -40,6 +44,12 @@ impl HostNode for Hosts {
             return None;
         }
         Some(HostedModel { engine: serving.engine, held: loaded.held(), adapters: Box::new(AdaptersOf(loaded)) })
+    }
+
+    fn spare_engine(&self, tag: u32) -> Option<(ModelId, Engine)> {
+        self.spare_cpu.as_ref().filter(|spare| spare.is_available())?;
+        let whole = (self.find)(tag)?.whole()?;
+        Some((whole.meta.id, whole.engine))
     }
 }
 

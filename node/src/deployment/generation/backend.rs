@@ -316,6 +316,7 @@ impl Completion {
                 Some(Ok((advanced, sampled))) => {
                     self.record_step(local, position, tokens, &advanced);
                     self.count_lossy_calls(&advanced, began);
+                    self.helpers.extend(self.node.loaded.help_record().since(began));
                     return Ok(Some((advanced, sampled)));
                 }
                 Some(Err(error)) => error,

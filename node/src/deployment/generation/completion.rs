@@ -15,7 +15,7 @@ use coel_model::serve::session::PromptTreatment;
 use coel_model::text::query::{Answer, Query};
 use coel_model::text::sequence::{self, FinishReason, Sequence, SequenceError};
 use coel_pipeline::internal::coarser;
-use coel_store::{Precision, Slot};
+use coel_store::{NodeId, Precision, Slot};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tracing::{info, warn};
 
@@ -87,6 +87,8 @@ pub(super) struct Completion {
     pub moves: u32,
     /// Set if fusion or pruning applied to the prompt.
     pub reduced: Option<ReducedRows>,
+    /// The nodes that have shared its matmuls.
+    pub helpers: BTreeSet<NodeId>,
     /// Which prompt rows the first local session fused and pruned. Later sessions are opened with the same choice.
     pub treatment: Option<PromptTreatment>,
     pub drafts: DraftCounts,
@@ -245,6 +247,7 @@ impl Completion {
             route.cached_tokens_earlier_plan = if_any(self.lookup.earlier_tokens);
             let nodes: Vec<_> = self.hops.iter().map(|(slot, _)| slot.node).collect();
             route.busy_nodes = self.node.view.busy_nodes(&nodes);
+            route.helpers = self.helpers.iter().map(|&node| labels.of(node)).collect();
             route
         });
         let Usage { cached_tokens, rows_local, rows_remote, .. } = usage;
@@ -300,6 +303,7 @@ impl Completion {
         }
         usage::add_classes(&mut self.usage, reply.classes.iter().cloned(), self.own_class.as_deref());
         self.count_rounding(reply.rounded);
+        self.helpers.extend(&reply.helpers);
         if self.node.gate_biased && reply.route.hops.iter().any(|hop| hop.slot.node == self.node.view.node()) {
             self.count_gate();
         }

@@ -294,6 +294,7 @@ impl Requests {
             failovers: 0,
             moves: 0,
             reduced: None,
+            helpers: Default::default(),
             treatment: None,
             drafts: DraftCounts::default(),
             stopwatch: Stopwatch::default(),

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
+use coel_calls::internal::HelpRecord;
 use coel_model::nn::rounding::WireMode;
 use coel_model::serve::engine::Engine;
 use coel_placement::internal::PagingForecast;
@@ -162,6 +163,7 @@ struct Inner {
     adapters: Adapters,
     wire: WireMode,
     rounded_calls: RoundedCalls,
+    help_record: Arc<HelpRecord>,
     is_gate_biased: bool,
     profile_changes: watch::Sender<()>,
     /// Held while engines that are no longer listed write their prefix caches.
@@ -202,6 +204,10 @@ impl Loaded {
 
     pub(crate) fn rounded_calls(&self) -> &RoundedCalls {
         &self.0.rounded_calls
+    }
+
+    pub(crate) fn help_record(&self) -> &Arc<HelpRecord> {
+        &self.0.help_record
     }
 
     /// Whether routing on this node is biased towards the experts that the node holds.

@@ -9,7 +9,7 @@ use coel_model::nn::rounding::WirePrecision;
 use coel_model::text::query::{Answer, Query};
 use coel_pipeline::internal::Reuse;
 use coel_pipeline::{Advance, Reply, RequestId, Route};
-use coel_store::{ModelId, Slot};
+use coel_store::{ModelId, NodeId, Slot};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -74,6 +74,8 @@ pub(crate) struct StageReply {
     pub classes: Vec<String>,
     /// The coarsest precision to which rows were rounded.
     pub rounded: WirePrecision,
+    /// The nodes that have shared a stage's matmuls.
+    pub helpers: Vec<NodeId>,
     pub route: Arc<Route>,
     /// The request's failovers so far.
     pub failovers: u32,
@@ -212,6 +214,7 @@ impl StageClient {
             pairs_remote: tally.pairs_remote,
             classes: tally.classes.into_iter().filter(|name| class::check(name)).collect(),
             rounded: tally.rounded,
+            helpers: tally.helpers,
             route,
             failovers,
             compute: tally.profile.compute,

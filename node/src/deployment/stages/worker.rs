@@ -304,12 +304,14 @@ impl Work {
         Ok(outcome)
     }
 
-    /// Computes a job, rounds its rows for the next stage, and reports how its input and expert calls were rounded.
+    /// Computes a job, rounds its rows for the next stage, and reports its helpers and how its input and expert calls
+    /// were rounded.
     async fn compute_rounded(&mut self, model: &LoadedModel, job: Run) -> Result<Outcome, Fault> {
         let Run { input, output, .. } = job;
         let began = self.began.take().unwrap_or_else(Instant::now);
         let mut outcome = self.compute(model, job).await?;
         output.round_residual(&mut outcome.rows, self.serving.width);
+        outcome.helpers = self.stages.0.node.loaded.help_record().since(began);
         outcome.rounded = input;
         if outcome.pairs_elsewhere > 0 {
             outcome.rounded = coarser(input, self.stages.0.node.loaded.rounded_calls().since(began));

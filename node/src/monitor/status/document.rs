@@ -120,6 +120,9 @@ pub(crate) struct StatusDocument {
     /// One sentence for each lossy setting of this node that has no effect in the present layout.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unused_settings: Vec<String>,
+    /// The idle peers that have computed part of this node's tokens in the last ten minutes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub helpers: Vec<NodeId>,
     /// The expected speed and the missing memory, if the selected model is paged from disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paging: Option<String>,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Instant;
 
 use coel_api::service::{ModelInfo, Readiness};
 use coel_model::nn::rounding::WireMode;
@@ -162,6 +163,7 @@ impl StatusSource {
             ladder: model.and_then(|model| LadderStatus::of(model.view)),
             context_tokens: all.context_tokens,
             unused_settings,
+            helpers: model.map(|model| model.loaded.help_record().recent(Instant::now())).unwrap_or_default(),
             notes: vote_note(&state, &self.reported_quorum()).into_iter().collect(),
         }
     }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use coel_kernels::{
-    DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork, DynKernels, elementwise::Elementwise,
+    DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork, DynKernels, Gated, elementwise::Elementwise,
     internal::RowPool, low_rank::AdaptedRows, math,
 };
 use coel_weights::{
@@ -17,7 +17,11 @@ use super::{
     connection::Connection,
     loader::{Loader, Norm, Projection},
 };
-use crate::nn::{adapter::block_rows, blocks::gated};
+use crate::nn::{
+    adapter::block_rows,
+    blocks::gated,
+    shares::product::{SharedMatrix, shared_block},
+};
 
 pub(super) mod on_device;
 
@@ -31,7 +35,7 @@ pub(crate) struct FeedForward {
 }
 
 enum Block {
-    Dense(DeviceExpert),
+    Dense(DeviceExpert, Option<Box<Gated<SharedMatrix>>>),
     Sparse(Box<Sparse>),
 }
 
@@ -172,7 +176,11 @@ impl Sparse {
 impl FeedForward {
     pub(super) fn load(loader: &Loader<'_>) -> Option<Self> {
         let (block, input_norm) = match loader.spec.experts() {
-            None => (Block::Dense(loader.kernels.expert(loader.feed_forward())), Role::FeedForwardNorm),
+            None => {
+                let block = loader.feed_forward();
+                let shared = loader.catalog.map(|catalog| Box::new(block.map(|weight| catalog.add(weight.clone()))));
+                (Block::Dense(loader.kernels.expert(block), shared), Role::FeedForwardNorm)
+            }
             Some(experts) => {
                 let input_norm =
                     if experts.shared == Shared::Normed { Role::RoutedNorm } else { Role::FeedForwardNorm };
@@ -190,7 +198,7 @@ impl FeedForward {
     fn sparse(&self) -> Option<&Sparse> {
         match &self.block {
             Block::Sparse(sparse) => Some(sparse),
-            Block::Dense(_) => None,
+            Block::Dense(..) => None,
         }
     }
 
@@ -228,7 +236,12 @@ impl FeedForward {
         next: &Connection,
     ) -> Stream {
         let mut output = match &self.block {
-            Block::Dense(block) => every_row(kernels, &stream.input, block, adapted),
+            Block::Dense(block, shared) => {
+                let is_adapted = adapted.iter().any(|(_, pairs)| pairs.block.is_some());
+                let shared = shared.as_ref().filter(|_| !is_adapted);
+                let output = shared.and_then(|shared| shared_block(kernels, &stream.input, shared));
+                output.unwrap_or_else(|| every_row(kernels, &stream.input, block, adapted))
+            }
             Block::Sparse(sparse) => {
                 sparse.joined(kernels, stream, experts.expect("a sparse layer is given its expert outputs"), adapted)
             }

@@ -11,7 +11,10 @@ use coel_weights::{
     slices::Weight,
 };
 
-use crate::nn::scaling::Scaling;
+use crate::nn::{
+    scaling::Scaling,
+    shares::product::{MatrixCatalog, SharedMatrix, shared_linears},
+};
 
 const IN_LAYOUT: &str = "the layout has every tensor that the layer's spec implies";
 
@@ -42,6 +45,7 @@ pub(super) struct Projection {
     pub(super) bias: Option<DeviceVector>,
     /// Selects this projection's LoRA terms.
     role: Role,
+    shared: Option<SharedMatrix>,
 }
 
 impl Projection {
@@ -75,10 +79,11 @@ pub(super) fn project<'a>(
     projections: impl IntoIterator<Item = &'a Projection>,
     adapted: &[AdaptedRows<'_>],
 ) -> Projected {
-    let (matrices, roles): (Vec<_>, Vec<_>) =
-        projections.into_iter().map(|each| ((&each.matrix, each.bias.as_ref()), each.role)).unzip();
-    let outputs = match &Term::of_roles(adapted, roles)[..] {
-        [] => kernels.linears(x, &matrices),
+    let projections = Vec::from_iter(projections);
+    let matrices = Vec::from_iter(projections.iter().map(|each| (&each.matrix, each.bias.as_ref())));
+    let outputs = match &Term::of_roles(adapted, projections.iter().map(|each| each.role))[..] {
+        [] => shared_linears(kernels, x, projections.iter().map(|each| each.shared.as_ref()))
+            .unwrap_or_else(|| kernels.linears(x, &matrices)),
         terms => kernels.adapted_linears(x, &matrices, terms),
     };
     Projected(outputs.into_iter())
@@ -90,6 +95,8 @@ pub(super) struct Loader<'a> {
     pub(super) model: &'a ModelSpec,
     pub(super) spec: &'a LayerSpec,
     pub(super) weights: &'a LayerWeights,
+    /// Set if helpers may share the trunk's matmuls.
+    pub(super) catalog: Option<&'a MatrixCatalog>,
 }
 
 impl Loader<'_> {
@@ -118,12 +125,25 @@ impl Loader<'_> {
 
     /// Loads a projection, with its `bias` if the layer has one.
     pub(super) fn projection(&self, matrix: Role, bias: impl Into<Option<Role>>) -> Projection {
-        Projection { matrix: self.matrix(matrix), bias: bias.into().and_then(|bias| self.vector(bias)), role: matrix }
+        self.projection_of(self.weight(matrix), bias.into().and_then(|bias| self.weights.vector(bias)), matrix)
     }
 
     /// `None` if the layer has no such matrix.
     pub(super) fn optional_projection(&self, role: Role) -> Option<Projection> {
-        self.weights.matrix(role).map(|weight| Projection { matrix: self.kernels.matrix(weight), bias: None, role })
+        self.weights.matrix(role).map(|weight| self.projection_of(weight, None, role))
+    }
+
+    fn projection_of(&self, weight: Weight, bias: Option<Vec<f32>>, role: Role) -> Projection {
+        let shared = self.catalog.and_then(|catalog| {
+            let with_bias = bias.clone().map_or(Some(weight.clone()), |bias| weight.clone().with_bias(bias))?;
+            Some(catalog.add(with_bias))
+        });
+        Projection {
+            matrix: self.kernels.matrix(weight),
+            bias: bias.map(|bias| self.kernels.vector(bias)),
+            role,
+            shared,
+        }
     }
 
     /// A depthwise convolution's weights as `[taps, channels]`.

@@ -34,7 +34,11 @@ use self::{
     ngrams::Ngrams,
 };
 use super::{Blocks, ExpertResults, Sequences, Stream};
-use crate::nn::{rope::Ropes, scaling::Scaling};
+use crate::nn::{
+    rope::Ropes,
+    scaling::Scaling,
+    shares::product::{MatrixCatalog, SharedMatrix, shared_linears},
+};
 
 mod attention;
 mod compressed;
@@ -137,7 +141,10 @@ pub(crate) struct Fused {
     /// Computes the output head's input. If the range ends before the model's last layer, the result is unused.
     last: Connection,
     head: Option<DeviceMatrix>,
+    shared_head: Option<SharedMatrix>,
     softcap: Option<f32>,
+    /// Set for all layers of a model on the tuned CPU kernels.
+    catalog: Option<MatrixCatalog>,
 }
 
 impl Fused {
@@ -147,10 +154,14 @@ impl Fused {
         range: Range<usize>,
         tensors: &Tensors,
     ) -> Result<Self, LoadError> {
-        let mut blocks = Self::load_without_head(kernels, spec, range.clone(), tensors)?;
+        let can_share = range.len() == spec.layers().len() && kernels.class().starts_with("cpu-");
+        let mut blocks =
+            Self::load_layers(kernels, spec, range.clone(), tensors, can_share.then(MatrixCatalog::default))?;
         if range.end == spec.layers().len() {
             let name = if spec.tie_word_embeddings() { layout::EMBED } else { layout::HEAD };
-            blocks.head = Some(kernels.matrix(tensors.weight(name, [spec.vocab_size(), spec.hidden_size()])?));
+            let head = tensors.weight(name, [spec.vocab_size(), spec.hidden_size()])?;
+            blocks.shared_head = blocks.catalog.as_ref().map(|catalog| catalog.add(head.clone()));
+            blocks.head = Some(kernels.matrix(head));
         }
         Ok(blocks)
     }
@@ -161,12 +172,24 @@ impl Fused {
         range: Range<usize>,
         tensors: &Tensors,
     ) -> Result<Self, LoadError> {
+        Self::load_layers(kernels, spec, range, tensors, None)
+    }
+
+    fn load_layers(
+        kernels: &dyn DynKernels,
+        spec: &ModelSpec,
+        range: Range<usize>,
+        tensors: &Tensors,
+        own_catalog: Option<MatrixCatalog>,
+    ) -> Result<Self, LoadError> {
+        let catalog = own_catalog.as_ref();
         let scaling = Scaling::of(spec);
         let width = spec.hidden_size();
         let mut ropes = Ropes::default();
         let layers = range.clone().map(|layer| {
             let weights = LayerWeights::read(spec, layer, tensors)?;
-            let loader = Loader { kernels, scaling, model: spec, spec: &spec.layers()[layer], weights: &weights };
+            let loader =
+                Loader { kernels, scaling, model: spec, spec: &spec.layers()[layer], weights: &weights, catalog };
             Layer::load(&loader, &mut ropes).ok_or_else(|| {
                 let why = format!("the {} kernels lack operations that layer {layer} needs", kernels.class());
                 LoadError::Io { file: "config.json".into(), source: io::Error::new(io::ErrorKind::Unsupported, why) }
@@ -184,8 +207,14 @@ impl Fused {
             }
             Some(_) if ends_model => {
                 let weights = LayerWeights::head(spec, tensors)?;
-                let loader =
-                    Loader { kernels, scaling, model: spec, spec: &spec.layers()[range.start], weights: &weights };
+                let loader = Loader {
+                    kernels,
+                    scaling,
+                    model: spec,
+                    spec: &spec.layers()[range.start],
+                    weights: &weights,
+                    catalog,
+                };
                 Connection::load(&loader, StreamRoles::MIXER).expect("the head mixes streams as the layers do")
             }
             Some(streams) => Connection::Unread(streams),
@@ -193,7 +222,23 @@ impl Fused {
         let streams = spec.residual_width() / width;
         let embedding_scale = scaling.embedding;
         let softcap = spec.logit_softcap();
-        Ok(Self { first: range.start, layers, ropes, width, streams, embedding_scale, last, head: None, softcap })
+        Ok(Self {
+            first: range.start,
+            layers,
+            ropes,
+            width,
+            streams,
+            embedding_scale,
+            last,
+            head: None,
+            shared_head: None,
+            softcap,
+            catalog: own_catalog,
+        })
+    }
+
+    pub(crate) fn catalog(&self) -> Option<&MatrixCatalog> {
+        self.catalog.as_ref()
     }
 
     fn layer(&self, layer: usize) -> &Layer {
@@ -332,8 +377,9 @@ impl Blocks for Fused {
     }
 
     fn logits(&self, kernels: &mut dyn DynKernels, input: &DeviceRows) -> DeviceRows {
-        let logits =
-            kernels.linear(input, self.head.as_ref().expect("the loaded layers include the output head"), None);
+        let head = self.head.as_ref().expect("the loaded layers include the output head");
+        let shared = shared_linears(kernels, input, [self.shared_head.as_ref()].into_iter());
+        let logits = shared.and_then(|mut outputs| outputs.pop()).unwrap_or_else(|| kernels.linear(input, head, None));
         match self.softcap {
             Some(cap) => kernels.elementwise(logits, Elementwise::Softcap(cap)),
             None => logits,
