@@ -193,7 +193,8 @@ async fn a_refusal_of_the_service_names_the_apis_field_and_is_short() {
 
 #[test]
 fn the_manual_states_the_limits() {
-    let manual = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/api.md")).unwrap();
+    let manual =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/endpoints.md")).unwrap();
     let (_, section) = manual.split_once("\n## Limits\n").unwrap();
     let rows = section.lines().filter_map(|line| line.strip_prefix("| ")?.split_once(" | "));
     let stated: BTreeMap<_, _> = rows.filter_map(|(name, rest)| Some((name, rest.split_once(" |")?.0))).collect();
