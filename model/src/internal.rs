@@ -17,7 +17,7 @@ pub use crate::serve::options::EngineSettings;
 pub use crate::serve::pace::{OffloadBenchmark, benchmark_bytes};
 pub use crate::serve::prompt_watch::{LONG_MISS_TOKENS, Lookup, Obstacle, PromptWatch};
 pub use crate::serve::retention::PROMPT_MARGIN;
-pub use crate::serve::self_check::verdicts::{Verdict, recorded_verdicts};
+pub use crate::serve::self_check::verdicts::{Verdict, forget_failed_verdicts, recorded_verdicts};
 use crate::serve::setup::ExecutorKind;
 pub use crate::serve::state_pool::SNAPSHOT_GAIN_MIN;
 pub use crate::serve::tasks::{ComputeTask, ComputeTasks};

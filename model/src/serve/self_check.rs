@@ -198,7 +198,7 @@ impl SelfCheck {
         let store = Store::of(self.device);
         let key = self.key(part, variant(kernels));
         let (verdict, note) = match store.get(key).filter(|verdict| verdict.is_final) {
-            Some(verdict) => (verdict, "; this verdict is cached until `coel bench --report` runs"),
+            Some(verdict) => (verdict, "; this verdict is cached until `coel restart` or `coel bench --report` runs"),
             None => {
                 let started = Instant::now();
                 let verdict = self.judge(kernels, fallbacks, trials)?;

@@ -55,10 +55,10 @@ pub(crate) struct Flags {
     #[arg(long, env = "COEL_VRAM", value_name = "SIZE", help_heading = RESOURCES)]
     #[serde(deserialize_with = "size")]
     pub vram: Option<Size>,
-    /// Disk budget for weights; enables paging [default: unlimited].
+    /// Disk budget for weights [default: unlimited].
     ///
-    /// With a disk budget the node may be assigned more experts than fit in memory, and reads them from disk on demand. An
-    /// imported checkpoint does not count towards the budget.
+    /// With a budget, the node may page experts from disk even under `--auto-paging false`. An imported checkpoint does not
+    /// count towards it.
     #[arg(long, env = "COEL_DISK", value_name = "SIZE", help_heading = RESOURCES)]
     #[serde(deserialize_with = "size")]
     pub disk: Option<Size>,

@@ -23,6 +23,8 @@ use crate::{
 
 /// The age at which other folders are deleted, since each update leaves one behind.
 const KEPT_FOR: Duration = Duration::from_secs(90 * 24 * 3600);
+/// Below the user's cache folder.
+const FOLDER: &str = "coel/checks";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The outcome of the self-check on a model's trunk, or on one format of its experts.
@@ -77,7 +79,7 @@ impl Store {
     fn new(cache: Option<PathBuf>, device: Device, driver: impl fmt::Debug, build: Option<(u64, SystemTime)>) -> Self {
         let id = blake3::hash(format!("{device} {driver:?} {} {build:?}", env!("CARGO_PKG_VERSION")).as_bytes());
         // Nothing is cached on disk unless the build can be identified.
-        let folder = build.and(cache).map(|root| root.join("coel/checks").join(&id.to_hex()[..32]));
+        let folder = build.and(cache).map(|root| root.join(FOLDER).join(&id.to_hex()[..32]));
         Self { id, folder }
     }
 
@@ -124,6 +126,22 @@ pub fn recorded_verdicts(device: Device) -> Vec<Verdict> {
     faults.sort_by(|a, b| (&a.model, &a.text).cmp(&(&b.model, &b.text)));
     faults.dedup_by(|a, b| (&a.model, &a.text) == (&b.model, &b.text));
     faults
+}
+
+/// Deletes the cached failures of all devices, so that their checks run again. It loads no driver.
+pub fn forget_failed_verdicts() {
+    if let Some(cache) = folders::cache() {
+        forget_failures_in(&cache);
+    }
+}
+
+fn forget_failures_in(cache: &Path) {
+    let entries = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    for file in entries(cache.join(FOLDER)).flat_map(entries) {
+        if read(&file).is_some_and(|verdict| !verdict.is_usable) {
+            _ = fs::remove_file(file);
+        }
+    }
 }
 
 fn read(file: &Path) -> Option<Verdict> {
@@ -179,6 +197,8 @@ mod tests {
             assert_eq!(store(0, "560", 100, 1).get(key), None, "another driver");
             assert_eq!(store(0, "550", 101, 1).get(key), None, "a larger build");
             assert_eq!(store(0, "550", 100, 2).get(key), None, "a later build");
+            forget_failures_in(cache.path());
+            assert_eq!(store(0, "550", 100, 1).file(key).unwrap().exists(), is_usable, "only a failure is forgotten");
         }
     }
 }

@@ -149,7 +149,7 @@ pub fn fallback(fallback: &GpuFallback) -> Finding {
 
 /// Reports a GPU's fault. It is only a warning if simpler kernels keep the GPU usable.
 pub fn gpu_fault(device: &str, found: String, is_usable: bool) -> Finding {
-    let remedy = "Check the driver, test the GPU again with `coel bench --report --model PATH`, and restart the node";
+    let remedy = "Check the driver, and run `coel restart`, which tests the GPU again. `coel bench --report --model PATH` gives details";
     if is_usable { warning(&found) } else { failed(device, found, remedy) }
 }
 
