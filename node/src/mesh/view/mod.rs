@@ -9,6 +9,7 @@
 //! - `busy_nodes`: the machines whose other programs slow this node's requests.
 //! - `entry_only`: the members that cannot hold the whole trunk.
 //! - `polling`: polls the view less often while nothing changes.
+//! - `rest`: bounds the time that watchers take in a large mesh.
 //! - `serving`: whether this node is serving.
 
 mod busy_nodes;
@@ -17,12 +18,13 @@ pub(super) mod model;
 pub(super) mod models;
 pub(crate) mod polling;
 pub(crate) mod progress;
+mod rest;
 pub(crate) mod serving;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coel_gossip::{Handle, PeerId, PeerView};
 use coel_model::internal::disk::PromptCache;
@@ -35,6 +37,7 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use self::models::Adverts;
+use self::rest::WatcherRest;
 use self::serving::ServingSignal;
 use super::advert::heard::Heard;
 use super::advert::{self, ModelAdvert, ModelOffer, OwnOffer};
@@ -590,6 +593,7 @@ impl MeshView {
             models: self.registry.subscribe(),
             releases: self.releases.clone(),
             seen: Vec::new(),
+            rest: WatcherRest::default(),
         }
     }
 }
@@ -605,6 +609,7 @@ pub struct Changes {
     releases: Releases,
     /// The peers as last reported.
     seen: Vec<PeerSummary>,
+    rest: WatcherRest,
 }
 
 /// The state of a peer, without the measurements that change even in an idle mesh.
@@ -641,6 +646,10 @@ impl Changes {
     }
 
     async fn next(&mut self, with_measurements: bool) -> bool {
+        let members = self.state.borrow().members.len();
+        if let Some(until) = self.rest.end(Instant::now(), members) {
+            tokio::time::sleep_until(until.into()).await;
+        }
         let peers = async {
             loop {
                 let changed = self.peers.changed().await;
@@ -664,6 +673,7 @@ impl Changes {
             changed = self.direct.changed() => changed,
             changed = self.models.changed() => changed,
         };
+        self.rest = WatcherRest::ReactingSince(Instant::now());
         changed.is_ok()
     }
 }
