@@ -43,6 +43,7 @@ use crate::nn::{
     journal::{Journal, Journaled},
     mtp::CachedSequence,
     ngrams::history_tokens,
+    shares::call::PART_ROWS_MAX,
 };
 
 mod long;
@@ -624,12 +625,12 @@ impl Batches {
         }
         self.long.device_limit.note_computed(chunks.iter().map(|chunk| chunk.rows).sum());
         self.completed_at = Some(now);
-        // Only a lone chunk without drafts or helpers, and with logits for at most one row, is a sample of the engine's
-        // speed.
+        // Only a lone chunk without drafts, and with logits for at most one row, is a sample of the engine's speed.
+        // Helpers change the time of a short one.
         if let [BatchEntry { drafts: 0, .. }] = &batch.entries[..]
             && let [chunk] = batch.batch.chunks()
             && (chunk.wanted <= 1 || self.saved_rows.is_some())
-            && !executor.was_helped()
+            && (chunk.tokens.len() > PART_ROWS_MAX || !executor.was_helped())
         {
             self.state.pace(|pace| pace.note_batch(chunk.past, chunk.tokens.len(), took));
         }

@@ -32,7 +32,7 @@ pub(crate) fn start(
         let registered = registered.borrow();
         registered.iter().find(|(id, _)| model_tag(**id) == tag).map(|(_, deployment)| deployment.loaded.clone())
     };
-    let spare_cpu = deployments.shared().config.shares_matmuls.then(|| SpareCpu::new(view.gossip().clone()));
+    let spare_cpu = deployments.shared().config.shares_matmuls.then(|| SpareCpu::new(view.clone()));
     let hosts = Hosts { find: Arc::new(find_loaded), metrics, uploads, spare_cpu };
     spawn("experts", calls.serve(wire::PROTOCOL, Access::Members, |calls| host::serve_models(calls, hosts)));
 

@@ -266,6 +266,7 @@ impl ModelTraining<'_> {
     /// training uses. The training thread must not poll the engines itself: at its low priority it could be preempted
     /// while holding an engine's lock.
     async fn follow_serving(&self, gate: &Gate) -> Result<Infallible, Fault> {
+        let _training = self.node.view.serving_signal().begin_training();
         loop {
             self.check_disk()?;
             gate.set_serving(self.node.view.serving_signal().is_serving());

@@ -76,7 +76,7 @@ pub struct ShareTuner {
 struct HelperRecord {
     pace: HelperPace,
     unused_since: Option<Instant>,
-    /// Whether it took part in a trial that lost.
+    /// Whether it was the slowest in a trial that lost.
     is_barred: bool,
     pause: Duration,
 }
@@ -114,6 +114,9 @@ impl ShareTuner {
     pub fn allot(&mut self, pieces: usize, kept: usize, idle: &[IdleHelper], now: Instant) -> Vec<Allotted> {
         if self.alone_samples < FIRST_ALONE || self.shared_since_alone >= ALONE_EVERY {
             return Vec::new();
+        }
+        for (_, record) in self.helpers.iter_mut().filter(|(id, _)| idle.iter().all(|helper| helper.id != **id)) {
+            record.unused_since.get_or_insert(now);
         }
         let usable = Vec::from_iter(idle.iter().filter_map(|helper| Some((helper.id, self.pace_of(helper, now)?))));
         let paces = Vec::from_iter(usable.iter().map(|(_, pace)| *pace));
@@ -195,13 +198,13 @@ impl ShareTuner {
         }
         let trial = std::mem::take(&mut self.trial);
         let has_won = trial.seconds < trial.pieces as f64 * self.alone_s;
-        for record in self.helpers.values_mut().filter(|record| record.unused_since.is_none()) {
-            if has_won {
-                record.pause = PAUSE_MIN;
-            } else {
-                record.is_barred = true;
-                record.unused_since = Some(now);
-            }
+        let used = self.helpers.values_mut().filter(|record| record.unused_since.is_none());
+        let reply_s = |record: &HelperRecord| record.pace.reply_s(times.pieces / 2);
+        if has_won {
+            used.for_each(|record| record.pause = PAUSE_MIN);
+        } else if let Some(slowest) = used.max_by(|a, b| reply_s(a).total_cmp(&reply_s(b))) {
+            slowest.is_barred = true;
+            slowest.unused_since = Some(now);
         }
     }
 }

@@ -11,6 +11,9 @@ pub(crate) const CALL_BYTES_MAX: usize = 64 << 10;
 /// The most values in a reply, which must fit one frame.
 pub(crate) const REPLY_VALUES_MAX: usize = 192 << 10;
 
+/// In place of the digest of a layer's experts.
+pub(crate) const NO_EXPERTS: u64 = 0;
+
 /// Digests of the weights and kernels of a complete copy in memory. Equal digests of one model give equal bits.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyDigests {
@@ -27,6 +30,12 @@ pub(crate) enum WeightSet {
 }
 
 impl CopyDigests {
+    /// Whether the two copies have any weights in common.
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        let mut layers = self.experts.iter().zip(&other.experts);
+        self.trunk == other.trunk || layers.any(|(own, other)| own == other && *own != NO_EXPERTS)
+    }
+
     pub(crate) fn of(&self, set: WeightSet) -> Option<u64> {
         match set {
             WeightSet::Trunk => Some(self.trunk),

@@ -14,6 +14,7 @@ use std::{
 
 use coel_common::internal::{Allotted, IdleHelper, ReplyArrival, ShareTuner, SharedTimes};
 use rand::{Rng, SeedableRng, rngs::SmallRng};
+use tracing::trace;
 
 use super::call::{CopyDigests, HelperLost, HelperPeer, PartCall, PartOutcome, PartOutputs, WeightSet};
 
@@ -95,12 +96,19 @@ struct SharedRun<'a> {
 
 impl Team {
     /// Prepares for a batch: adds the `new` helpers, and drops those that are of no further use.
-    pub(crate) fn begin_batch(&mut self, new: Vec<HelperPeer>, random_seed: Option<u64>) {
+    pub(crate) fn begin_batch(
+        &mut self,
+        digests: Option<Arc<CopyDigests>>,
+        new: Vec<HelperPeer>,
+        random_seed: Option<u64>,
+    ) {
         for helper in new {
             self.members.retain(|member| member.helper.id != helper.id);
             self.members.push(TeamMember { helper, owes_since: None, is_lost: false });
         }
-        self.members.retain(|member| !member.is_lost && member.helper.link.is_open());
+        let overlaps = |helper: &HelperPeer| digests.as_ref().is_some_and(|own| own.overlaps(&helper.digests));
+        self.members.retain(|member| !member.is_lost && member.helper.link.is_open() && overlaps(&member.helper));
+        self.digests = digests;
         self.random = self.random.take().or(random_seed.map(SmallRng::seed_from_u64));
         self.was_helped = false;
     }
@@ -109,9 +117,9 @@ impl Team {
         !self.members.is_empty()
     }
 
-    /// Follows a change of the home's weights.
-    pub(crate) fn set_digests(&mut self, digests: Option<Arc<CopyDigests>>) {
-        self.digests = digests;
+    /// Stops sharing until the next batch, because the home's weights change.
+    pub(crate) fn forget_digests(&mut self) {
+        self.digests = None;
     }
 
     /// Whether a helper has computed some of the current batch.
@@ -147,7 +155,9 @@ impl Team {
         };
         if allotted.is_empty() {
             work.compute(0..matmul.pieces);
-            return tuner.note_alone(matmul.pieces, start.elapsed());
+            let took = start.elapsed();
+            trace!(kind = ?matmul.kind, ?took, "computed a matmul alone");
+            return tuner.note_alone(matmul.pieces, took);
         }
         let run = SharedRun { members: &mut self.members, tuner, work, start, calls: Duration::ZERO };
         self.was_helped |= run.share(matmul, digest, allotted);
@@ -212,6 +222,7 @@ impl SharedRun<'_> {
         parts.iter_mut().for_each(|part| self.finish(part));
 
         let now = Instant::now();
+        trace!(kind = ?matmul.kind, matmul.pieces, own_pieces, ?own, calls = ?self.calls, total = ?now - self.start, "shared a matmul");
         let call = self.calls / parts.len().max(1) as u32;
         self.tuner
             .note_shared(SharedTimes { pieces: matmul.pieces, own_pieces, own, call, total: now - self.start }, now);
@@ -246,7 +257,9 @@ impl SharedRun<'_> {
                 part.is_accepted = self.work.accept(part.pieces.clone(), reply.outputs);
                 member.is_lost = !part.is_accepted;
                 self.calls += polled_at.elapsed();
-                self.tuner.note_reply(&part.allotted, reply.took, arrival(polled_at - self.start));
+                let arrival = arrival(polled_at - self.start);
+                trace!(part = ?part.allotted, took = ?reply.took, ?arrival, "a helper has replied");
+                self.tuner.note_reply(&part.allotted, reply.took, arrival);
             }
         }
     }

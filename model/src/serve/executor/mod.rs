@@ -174,10 +174,19 @@ impl Executor {
     /// Those of `compute`, [`DeviceFault::Full`], or [`Lost`](coel_weights::memory::ReadError::Lost) if mapped weights
     /// became unreadable.
     fn compute<T>(&mut self, compute: impl FnOnce(&mut Self) -> Result<T, EngineError>) -> Result<T, EngineError> {
-        self.computing = true;
         self.state.busy.begin();
-        let computed = catch_unwind(AssertUnwindSafe(|| compute(self)));
+        let computed = self.compute_in_spare_time(compute);
         self.state.busy.end(Instant::now());
+        computed
+    }
+
+    /// Like [`compute`](Self::compute), but the engine does not count as busy, so no background work yields to it.
+    fn compute_in_spare_time<T>(
+        &mut self,
+        compute: impl FnOnce(&mut Self) -> Result<T, EngineError>,
+    ) -> Result<T, EngineError> {
+        self.computing = true;
+        let computed = catch_unwind(AssertUnwindSafe(|| compute(self)));
         let computed = computed.unwrap_or_else(|cause| match cause.downcast_ref() {
             Some(full @ DeviceFault::Full { .. }) => Err(full.clone().into()),
             Some(failed) => {
@@ -194,7 +203,11 @@ impl Executor {
 
     /// Whether the last panic happened inside [`compute`](Self::compute). Clears the flag.
     pub(crate) fn was_computing(&mut self) -> bool {
-        std::mem::take(&mut self.computing)
+        let was_computing = std::mem::take(&mut self.computing);
+        if was_computing {
+            self.state.busy.end(Instant::now());
+        }
+        was_computing
     }
 
     /// Releases every claim, unpinning all experts.
@@ -598,8 +611,9 @@ impl Executor {
         if let Some((cpu_outputs, cpu)) = cpu_outputs.zip(self.cpu.as_mut()) {
             add(cpu.row_pool(), &mut outputs.sums, &weighted, &cpu_outputs);
         }
-        // The host did not wait for device-routed experts, so the elapsed time is not a valid throughput sample.
-        if batch.is_on_device() {
+        // The elapsed time is no valid throughput sample if the host did not wait for device-routed experts, or computed
+        // only its share of them.
+        if batch.is_on_device() || self.shares.is_computing_share {
             return Ok(outputs);
         }
         let row_counts =

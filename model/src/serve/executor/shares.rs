@@ -20,8 +20,8 @@ use crate::{
         outputs::{LayerOutputs, Weighted, add},
         shares::{
             call::{
-                CALL_BYTES_MAX, CopyDigests, HelpRefusal, MatmulPart, PART_ROWS_MAX, PartCall, PartOutputs, PartReply,
-                WeightSet,
+                CALL_BYTES_MAX, CopyDigests, HelpRefusal, MatmulPart, NO_EXPERTS, PART_ROWS_MAX, PartCall, PartOutputs,
+                PartReply, WeightSet,
             },
             product::{MatrixCatalog, free_team},
             team::{Matmul, MatmulKind, Pieces, Team},
@@ -36,8 +36,8 @@ use crate::{
 
 /// A model whose matrices are all smaller takes less time for each than a call, so its engine seeks no helpers.
 const SHARED_BYTES_MIN: usize = 2 << 20;
-/// A helper polls for the next call this long, which spans the home's work between two matmuls of a token.
-const POLL_AFTER_PART: Duration = Duration::from_millis(4);
+/// A helper polls for the next call this long, which spans the gaps within a reply. A core that has slept wakes too late.
+const POLL_AFTER_PART: Duration = Duration::from_millis(100);
 
 #[derive(Default)]
 pub(super) struct ShareState {
@@ -45,6 +45,8 @@ pub(super) struct ShareState {
     digests: Option<Arc<CopyDigests>>,
     /// When the engine last computed for another node.
     helped_at: Option<Instant>,
+    /// Set while it computes some of a layer's experts, and helpers the others.
+    pub(super) is_computing_share: bool,
 }
 
 impl Executor {
@@ -60,7 +62,7 @@ impl Executor {
     pub(super) fn forget_digests(&mut self) {
         self.shares.digests = None;
         if let Some(mut team) = self.catalog().and_then(|catalog| free_team(catalog.team())) {
-            team.set_digests(None);
+            team.forget_digests();
         }
     }
 
@@ -90,7 +92,8 @@ impl Executor {
                 expert_words[usize::from(id.layer)].extend([precision as u64, bytes]);
             }
         });
-        let experts = expert_words.iter().map(|words| digest(words)).collect();
+        let experts =
+            expert_words.iter().map(|words| if words.is_empty() { NO_EXPERTS } else { digest(words) }).collect();
         Some(CopyDigests { trunk: digest(&trunk_words), experts })
     }
 
@@ -99,15 +102,12 @@ impl Executor {
         let Some(catalog) = self.catalog() else { return };
         let Some(source) = self.state.source().and_then(|source| source.helpers()) else { return };
         let seed = source.random_shares();
-        if (catalog.largest_bytes() < SHARED_BYTES_MIN && seed.is_none()) || !self.state.has_resident_experts() {
-            return;
-        }
+        let is_large = catalog.largest_bytes() >= SHARED_BYTES_MIN || seed.is_some();
         let team = catalog.team().clone();
-        let Some(mut team) = free_team(&team) else { return };
-        team.begin_batch(source.take_helpers(), seed);
-        if team.has_helpers() {
-            team.set_digests(self.digests());
-        }
+        let Some(mut team) = free_team(&team).filter(|_| is_large) else { return };
+        let new = if self.state.has_resident_experts() { source.take_helpers() } else { Vec::new() };
+        let digests = if team.has_helpers() || !new.is_empty() { self.digests() } else { None };
+        team.begin_batch(digests, new, seed);
     }
 
     /// Whether a helper has computed some of the latest batch.
@@ -162,7 +162,7 @@ impl Executor {
             return Ok(Err(HelpRefusal::OtherWeights));
         }
         let since = Instant::now();
-        let outputs = self.compute(|executor| Ok(executor.part_outputs(&call.part)))?;
+        let outputs = self.compute_in_spare_time(|executor| Ok(executor.part_outputs(&call.part)))?;
         let now = Instant::now();
         self.shares.helped_at = Some(now);
         Ok(outputs.map(|outputs| PartReply { outputs, took: now - since }).ok_or(HelpRefusal::Invalid))
@@ -251,7 +251,9 @@ impl Pieces for ExpertPieces<'_> {
 
     fn compute(&mut self, pieces: Range<usize>) {
         let experts = self.experts_of(&pieces).to_vec();
+        self.executor.shares.is_computing_share = experts.len() < self.experts.len();
         let outputs = self.executor.run_now(self.batch, |id| experts.contains(&id.index), pieces.start == 0);
+        self.executor.shares.is_computing_share = false;
         self.parts.push((pieces.start, outputs));
     }
 

@@ -147,7 +147,7 @@ async fn answer(stream: &mut FrameStream, server: &mut Server) -> Result<Option<
     }
     let uploads = server.handles.uploads.clone();
     while let Some(frame) = next_call(stream).await? {
-        let _priority_over_uploads = uploads.yield_to_call();
+        let _priority_over_uploads = (!is_help_request(&frame)).then(|| uploads.yield_to_call());
         let reply = compute(stream.peer(), frame, server).await;
         stream.send(&reply).await?;
         let is_better = |wanted: &ComputeTasks| server.thread.as_ref() != Some(wanted) && wanted.is_open();

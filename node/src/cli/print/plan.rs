@@ -233,7 +233,7 @@ pub(crate) fn helped_speeds(proposal: &Proposal, pipeline: &PipelinePlan) -> Opt
         Some(format!("{tokens_s:.1} tokens/s on {}", home.name))
     });
     let speeds = speeds.reduce(|list, next| format!("{list}, {next}"))?;
-    Some(format!("With idle peers computing part of each token, decode reaches {speeds}."))
+    Some(format!("Idle peers can compute part of each token (--share-matmuls), for {speeds}."))
 }
 
 /// Describes the alternative that gains the most speed and precision, if any gains some.

@@ -5,17 +5,20 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use coel_calls::internal::{BUSY_BELOW, HelperCandidate};
-use coel_gossip::{Handle, Liveness};
+use coel_gossip::Liveness;
 use coel_os::sync::lock;
 use coel_placement::internal::SITE_S;
 use coel_store::NodeId;
 use coel_store::internal::ModelSnapshot;
+use tracing::debug;
 
-use crate::mesh::ModelView;
+use crate::mesh::{MeshView, ModelView};
 use crate::util::ids;
 
 /// The age at which the power source is read again.
 const POWER_AGE_MAX: Duration = Duration::from_secs(5);
+/// An answer is reused this long, since calls come hundreds of times a second.
+const ANSWER_AGE_MAX: Duration = Duration::from_millis(50);
 
 /// The live members at this node's site that run all layers. Each tells itself whether it can help.
 pub(super) fn helper_candidates(view: &ModelView) -> Vec<HelperCandidate> {
@@ -42,40 +45,56 @@ fn runs_all(state: &ModelSnapshot, node: NodeId, layers: usize) -> bool {
 /// Decides whether this node may spend its CPU on the replies of others. Clones share their readings.
 #[derive(Clone)]
 pub(crate) struct SpareCpu {
-    gossip: Handle,
+    view: MeshView,
     runtime: tokio::runtime::Handle,
-    power: Arc<PowerReading>,
+    is_on_battery: Arc<AtomicBool>,
+    readings: Arc<Mutex<SpareReadings>>,
 }
 
-struct PowerReading {
-    is_on_battery: AtomicBool,
-    read_at: Mutex<Instant>,
+struct SpareReadings {
+    power_read_at: Instant,
+    /// The latest answer, and its time.
+    answer: Option<(bool, Instant)>,
 }
 
 impl SpareCpu {
     /// # Panics
     /// Outside of a tokio runtime.
-    pub fn new(gossip: Handle) -> Self {
-        let power = PowerReading { is_on_battery: AtomicBool::new(true), read_at: Mutex::new(Instant::now()) };
-        let spare = Self { gossip, runtime: tokio::runtime::Handle::current(), power: Arc::new(power) };
+    pub fn new(view: MeshView) -> Self {
+        let spare = Self {
+            view,
+            runtime: tokio::runtime::Handle::current(),
+            is_on_battery: Arc::new(AtomicBool::new(true)),
+            readings: Arc::new(Mutex::new(SpareReadings { power_read_at: Instant::now(), answer: None })),
+        };
         spare.read_power();
         spare
     }
 
-    /// Whether the machine is on mains power, and other programs leave its CPU free. It does not block.
+    /// Whether the machine is on mains power, and neither the node nor other programs need its CPU. It does not block.
     pub fn is_available(&self) -> bool {
-        let mut read_at = lock(&self.power.read_at);
-        if read_at.elapsed() >= POWER_AGE_MAX {
-            *read_at = Instant::now();
+        let now = Instant::now();
+        let mut readings = lock(&self.readings);
+        if let Some((answer, _)) = readings.answer.filter(|(_, at)| now < *at + ANSWER_AGE_MAX) {
+            return answer;
+        }
+        if now >= readings.power_read_at + POWER_AGE_MAX {
+            readings.power_read_at = now;
             self.read_power();
         }
-        let is_busy = self.gossip.status().is_some_and(|status| status.compute < BUSY_BELOW);
-        !is_busy && !self.power.is_on_battery.load(Ordering::Relaxed)
+        let is_on_battery = self.is_on_battery.load(Ordering::Relaxed);
+        let has_outside_load = self.view.gossip().status().is_some_and(|status| status.compute < BUSY_BELOW);
+        let is_idle = self.view.serving_signal().is_idle() && self.view.offer().work().steps().is_empty();
+        let answer = is_idle && !has_outside_load && !is_on_battery;
+        if !answer {
+            debug!(is_idle, has_outside_load, is_on_battery, "this node has no CPU to spare for a peer's matmuls");
+        }
+        readings.answer = Some((answer, now));
+        answer
     }
 
     fn read_power(&self) {
-        let power = self.power.clone();
-        self.runtime
-            .spawn_blocking(move || power.is_on_battery.store(coel_os::power::is_on_battery(), Ordering::Relaxed));
+        let is_on_battery = self.is_on_battery.clone();
+        self.runtime.spawn_blocking(move || is_on_battery.store(coel_os::power::is_on_battery(), Ordering::Relaxed));
     }
 }

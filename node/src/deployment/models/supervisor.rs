@@ -190,6 +190,7 @@ async fn follow_readiness(deployment: &LocalDeployment) -> Infallible {
         // This cannot fail, because the admitter holds the sender.
         let _ = state.wait_for(|state| state.admission.is_hosting()).await;
         let is_ready = admitter.check_ready();
+        mesh.end_reaction();
         let check_is_due = async {
             if is_ready {
                 beat::sleep(CHECK_READY).await

@@ -43,6 +43,7 @@ pub(crate) async fn run_membership(view: MeshView) {
         for effect in leader.decide_membership(&facts, Instant::now()) {
             change_members(&view, effect).await;
         }
+        changes.end_reaction();
         pace.sleep(wakeups::PERIOD, || !facts.leads).await;
         if !facts.leads && !changes.changed_ignoring_measurements().await {
             return;

@@ -645,9 +645,15 @@ impl Changes {
         self.next(false).await
     }
 
-    async fn next(&mut self, with_measurements: bool) -> bool {
+    /// Ends the reaction to the last change, and returns the end of the [rest] that follows. A watcher that sleeps before
+    /// its next wait calls this first, so that the sleep does not count as work.
+    pub(crate) fn end_reaction(&mut self) -> Option<Instant> {
         let members = self.state.borrow().members.len();
-        if let Some(until) = self.rest.end(Instant::now(), members) {
+        self.rest.end(Instant::now(), members)
+    }
+
+    async fn next(&mut self, with_measurements: bool) -> bool {
+        if let Some(until) = self.end_reaction() {
             tokio::time::sleep_until(until.into()).await;
         }
         let peers = async {

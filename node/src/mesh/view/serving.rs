@@ -24,6 +24,8 @@ pub(crate) struct ServingSignal(Arc<Sources>);
 struct Sources {
     models: Mutex<Vec<Weak<Probe>>>,
     running_lanes: [AtomicBool; 3],
+    /// Each training run holds a clone.
+    training: Arc<()>,
 }
 
 impl ServingSignal {
@@ -53,6 +55,18 @@ impl ServingSignal {
         self.outranks(Lane::Bulk)
     }
 
+    /// Counts the node as training until the result is dropped.
+    #[must_use]
+    pub fn begin_training(&self) -> Arc<()> {
+        self.0.training.clone()
+    }
+
+    /// Whether the node neither serves, nor embeds in bulk, nor trains.
+    pub fn is_idle(&self) -> bool {
+        let embeds = self.0.running_lanes[Lane::Bulk as usize].load(Ordering::Relaxed);
+        !embeds && Arc::strong_count(&self.0.training) == 1 && !self.is_serving()
+    }
+
     /// Pauses background work after a step that took `worked`.
     pub async fn pause_after(&self, worked: Duration) {
         let end = Instant::now() + Pace::pause_after(worked);
@@ -69,6 +83,20 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
+
+    #[test]
+    fn any_work_ends_idleness() {
+        let signal = ServingSignal::default();
+        let training = signal.begin_training();
+        assert!(!signal.is_idle());
+        drop(training);
+        let model = signal.include(|| true);
+        assert!(!signal.is_idle());
+        drop(model);
+        assert!(signal.is_idle());
+        signal.set_running(Lane::Bulk, true);
+        assert!(!signal.is_idle());
+    }
 
     #[tokio::test]
     async fn work_pauses_only_while_the_node_serves_and_never_starves() {

@@ -235,6 +235,7 @@ pub(crate) async fn follow(view: MeshView, data: PathBuf) {
                 run_blocking(trim_heap).await;
             }
         }
+        changes.end_reaction();
         let pause = pause_after(has_replanned, view.total_experts(), view.mesh().members.len());
         if !pause.is_zero() {
             sleep(pause).await;

@@ -125,7 +125,7 @@ async fn reply(mesh: &mut Mesh, prompt: &[u32], stops_peer: bool) -> Result<Repl
     if stops_peer && streaming.receives(TOKENS_BEFORE_STOP).await {
         mesh.node(1).suspend();
     }
-    let transcript = streaming.finish().await?;
+    let transcript = streaming.finish().await?.complete()?;
     if stops_peer {
         mesh.node(1).resume();
     }

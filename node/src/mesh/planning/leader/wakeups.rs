@@ -46,6 +46,7 @@ impl Wakeups {
 
     /// Waits for the next periodic step. With `ends_on_news`, a change of the log or of an offer ends the wait early.
     pub async fn pause(&mut self, has_work: bool, ends_on_news: bool) {
+        self.changes.end_reaction();
         let Self { state, own_offer, peer_offers, pace, .. } = self;
         let earliest = Instant::now() + LOAD_PAUSE;
         let news = async {
