@@ -134,6 +134,7 @@ pub struct HelperPeer {
     /// Stays the same when the peer connects again.
     pub id: u64,
     pub digests: CopyDigests,
+    /// The shortest that is known.
     pub round_trip: Duration,
     pub link: Box<dyn HelperLink>,
 }

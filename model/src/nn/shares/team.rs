@@ -222,10 +222,10 @@ impl SharedRun<'_> {
         parts.iter_mut().for_each(|part| self.finish(part));
 
         let now = Instant::now();
-        trace!(kind = ?matmul.kind, matmul.pieces, own_pieces, ?own, calls = ?self.calls, total = ?now - self.start, "shared a matmul");
         let call = self.calls / parts.len().max(1) as u32;
-        self.tuner
-            .note_shared(SharedTimes { pieces: matmul.pieces, own_pieces, own, call, total: now - self.start }, now);
+        let times = SharedTimes { pieces: matmul.pieces, own_pieces, own, call, total: now - self.start };
+        trace!(kind = ?matmul.kind, ?times, "shared a matmul");
+        self.tuner.note_shared(times, now);
         parts.iter().any(|part| part.is_accepted)
     }
 
@@ -257,6 +257,9 @@ impl SharedRun<'_> {
                 part.is_accepted = self.work.accept(part.pieces.clone(), reply.outputs);
                 member.is_lost = !part.is_accepted;
                 self.calls += polled_at.elapsed();
+                // Pings include the wakeups that a polling helper saves.
+                let latency = (polled_at - self.start).saturating_sub(reply.took);
+                member.helper.round_trip = member.helper.round_trip.min(latency);
                 let arrival = arrival(polled_at - self.start);
                 trace!(part = ?part.allotted, took = ?reply.took, ?arrival, "a helper has replied");
                 self.tuner.note_reply(&part.allotted, reply.took, arrival);

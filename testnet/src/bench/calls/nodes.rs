@@ -127,12 +127,6 @@ fn leave_first_core() -> Result<[usize; 2]> {
     Ok(cores)
 }
 
-async fn alone(launcher: &Launcher, model: &Path, shares: &Shares, core: usize) -> Result<Contender> {
-    let mut mesh = Mesh::new(launcher.clone())?;
-    mesh.add(spec("alone", shares.whole(), shares, core))?;
-    Contender::start(mesh, model).await
-}
-
 async fn take_turns(alone: &mut Contender, split: &mut [Contender], rounds: u32) -> Result<()> {
     for _ in 0..rounds {
         alone.round().await?;
@@ -163,7 +157,9 @@ pub(super) async fn measure_call(launchers: &[Launcher], folder: &Path, rounds: 
         |name: &str, shape: &[usize]| (shape.len() > 1 && !name.contains("ffn_gate_inp")).then_some(Encoding::Q4_0);
     Checkpoint::open(&checkpoint)?.to_gguf(encoding).map_err(anyhow::Error::msg)?.write(&model)?;
     let shares = Shares::of(&model, Precision::Exact, KV_TOKENS)?;
-    let mut alone = alone(&launchers[0], &model, &shares, cores[0]).await?;
+    let mut mesh = Mesh::new(launchers[0].clone())?;
+    mesh.add(spec("alone", shares.whole(), &shares, cores[0]))?;
+    let mut alone = Contender::start(mesh, &model).await?;
     let mut split = Vec::new();
     for launcher in launchers {
         let mut mesh = Mesh::new(launcher.clone())?;
@@ -202,9 +198,12 @@ pub(super) async fn measure_decode(launchers: &[Launcher], model: &Path, rounds:
     if shares.sizes.spec().quantization().is_none() {
         shares.precision = Precision::Q4;
     }
-    let mut alone = alone(&launchers[0], model, &shares, cores[0]).await?;
+    // The namespace of the links has no loopback, so this node needs a machine too.
+    let mut rig = Rig::new(launchers[0].clone(), 1).await?;
+    rig.add(spec("alone", shares.whole(), &shares, cores[0]))?;
+    let mut alone = Contender::start(rig.mesh, model).await?;
     let mut split = Vec::new();
-    let mut networks = Vec::new();
+    let mut networks = vec![rig.links];
     for launcher in launchers {
         let mut rig = Rig::new(launcher.clone(), 2).await?;
         rig.add(spec("home", shares.percent(HALF_PERCENT), &shares, cores[0]))?;

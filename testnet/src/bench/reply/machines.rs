@@ -70,7 +70,7 @@ pub(super) struct ReplySpeeds {
 /// The meshes of one situation.
 pub(super) struct Pair {
     situation: Situation,
-    one: Mesh,
+    one: Rig,
     pub two: Rig,
     _other_program: Option<Process>,
 }
@@ -79,7 +79,7 @@ impl Pair {
     /// Starts both meshes, and warms them up.
     pub async fn start(machines: &Machines, situation: Situation) -> Result<Self> {
         let launcher = machines.launcher.clone().with_speculation(situation == Situation::Speculation);
-        let mut one = Mesh::new(launcher.clone())?;
+        let mut one = Rig::new(launcher.clone(), 1).await?;
         one.add(machines.spec("alone", 0))?;
         let mut two = Rig::new(launcher, 2).await?;
         two.add(machines.spec("home", 0))?;
@@ -88,12 +88,13 @@ impl Pair {
             peer.set_env(vec![("COEL_TEST_HELPER_SLOWDOWN".into(), "2".into())]);
         }
         two.reshape(0, Shape { bytes_per_s: f64::INFINITY, ..situation.shape() });
-        machines.serve(&mut one).await?;
+        machines.serve(&mut one.mesh).await?;
         machines.serve(&mut two.mesh).await?;
         two.reshape(0, situation.shape());
         let mut spin = Command::new("sh");
         spin.args(["-c", "while :; do :; done"]);
-        let start_spinning = || Process::start(pinned(&machines.cores[1..], &spin), &one.folder().join("spin.log"));
+        let start_spinning =
+            || Process::start(pinned(&machines.cores[1..], &spin), &one.mesh.folder().join("spin.log"));
         let other_program = (situation == Situation::Busy).then(start_spinning).transpose()?;
         let mut pair = Self { situation, one, two, _other_program: other_program };
         pair.replies(u32::from(u8::MAX)).await?;
@@ -105,7 +106,7 @@ impl Pair {
         // Rounds differ in their first token, so nothing is cached.
         let period = if self.situation == Situation::Speculation { 8 } else { PROMPT_TOKENS };
         let prompt = Vec::from_iter((0..PROMPT_TOKENS).map(|position| 300 + round + position % period));
-        let one = reply(&mut self.one, &prompt, false).await?;
+        let one = reply(&mut self.one.mesh, &prompt, false).await?;
         let two = reply(&mut self.two.mesh, &prompt, self.situation == Situation::Stopped).await?;
         Ok([one, two])
     }
