@@ -17,7 +17,9 @@ const SMOOTHING: f64 = 1.0 / 8.0;
 const FIRST_ALONE: u32 = 3;
 const ALONE_EVERY: u32 = 96;
 /// The number of shared matmuls that are judged together.
-const TRIAL_CALLS: u32 = 16;
+const TRIAL_CALLS: u32 = 24;
+/// A trial ends early once it has lost the time of this many matmuls.
+const TRIAL_LOSS_MAX: f64 = 2.5;
 /// An early reply does not show how early it was, so it shrinks the latency by this factor until the home waits again.
 const EARLY_FACTOR: f64 = 0.98;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -169,9 +171,10 @@ impl ShareTuner {
         smooth(&mut pace.piece_s, per_piece(took, part.pieces), piece_s);
         let (ReplyArrival::Before(time) | ReplyArrival::At(time)) = arrival;
         let latency_s = time.saturating_sub(took).as_secs_f64();
-        match arrival {
-            ReplyArrival::Before(_) if latency_s >= pace.latency_s => pace.latency_s *= EARLY_FACTOR,
-            _ => smooth(&mut pace.latency_s, latency_s, part.expected.as_secs_f64()),
+        let before_s = pace.latency_s;
+        smooth(&mut pace.latency_s, latency_s, part.expected.as_secs_f64());
+        if matches!(arrival, ReplyArrival::Before(_)) {
+            pace.latency_s = pace.latency_s.min(EARLY_FACTOR * before_s);
         }
     }
 
@@ -193,14 +196,14 @@ impl ShareTuner {
         self.trial.seconds += times.total.as_secs_f64().min(2.0 * times.pieces as f64 * self.alone_s);
         self.trial.pieces += times.pieces;
         self.trial.calls += 1;
-        if self.trial.calls < TRIAL_CALLS {
+        let lost_s = self.trial.seconds - self.trial.pieces as f64 * self.alone_s;
+        if self.trial.calls < TRIAL_CALLS && lost_s < TRIAL_LOSS_MAX * times.pieces as f64 * self.alone_s {
             return;
         }
-        let trial = std::mem::take(&mut self.trial);
-        let has_won = trial.seconds < trial.pieces as f64 * self.alone_s;
+        self.trial = ShareTrial::default();
         let used = self.helpers.values_mut().filter(|record| record.unused_since.is_none());
         let reply_s = |record: &HelperRecord| record.pace.reply_s(times.pieces / 2);
-        if has_won {
+        if lost_s < 0.0 {
             used.for_each(|record| record.pause = PAUSE_MIN);
         } else if let Some(slowest) = used.max_by(|a, b| reply_s(a).total_cmp(&reply_s(b))) {
             slowest.is_barred = true;
@@ -278,7 +281,7 @@ mod tests {
         let pairs = [
             Pair { round_trip_s: 3e-3, ..EQUAL },
             Pair { jitter_s: 6e-3, ..EQUAL },
-            Pair { slowness: 50.0, ..EQUAL },
+            Pair { slowness: 20.0, ..EQUAL },
             Pair { slowness: 2.5, contention: 2.5, ..EQUAL },
         ];
         for (index, pair) in pairs.into_iter().enumerate() {

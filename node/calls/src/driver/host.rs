@@ -25,8 +25,8 @@ use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::{debug, debug_span, warn};
 
+use super::helper::answer_request;
 use crate::class;
-use crate::shares::helper::answer_request;
 use crate::shares::wire::is_help_request;
 use crate::wire::{Call, CallRequests, ReplyHeader, decode_call_with, encode_done_with, encode_reply};
 

@@ -4,11 +4,13 @@
 //! |---|---|
 //! | [`home`] | runs the state machine of each call that an engine makes |
 //! | [`host`] | serves the calls of other nodes |
+//! | `helper` | serves their shared matmuls |
 //! | [`watch`] | tracks the replicas of a set of experts |
 //! | [`planted`] | wrong sums, for tests |
 //!
 //! Tasks are spawned by functions that are neither generic nor `async`, so that they are compiled in this crate.
 
+mod helper;
 pub(crate) mod home;
 pub(crate) mod host;
 pub(crate) mod planted;

@@ -6,13 +6,11 @@
 //! | `attempts` | when a home may ask a peer for help; pure |
 //! | `record` | who helped whom lately |
 //! | `recruiter` | greets peers for an engine, and polls their sockets |
-//! | `helper` | answers greetings and calls |
 //!
 //! The engine decides on shares, and takes over late ones. A helper keeps no state: it checks each call, and may refuse
 //! any.
 
 mod attempts;
-pub(crate) mod helper;
 pub(crate) mod record;
 pub(crate) mod recruiter;
 pub(crate) mod wire;

@@ -1,4 +1,4 @@
-//! Answers another node's requests for help.
+//! Answers another node's requests to share its matmuls.
 
 use std::sync::LazyLock;
 use std::time::Instant;
@@ -8,8 +8,8 @@ use coel_model::internal::ComputeTasks;
 use coel_model::internal::shares::PartReply;
 use tracing::debug;
 
-use super::wire::{HelpRequest, OutputShape, encode_agreement, encode_decline, encode_part_reply};
-use crate::driver::host::Host;
+use super::host::Host;
+use crate::shares::wire::{HelpRequest, OutputShape, encode_agreement, encode_decline, encode_part_reply};
 use crate::wire::model_tag;
 
 /// The factor by which a benchmark makes this node a slower helper.
