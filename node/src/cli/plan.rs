@@ -186,7 +186,7 @@ impl PlanArgs {
         details.relabel(&labels);
 
         show(&proposal, &pipeline, &details.rungs)?;
-        advise(&proposal, &pipeline, &details.rungs)?;
+        print_advice(advice(&proposal, &pipeline, &details.rungs))?;
         print::measured_speeds(&mut std::io::stdout(), &details)?;
         print::source_type(&mut std::io::stdout(), details.source_type.as_deref(), &details.rungs)?;
         // `layers` counts only the layers that have experts.
@@ -234,7 +234,7 @@ impl PlanArgs {
         show(&proposal, &pipeline, rungs)?;
         // The verdict has given the advice on paging.
         if missing_bytes.is_none() {
-            advise(&proposal, &pipeline, rungs)?;
+            print_advice(advice(&proposal, &pipeline, rungs).map(with_file_keys))?;
         }
         print::source_type(&mut std::io::stdout(), source_type, rungs)?;
         if pipeline.stages.is_empty() {
@@ -307,8 +307,8 @@ fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Resu
     Ok(())
 }
 
-/// Prints the one piece of advice that matters most. A problem, which the plan has shown, comes with its own.
-fn advise(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Result<(), Failure> {
+/// The one piece of advice that matters most. A problem, which the plan has shown, comes with its own.
+fn advice(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Option<String> {
     let paging = pipeline
         .missing_bytes
         .map(|bytes| format!("Experts are paged from disk. {} more memory would end that.", Rounded::Up(bytes)));
@@ -316,7 +316,19 @@ fn advise(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Re
         .or_else(|| pipeline.tradeoff.clone())
         .or_else(|| print::best_alternative(proposal, rungs))
         .or_else(|| pipeline.context_advice.clone());
-    if let Some(advice) = advice.filter(|_| proposal.problem.is_none()) {
+    advice.filter(|_| proposal.problem.is_none())
+}
+
+/// Replaces the flags in `advice` with the keys that a `--nodes` file has for them.
+fn with_file_keys(advice: String) -> String {
+    let flags = ["memory", "vram", "disk", "kv-tokens", "precision", "trunk"];
+    flags
+        .iter()
+        .fold(advice, |text, flag| text.replace(&format!("`--{flag}`"), &format!("`{}`", flag.replace('-', "_"))))
+}
+
+fn print_advice(advice: Option<String>) -> Result<(), Failure> {
+    if let Some(advice) = advice {
         writeln!(std::io::stdout(), "advice    {}", single_line(&advice))?;
     }
     Ok(())
@@ -415,6 +427,12 @@ mod tests {
 
     fn machines(text: &str) -> anyhow::Result<Vec<Machine>> {
         super::machines(text).map(|(machines, _)| machines)
+    }
+
+    #[test]
+    fn advice_for_a_file_names_its_keys() {
+        let advice = with_file_keys("Raise `--memory`, or set `--kv-tokens` to 4096.".into());
+        assert_eq!(advice, "Raise `memory`, or set `kv_tokens` to 4096.");
     }
 
     #[test]

@@ -51,6 +51,25 @@ fn a_small_card_takes_all_layers_beside_a_cpu_with_faster_memory() {
     assert!((0.93..0.96).contains(&(tight / ample)), "scratch memory displaces experts: {tight}");
 }
 
+#[test]
+fn only_complete_copies_on_nearby_cpus_are_predicted_to_help() {
+    let sizes = LARGE.model().sizes;
+    let speedup = |ping_us, machines: &[Machine]| {
+        let link = |machine: &Machine| Machine { ping_us: Some(ping_us), link_bytes_s: Some(125e6), ..machine.clone() };
+        let machines = Vec::from_iter(machines.iter().map(link));
+        let settings = MachineSettings::default();
+        let (proposal, pipeline) = plan_machines("test", &sizes, &machines, None, 1.0, &settings).unwrap();
+        let home = &proposal.homes[0];
+        pipeline.helped_tokens_s.get(&home.node).map(|helped| helped / home.planned.tokens_s.unwrap())
+    };
+    let cpus = vec![machine(96 * GB, None, 10e9); 4];
+    let [two, four] = [2, 4].map(|count| speedup(300, &cpus[..count]).unwrap());
+    assert!((1.4..1.7).contains(&two) && (1.8..2.4).contains(&four), "{two} and {four}");
+    assert_eq!(speedup(300, &cpus[..1]), None);
+    assert_eq!(speedup(40_000, &cpus[..2]), None);
+    assert_eq!(speedup(300, &vec![machine(0, Some(96 * GB), 10e9); 2]), None);
+}
+
 /// Gives node 1 a GPU that is ten times as fast as its CPU.
 fn add_gpu(mesh: &mut Mesh, vram_bytes: u64) {
     let gpu = SpeedReport { bytes_s: 10 * CORE.bytes_s, sliced_bytes_s: None, rows_s: 10 * CORE.rows_s };
