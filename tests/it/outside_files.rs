@@ -225,7 +225,7 @@ fn a_pipe_in_a_folder_is_never_waited_for() {
 }
 
 /// The code that may read a whole file without a limit.
-const UNLIMITED: [&str; 25] = [
+const UNLIMITED: [&str; 26] = [
     // The system's own files.
     "model/gpu/",
     "node/os/",
@@ -242,6 +242,7 @@ const UNLIMITED: [&str; 25] = [
     "node/src/catalog/registry.rs",
     "node/src/catalog/unregistered.rs",
     "node/src/catalog/variants.rs",
+    "node/src/cli/chat/session.rs",
     "node/src/cli/logs.rs",
     "node/src/cli/run.rs",
     "node/src/cli/service/",

@@ -10,10 +10,10 @@ use humantime::format_duration;
 use super::console::{note, single_line};
 use super::paths::{self, PullSource};
 use super::up::{self, Lifetime};
-use super::{ClientArgs, Failure, Pull, ScopedArgs, on_demand, print, until_interrupted};
+use super::{ClientArgs, Failure, Pull, ScopedArgs, on_demand, print, stop, until_interrupted};
 use crate::config::DataArgs;
 use crate::control::request::{self, Import};
-use crate::control::{ControlRequest, InviteInfo, Scope};
+use crate::control::{ControlRequest, InviteInfo, NodeFile, Scope};
 use crate::import::Until;
 use coel_api::service::ModelInfo;
 
@@ -33,6 +33,12 @@ pub async fn invite(client: ClientArgs, uses: u32, ttl: Duration, as_qr: bool) -
         writeln!(std::io::stdout(), "{}", qr::render(&line, std::io::stdout().is_terminal())?)?;
     }
     writeln!(std::io::stdout(), "{line}")?;
+    if std::io::stdout().is_terminal() {
+        let valid = format_duration(ttl);
+        note(format_args!(
+            "On another machine, run `coel join` with this invite. It admits {uses} node(s) within {valid}."
+        ));
+    }
     Ok(())
 }
 
@@ -65,7 +71,9 @@ pub async fn revoke(invite: String, data: DataArgs) -> Result<(), Failure> {
 pub async fn leave(data: DataArgs) -> Result<(), Failure> {
     let mut progress = print::Progress::new();
     let show_progress = move |report| progress.show(report);
+    let node = NodeFile::read(&data.dir);
     Scope::from(&*data.dir).follow::<()>(ControlRequest::Leave, show_progress).await?;
+    stop::wait_for_end(&data.dir, node).await?;
     note(
         "Left the mesh. The node has stopped, and keeps its weights. `coel join INVITE` joins another mesh, and `coel run MODEL` creates one.",
     );

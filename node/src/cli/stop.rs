@@ -46,11 +46,17 @@ pub(super) async fn stop(data: &Path) -> Result<Option<NodeFile>, Failure> {
     if let Some(why) = unusable_folder(data) {
         return Err(Failure::new(why));
     }
-    let stuck = |_| {
-        let process = NodeFile::read(data).map_or("a coel process".into(), |node| format!("process {}", node.pid));
-        Failure::new(format!("{process} still uses {} after {} s", data.display(), STOP_TIMEOUT.as_secs()))
-    };
-    Ok(timeout(STOP_TIMEOUT, until_stopped(data)).await.map_err(stuck)??)
+    Ok(timeout(STOP_TIMEOUT, until_stopped(data)).await.map_err(|_| stuck(data))??)
+}
+
+/// Waits for the end of a `node` that is stopping by itself.
+pub(super) async fn wait_for_end(data: &Path, node: Option<NodeFile>) -> Result<(), Failure> {
+    timeout(STOP_TIMEOUT, until_released(data, &node)).await.map_err(|_| stuck(data))
+}
+
+fn stuck(data: &Path) -> Failure {
+    let process = NodeFile::read(data).map_or("a coel process".into(), |node| format!("process {}", node.pid));
+    Failure::new(format!("{process} still uses {} after {} s", data.display(), STOP_TIMEOUT.as_secs()))
 }
 
 async fn until_stopped(data: &Path) -> Result<Option<NodeFile>, ControlError> {
@@ -64,11 +70,15 @@ async fn until_stopped(data: &Path) -> Result<Option<NodeFile>, ControlError> {
             Err(error) => return Err(error),
         }
     };
+    until_released(data, &node).await;
+    Ok(node)
+}
+
+async fn until_released(data: &Path, node: &Option<NodeFile>) {
     // Also stop waiting if the node file changes, since a service manager may restart the node at once.
-    while is_in_use(data) && NodeFile::read(data).is_none_or(|now| Some(now) == node) {
+    while is_in_use(data) && NodeFile::read(data).is_none_or(|now| Some(now) == *node) {
         sleep(POLL_PERIOD).await;
     }
-    Ok(node)
 }
 
 pub(super) fn is_in_use(data: &Path) -> bool {

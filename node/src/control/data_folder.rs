@@ -24,9 +24,12 @@ pub(crate) fn unusable_folder(data: &Path) -> Option<String> {
 /// The error message for finding no node on `data`.
 pub(super) fn no_node(data: &Path) -> String {
     unusable_folder(data).unwrap_or_else(|| {
-        let new = if Log::exists(data) { "" } else { " --new" };
-        let argument = shell_path(data);
-        let data = data.display();
-        format!("no node runs on the data folder {data}; start one with `coel up --data {argument}{new} --detach` or name another folder with --data")
+        let flags = format!("--data {}", shell_path(data));
+        let start = if Log::exists(data) {
+            format!("start one with `coel up {flags} --detach`")
+        } else {
+            format!("create a mesh with `coel up {flags} --new --detach`, join one with `coel join INVITE`,")
+        };
+        format!("no node runs on the data folder {}; {start} or name another folder with --data", data.display())
     })
 }
