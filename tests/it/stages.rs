@@ -214,7 +214,7 @@ async fn a_stage_calls_experts_on_a_peer_without_a_stage() {
             served_without_a_stage += status.own.rows_served;
         }
     }
-    assert!(served_without_a_stage > 0);
+    assert!(served_without_a_stage > 0, "{:?}", stages::view(&mesh.nodes()[0]).await.unwrap().1);
 }
 
 #[tokio::test]

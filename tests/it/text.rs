@@ -102,7 +102,9 @@ async fn check_dashboard(browser: &mut Browser) {
     let texts = |what: &str| format!("[...document.querySelectorAll('{what}')].map((one) => one.textContent).join()");
     browser.until(&format!("{} === '{LABEL}#1,{LABEL}#2'", texts("#each button"))).await;
     browser.until(&format!("/^.+#1,.+#2$/.test({})", texts("#graph g text"))).await;
-    browser.value("document.querySelector('#each button').click(), document.querySelector('#question').focus()").await;
+    browser.value("document.querySelector('#each button').click(), location.hash = 'chat'").await;
+    browser.until("document.body.dataset.view === 'chat'").await;
+    browser.value("document.querySelector('#question').focus()").await;
     browser.write(&format!("\u{202e}{}", "x".repeat(200))).await;
     browser.value("document.querySelector('#chat form').requestSubmit()").await;
     browser.until("document.querySelector('#chat .user')?.textContent.startsWith('<U+202E>xx')").await;
@@ -112,8 +114,12 @@ async fn check_dashboard(browser: &mut Browser) {
     for width in [1280, 800, 375] {
         browser.resize(width, 900, "light").await;
         browser.until(&format!("document.documentElement.clientWidth <= {width}")).await;
+        for view in ["chat", "models", "api", "overview"] {
+            browser.value(&format!("location.hash = '{view}'")).await;
+            browser.until(&format!("document.body.dataset.view === '{view}'")).await;
+            assert_eq!(browser.value(overflowing).await, "", "{view} at {width} px");
+        }
         browser.screenshot(&Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("page/long-names-{width}.png"))).await;
-        assert_eq!(browser.value(overflowing).await, "", "at {width} px");
     }
     assert_eq!(browser.complaints, [] as [&str; 0]);
 }
