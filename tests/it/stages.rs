@@ -206,12 +206,15 @@ async fn a_stage_calls_experts_on_a_peer_without_a_stage() {
     let ((mesh, _), alone) = tokio::join!(mesh(&model, Split::Auto, nodes, Goal::SERVING.at_once()), alone(&model));
     let body = request(&Prompts::of(&model).unwrap().take(100), 12, json!({"echo": true}));
     let mut served_without_a_stage = 0;
-    for (index, node) in mesh.nodes().iter().enumerate() {
-        compare(&client(&mesh, index), &client(&alone, 0), body.clone()).await;
-        let (status, layout) = stages::view(node).await.unwrap();
-        assert!(!layout.stages.is_empty());
-        if layout.stages_of(node.name()).next().is_none() {
-            served_without_a_stage += status.own.rows_served;
+    for entry in 0..mesh.nodes().len() {
+        compare(&client(&mesh, entry), &client(&alone, 0), body.clone()).await;
+        // The nodes may swap roles between two requests, once their speeds are measured.
+        for node in mesh.nodes() {
+            let (status, layout) = stages::view(node).await.unwrap();
+            assert!(!layout.stages.is_empty());
+            if layout.stages_of(node.name()).next().is_none() {
+                served_without_a_stage += status.own.rows_served;
+            }
         }
     }
     assert!(served_without_a_stage > 0, "{:?}", stages::view(&mesh.nodes()[0]).await.unwrap().1);
