@@ -45,6 +45,7 @@ impl Serving {
 /// An action for the driver of a [`Host`]. Effects must be executed in order.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
+#[expect(clippy::large_enum_variant, reason = "its fields are released")]
 pub enum HostEffect {
     /// Sends a message to a stage or an entry, which may be on this node.
     Send {
