@@ -49,6 +49,10 @@ pub struct Handle {
     commands: mpsc::Sender<Command>,
 }
 
+// The released API requires `Handle` to be unwind safe. The TLS configuration hides that it is, but never changes.
+impl std::panic::UnwindSafe for Handle {}
+impl std::panic::RefUnwindSafe for Handle {}
+
 /// Listens on every address of `config` and starts the node on the current tokio runtime. It has no members yet.
 ///
 /// # Errors

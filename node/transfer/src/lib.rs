@@ -23,6 +23,7 @@ mod pacing;
 pub mod schedule;
 pub mod serve;
 pub mod sources;
+mod tally;
 pub mod uploads;
 pub mod watch;
 pub mod wire;
@@ -33,6 +34,7 @@ mod tests;
 /// Items that other crates of this workspace need. They are unsupported and may change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::tally::SourceTally;
     use crate::{downloads::Downloads, uploads::Uploads};
 
     /// Paces downloads of the lowest priority while this node serves calls or stages, or while `has_requests` reports

@@ -10,6 +10,7 @@ use coel_os::sync::lock;
 use coel_store::BlobId;
 
 use super::schedule::DISTRUST;
+use super::tally::SourceTally;
 use super::wire::{READ, WANTED};
 
 /// A source that sent bytes which do not match the manifest.
@@ -36,21 +37,6 @@ struct Seen {
     /// [`WANTED`] or [`READ`] for each blob that this node has claimed.
     claims: BTreeMap<BlobId, u8>,
     tallies: Vec<Weak<SourceTally>>,
-}
-
-/// Counts the verified bytes that each source delivers of some blobs, for as long as it lives.
-#[doc(hidden)]
-#[derive(Debug)]
-pub struct SourceTally {
-    blobs: BTreeSet<BlobId>,
-    bytes: Mutex<BTreeMap<String, u64>>,
-}
-
-impl SourceTally {
-    /// The bytes so far, by the source's name.
-    pub fn bytes(&self) -> BTreeMap<String, u64> {
-        lock(&self.bytes).clone()
-    }
 }
 
 /// Tells peers that this node is downloading a blob from the cloud, or intends to. Dropping it releases the claim.

@@ -14,9 +14,10 @@ use crate::budget::layers::LayerSizes;
 use crate::cost::speed::CALL_S;
 use crate::stages::StageInput;
 
-/// The home's time for one call, and the time that both ends add to a ping's round trip.
-const HOME_CALL_S: f64 = 20e-6;
-const BOTH_ENDS_S: f64 = 50e-6;
+/// The home's time for one call, and the time that both ends add to a ping's round trip. Both are as
+/// measured between matmuls, which leave the caches cold.
+const HOME_CALL_S: f64 = 120e-6;
+const BOTH_ENDS_S: f64 = 300e-6;
 /// The bytes of a value on the wire: as int8 with its share of a scale, as a sum, and as f32.
 const INT8_BYTES: f64 = 1.125;
 const SUM_BYTES: f64 = 3.0;
