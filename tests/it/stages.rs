@@ -202,19 +202,22 @@ async fn a_stage_calls_experts_on_a_peer_without_a_stage() {
     let (model, shares) = (fixture(), shares(&fixture()));
     // Each budget is a few experts too small for a two-stage split. One stage plus a node that only hosts experts fits.
     let bytes = shares.stage(2) - 7 * shares.sizes.largest_expert_bytes(Precision::Exact);
-    let nodes = ["a", "b"].map(|name| spec(name, bytes, &shares)).into();
-    let ((mesh, _), alone) = tokio::join!(mesh(&model, Split::Auto, nodes, Goal::SERVING.at_once()), alone(&model));
+    // Two stages that page would fit too, and are faster if the round trip is long.
+    let nodes = ["a", "b"].map(|name| {
+        let mut node = spec(name, bytes, &shares);
+        node.flags.push("--auto-paging=false".into());
+        node
+    });
+    let split = mesh(&model, Split::Auto, nodes.into(), Goal::SERVING.at_once());
+    let ((mesh, _), alone) = tokio::join!(split, alone(&model));
     let body = request(&Prompts::of(&model).unwrap().take(100), 12, json!({"echo": true}));
     let mut served_without_a_stage = 0;
-    for entry in 0..mesh.nodes().len() {
-        compare(&client(&mesh, entry), &client(&alone, 0), body.clone()).await;
-        // The nodes may swap roles between two requests, once their speeds are measured.
-        for node in mesh.nodes() {
-            let (status, layout) = stages::view(node).await.unwrap();
-            assert!(!layout.stages.is_empty());
-            if layout.stages_of(node.name()).next().is_none() {
-                served_without_a_stage += status.own.rows_served;
-            }
+    for (index, node) in mesh.nodes().iter().enumerate() {
+        compare(&client(&mesh, index), &client(&alone, 0), body.clone()).await;
+        let (status, layout) = stages::view(node).await.unwrap();
+        assert!(!layout.stages.is_empty());
+        if layout.stages_of(node.name()).next().is_none() {
+            served_without_a_stage += status.own.rows_served;
         }
     }
     assert!(served_without_a_stage > 0, "{:?}", stages::view(&mesh.nodes()[0]).await.unwrap().1);
