@@ -64,8 +64,10 @@ impl Prospects {
         let mut all = Self::default();
         let down = facts.down();
         for (&id, record) in &facts.state.models {
+            let pagers = facts.pagers_of(id);
+            let live = facts.live().map(|(node, _)| node);
             let (able, unable): (Vec<_>, Vec<_>) =
-                facts.live().map(|(node, _)| node).partition(|node| can_serve_alone(facts, *node, id));
+                live.partition(|node| can_serve_alone(facts, *node, id, pagers.contains(node)));
             let is_ready = |host: &NodeId| facts.demand(id).any(|(node, it)| node == *host && it.ready.is_some());
             let is_servable = able.contains(&facts.node);
             let has_route = serves(facts, agreed, id, |node| down.contains(node));
@@ -84,7 +86,7 @@ impl Prospects {
                 cover: cover(facts, agreed, id, |node| is_loading(id, node)),
                 is_wanted: record.resident.is_some() || matches!(record.wish, Some(Wish::Load | Wish::Added)),
                 is_loading: facts.live().any(|(node, _)| is_loading(id, node)),
-                needs_peers: needs_peers(facts, agreed, id),
+                needs_peers: needs_peers(facts, agreed, id, &pagers),
                 waited: (with_guests.waiting > 0).then(|| Duration::from_millis(with_guests.waited_ms)),
                 is_running: with_guests.running > 0,
             };
@@ -211,18 +213,24 @@ impl Prospects {
 }
 
 /// Whether `node` has every part of `model` at some precision, and the memory for it.
-fn can_serve_alone(facts: &ResidencyFacts, node: NodeId, model: ModelId) -> bool {
+///
+/// `pages` is whether it is among [`ResidencyFacts::pagers_of`]: automatic paging counts only if the live members
+/// together lack the memory too.
+fn can_serve_alone(facts: &ResidencyFacts, node: NodeId, model: ModelId, pages: bool) -> bool {
+    // The rest copies the whole state, so leave out the many members of a large mesh that have only a part.
+    if !facts.stores(node, model) {
+        return false;
+    }
     let mut alone = ResidencyFacts { node, ..facts.clone() }.alone();
     for record in Arc::make_mut(&mut alone.state).models.values_mut() {
         if record.resident.is_some() {
             Arc::make_mut(record).resident = None;
         }
     }
-    // Automatic paging counts only if the live members together lack the memory too.
     if let Some(budget) = alone.nodes.get_mut(&node).and_then(|own| own.budget.as_mut()) {
-        budget.auto_paging = facts.pagers_of(model).contains(&node);
+        budget.auto_paging = pages;
     }
-    facts.stores(node, model) && alone.can_load(model).is_ok()
+    alone.can_load(model).is_ok()
 }
 
 /// Whether the committed placement serves a model without the nodes that are `out`.
@@ -248,7 +256,7 @@ fn cover(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId, is_loading: im
 }
 
 /// Computes [`Prospect::needs_peers`].
-fn needs_peers(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId) -> bool {
+fn needs_peers(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId, pagers: &BTreeSet<NodeId>) -> bool {
     let own = facts.node;
     let down = facts.down();
     let peers_need_this_node = || !serves(facts, agreed, id, |node| *node == own || down.contains(node));
@@ -257,7 +265,9 @@ fn needs_peers(facts: &ResidencyFacts, agreed: &MeshState, id: ModelId) -> bool 
     let serves_alone = || serves(facts, agreed, id, |node| *node != own);
     live_nodes_serve
         && !serves_alone()
-        && asking.any(|(node, _)| (node == own || peers_need_this_node()) && !can_serve_alone(facts, node, id))
+        && asking.any(|(node, _)| {
+            (node == own || peers_need_this_node()) && !can_serve_alone(facts, node, id, pagers.contains(&node))
+        })
 }
 
 fn keep_only(state: &mut Arc<MeshState>, node: NodeId) {
