@@ -70,9 +70,11 @@ impl LocalDeployments {
             }
             // In local mode, do not request the load of a model that only peers can serve. The wait below creates the
             // demand that makes them load it.
-            let needs_peers = self.view().fork(|fork| fork.can_load(id) && !fork.prospects.get(id).is_servable);
-            if !needs_peers {
-                self.wish(id, Wish::Load).await?;
+            let needs_peers = || self.view().fork(|fork| fork.can_load(id) && !fork.prospects.get(id).is_servable);
+            let wished = if needs_peers() { Ok(()) } else { self.wish(id, Wish::Load).await };
+            // The loss of the quorum may show only when the wish is not committed.
+            if !needs_peers() {
+                wished?;
             }
         }
         deployment.admitter.wait().await.map(drop).map_err(|error| ActionError::Service(error.into()))
