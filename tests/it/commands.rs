@@ -72,7 +72,8 @@ impl Terminal {
         use std::os::fd::FromRawFd;
         use std::os::unix::process::CommandExt;
         let (mut master, mut slave) = (0, 0);
-        let (name, mode) = (std::ptr::null_mut(), std::ptr::null());
+        let name = std::ptr::null_mut();
+        let mode = std::ptr::null();
         let size = libc::winsize { ws_row: 24, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
         // SAFETY: the optional arguments are null or valid, and on success both descriptors are new and owned by nothing else.
         let (keyboard, terminal) = unsafe {

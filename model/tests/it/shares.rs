@@ -46,7 +46,7 @@ fn engine_at(checkpoint: &Checkpoint, precision: Precision) -> Engine {
     engine
 }
 
-/// What the links of one home have seen.
+/// Statistics of one home's links.
 #[derive(Default)]
 struct Seen {
     calls: Mutex<Vec<PartCall>>,

@@ -68,7 +68,7 @@ enum Presence {
     Down,
 }
 
-/// What the user has been told. Each method returns the lines that bring that up to date. Pure.
+/// The state that was last printed. Each method returns the lines that report a change. Pure.
 #[derive(Default)]
 struct Told {
     /// Empty before the first status.

@@ -1,4 +1,4 @@
-//! What a member does for one model, for status, history and the dashboard alike. Pure.
+//! A member's role in one model, as shown by status, history and the dashboard. Pure.
 //!
 //! Invariant: layers and experts count only once their node has reported them in the log, and only while it is up. An
 //! offer or an assignment is never shown as held.

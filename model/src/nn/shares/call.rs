@@ -1,4 +1,4 @@
-//! What a home and its helpers exchange.
+//! The requests and replies of shared matmuls.
 
 use std::{ops::Range, time::Duration};
 
@@ -109,7 +109,7 @@ pub enum HelpRefusal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HelperLost;
 
-/// What became of a call.
+/// The outcome of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartOutcome {
     Used,

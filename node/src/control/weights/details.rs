@@ -1,4 +1,4 @@
-//! What a task's report says beyond the released [`Report`](super::Report). Nodes of earlier releases send none of it.
+//! Progress fields that extend the released [`Report`](super::Report). Nodes of earlier releases omit them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

@@ -90,7 +90,7 @@ impl Encoders {
     }
 }
 
-/// What the log says of an embedding model or a reranker. `None` for any other model.
+/// The logged details of an embedding model or a reranker. `None` for any other model.
 pub(crate) fn embedder_details(state: &MeshState, model: ModelId) -> Option<ModelDetails> {
     let encoder = Registered::find(state, model).ok()?;
     let Config::Embedder(config) = &encoder.config else { return None };

@@ -127,7 +127,7 @@ pub struct ModelSummary {
 }
 
 impl ModelSummary {
-    /// What the log and the model's `sizes` say. The other fields are those of a model that is not in memory.
+    /// A summary from the log and the model's `sizes`. The other fields are those of a model that is not in memory.
     pub(crate) fn of_record(state: &MeshState, id: ModelId, sizes: Option<&ModelSizes>) -> Self {
         let record = state.record(id);
         let is_quantized = |name: &String| !["F32", "F16", "BF16"].contains(&name.as_str());
