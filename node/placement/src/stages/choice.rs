@@ -7,7 +7,7 @@
 //! 4. If any layout gains quality, the longest context wins, and then the highest precision.
 //! 5. A layout that spares users a distant link or a long queue goes before the rest.
 //! 6. Several nodes must be much faster than one.
-//! 7. The fastest of the rest wins, unless an incumbent is nearly as fast.
+//! 7. The fastest of the rest wins, unless an incumbent is nearly as fast and lacks no failover that it has.
 
 use std::collections::BTreeSet;
 
@@ -328,10 +328,16 @@ impl Planner<'_> {
         let cheaper = |a: &&Contender, b: &&Contender| cost_s(a).total_cmp(&cost_s(b));
         let best = all.iter().min_by(cheaper)?;
         let incumbent = all.iter().filter(|it| it.is_incumbent).min_by(cheaper);
-        match incumbent {
-            Some(incumbent) if cost_s(incumbent) <= cost_s(best) * self.input.gain_min => Some(incumbent.clone()),
-            _ => Some(best.clone()),
-        }
+        let stays = |incumbent: &&Contender| cost_s(incumbent) <= cost_s(best) * self.gain_needed(incumbent, best);
+        Some(incumbent.filter(stays).unwrap_or(best).clone())
+    }
+
+    /// The factor by which `new` must be cheaper than `incumbent`. The hysteresis guards against noise in speeds, so it
+    /// does not protect a chain that depends on one node from a chain that does not. A hold still does.
+    fn gain_needed(&self, incumbent: &Contender, new: &Contender) -> f64 {
+        let has_failover = |one: &Contender| one.chain().map(|chain| self.has_failover(&chain.stages));
+        let adds_failover = has_failover(incumbent) == Some(false) && has_failover(new) == Some(true);
+        if adds_failover && self.input.gain_min.is_finite() { 1.0 } else { self.input.gain_min }
     }
 }
 

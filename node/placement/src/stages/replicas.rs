@@ -116,6 +116,11 @@ impl Planner<'_> {
         missing.sum::<usize>() as f64 / (spare * self.layers.count()).max(1) as f64
     }
 
+    /// Whether replicas are wanted, and every layer has one.
+    pub fn has_failover(&self, stages: &[Fitted]) -> bool {
+        self.input.replicas > 1 && self.all().all(|layer| copies_of(stages, layer) > 1)
+    }
+
     fn on_one_device(&self, layers: Range<usize>, chain: &[Fitted], taken: &[Fitted]) -> Option<Fitted> {
         let fitting = self.devices().filter_map(|device| self.copy(device, layers.clone(), chain, taken));
         let useful = fitting.filter(|replica| self.is_useful(chain, std::slice::from_ref(replica), 1.0));

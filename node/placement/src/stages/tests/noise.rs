@@ -85,3 +85,20 @@ fn a_disturbed_benchmark_keeps_the_order_in_which_layers_were_prefetched() {
     assert_eq!(order(false), [2, 1]);
     assert_eq!(order(true), [1, 2]);
 }
+
+#[test]
+fn equal_nodes_get_failover_soon_after_any_disturbed_start() {
+    const SPEEDS: [f64; 3] = [1.0, 0.4, 0.1];
+    let has_failover = |mesh: &Mesh| mesh.layout().replicas.values().all(|hosts| hosts.len() > 1);
+    let mut starts_without = 0;
+    for start in 0..SPEEDS.len().pow(4) {
+        let speed = |node: u32| SPEEDS[start / SPEEDS.len().pow(node) % SPEEDS.len()];
+        let mut mesh = Mesh::new(SMALL, (0..4).map(|node| machine(speed(node)))).with(Split::Layers, 2);
+        starts_without += usize::from(!has_failover(&mesh));
+        (1..=4).for_each(|id| mesh.start(id, machine(1.0)));
+        mesh.settle();
+        mesh.after(60);
+        assert!(has_failover(&mesh), "start {start}: {:?}", mesh.stages());
+    }
+    assert!(starts_without > 0);
+}
