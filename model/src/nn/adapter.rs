@@ -19,7 +19,7 @@ use coel_kernels::{
 use coel_weights::{config::ModelSpec, layout::Role};
 
 use super::{
-    expert_call::{Pair, by_expert},
+    expert_call::{Pair, pairs_by_expert},
     router::Route,
 };
 
@@ -225,8 +225,9 @@ impl BatchAdapters {
 
     /// Groups a layer's (row, expert) pairs by expert, ascending, and then by their LoRA terms.
     pub(crate) fn groups(&self, layer: u16, routes: &[Vec<Route>]) -> Vec<ExpertGroup> {
-        let mut groups = Vec::<ExpertGroup>::new();
-        for (expert, pairs) in by_expert(routes) {
+        let experts = pairs_by_expert(routes);
+        let mut groups = Vec::<ExpertGroup>::with_capacity(experts.len());
+        for (expert, pairs) in experts {
             if self.runs.is_empty() {
                 groups.push(ExpertGroup { expert, pairs, terms: None });
                 continue;

@@ -34,24 +34,33 @@ pub struct Pair {
 
 /// The pairs of each expert, ascending by row.
 pub fn by_expert(routes: &[Vec<Route>]) -> BTreeMap<u16, Vec<Pair>> {
-    // This runs on one thread in every layer, so it uses a table instead of searching the map for each pair.
-    let indices = || routes.iter().flatten().map(|route| usize::from(route.expert));
-    let mut counts = vec![0usize; indices().max().map_or(0, |last| last + 1)];
-    indices().for_each(|index| counts[index] += 1);
-    // For each expert that has been seen, its index in `experts`.
-    let mut positions: Vec<Option<u16>> = vec![None; counts.len()];
-    let mut experts: Vec<(u16, Vec<Pair>)> = Vec::new();
+    BTreeMap::from_iter(pairs_by_expert(routes))
+}
+
+/// [`by_expert`] as a list, ascending by expert.
+pub(crate) fn pairs_by_expert(routes: &[Vec<Route>]) -> Vec<(u16, Vec<Pair>)> {
+    let mut experts = Vec::from_iter(row_counts(routes).map(|(expert, rows)| (expert, Vec::with_capacity(rows))));
+    // This runs on one thread in every layer, so it uses a table instead of searching the list for each pair.
+    let mut positions = vec![0u16; experts.last().map_or(0, |(last, _)| usize::from(*last) + 1)];
+    for (position, (expert, _)) in experts.iter().enumerate() {
+        positions[usize::from(*expert)] = position as u16;
+    }
     let rows = routes.iter().zip(0..).flat_map(|(routes, row)| routes.iter().map(move |route| (row, route)));
     for ((row, route), slot) in rows.zip(0..) {
-        let index = usize::from(route.expert);
-        let position = *positions[index].get_or_insert_with(|| {
-            experts.push((route.expert, Vec::with_capacity(counts[index])));
-            (experts.len() - 1) as u16
-        });
+        let position = positions[usize::from(route.expert)];
         let (_, pairs) = &mut experts[usize::from(position)];
         pairs.push(Pair { row, slot, weight: route.weight });
     }
-    BTreeMap::from_iter(experts)
+    experts
+}
+
+/// The number of pairs of each expert that has any, ascending by expert.
+pub(crate) fn row_counts(routes: &[Vec<Route>]) -> impl Iterator<Item = (u16, usize)> + use<> {
+    let indices = || routes.iter().flatten().map(|route| usize::from(route.expert));
+    let mut counts = vec![0u32; indices().max().map_or(0, |last| last + 1)];
+    indices().for_each(|index| counts[index] += 1);
+    let used = counts.into_iter().enumerate().filter(|(_, count)| *count > 0);
+    used.map(|(expert, count)| (expert as u16, count as usize))
 }
 
 impl ExpertCall {

@@ -10,7 +10,7 @@
 //! The LoRA terms of gate and up are computed by the first piece that needs them, or in a separate region for larger
 //! batches. The LoRA terms of `down` are extra pieces of the last region.
 
-use std::{cmp::Reverse, sync::OnceLock};
+use std::{cmp::Reverse, ops::Range, sync::OnceLock};
 
 use super::{
     activations::{Quantized, Slots},
@@ -43,6 +43,41 @@ pub(super) struct Scratch {
     hidden: Vec<Hidden>,
     /// One for each worker.
     gathered: Vec<Gathered>,
+    /// The outputs of striped matmuls. It never shrinks, because growing it again would zero it on one thread.
+    striped: Vec<f32>,
+}
+
+/// Numbers the pieces of a region whose parts have different numbers of them. Decode has a thousand pieces per region,
+/// and listing them would keep the other threads waiting.
+struct Numbering {
+    /// For each part, the pieces up to and including its own.
+    ends: Vec<usize>,
+}
+
+impl Numbering {
+    fn new(counts: impl Iterator<Item = usize>) -> Self {
+        let ends = counts.scan(0, |end, count| {
+            *end += count;
+            Some(*end)
+        });
+        Self { ends: ends.collect() }
+    }
+
+    fn count(&self) -> usize {
+        self.ends.last().copied().unwrap_or(0)
+    }
+
+    /// The pieces of `part`.
+    fn range(&self, part: usize) -> Range<usize> {
+        let start = part.checked_sub(1).map_or(0, |before| self.ends[before]);
+        start..self.ends[part]
+    }
+
+    /// The part that `piece` belongs to, and its index within that.
+    fn locate(&self, piece: usize) -> (usize, usize) {
+        let part = self.ends.partition_point(|end| *end <= piece);
+        (part, piece - self.range(part).start)
+    }
 }
 
 /// A contiguous copy of the input rows of a worker's current expert. Scattered rows touch more cache lines and pages,
@@ -71,7 +106,7 @@ struct Item<'a> {
     /// The low-rank terms of gate and up, each `[rows, width]` or empty.
     terms: [&'a [f32]; 2],
     /// The outputs of gate and up from [`striped_outputs`].
-    striped: &'a [Vec<f32>; 2],
+    striped: [&'a [f32]; 2],
 }
 
 /// Runs each expert of `work` on its rows of `x [n, d]`. Returns `[sum of rows, d]`, ordered by `work` and then by row.
@@ -95,7 +130,7 @@ pub(super) fn experts(
     let row_indices: Vec<u32> = (0..rows_max as u32).collect();
     let call = Call { isa, d, work: &work, pairs: &pairs, row_indices: &row_indices };
 
-    let Scratch { input, hidden, gathered } = scratch;
+    let Scratch { input, hidden, gathered, striped } = scratch;
     if work.iter().any(|work| reads_int8(&work.expert.gate) || reads_int8(&work.expert.up)) {
         input.fill(pool, isa, x, d);
     } else {
@@ -110,7 +145,7 @@ pub(super) fn experts(
     };
     hidden.resize_with(hidden.len().max(work.len()), Hidden::default);
     let buffer_indices = buffer_indices(&work);
-    let outputs = striped_outputs(pool, isa, batch, &work);
+    let outputs = striped_outputs(pool, isa, batch, &work, striped);
     let items = prepare_items(&work, d, hidden, &buffer_indices, &outputs);
     call.compute_hidden(pool, batch, &items, &terms, gathered);
 
@@ -157,7 +192,7 @@ fn prepare_items<'a>(
     d: usize,
     hidden: &'a mut [Hidden],
     buffer_indices: &[usize],
-    outputs: &'a [[Vec<f32>; 2]],
+    outputs: &[[&'a [f32]; 2]],
 ) -> Vec<Item<'a>> {
     let mut free: Vec<_> = hidden.iter_mut().map(Some).collect();
     let mut items = Vec::with_capacity(work.len());
@@ -181,7 +216,7 @@ fn prepare_items<'a>(
             values: Shares::of(values),
             slots: quantized.slots(),
             terms: [&[]; 2],
-            striped: &outputs[index],
+            striped: outputs[index],
         });
     }
     items
@@ -210,15 +245,12 @@ impl Call<'_> {
     ) {
         let Self { isa, d, work, pairs, row_indices } = *self;
         let n = batch.x.values().len() / d;
-        let mut pieces = Vec::new();
-        for (index, work) in work.iter().enumerate() {
-            pieces.extend((0..work.expert.up.rows().div_ceil(GROUP)).map(|group| (index, group)));
-        }
+        let pieces = Numbering::new(work.iter().map(|work| work.expert.up.rows().div_ceil(GROUP)));
         gathered.resize_with(pool.threads(), Gathered::default);
         gathered.iter_mut().for_each(|buffer| buffer.expert = None);
         let gathered = Shares::of(gathered);
-        pool.each(pieces.len(), 1, |worker, piece| {
-            let (index, group) = pieces[piece];
+        pool.each(pieces.count(), 1, |worker, piece| {
+            let (index, group) = pieces.locate(piece);
             let mut item = items[index];
             let mut batch = batch;
             if let Some(Some(_)) = pairs.get(index) {
@@ -295,29 +327,37 @@ impl Call<'_> {
     }
 }
 
-/// For each of `work`, the outputs of gate and up without their biases, padded to whole blocks. They are empty unless
-/// the matrix is read in stripes.
-fn striped_outputs(pool: &mut Pool, isa: Isa, batch: Batch<'_>, work: &[ExpertWork<'_, Weight>]) -> Vec<[Vec<f32>; 2]> {
-    let mut outputs = vec![[Vec::new(), Vec::new()]; work.len()];
-    let mut matmuls = Vec::new();
-    let mut pieces = Vec::new();
-    for (work, outputs) in work.iter().zip(&mut outputs).filter(|(work, _)| work.rows.len() == 1) {
-        for (weight, output) in work.expert.each().into_iter().zip(outputs) {
-            if weight.rows() > 0 && striped(weight).is_some() {
-                output.resize(blocks(weight) * BLOCK_ROWS, 0.0);
-                pieces.extend((0..blocks(weight)).map(|block| (matmuls.len(), block)));
-                matmuls.push((weight, work.rows, Shares::of(output)));
-            }
-        }
-    }
-    pool.each(pieces.len(), 1, |_, piece| {
-        let (index, block) = pieces[piece];
-        let (weight, rows, output) = matmuls[index];
-        let next = matmuls.get(index + 1).map(|(weight, ..)| *weight);
-        // SAFETY: no two pieces are the same block of the same matrix.
+/// For each of `work`, the outputs of gate and up without their biases, padded to whole blocks with unspecified values.
+/// They are empty unless the matrix is read in stripes.
+fn striped_outputs<'a>(
+    pool: &mut Pool,
+    isa: Isa,
+    batch: Batch<'_>,
+    work: &[ExpertWork<'_, Weight>],
+    buffer: &'a mut Vec<f32>,
+) -> Vec<[&'a [f32]; 2]> {
+    // Matmul `2 * index` is the gate of `work[index]`, and the next one is its up.
+    let matmul = |index: usize| Some((work.get(index / 2)?.expert.each()[index % 2], work[index / 2].rows));
+    let stripes = |(weight, rows): (&Weight, &[u32])| {
+        if rows.len() == 1 && striped(weight).is_some() { blocks(weight) } else { 0 }
+    };
+    let pieces = Numbering::new((0..2 * work.len()).filter_map(matmul).map(stripes));
+    buffer.resize(buffer.len().max(pieces.count() * BLOCK_ROWS), 0.0);
+    let outputs = Shares::of(buffer);
+    pool.each(pieces.count(), 1, |_, piece| {
+        let (index, block) = pieces.locate(piece);
+        let (weight, rows) = matmul(index).expect("a piece belongs to a matmul");
+        let next_index = (index + 1..2 * work.len()).find(|later| !pieces.range(*later).is_empty());
+        let next = next_index.and_then(matmul).map(|(weight, _)| weight);
+        let output = outputs.skip((piece - block) * BLOCK_ROWS);
+        // SAFETY: no two pieces are the same block of the same matrix, and each matrix has its own part of the buffer.
         unsafe { columns(isa, (weight, None), next, block, batch, rows, output) }
     });
-    outputs
+    let output = |index: usize| {
+        let Range { start, end } = pieces.range(index);
+        &buffer[start * BLOCK_ROWS..end * BLOCK_ROWS]
+    };
+    Vec::from_iter((0..work.len()).map(|index| [output(2 * index), output(2 * index + 1)]))
 }
 
 /// The LoRA job of `pair` on `weight`. It reads the same input as `weight`, int8 or f32.

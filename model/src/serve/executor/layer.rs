@@ -13,7 +13,7 @@ use crate::{
     lossy::ReducedCall,
     nn::{
         batch::{Batch, BatchInput, CHUNK_ROWS, DecodeError, Step, WIDE_ROWS},
-        expert_call::by_expert,
+        expert_call::{by_expert, row_counts},
         forward::ForwardContext,
         journal::{Journal, Journaled},
         router::Route,
@@ -307,8 +307,7 @@ impl Executor {
         if !self.has_cpu_offload() {
             return;
         }
-        let pairs = by_expert(routes).into_iter();
-        let needs = pairs.map(|(index, pairs)| (ExpertId { layer, index }, pairs.len()));
+        let needs = row_counts(routes).map(|(index, rows)| (ExpertId { layer, index }, rows));
         let needs: Vec<_> = needs.filter(|(id, _)| wanted(*id)).collect();
         let phase = phase_of_rows(entries.iter().map(|entry| entry.chunk.rows).min().unwrap_or(0));
         let on_cpu = self.promote(&needs, routes.len(), phase);

@@ -30,7 +30,7 @@ use super::{error::EngineError, pace::Work, self_check::SelfCheck, setup::Execut
 use crate::{
     nn::{
         batch::Batch,
-        expert_call::by_expert,
+        expert_call::row_counts,
         forward::{ForwardContext, KvCache},
         mtp::Mtp,
         outputs::{Launched, LayerOutputs, Weighted, add},
@@ -616,9 +616,8 @@ impl Executor {
         if batch.is_on_device() || self.shares.is_computing_share {
             return Ok(outputs);
         }
-        let row_counts =
-            by_expert(batch.routes()).into_iter().map(|(index, pairs)| (ExpertId { layer, index }, pairs.len()));
-        let computed = row_counts.filter(|(id, _)| wanted(*id) && self.is_in_memory(*id));
+        let routed = row_counts(batch.routes()).map(|(index, rows)| (ExpertId { layer, index }, rows));
+        let computed = routed.filter(|(id, _)| wanted(*id) && self.is_in_memory(*id));
         let shared_rows = if shared { batch.routes().len() } else { 0 };
         self.record_throughput(computed, shared_rows, layer, since);
         Ok(outputs)
