@@ -317,7 +317,7 @@ impl Planner<'_> {
         self.is_on_one_node(one) && one.chain().is_some_and(|it| it.len == 1 && has_trunk(it.stages[0].device))
     }
 
-    /// The fastest contender, or an incumbent that is within [`StageInput::gain_min`] of it.
+    /// The fastest contender, or an incumbent that is within [`Self::gain_needed`] of it.
     fn cheapest(&self, all: &[Contender], least_loss: f64) -> Option<Contender> {
         let cost_s = |one: &Contender| {
             let is_less_precise = one.merit.loss > least_loss + EPSILON;
