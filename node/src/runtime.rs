@@ -35,6 +35,8 @@ use tracing::{error, info, warn};
 
 pub use crate::compat::in_runtime::*;
 use crate::config::{Limits, NodeConfig, Size, TlsFiles};
+use crate::control::data_folder::no_mesh;
+use crate::control::former_member::LEFT_MARKER;
 use crate::control::{Listener, NodeFile, dispatch};
 use crate::deployment::hosting::Broker;
 use crate::deployment::hosting::broker::Devices;
@@ -71,8 +73,6 @@ const RESTART_PORT_TIMEOUT: Duration = Duration::from_secs(15);
 const PORT_RETRY: Duration = Duration::from_millis(250);
 /// Time to wait for a command such as `coel ls`, which locks the folder of a stopped node while it reads it.
 const READER_TIMEOUT: Duration = Duration::from_secs(3);
-/// An empty file in the data folder, from the time that its node leaves a mesh until it is in another.
-const LEFT_MARKER: &str = "left";
 const BALLAST_PERIOD: Duration = Duration::from_secs(60);
 
 /// The way in which a node enters a mesh.
@@ -96,7 +96,7 @@ pub enum RunError {
     #[error("the data folder {} already belongs to a mesh; start it with `coel up --data {}`, or choose another folder with --data", .0.display(), shell_path(.0))]
     HasMesh(PathBuf),
     /// The data folder is in no mesh.
-    #[error("the data folder {} belongs to no mesh yet; create one with `coel up --new`, or join one with `coel join INVITE`", .0.display())]
+    #[error("{}", no_mesh(.0))]
     NoMesh(PathBuf),
     /// HTTP cannot listen.
     #[error("the API cannot listen on {address}: {source}; free that port, or choose another address with --api")]

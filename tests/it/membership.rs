@@ -200,7 +200,10 @@ async fn leave_hands_over_weights_before_exiting() {
     assert_eq!(after.text, before.text);
     // A node that has left belongs to no mesh any more, and the error says so.
     let flags = ["up", "--listen", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--mdns", "false"];
-    coel_at(&mesh.nodes()[2].data(), flags).await.refused(1, &["belongs to no mesh", "join"]);
+    coel_at(&mesh.nodes()[2].data(), flags).await.refused(1, &["belongs to no mesh", "has left its mesh", "join"]);
+    coel_at(&mesh.nodes()[2].data(), ["status"]).await.refused(1, &["has left its mesh", "coel join INVITE"]);
+    let doctor = coel_at(&mesh.nodes()[2].data(), ["doctor"]).await;
+    assert!(doctor.stdout.contains("! warning: this node has left its mesh"), "{doctor:#?}");
 }
 
 #[tokio::test]

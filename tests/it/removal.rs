@@ -32,10 +32,20 @@ async fn kick_asks_before_it_loses_a_last_copy_and_the_kicked_node_can_recover()
     // Exit code 2 keeps a service from retrying. Without its record, the node finds the removal in its log.
     assert_eq!(mesh.node(0).wait_end().await.unwrap().code(), Some(2), "{}", mesh.nodes()[0].tail());
     coel_at(&owner, ["up", "--require-mesh"]).await.refused(2, &EXPLANATION);
+    for (command, code) in [("status", 1), ("invite", 1), ("restart", 2), ("ps", 0), ("ls", 0)] {
+        let ended = coel_at(&owner, [command]).await;
+        ended.refused(code, &EXPLANATION);
+        assert!(!ended.stderr.contains("`coel up`") && !ended.stderr.contains("--detach"), "{ended:#?}");
+    }
+    let doctor = coel_at(&owner, ["doctor"]).await;
+    doctor.refused(1, &["found a problem"]);
+    let finding = doctor.stdout.lines().find(|line| line.starts_with("✗ node: ")).unwrap_or_default();
+    assert!(EXPLANATION.iter().all(|words| finding.contains(words)), "{doctor:#?}");
     std::fs::remove_file(owner.join("removed.json")).unwrap();
     coel_at(&owner, ["up"]).await.refused(2, &EXPLANATION);
 
     coel_at(&owner, ["recover", "--yes"]).await.printed();
+    coel_at(&owner, ["status"]).await.refused(1, &["start one with `coel up"]);
     mesh.node(0).start(&Start::Again).await.unwrap();
     until(&mut mesh, 0, "it serves its model alone", |status| status.readiness.ready && status.nodes.len() == 1).await;
 }

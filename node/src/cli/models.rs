@@ -14,6 +14,7 @@ use super::print::{self, Progress};
 use super::{ClientArgs, Failure, until_ctrl_c};
 use crate::control::data_folder::unusable_folder;
 use crate::control::description::Description;
+use crate::control::former_member::FormerMember;
 use crate::control::models::{self, Removed};
 use crate::control::{ControlError, ControlRequest, Scope};
 use crate::monitor::status::{ModelState, ModelSummary};
@@ -118,11 +119,15 @@ fn list_stopped(models: &[ModelSummary], client: &ClientArgs, verbose: bool) -> 
     if client.output.json {
         return print::json(&models);
     }
-    if models.is_empty() {
+    if let Some(former) = FormerMember::of(&client.data.dir) {
+        note(format_args!("No model can be served, because {former}."));
+    } else if models.is_empty() {
         note(format_args!(
             "The data folder {} has no models; add one with `coel run` or `coel pull`.",
             client.data.dir.display()
         ));
+    }
+    if models.is_empty() {
         return Ok(());
     }
     Ok(print::models::list(&mut std::io::stdout(), models, verbose)?)
@@ -138,7 +143,11 @@ pub async fn running(client: ClientArgs) -> Result<(), Failure> {
         if client.output.json {
             return print::json(&Vec::<ModelSummary>::new());
         }
-        note(format_args!("No model is loaded, because no node runs on {}. `coel up` starts one.", data.display()));
+        let why = match FormerMember::of(data) {
+            Some(former) => former.to_string(),
+            None => format!("no node runs on {}. `coel up` starts one", data.display()),
+        };
+        note(format_args!("No model is loaded, because {why}."));
         return Ok(());
     };
     let mut models = status.model_list();

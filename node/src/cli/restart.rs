@@ -9,6 +9,7 @@ use super::detach::{self, DetachArgs, Role};
 use super::up::{self, Lifetime};
 use super::{Failure, logs, stop};
 use crate::config::{DataArgs, StartArgs, Startup};
+use crate::control::former_member::FormerMember;
 use crate::runtime::{self, Origin, RunError};
 
 /// `coel restart`.
@@ -53,7 +54,10 @@ fn check(startup: &Startup) -> Result<(), Failure> {
         return Err(RunError::NoMesh(data.clone()).into());
     }
     if !stop::is_in_use(data) {
-        return Ok(());
+        return match FormerMember::of(data) {
+            Some(FormerMember::Removed(removed)) => Err(Failure::lasting(removed)),
+            _ => Ok(()),
+        };
     }
     if let Some(definition) = logs::service_of(data) {
         return Err(Failure::new(format!(

@@ -8,6 +8,8 @@ use coel_base::internal::shell_path;
 use coel_model::weights::input::fault;
 use coel_store::Log;
 
+use super::former_member::FormerMember;
+
 /// The reason that `data` is inaccessible. `None` if it is accessible or does not exist.
 pub(crate) fn unusable_folder(data: &Path) -> Option<String> {
     let path = data.join("node.json");
@@ -23,13 +25,27 @@ pub(crate) fn unusable_folder(data: &Path) -> Option<String> {
 
 /// The error message for finding no node on `data`.
 pub(super) fn no_node(data: &Path) -> String {
-    unusable_folder(data).unwrap_or_else(|| {
-        let flags = format!("--data {}", shell_path(data));
-        let start = if Log::exists(data) {
-            format!("start one with `coel up {flags} --detach`")
-        } else {
-            format!("create a mesh with `coel up {flags} --new --detach`, join one with `coel join INVITE`,")
-        };
-        format!("no node runs on the data folder {}; {start} or name another folder with --data", data.display())
-    })
+    if let Some(why) = unusable_folder(data) {
+        return why;
+    }
+    let fact = format!("no node runs on the data folder {}", data.display());
+    if let Some(former) = FormerMember::of(data) {
+        return format!("{fact}, because {former}");
+    }
+    let flags = format!("--data {}", shell_path(data));
+    let start = if Log::exists(data) {
+        format!("start one with `coel up {flags} --detach`")
+    } else {
+        format!("create a mesh with `coel up {flags} --new --detach`, join one with `coel join INVITE`,")
+    };
+    format!("{fact}; {start} or name another folder with --data")
+}
+
+/// The error message for a folder that is in no mesh.
+pub(crate) fn no_mesh(data: &Path) -> String {
+    let fact = format!("the data folder {} belongs to no mesh", data.display());
+    match FormerMember::of(data) {
+        Some(former) => format!("{fact}, because {former}"),
+        None => format!("{fact} yet; create one with `coel up --new`, or join one with `coel join INVITE`"),
+    }
 }

@@ -17,6 +17,7 @@ pub(crate) mod data_folder;
 pub(crate) mod description;
 pub(crate) mod dispatch;
 mod error;
+pub(crate) mod former_member;
 pub(crate) mod handles;
 pub(crate) mod handover;
 mod heap;

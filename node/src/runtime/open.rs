@@ -15,6 +15,7 @@ use tracing::{info, warn};
 
 use crate::catalog::records;
 use crate::config::{NodeConfig, stored_formats};
+use crate::control::former_member::LEFT_MARKER;
 use crate::mesh::admission::handshake::{Greeted, Newcomer};
 use crate::mesh::admission::protocol::{self, Admitted, JoinError};
 use crate::mesh::consensus::raft_network;
@@ -22,7 +23,7 @@ use crate::mesh::membership::readmission::{Readmitted, remove_note};
 use crate::mesh::membership::{bootstrap, members, orphan, removal};
 use crate::util::ids;
 
-use super::{LEFT_MARKER, Origin, RunError, forget_mesh, io};
+use super::{Origin, RunError, forget_mesh, io};
 
 /// Time that an existing member waits for the inviter's reply.
 const REJOIN_DEADLINE: Duration = Duration::from_secs(5);
@@ -54,7 +55,6 @@ pub(super) async fn open_log(
                 keep_model_records(data).await?;
                 let kept = Log::set_aside(data).await?;
                 info!(kept = %kept.display(), "this node was removed from its former mesh, whose log is kept");
-                removal::clear(data).map_err(io("the removal record"))?;
             }
             let me = MemberInfo {
                 peer: ids::peer_key(gossip.local_peer_id()),
@@ -136,6 +136,8 @@ pub(super) async fn open_log(
         }
     };
     remove_note(&data.join(LEFT_MARKER)).map_err(io("the record of leaving"))?;
+    // Commands trust this record without opening the log, so one about a former log must go too.
+    removal::clear(data).map_err(io("the removal record"))?;
     info!(node = %log.node_id(), mesh = %log.mesh_id(), peer = %gossip.local_peer_id(), "in the mesh");
     Ok(log)
 }

@@ -10,6 +10,9 @@ use coel_store::internal::{Removal, RemovalKind};
 pub(crate) struct Removed(pub Option<Removal>);
 
 impl Removed {
+    pub const REMEDY: &str = "Its weights and its log are kept. On the same data folder, rejoin with `coel join INVITE`, \
+                              continue without the other members with `coel recover`, or start over with `coel up --new`";
+
     /// The fact and its cause, without advice.
     pub fn cause(&self) -> String {
         let cause = match &self.0 {
@@ -26,11 +29,6 @@ impl Removed {
 
 impl fmt::Display for Removed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}. Its weights and its log are kept. On the same data folder, rejoin with `coel join INVITE`, continue \
-             without the other members with `coel recover`, or start over with `coel up --new`",
-            self.cause()
-        )
+        write!(f, "{}. {}", self.cause(), Self::REMEDY)
     }
 }

@@ -18,6 +18,7 @@ use serde::Serialize;
 
 use super::reach::{Endpoint, Reply, Transport};
 use crate::config::{Size, TlsFiles};
+use crate::control::former_member::FormerMember;
 use crate::monitor::status::{DeploymentStatus, GpuFallback, MemberStatus, ModelSummary, StageStatus, StatusDocument};
 use crate::util::system::ProcessLimits;
 
@@ -185,9 +186,15 @@ pub fn free_port(endpoint: &Endpoint, flag: &str, bound: io::Result<()>) -> Find
     }
 }
 
-/// Reports that no node is running, so the mesh was not checked.
-pub fn no_node(data: &Path) -> Finding {
-    passed("node", format!("not running on {}, so only the machine was checked", data.display()))
+/// Reports that no node is running, so the mesh was not checked. A removal is a problem, unlike the user's own decision
+/// to leave.
+pub fn no_node(data: &Path, former: Option<&FormerMember>) -> Finding {
+    let stopped = format!("not running on {}", data.display());
+    match former {
+        None => passed("node", format!("{stopped}, so only the machine was checked")),
+        Some(left @ FormerMember::Left) => warning(&left.to_string()),
+        Some(removed) => failed("node", format!("{stopped}, because {}", removed.cause()), removed.remedy()),
+    }
 }
 
 /// Reports the relays through which peers reach this node, if it accepts no direct connections.

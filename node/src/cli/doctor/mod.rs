@@ -18,6 +18,7 @@ use futures::future::join_all;
 use super::console::single_line;
 use super::{ClientArgs, Failure, print};
 use crate::config::{NodeConfig, StartArgs, Startup};
+use crate::control::former_member::FormerMember;
 use crate::control::request::Plan;
 use crate::control::{ControlError, ControlRequest, Scope};
 use crate::monitor::status::{ModelState, StatusDocument};
@@ -58,7 +59,7 @@ impl Doctor {
                 status.warnings.retain(|warning| findings.iter().all(|finding| finding.found != *warning));
                 findings.extend(mesh(&config, status).await);
             }
-            None => findings.push(checks::no_node(&config.data)),
+            None => findings.push(checks::no_node(&config.data, FormerMember::of(&config.data).as_ref())),
         }
         if self.client.output.json {
             print::json(&findings)?;

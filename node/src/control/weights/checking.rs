@@ -13,6 +13,7 @@ use super::stock::Stock;
 use super::{Did, FetchFrom, Report, Step, Stocks, Talk};
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::progress::Phase;
+use crate::control::former_member::FormerMember;
 use crate::deployment::hosting::corruption::is_corrupt;
 use crate::deployment::hosting::make_slices;
 use crate::mesh::prompt_cache::clear_stopped;
@@ -248,6 +249,9 @@ async fn replace_adapter(stock: &Stock, id: BlobId, bytes: u64) -> anyhow::Resul
 }
 
 fn needs_peers(stock: &Stock) -> anyhow::Error {
+    if let Some(former) = FormerMember::of(&stock.data) {
+        return anyhow!("no peer can supply it, because {former}");
+    }
     anyhow!("start the node and repair again: its peers may have it (`coel up --data {}`)", shell_path(&stock.data))
 }
 

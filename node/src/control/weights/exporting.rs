@@ -41,6 +41,7 @@ use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of};
 use crate::catalog::progress::Phase;
 use crate::catalog::registry::held_extra_files;
 use crate::config::Size;
+use crate::control::former_member::FormerMember;
 use crate::util::system::run_blocking;
 
 /// Suffix of an incomplete weight file.
@@ -271,13 +272,15 @@ fn check_complete(stock: &Stock, weights: &[&ModelPart<'_>]) -> anyhow::Result<(
     if bytes == 0 {
         return Ok(());
     }
-    Err(anyhow!(
-        "{} of weights are not stored here at {} precision; start the node and export again: it \
-         fetches them from its peers (`coel up --data {}`)",
-        Size(bytes),
-        stock.rung_names().name(exported(stock)),
-        shell_path(&stock.data)
-    ))
+    let rungs = stock.rung_names();
+    let fact = format!("{} of weights are not stored here at {} precision", Size(bytes), rungs.name(exported(stock)));
+    Err(match FormerMember::of(&stock.data) {
+        Some(former) => anyhow!("{fact}, and no peer can supply them, because {former}"),
+        None => anyhow!(
+            "{fact}; start the node and export again: it fetches them from its peers (`coel up --data {}`)",
+            shell_path(&stock.data)
+        ),
+    })
 }
 
 /// Predicts the element types of missing tensors from the same tensors of other layers and experts on this node.
@@ -377,7 +380,8 @@ async fn fetch(stock: &Stock, part: &ModelPart<'_>) -> anyhow::Result<()> {
         return Ok(());
     }
     let from = running.sources(stock, FetchFrom::Anyone)?;
-    Ok(running.bring(stock, part, &[(Slice::Exact, part.exact())], &from).await?)
+    running.bring(stock, part, &[(Slice::Exact, part.exact())], &from).await?;
+    Ok(())
 }
 
 /// The outcome of writing one part.

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use coel_base::internal::shell_path;
 use coel_model::weights::parts::PartKind;
 use coel_store::internal::{EncoderEntry, Ladder, MeshState, Nesting, Rung, Standing, standing};
 use coel_store::{
@@ -23,6 +22,7 @@ use crate::catalog::inventory::ranges::disposable;
 use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::registry::RegistryError;
 use crate::control::commands::{MemberError, find_member};
+use crate::control::data_folder::no_node;
 use crate::control::handles::{ModelHandles, NodeHandles};
 use crate::deployment::hosting::HeldExperts;
 use crate::placement::Liveness;
@@ -39,7 +39,7 @@ pub(crate) enum StockError {
     Registry(#[from] RegistryError),
     #[error("the manifest of '{model}' is no longer on this node")]
     ManifestGone { model: String },
-    #[error("no node runs on {}; start it with `coel up --data {}`", .data.display(), shell_path(.data))]
+    #[error("{}", no_node(.data))]
     NotRunning { data: PathBuf },
 }
 
