@@ -4,11 +4,11 @@ use coel_api::internal::capabilities;
 use coel_api::service::ModelDetails;
 use coel_model::internal::USER_TEMPLATE;
 use coel_store::internal::MeshState;
-use coel_store::{Manifest, ModelId, NodeId, NodeLabels};
+use coel_store::{ModelId, NodeId, NodeLabels};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::encoders::owner;
-use crate::catalog::inventory::parts::{ModelPart, PartName};
+use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::inventory::replicas::Contents;
 use crate::catalog::inventory::succession::LocalPlace;
 use crate::deployment::{LocalDeployment, ModelSummary};
@@ -95,20 +95,13 @@ fn with_label(place: &str, labels: &NodeLabels) -> String {
     }
 }
 
-/// A model's parts without its configuration and tokenizer files.
-pub(super) fn weight_parts(manifest: &Manifest) -> Vec<ModelPart<'_>> {
-    let mut parts = ModelPart::all(manifest);
-    parts.retain(|part| !matches!(part.name, PartName::File(_)));
-    parts
-}
-
 fn holders(id: ModelId, view: &MeshView) -> Vec<Holder> {
     let census = view.census();
     let state = view.mesh();
     // The census lists an embedding model under another id.
     let is_model = |listed: ModelId| listed == id || (state.is_embedder(id) && owner(&state, listed).0 == id);
     let Some(stored) = census.facts.models.iter().find(|stored| is_model(stored.id)) else { return Vec::new() };
-    let weights = weight_parts(&stored.manifest);
+    let weights = ModelPart::weights(&stored.manifest);
     let labels = state.labels();
     let each = census.facts.disks.iter().filter_map(|(&node_id, disk)| {
         let contents = disk.models.get(&stored.id)?;

@@ -12,9 +12,10 @@ use coel_model::weights::config::ModelSpec;
 use coel_store::internal::{MeshState, Recovery};
 use coel_store::{BlobError, Blobs, Log, LogError, Manifest, ModelId, NodeId, Wish};
 
-use super::description::{Description, Holder, weight_parts};
+use super::description::{Description, Holder};
 use crate::budget::ModelSizes;
 use crate::catalog::blob_users::stored_manifest;
+use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::registry::text_files;
 use crate::catalog::unregistered::{self, Unregistered};
 use crate::deployment::encoders::embedder_details;
@@ -117,7 +118,7 @@ impl StoppedModels {
 
     /// This node as a holder, if it has any of the weights. The log does not say what the other disks have.
     fn own_copy(&self, manifest: &Manifest) -> Option<Holder> {
-        let weights = weight_parts(manifest);
+        let weights = ModelPart::weights(manifest);
         let held = weights.iter().filter(|part| part.blobs.iter().any(|(_, blob)| self.blobs.has(&blob.id))).count();
         (held > 0).then(|| Holder {
             node_id: self.node,

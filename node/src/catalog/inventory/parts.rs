@@ -68,6 +68,13 @@ impl<'a> ModelPart<'a> {
         files.chain(trunk).chain(experts).collect()
     }
 
+    /// The parts that messages count: all but the configuration and tokenizer files.
+    pub(crate) fn weights(manifest: &'a Manifest) -> Vec<Self> {
+        let mut parts = Self::all(manifest);
+        parts.retain(|part| !matches!(part.name, PartName::File(_)));
+        parts
+    }
+
     /// Whether a node's holdings include this slice. A node that advertises holdings has all of the model's files.
     pub(crate) fn is_in(&self, holds: &Holdings, slice: Slice) -> bool {
         match self.name {

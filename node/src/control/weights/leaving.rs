@@ -128,13 +128,10 @@ async fn hand_over_stock(node: &NodeHandles, stock: &Stock, checks: &mut Checks,
     let why = fault.unwrap_or_else(|| anyhow!("the other nodes did not keep their copies"));
     let stranded_blobs = stranded.iter().flat_map(|(index, precision)| parts[*index as usize].at(*precision));
     let bytes = stranded_blobs.map(|(_, blob)| blob.bytes).sum();
-    let part_count = stranded.chunk_by(|(index, _), (next_index, _)| index == next_index).count();
     Err(anyhow!(
-        "only this node has some weights of model '{name}' ({} of its {} parts, {}, up to {best} precision), and they cannot be \
+        "only this node has some weights of model '{name}' ({}, up to {best} precision), and they cannot be \
          copied to another one ({why}). Free some disk there, remove the model with `coel model rm`, or give those weights up \
          by running `coel kick` for this node on another one",
-        part_count,
-        parts.len(),
         Size(bytes)
     ))
 }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::inventory::replicas::MemberDisk;
 use crate::config::Size;
 use crate::mesh::MeshView;
@@ -41,7 +42,7 @@ impl SingleCopy {
             let bytes = plan.single.iter().map(|(_, bytes)| bytes).sum::<u64>();
             let held_by: Vec<String> = plan.sole_holders.iter().map(|node| labels.of(*node)).collect();
             let copying_to: Vec<String> = plan.receivers.iter().map(|node| labels.of(*node)).collect();
-            let total = model.manifest.trunk.len() + model.manifest.experts.len();
+            let total = ModelPart::weights(&model.manifest).len();
             let what = if parts == total {
                 format!("model '{name}' ({})", Size(bytes))
             } else {
