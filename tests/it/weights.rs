@@ -269,6 +269,9 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("b")], &invite).await.unwrap();
     until(&mut mesh, 1, "it serves", |status| all_serve(status, 2)).await;
+    let pushed = coel_at(&first, ["weights", "push", "b", "--expert", "5.7", "--precision", "exact"]).await;
+    let (size, _) = pushed.printed().lines().last().unwrap().split_once(" in all, verified on b").unwrap();
+    assert!(pushed.stdout.contains(&format!("{size} fetched\n{size} came from a\n")), "{pushed:#?}");
     let before = mesh.nodes()[1].status().await.unwrap().own.bytes_fetched;
 
     // Interrupt the fetch with Ctrl-C after some data has arrived, and then resume it.
@@ -280,7 +283,8 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     let done: Value = serde_json::from_str(resumed.printed().lines().last().unwrap()).unwrap();
     let sources = done["sources"].as_object().unwrap();
     assert!(done["model"] == MODEL && sources.keys().eq(["a"]), "{done}");
-    assert!(sources["a"].as_u64() <= done["did"]["fetched"]["bytes"].as_u64(), "{done}");
+    let accounted = sources["a"].as_u64().unwrap() + done["resumed_bytes"].as_u64().unwrap_or(0);
+    assert_eq!(done["did"]["fetched"]["bytes"], accounted, "{done}");
     let exact = |row: &&SliceRow| row.slice == "exact";
     let listing = ls(&second, &[]).await;
     assert!(listing.slices.iter().filter(exact).all(|row| row.here), "{listing:#?}");

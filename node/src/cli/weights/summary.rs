@@ -58,9 +58,17 @@ impl Totals {
                 }
                 None => "other files".to_owned(),
             };
-            lines.push(format!("{what}: {} {}", Size(*bytes), did.words()));
+            let was_stored = *did == Did::Verified && details.receiver.is_some();
+            let outcome = if was_stored { "already on disk" } else { did.words() };
+            lines.push(format!("{what}: {} {outcome}", Size(*bytes)));
         }
         lines.extend(details.sources.iter().map(|(source, bytes)| format!("{} came from {source}", Size(*bytes))));
+        if let Some(bytes) = details.resumed_bytes {
+            lines.push(format!("{} came from an interrupted or a background download", Size(bytes)));
+        }
+        if let Some(receiver) = details.receiver.as_ref().filter(|_| report.fault.is_none() && !self.0.is_empty()) {
+            lines.push(format!("{} in all, verified on {receiver}", Size(self.0.values().sum())));
+        }
         if lists_files {
             lines.extend(
                 details.files.iter().map(|file| format!("wrote {} ({})", file.path.display(), Size(file.bytes))),
@@ -185,6 +193,30 @@ mod tests {
             "3.0 MiB came from desk",
         ];
         assert_eq!(totals.lines(&report, &details), expected);
+    }
+
+    #[test]
+    fn a_transfer_accounts_for_every_byte_and_names_the_receiver() {
+        let mut totals = Totals::default();
+        let mut report = Report::default();
+        for (did, bytes) in [(Did::Verified, 20 << 20), (Did::Fetched, 10 << 20)] {
+            totals.add(&Step { did, part: "0.1".into(), slice: Some("exact".into()), bytes, note: None });
+            report.did.insert(did, Tally { blobs: 1, bytes });
+        }
+        let mut details = Details { model: Some("m".into()), receiver: Some("laptop".into()), ..Details::default() };
+        details.add_sources(&[("desk".into(), 7 << 20)].into());
+        details.count_resumed(&report);
+        let expected = [
+            "m (exact): 20.0 MiB already on disk",
+            "m (exact): 10.0 MiB fetched",
+            "7.0 MiB came from desk",
+            "3.0 MiB came from an interrupted or a background download",
+            "30.0 MiB in all, verified on laptop",
+        ];
+        assert_eq!(totals.lines(&report, &details), expected);
+
+        report.fault = Some("desk is down".into());
+        assert_eq!(totals.lines(&report, &details), expected[..4]);
     }
 
     #[test]

@@ -225,7 +225,8 @@ async fn replace(stock: &Stock, part: &ModelPart<'_>, slice: Slice, entry: &Blob
             Some(()) => Ok(()),
             None => {
                 let from = running.sources(stock, FetchFrom::Anyone)?;
-                Ok(running.bring(stock, part, &[(slice, entry)], &from).await?)
+                running.bring(stock, part, &[(slice, entry)], &from).await?;
+                Ok(())
             }
         };
     }

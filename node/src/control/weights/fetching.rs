@@ -375,18 +375,26 @@ async fn fetch_part(
         let (origin_slice, _) = part.origin(slice);
         slice != origin_slice
     };
-    let is_sliced_here = missing.iter().all(|(slice, _)| is_derived(*slice)) && running.parts.has(part.exact()).await;
+    let can_be_made = missing.iter().all(|(slice, _)| is_derived(*slice));
+    let had_exact = can_be_made && running.parts.has(part.exact()).await;
     let brought = running.bring(stock, part, &missing, meter.from).await;
+    let has_fetched_exact =
+        can_be_made && brought.as_ref().is_ok_and(|downloaded| downloaded.contains(&part.exact().id));
+    if has_fetched_exact {
+        let exact = part.exact();
+        meter.did(Step::of(Did::Fetched, stock, &part.name, Slice::Exact, exact.bytes), exact.id).await;
+    }
     for (slice, entry) in missing {
         let step = |did| Step::of(did, stock, &part.name, slice, entry.bytes);
         let step = match &brought {
-            Ok(()) if is_sliced_here => step(Did::Made),
-            Ok(()) => step(Did::Fetched),
+            Ok(downloaded) if (had_exact || has_fetched_exact) && !downloaded.contains(&entry.id) => step(Did::Made),
+            Ok(_) => step(Did::Fetched),
             Err(error) => step(Did::Failed).because(error),
         };
         meter.did(step, entry.id).await;
     }
-    Ok(brought?)
+    brought?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -460,6 +460,7 @@ async fn perform(stocks: &Stocks, task: Task, files: ExportFiles, talk: &Talk) -
             stock.rehash_changed().await;
         }
     }
+    let is_fetch = matches!(task, Task::Fetch { .. });
     let report = match task {
         Task::Ls { which, missing, node } => {
             let listing = listing::list(stocks.clone(), which, missing, node.as_deref()).await?;
@@ -496,9 +497,11 @@ async fn perform(stocks: &Stocks, task: Task, files: ExportFiles, talk: &Talk) -
     // A model and its tower share one count.
     let each_model = stocks.models.chunk_by(|(a, _), (b, _)| a.model == b.model).map(|same| &same[0].0);
     for running in each_model.filter_map(|stock| stock.running.as_ref()) {
-        for (source, bytes) in lock(&running.received).iter() {
-            *details.sources.entry(source.clone()).or_default() += bytes;
-        }
+        details.add_sources(&lock(&running.received));
+    }
+    if is_fetch {
+        details.receiver = stock.node.map(|node| stock.name(node));
+        details.count_resumed(&report);
     }
     Ok(serde_json::to_value(Extended { base: report, extra: details })?)
 }

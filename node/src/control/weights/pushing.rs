@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail};
 use bytes::Bytes;
 use coel_gossip::{Frame, FrameStream, Incoming, PeerId, Protocol};
+use coel_os::sync::lock;
 use coel_store::{CborError, Deployment, ModelId, NodeId, Precision, cbor};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -18,7 +19,7 @@ use tracing::{debug, info};
 
 use super::fetching::{fetch, fetch_tower};
 use super::stock::Stock;
-use super::{FetchFrom, Report, Shares, Talk, leftovers, until_removed};
+use super::{Details, FetchFrom, Report, Shares, Talk, leftovers, until_removed};
 use crate::catalog::inventory::parts::{ModelPart, Selection};
 use crate::catalog::progress::Phase;
 pub use crate::compat::commands::serve_pushes as serve;
@@ -26,6 +27,7 @@ pub use crate::compat::in_weights::push;
 use crate::control::Reply;
 use crate::control::handles::NodeHandles;
 use crate::mesh::MeshView;
+use crate::monitor::status::Extended;
 use crate::util::ids;
 
 /// Sent in every request. Other versions are refused.
@@ -107,7 +109,10 @@ pub(crate) async fn push_to(
         is_encoder: false,
         is_extra: false,
     };
-    ask(stock, stock.member(to)?, &request, talk).await
+    let receiver = stock.member(to)?;
+    let report = ask(stock, receiver, &request, talk).await?;
+    lock(&talk.details).receiver = Some(stock.name(receiver));
+    Ok(report)
 }
 
 /// Has `node` fetch up to [`PARTS_MAX`] parts from this one, each at its precision.
@@ -136,7 +141,7 @@ async fn ask(stock: &Stock, node: NodeId, request: &PushRequest, talk: &Talk) ->
     converse(&running.view, peer, &stock.name(node), request, talk).await
 }
 
-/// Sends a request to the member called `name`, and forwards its progress.
+/// Sends a request to the member called `name`, and forwards its progress and its [`Details`] to `talk`.
 pub(super) async fn converse(
     view: &MeshView,
     peer: PeerId,
@@ -160,7 +165,9 @@ pub(super) async fn converse(
             }
             Reply::Step(step) => talk.did(step).await,
             Reply::Done(report) => {
-                let report: Report = serde_json::from_value(report).map_err(|error| broken(&error))?;
+                let Extended::<Report, Details> { base: report, extra: details } =
+                    serde_json::from_value(report).map_err(|error| broken(&error))?;
+                *lock(&talk.details) = details;
                 return Ok(Report { fault: report.fault.map(|fault| format!("{name}: {fault}")), ..report });
             }
             Reply::Failed(why) => bail!("{name}: {why}"),
@@ -226,7 +233,10 @@ async fn answer(mut stream: FrameStream, node: &NodeHandles) -> anyhow::Result<(
             report = fetching => report?,
             why = until_removed(&stock) => return Err(why),
         };
-        Ok(serde_json::to_value(report)?)
+        let mut details = Details::default();
+        details.add_sources(&lock(&stock.running()?.received));
+        details.count_resumed(&report);
+        Ok(serde_json::to_value(Extended { base: report, extra: details })?)
     };
     tokio::pin!(work);
     let done = loop {

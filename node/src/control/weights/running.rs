@@ -3,7 +3,7 @@
 //! Invariants: downloaded data is kept however a task ends; the cloud is read only for blobs that no peer has, and by
 //! only one node if several want the same blob.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -146,7 +146,8 @@ impl Running {
     }
 
     /// Fetches the `missing` slices of a part. Waits for unreachable peers, and for another node that is reading the
-    /// same blob from the cloud.
+    /// same blob from the cloud. Returns the blobs of which it downloaded bytes, including exact weights that were
+    /// downloaded only to make the `missing` slices.
     ///
     /// # Errors
     /// [`FetchError`]. Downloaded data is kept.
@@ -156,14 +157,26 @@ impl Running {
         part: &ModelPart<'_>,
         missing: &[(Slice, &BlobEntry)],
         from: &Sources,
-    ) -> Result<(), FetchError> {
-        // Count all of the part's blobs, because a slice may be made from exact weights that are downloaded for it.
-        let tally = self.fetcher.watch().tally(part.blobs.iter().map(|(_, blob)| blob.id).collect());
+    ) -> Result<BTreeSet<BlobId>, FetchError> {
+        let mut tallies = BTreeMap::new();
+        for &(slice, blob) in missing {
+            let (_, origin) = part.origin(slice);
+            for id in [blob.id, origin.id] {
+                tallies.entry(id).or_insert_with(|| self.fetcher.watch().tally([id].into()));
+            }
+        }
         let brought = self.bring_retrying(stock, part, missing, from).await;
-        for (source, bytes) in tally.bytes() {
+        let mut downloads = BTreeMap::from_iter(tallies.into_iter().map(|(id, tally)| (id, tally.bytes())));
+        downloads.retain(|_, sources| !sources.is_empty());
+        // If no slice had to be made, exact weights that arrived meanwhile were for another task.
+        if missing.iter().all(|(_, blob)| downloads.contains_key(&blob.id)) {
+            downloads.retain(|id, _| missing.iter().any(|(_, blob)| blob.id == *id));
+        }
+        let downloaded = downloads.keys().copied().collect();
+        for (source, bytes) in downloads.into_values().flatten() {
             *lock(&self.received).entry(source).or_default() += bytes;
         }
-        brought
+        brought.map(|()| downloaded)
     }
 
     async fn bring_retrying(
