@@ -190,6 +190,10 @@ async fn a_model_that_fits_in_no_other_way_is_paged_without_a_disk_budget() {
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("b", 90, None)], &invite).await.unwrap();
     until(&mut mesh, 0, "paging has ended", |it| it.readiness.ready && is_settled(it, 2) && it.own.paged == 0).await;
+
+    let left = coel_at(&mesh.nodes()[1].data(), ["leave"]).await;
+    left.refused(0, &["are paged from disk: expect about", "Left the mesh"]);
+    until(&mut mesh, 0, "it pages alone", |it| it.readiness.ready && is_settled(it, 1) && it.own.paged > 0).await;
 }
 
 #[tokio::test]

@@ -185,15 +185,27 @@ async fn experts_are_raised_and_lowered_while_a_chat_runs() {
 }
 
 #[tokio::test]
-async fn a_precision_that_does_not_fit_is_refused_and_changes_nothing() {
+async fn a_precision_that_does_not_fit_is_refused_unless_a_node_may_page() {
     let _turn = turn().await;
-    let (mut mesh, _, _) = mesh(1, 60).await;
-    let before = mesh.nodes()[0].status().await.unwrap();
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let flags = ["--auto-paging", "false"].map(Into::into).into();
+    mesh.create(NodeSpec { flags, ..sized("a", 60) }).await.unwrap();
+    let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
+    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    let before = until(&mut mesh, 0, "serving", |status| status.readiness.ready && is_settled(status)).await;
     let data = mesh.nodes()[0].data();
     coel_at(&data, ["model", "precision", "exact"]).await.refused(1, &["at exact", "B is missing", "--memory"]);
     let after = mesh.nodes()[0].status().await.unwrap();
     assert_eq!((after.precisions, after.epoch), (before.precisions, before.epoch));
     until(&mut mesh, 0, "still serving", is_settled).await;
+
+    mesh.node(0).stop().await;
+    mesh.node(0).set_flags(["--auto-paging", "true"].map(Into::into).into());
+    mesh.node(0).start(&Start::Again).await.unwrap();
+    until(&mut mesh, 0, "serving again", |status| status.readiness.ready && status.leader.is_some()).await;
+    coel_at(&data, ["model", "precision", "exact"]).await.refused(0, &["are paged from disk: expect about"]);
+    let pages_exact = |status: &Status| status.own.paged > 0 && status.nodes[0].precisions.exact == 144;
+    until(&mut mesh, 0, "exact experts are paged", |status| is_settled(status) && pages_exact(status)).await;
 }
 
 #[tokio::test]

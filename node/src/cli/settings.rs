@@ -80,7 +80,7 @@ impl Precision {
         if sets_bounds {
             let bounds = bounds.unwrap_or(current_bounds);
             let preference = self.prefer.unwrap_or_default();
-            scope.ask::<()>(ControlRequest::Precision { bounds, preference }).await?;
+            scope.follow::<()>(ControlRequest::Precision { bounds, preference }, print::note_report).await?;
             settings = PrecisionSettings { bounds, preference, frozen, rungs };
         }
         if self.client.output.json {

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::error::Disconnected;
 use super::handles::{ModelHandles, NodeHandles};
 use super::leave::leave;
+use super::paging_notice::paging_notice;
 use super::progress::{self, Reporter};
 use super::{Conversation, Reply, invites, losses, settings, weights};
 use crate::catalog::progress::Report;
@@ -294,8 +295,10 @@ pub(super) fn unplaceable(why: Unloadable) -> Unplaceable {
     }
 }
 
-/// Sets the experts' precision bounds, for the first model if there is none yet. Refused if not all experts would fit.
+/// Sets the experts' precision bounds, for the first model if there is none yet. Refused if the mesh could not serve
+/// all experts, even by paging.
 pub(super) async fn precision(
+    conversation: &mut Conversation,
     mesh: &MeshView,
     model: Option<ModelHandles>,
     bounds: Bounds,
@@ -317,7 +320,12 @@ pub(super) async fn precision(
     } else {
         once_known(view, view.changes(), || view.plan_facts().can_hold(bounds)).await?;
     }
-    propose_for(view, command).await
+    propose_for(view, command).await?;
+    view.catch_up().await;
+    if let Some(notice) = paging_notice(view) {
+        conversation.report(notice).await;
+    }
+    Ok(())
 }
 
 /// Proposes a node's removal. Retries on [`Refusal::Needed`], because that refusal may be temporary. A new member may

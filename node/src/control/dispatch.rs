@@ -161,7 +161,7 @@ impl Target {
             Freeze { frozen } => json(&settings::set_frozen(view, self.chat_view()?.as_ref(), frozen).await?),
             Context { tokens } => json(&settings::set_context(&self.chat_view()?.context(NO_MODEL)?, tokens).await?),
             Precision { bounds, preference } => {
-                json(&commands::precision(view, self.chat_model()?, bounds, preference).await?)
+                json(&commands::precision(client, view, self.chat_model()?, bounds, preference).await?)
             }
             Plan(arguments) => plan::plan(self.chat_model()?, arguments).await,
             Place { replicas } => {

@@ -18,6 +18,7 @@ use super::commands::{check_quorum, let_go, once_known, propose, unplaceable};
 use super::error::NoLogYet;
 use super::handles::{ModelHandles, NodeHandles};
 use super::handover::{Handover, Takeover};
+use super::paging_notice::paging_notice;
 use super::weights::{self, Talk};
 use crate::catalog::imports::Imports;
 use crate::catalog::inventory::checks::Checks;
@@ -165,6 +166,11 @@ impl LeaveSteps for Leaving<'_> {
                 bail!(
                     "the other nodes did not take over this node's weights in time, so it stays. `coel status` shows why"
                 );
+            }
+            for ModelHandles { view, .. } in models.iter().filter(|model| model.view.resident().is_some()) {
+                if let Some(notice) = paging_notice(view) {
+                    self.talk.tell(notice).await;
+                }
             }
             Ok(())
         })

@@ -28,6 +28,7 @@ pub(crate) mod leave;
 pub(crate) mod losses;
 pub(crate) mod models;
 mod node_file;
+mod paging_notice;
 mod plan;
 mod progress;
 mod protocol;

@@ -1,7 +1,6 @@
 //! Applies a model's memory shares, settings, live routing counts and outside load to the planner's inputs.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use coel_store::{ExpertId, ModelId, NodeId, Precision, Resident};
 
@@ -49,18 +48,6 @@ impl PlanFacts {
             let held = placed.of(node).map(|(expert, replica)| sizes.expert_bytes(expert, replica.precision));
             room_bytes(node).is_some_and(|room_bytes| held.sum::<u64>() > room_bytes)
         })
-    }
-
-    /// The facts for checking a command. A mesh that serves from memory refuses a change that would make it page,
-    /// except on nodes with `--disk`.
-    pub(crate) fn without_new_paging(&self) -> Self {
-        let mut facts = self.clone();
-        if self.served().is_some_and(|(_, model)| !self.is_paging(model)) {
-            for offer in facts.members.values_mut().filter_map(|member| member.offer.as_mut()) {
-                Arc::make_mut(offer).disk_bytes = offer.quota_bytes();
-            }
-        }
-        facts
     }
 
     /// The loss by which the model's experts are compared, following live routing counts if there are any.

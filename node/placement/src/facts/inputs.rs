@@ -267,18 +267,18 @@ impl PlanFacts {
         Some(record.routing.as_deref().unwrap_or(&record.registration.popularity).clone())
     }
 
-    /// Checks that the other members could hold every expert without `node`, lowering their trunks' precision if
-    /// necessary.
+    /// Checks that the other members could hold every expert without `node`, lowering their trunks' precision or
+    /// paging if necessary.
     pub fn can_spare(&self, node: NodeId) -> Result<(), Unplaceable> {
         let gone = self.down().into_iter().chain([node]).collect();
         let bounds = self.state.precision().bounds;
-        let placed = self.without_new_paging().with_trunks_down_to(bounds.lowest()).could_place(&gone, bounds);
+        let placed = self.with_trunks_down_to(bounds.lowest()).could_place(&gone, bounds);
         placed.map_err(|why| why.prefixed("without this node"))
     }
 
-    /// Checks that every expert could be held at these precisions.
+    /// Checks that every expert could be held at these precisions, in memory or by paging.
     pub fn can_hold(&self, precisions: Bounds) -> Result<(), Unplaceable> {
-        let lowered = self.without_new_paging().with_trunks_down_to(precisions.lowest());
+        let lowered = self.with_trunks_down_to(precisions.lowest());
         let placed = lowered.could_place(&self.down(), precisions);
         let rungs = self.state.record().details.rungs();
         let lowest = rungs.name(precisions.lowest());

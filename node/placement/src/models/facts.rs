@@ -207,7 +207,7 @@ impl ResidencyFacts {
         precisions: Option<Bounds>,
         former: &BTreeSet<NodeId>,
     ) -> Option<Tenant<'_>> {
-        // The pagers do not depend on `rooms` and `precisions`, so a change that would begin paging does not fit.
+        // The pagers are those of the present members and settings, whatever `rooms` and `precisions` are.
         let needs = self.needs(model, rooms, precisions)?.paged_by(self.pagers_of(model));
         let sizes = needs.sizes();
         let state = &self.state;

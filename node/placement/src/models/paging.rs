@@ -125,8 +125,13 @@ impl ResidencyFacts {
     /// The nodes whose automatic paging counts towards a model's share: none if the live members hold it in memory once
     /// all other models are unloaded, since evicting those is better than paging.
     pub(super) fn pagers(&self, needs: &Needs<'_>) -> BTreeSet<NodeId> {
+        self.pagers_with(needs, &self.rooms())
+    }
+
+    /// [`Self::pagers`] if the live members had only `rooms`.
+    pub(super) fn pagers_with(&self, needs: &Needs<'_>, rooms: &Rooms) -> BTreeSet<NodeId> {
         let nodes = self.willing_pagers();
-        if nodes.is_empty() || needs.sizes().is_dense() || needs.fits_memory(&with_space(&self.rooms(), Space::Alone)) {
+        if nodes.is_empty() || needs.sizes().is_dense() || needs.fits_memory(&with_space(rooms, Space::Alone)) {
             return BTreeSet::new();
         }
         nodes

@@ -127,11 +127,18 @@ impl ResidencyFacts {
     }
 
     pub(super) fn check(&self, model: ModelId, precisions: Option<Bounds>, rooms: &Rooms) -> Result<(), Unloadable> {
-        let tenant = |model, precisions| self.tenant(model, rooms, precisions, &BTreeSet::new()).ok_or(NO_SIZES);
+        let tenant = |model, precisions| self.tenant_after_change(model, rooms, precisions).ok_or(NO_SIZES);
         let loaded = self.state.residency().into_keys();
         let pinned = loaded.filter(|other| *other != model && self.is_pinned(*other));
         let pinned = pinned.map(|other| Ok((other, tenant(other, None)?))).collect::<Result<Vec<_>, _>>()?;
         self.check_beside(self.name(model), &tenant(model, precisions)?, &pinned, rooms)
+    }
+
+    /// The claim that `model` would have with `rooms` and `precisions`, including paging that they would begin.
+    fn tenant_after_change(&self, model: ModelId, rooms: &Rooms, precisions: Option<Bounds>) -> Option<Tenant<'_>> {
+        let tenant = self.tenant(model, rooms, precisions, &BTreeSet::new())?;
+        let pagers = self.pagers_with(&tenant.needs, rooms);
+        Some(Tenant { needs: tenant.needs.paged_by(pagers), ..tenant })
     }
 
     fn check_beside(

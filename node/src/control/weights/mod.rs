@@ -281,6 +281,11 @@ impl Talk {
         let _ = self.to.try_send(progress::Report::step(phase, done, total).into());
     }
 
+    /// Sends a remark for the command to print.
+    pub(super) async fn tell(&self, report: progress::Report) {
+        let _ = self.to.send(report.into()).await;
+    }
+
     /// Records that `bytes` were downloaded from a peer or a cloud location.
     fn received(&self, source: String, bytes: u64) {
         *lock(&self.details).sources.entry(source).or_default() += bytes;

@@ -29,7 +29,6 @@ fn paging_counts_towards_a_share_only_if_the_model_fits_in_no_other_way() {
 #[test]
 fn the_live_members_may_page_if_a_peer_is_off_or_has_a_full_disk() {
     let mut mesh = Mesh::with([pager(0.8), pager(0.8)], &[SMALL]);
-    assert!(mesh.facts.can_spare(NodeId(2)).is_err());
     assert!(pagers(&mesh).is_empty());
     mesh.node(2).liveness = Liveness::Down;
     assert_eq!(pagers(&mesh), [1]);
@@ -38,6 +37,17 @@ fn the_live_members_may_page_if_a_peer_is_off_or_has_a_full_disk() {
     mesh.demand(2, A).space_bytes = Some(1 << 20);
     assert_eq!(pagers(&mesh), [1, 2]);
     assert_eq!(mesh.facts.check(A, None, &mesh.facts.rooms()), Ok(()));
+}
+
+#[test]
+fn a_leave_or_a_precision_may_begin_paging_unless_the_nodes_refuse_it() {
+    for auto_paging in [true, false] {
+        let budget = NodeBudget { auto_paging, ..pager(0.8) };
+        let mesh = Mesh::with([budget, budget], &[SMALL]);
+        assert!(pagers(&mesh).is_empty());
+        assert_eq!(mesh.facts.can_spare(NodeId(2)).is_ok(), auto_paging);
+        assert_eq!(mesh.facts.can_hold(A, Bounds::only(Precision::Exact)).is_ok(), auto_paging);
+    }
 }
 
 #[test]
