@@ -10,7 +10,7 @@ use coel_testnet::node::{NodeSpec, Start};
 
 use crate::precision::{is_settled, manifest};
 use crate::support::{
-    Copy, QUESTION, coel_at, fixture, guarded, interrupt, launcher, lone_node, run, spec, start, turn, until,
+    Copy, QUESTION, coel_at, fixture, guarded, interrupt, launcher, lone_node, run, sized, spec, start, turn, until,
 };
 
 pub const REPOSITORY: &str = "coel/tiny";
@@ -98,6 +98,33 @@ async fn killed_pull_resumes_from_the_parts_on_all_nodes() {
     let sent = hub.bytes_sent();
     assert!(sent <= weights + weights / 4 + 4 * described, "{sent} bytes for {weights}");
     until(&mut mesh, 0, "serving", is_settled).await;
+}
+
+#[tokio::test]
+async fn a_first_model_that_cannot_be_served_yet_is_announced_before_its_download() {
+    let _turn = turn().await;
+    let hub = hub().await;
+    let flags = ["--precision", "exact", "--auto-paging", "false"].map(Into::into).into();
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(NodeSpec { flags, env: on(&hub, "a").env, ..sized("a", 30) }).await.unwrap();
+    let (heard, mut reports) = tokio::sync::mpsc::unbounded_channel();
+    let request = pull();
+    let pulling = mesh.nodes()[0].ask::<ModelInfo>(&request, |what, _, _| drop(heard.send(what.to_owned())));
+    let until_download = async {
+        let mut before = String::new();
+        while let Some(report) = reports.recv().await.filter(|report| !report.starts_with("pulling weights")) {
+            before += &report;
+        }
+        before
+    };
+    let said = tokio::select! {
+        biased;
+        said = guarded(until_download) => said,
+        ended = pulling => panic!("it ended before the download: {ended:?}"),
+    };
+    for words in ["does not fit: it needs", "raise --memory", "coel invite", "Ctrl-C"] {
+        assert!(said.contains(words), "{said}");
+    }
 }
 
 /// Kills the first node once `percent` of a pull is done, and restarts it.

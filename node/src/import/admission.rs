@@ -20,7 +20,7 @@ use super::{ImportError, Importer};
 use crate::budget::{ModelSizes, Unmet};
 use crate::catalog::inventory::succession::Origin;
 use crate::catalog::registry::{ModelMeta, RegistryError};
-use crate::placement::models::Unloadable;
+use crate::placement::models::{Shortage, Unloadable};
 
 /// Placeholder for the id of a new model, which is known only once all its weights are hashed.
 const NEW_MODEL: ModelId = ModelId([0; 32]);
@@ -230,7 +230,8 @@ impl ImportContext {
         is_in_place: bool,
     ) -> Result<(), ImportError> {
         let sizes = self.check_usable(importer, checkpoint)?;
-        Ok(check_fit(importer, &self.called, &sizes, is_in_place)?)
+        check_fit(importer, &self.called, &sizes, is_in_place)?;
+        Ok(())
     }
 
     /// The checks of [`Self::check_new`] other than [`check_fit`]. Returns the model's sizes.
@@ -252,9 +253,14 @@ impl ImportContext {
     }
 }
 
-/// Checks that the model fits the members with all other models unloaded. A shortage is only a warning if more memory
-/// can be expected. That is the case while a member is down, or while the mesh cannot serve any model yet.
-pub(super) fn check_fit(importer: &Importer, name: &str, sizes: &ModelSizes, is_in_place: bool) -> Result<(), Unfit> {
+/// Checks that the model fits the members with all other models unloaded. A shortage is returned instead of refused if
+/// more memory can be expected. That is the case while a member is down, or while the mesh cannot serve any model yet.
+pub(super) fn check_fit(
+    importer: &Importer,
+    name: &str,
+    sizes: &ModelSizes,
+    is_in_place: bool,
+) -> Result<Option<Box<Shortage>>, Unfit> {
     let mesh = importer.view.model_inputs();
     let can_serve_any = mesh.state.chat_models().any(|id| mesh.can_hold(id, Bounds::AUTO).is_ok());
     // If the only member cannot hold even one layer, it could not run a stage after other nodes join either.
@@ -263,12 +269,12 @@ pub(super) fn check_fit(importer: &Importer, name: &str, sizes: &ModelSizes, is_
         sizes.check_memory(name, &importer.limits).map_err(|short| Unfit::Node { why: sizes.explain(&short) })?;
     }
     let fit = if is_in_place { mesh.can_import(name, sizes) } else { mesh.can_add(name, sizes) };
-    match fit {
-        Err(Unloadable::Short(shortage)) if can_serve_any && shortage.down.is_empty() => {
-            return Err(Unfit::Mesh(Unloadable::Short(shortage)));
-        }
-        Err(why) => warn!(%why, "the mesh may not be able to load this model yet"),
-        Ok(()) => {}
-    }
-    Ok(())
+    let Err(why) = fit else { return Ok(None) };
+    let shortage = match &why {
+        Unloadable::Short(shortage) if can_serve_any && shortage.down.is_empty() => return Err(Unfit::Mesh(why)),
+        Unloadable::Short(shortage) => Some(shortage.clone()),
+        _ => None,
+    };
+    warn!(%why, "the mesh may not be able to load this model yet");
+    Ok(shortage)
 }

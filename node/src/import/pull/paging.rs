@@ -1,4 +1,4 @@
-//! Tells the user before a download that the model fits only by paging.
+//! Tells the user before a download that the model fits only by paging, or does not fit yet.
 //!
 //! The pull stops only where [`check_fit`] refuses it. A mesh's first model is often pulled before the machines join.
 
@@ -8,6 +8,9 @@ use coel_placement::internal::PagingForecast;
 
 use crate::import::admission::{ImportContext, Unfit, check_fit, paging_lines};
 use crate::import::{ImportError, Importer};
+
+const AWAITS_NODES: &str = "The download goes on, and the model is served once it fits. `coel invite` adds a machine. \
+                            To choose a smaller model instead, stop the download with Ctrl-C";
 
 /// Checks that the mesh could run the new model at `source`, and returns the lines to print first. Blocks.
 pub(super) fn admit(
@@ -21,8 +24,8 @@ pub(super) fn admit(
     let fit = check_fit(importer, &context.called, &sizes, is_in_place);
     let mesh = importer.view.model_inputs();
     let Some(forecast) = mesh.paging_forecast(&sizes, is_in_place) else {
-        fit?;
-        return Ok(Vec::new());
+        let lines = fit?.map(|shortage| vec![shortage.to_string(), AWAITS_NODES.to_owned()]);
+        return Ok(lines.unwrap_or_default());
     };
     let is_paged_now =
         || context.predecessor().is_some_and(|old| mesh.paging_forecast(&old.meta.sizes, true).is_some());
