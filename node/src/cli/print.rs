@@ -74,7 +74,7 @@ pub fn placement_details(out: &mut impl Write, details: &PlacementDetails, is_de
     if details.precision_frozen {
         writeln!(out, "precision frozen")?;
     }
-    load(out, details)?;
+    busy_machines(out, details, &[])?;
     Ok(moves(out, details, now_ms())?)
 }
 
@@ -111,10 +111,16 @@ pub(super) fn measured_speeds(out: &mut impl Write, details: &PlacementDetails) 
     writeln!(out, "measured  decode of recent requests: {speeds}")
 }
 
-fn load(out: &mut impl Write, details: &PlacementDetails) -> std::io::Result<()> {
+/// Prints the machines that other programs use. `slowing` names those that this node's requests have to wait for.
+fn busy_machines(out: &mut impl Write, details: &PlacementDetails, slowing: &[String]) -> std::io::Result<()> {
+    if let Some(slow) = slow_replies(slowing) {
+        writeln!(out, "busy      {slow}")?;
+    }
     for allowance in &details.allowances {
-        if let Some(load) = allowance.describe() {
-            writeln!(out, "load      {} is {load}", single_line(&allowance.name))?;
+        let mut unsaid = allowance.clone();
+        unsaid.busy &= !slowing.contains(&allowance.name);
+        if let Some(load) = unsaid.describe() {
+            writeln!(out, "busy      {} is {load}", single_line(&allowance.name))?;
         }
     }
     Ok(())
@@ -285,12 +291,12 @@ mod tests {
         let details = json!({"allowances": [allowance(false), allowance(true)], "moves": moves.collect::<Vec<_>>()});
         let mut text = Vec::new();
         let details = serde_json::from_value(details).unwrap();
-        load(&mut text, &details).unwrap();
+        busy_machines(&mut text, &details, &[]).unwrap();
         super::moves(&mut text, &details, 21_000).unwrap();
         let text = String::from_utf8(text).unwrap();
         let lines: Vec<_> = text.lines().collect();
         assert_eq!(lines.len(), 1 + MOVES_SHOWN, "{text}");
-        assert_eq!(lines[0], "load      lap␛[2J␊top is busy");
+        assert_eq!(lines[0], "busy      lap␛[2J␊top is busy with other programs");
         assert_eq!(lines[MOVES_SHOWN], "move      lap␛[2J␊top: 19 (2.0 s ago)");
     }
 }

@@ -35,7 +35,10 @@ pub fn status(status: StatusDocument, verbose: bool) -> io::Result<String> {
             cache_hits(out, &model.prefix_cache)?;
         }
         let memory = &status.own.memory;
-        if memory.excess_bytes >= EXCESS_SHOWN_BYTES || (verbose && memory.total_bytes > 0) {
+        if memory.excess_bytes >= EXCESS_SHOWN_BYTES || (verbose && memory.excess_bytes > 0) {
+            writeln!(out, "memory    {}", line(&memory.describe_excess()))?;
+        }
+        if verbose && memory.total_bytes > 0 {
             writeln!(out, "memory    {}", line(&memory.to_string()))?;
         }
         settings(out, status)
@@ -211,10 +214,7 @@ fn attention(out: &mut impl Write, status: &StatusDocument, model: Option<&Model
         let names = Vec::from_iter(status.helpers.iter().map(|&helper| name_of(status, helper)));
         writeln!(out, "helpers   {} computed part of this node's recent replies", line(&names.join(", ")))?;
     }
-    if let Some(slow) = super::slow_replies(&status.deployment.busy_nodes) {
-        writeln!(out, "slow      {slow}")?;
-    }
-    super::load(out, &status.planning)?;
+    super::busy_machines(out, &status.planning, &status.deployment.busy_nodes)?;
     models::removals(out, &status.removals)
 }
 

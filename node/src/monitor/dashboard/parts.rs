@@ -363,7 +363,10 @@ mod tests {
         assert_eq!(told["health"], health);
         assert_eq!(told["words"]["moves"][0]["text"], "attic: memory pressure, handed 212 experts to desk");
         assert_eq!(told["moves"][0]["text"], "node 2: memory pressure, handed 212 experts to node 1");
-        assert_eq!((&told["node/1"]["load"], &told["node/2"]["load"]), (&json!("busy"), &Value::Null));
+        assert_eq!(
+            (&told["node/1"]["load"], &told["node/2"]["load"]),
+            (&json!("busy with other programs"), &Value::Null)
+        );
         assert_eq!(told["words"]["names"], json!({ "1": "desk", "2": "attic" }));
         assert_eq!(told["words"]["model"], "tiny");
         assert_eq!(told["words"]["devices"], json!({ "1/1": "cuda:1" }));

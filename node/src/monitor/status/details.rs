@@ -91,20 +91,18 @@ pub struct NodeAllowance {
 impl NodeAllowance {
     /// Describes the load from other programs; `None` if there is none.
     pub(crate) fn describe(&self) -> Option<String> {
-        let limit = format!("{} of {}", Size(self.memory_bytes), Size(self.memory_budget_bytes));
+        let limit = format!("{} of its {} budget", Size(self.memory_bytes), Size(self.memory_budget_bytes));
         let is_limited = self.memory_bytes < self.memory_budget_bytes;
         let memory = match (self.critical, is_limited) {
             (true, true) => Some(format!("almost out of memory: other programs leave it {limit}")),
             (true, false) => Some("almost out of memory".to_owned()),
-            (false, true) if self.memory_pressure => {
-                Some(format!("under memory pressure: other programs leave it {limit}"))
-            }
-            (false, true) => Some(format!("limited to {limit} by other programs")),
+            (false, true) if self.memory_pressure => Some(format!("short of memory: other programs leave it {limit}")),
+            (false, true) => Some(format!("sharing its memory: other programs leave it {limit}")),
             (false, false) => None,
         };
         match (self.busy, memory) {
-            (true, Some(memory)) => Some(format!("busy and {memory}")),
-            (true, None) => Some("busy".to_owned()),
+            (true, Some(memory)) => Some(format!("short of CPU time and {memory}")),
+            (true, None) => Some("busy with other programs".to_owned()),
             (false, memory) => memory,
         }
     }
@@ -179,17 +177,20 @@ mod tests {
             NodeAllowance { node, name, memory_budget_bytes: 2 * GIB, memory_bytes, memory_pressure, busy, critical }
                 .describe()
         };
-        let limit = format!("{} of {}", Size(GIB), Size(2 * GIB));
+        let limit = "1.0 GiB of its 2.0 GiB budget";
         assert_eq!(describe(2 * GIB, false, false, false), None);
-        assert_eq!(describe(2 * GIB, false, true, false).unwrap(), "busy");
-        assert_eq!(describe(GIB, false, false, false).unwrap(), format!("limited to {limit} by other programs"));
+        assert_eq!(describe(2 * GIB, false, true, false).unwrap(), "busy with other programs");
+        assert_eq!(
+            describe(GIB, false, false, false).unwrap(),
+            format!("sharing its memory: other programs leave it {limit}")
+        );
         assert_eq!(
             describe(GIB, true, false, false).unwrap(),
-            format!("under memory pressure: other programs leave it {limit}")
+            format!("short of memory: other programs leave it {limit}")
         );
         assert_eq!(
             describe(GIB, true, true, true).unwrap(),
-            format!("busy and almost out of memory: other programs leave it {limit}")
+            format!("short of CPU time and almost out of memory: other programs leave it {limit}")
         );
     }
 

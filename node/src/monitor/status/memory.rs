@@ -47,6 +47,15 @@ impl MemoryStatus {
         Self { by_use, total_bytes, excess_bytes: loans.ledger().excess_bytes(), measured_bytes: resident_bytes() }
     }
 
+    /// The excess, and what it means for the user.
+    pub fn describe_excess(&self) -> String {
+        format!(
+            "this node uses {} more than its memory budget. That is harmless if the machine has as much to spare; \
+             otherwise lower --memory",
+            Size(self.excess_bytes)
+        )
+    }
+
     pub fn update(&self, metrics: &Metrics) {
         for (name, bytes) in &self.by_use {
             metrics.memory.set_use(name, *bytes);
@@ -60,9 +69,6 @@ impl MemoryStatus {
 impl fmt::Display for MemoryStatus {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} counted, {} resident", Size(self.total_bytes), Size(self.measured_bytes))?;
-        if self.excess_bytes > 0 {
-            write!(f, ", {} beyond --memory", Size(self.excess_bytes))?;
-        }
         let mut used = self.by_use.iter().filter(|(_, bytes)| **bytes > 0);
         used.try_for_each(|(name, bytes)| write!(f, "; {} {}", name.replace('_', " "), Size(*bytes)))
     }

@@ -130,6 +130,19 @@ fn each_phase_of_any_member_is_shown_once_with_its_time_left() {
 }
 
 #[test]
+fn a_busy_machine_is_named_once_and_excess_memory_is_explained() {
+    let mut document = document("qwen", "attic");
+    document["deployment"] = json!({"busy_nodes": ["attic"]});
+    document["allowances"] = json!([{"node": 2, "name": "attic", "memory_budget_bytes": 8, "memory_bytes": 8,
+                                     "busy": true, "memory_pressure": false, "critical": false}]);
+    document["own"]["memory_excess_bytes"] = (40 << 20).into();
+    let text = text(&document, false);
+    assert!(text.contains("busy      attic is busy with other programs, which slows replies\n"), "{text}");
+    assert_eq!(text.matches("attic is").count(), 1, "{text}");
+    assert!(text.contains("memory    this node uses 40.0 MiB more than its memory budget."), "{text}");
+}
+
+#[test]
 fn a_mesh_without_a_chat_model_shows_its_embedding_model() {
     let mut document = document("minilm", "attic");
     document["model_details"][0]["kind"] = "embedding".into();
