@@ -112,6 +112,11 @@ class Model:
     def add_norm(self, name: str, width: int) -> None:
         self.add(f"{name}.weight", "F32", width, mean=1.0)
 
+    def add_embedding_and_head(self, embedding: Kind, head: Kind, vocab: int, hidden: int) -> None:
+        self.add("token_embd.weight", embedding, vocab, hidden, spread=2.0)
+        self.add_norm("output_norm", hidden)
+        self.add("output.weight", head, vocab, hidden)
+
     def write(self) -> None:
         for name, kind, shape, _, _ in self.tensors:
             raw = GGMLQuantizationType[kind]
@@ -166,9 +171,7 @@ def qwen(architecture: str, path: str, layers: int, vocab: int, *, size: str = "
     writer.add_ssm_time_step_rank(value_heads)
     writer.add_ssm_inner_size(inner)
     writer.add_full_attention_interval(4)
-    model.add("token_embd.weight", "Q4_K", vocab, hidden, spread=2.0)
-    model.add_norm("output_norm", hidden)
-    model.add("output.weight", "Q6_K", vocab, hidden)
+    model.add_embedding_and_head("Q4_K", "Q6_K", vocab, hidden)
     for layer in range(layers):
         at = f"blk.{layer}."
         # Q4_K_M gives some tensors of half of the layers more bits.
@@ -209,9 +212,7 @@ def plain_moe(
     model.writer.add_expert_count(count)
     model.writer.add_expert_used_count(used)
     model.writer.add_expert_feed_forward_length(width)
-    model.add("token_embd.weight", kind, vocab, hidden, spread=2.0)
-    model.add_norm("output_norm", hidden)
-    model.add("output.weight", kind, vocab, hidden)
+    model.add_embedding_and_head(kind, kind, vocab, hidden)
     for layer in range(layers):
         at = f"blk.{layer}."
         model.add_norm(at + "attn_norm", hidden)
@@ -249,9 +250,7 @@ def dense_27b(path: str, layers: int, vocab: int) -> Model:
     add_attention_keys(model.writer, heads, kv_heads, head)
     model.writer.add_rope_freq_base(1e6)
     model.writer.add_feed_forward_length(width)
-    model.add("token_embd.weight", "Q4_K", vocab, hidden, spread=2.0)
-    model.add_norm("output_norm", hidden)
-    model.add("output.weight", "Q6_K", vocab, hidden)
+    model.add_embedding_and_head("Q4_K", "Q6_K", vocab, hidden)
     for layer in range(layers):
         at = f"blk.{layer}."
         more: Kind = "Q6_K" if layer % 2 else "Q4_K"
@@ -292,9 +291,7 @@ def gpt_oss(path: str, layers: int, vocab: int) -> Model:
     writer.add_expert_count(experts)
     writer.add_expert_used_count(4)
     writer.add_expert_feed_forward_length(hidden)
-    model.add("token_embd.weight", "Q8_0", vocab, hidden, spread=2.0)
-    model.add_norm("output_norm", hidden)
-    model.add("output.weight", "Q8_0", vocab, hidden)
+    model.add_embedding_and_head("Q8_0", "Q8_0", vocab, hidden)
     for layer in range(layers):
         at = f"blk.{layer}."
         model.add_norm(at + "attn_norm", hidden)
@@ -364,9 +361,7 @@ def deepseek_v4(path: str, layers: int, vocab: int) -> Model:
         model.add(f"{name}_compressor_ape.weight", "F32", ratio, rows)
         model.add_norm(f"{name}_compressor_norm", dim)
 
-    model.add("token_embd.weight", "Q8_0", vocab, hidden, spread=2.0)
-    model.add_norm("output_norm", hidden)
-    model.add("output.weight", "Q8_0", vocab, hidden)
+    model.add_embedding_and_head("Q8_0", "Q8_0", vocab, hidden)
     add_mixing("output_hc", streams, 1)
     for layer, ratio in enumerate(ratios):
         at = f"blk.{layer}."
@@ -421,9 +416,7 @@ def nemotron_3_nano(path: str, layers: int, vocab: int) -> Model:
     writer.add_ssm_group_count(groups)
     writer.add_ssm_time_step_rank(heads)
     writer.add_ssm_inner_size(inner)
-    model.add("token_embd.weight", "Q5_0", vocab, hidden, spread=2.0)
-    model.add_norm("output_norm", hidden)
-    model.add("output.weight", "Q8_0", vocab, hidden)
+    model.add_embedding_and_head("Q5_0", "Q8_0", vocab, hidden)
     for layer, block in enumerate(pattern):
         at = f"blk.{layer}."
         more: Kind = "Q8_0" if pattern[:layer].count(block) % 2 else "Q5_0"
@@ -477,9 +470,7 @@ def glm_flash(path: str, layers: int, vocab: int) -> Model:
     writer.add_expert_gating_func(ExpertGatingFuncType.SIGMOID)
     writer.add_expert_weights_scale(1.8)
     writer.add_expert_weights_norm(True)
-    model.add("token_embd.weight", "Q4_K", vocab, hidden, spread=2.0)
-    model.add_norm("output_norm", hidden)
-    model.add("output.weight", "Q6_K", vocab, hidden)
+    model.add_embedding_and_head("Q4_K", "Q6_K", vocab, hidden)
     for layer in range(layers):
         at = f"blk.{layer}."
         more: Kind = "Q6_K" if layer % 2 else "Q4_K"
