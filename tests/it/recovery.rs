@@ -106,6 +106,8 @@ async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
     drop(mesh.node(0).start(&Start::Again).await);
     let said = last_words(&mut mesh, 0).await;
     assert!(said.contains("no longer a member of the mesh"), "{said}");
+    let status = coel_at(&mesh.nodes()[0].data(), ["status"]).await;
+    status.refused(1, &["node-2 removed it with `coel forget`", "coel join INVITE"]);
     let invite = mesh.nodes()[1].ask(&Request::Invite { uses: 1, ttl_s: 60 }, |_, _, _| ()).await;
     let invite: String = invite.unwrap();
     mesh.node(0).start(&Start::Join(invite)).await.unwrap();
