@@ -146,7 +146,7 @@ async fn a_single_file_is_calibrated_only_once_a_member_has_a_lossy_wire() {
     json_of(&data, &["model", "import", file.to_str().unwrap()]).await;
     ask(&mesh).await;
     let status = json_of(&data, &["status"]).await;
-    assert!(!status["progress"].to_string().contains("quantization loss") && !is_calibrated(), "{status}");
+    assert!(!status["progress"].to_string().contains("calibrating") && !is_calibrated(), "{status}");
 
     let (invite, flags) = (mesh.invite(1).await.unwrap(), ["--fuse", "auto"].map(Into::into).into());
     mesh.join(vec![NodeSpec { flags, ..spec("b") }], &invite).await.unwrap();

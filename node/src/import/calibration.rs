@@ -24,7 +24,7 @@ use crate::catalog::registry::ModelMeta;
 use crate::util::ids;
 use crate::util::system::trim_heap;
 
-pub(super) const STEP: &Phase = &Phase::counting("measuring quantization loss", Unit::Layers);
+pub(super) const STEP: &Phase = &Phase::counting("calibrating", Unit::Layers);
 // The planner and the calibration must use the same reference error, since the planner scales losses relative to it.
 const _: () = assert!(coel_model::internal::REFERENCE_ERROR == coel_store::internal::REFERENCE_ERROR);
 
