@@ -6,10 +6,9 @@
 use std::fmt;
 use std::path::Path;
 
-use coel_store::internal::Removal;
-use coel_store::{Log, MeshId, NodeId};
-use serde::Deserialize;
+use coel_store::Log;
 
+use crate::mesh::membership::removal;
 use crate::util::removed::Removed;
 
 /// An empty file in the data folder, from the time that its node leaves a mesh until it is in another.
@@ -25,19 +24,14 @@ pub(crate) enum FormerMember {
     Removed(Removed),
 }
 
-/// The file that [`record`](crate::mesh::membership::removal::record) writes.
-#[derive(Deserialize)]
-struct RemovalRecord(NodeId, MeshId, #[serde(default)] Option<Removal>);
-
 impl FormerMember {
     /// `None` for a member, and for a folder that has never had one.
     pub fn of(data: &Path) -> Option<Self> {
         if data.join(LEFT_MARKER).exists() {
             return Some(Self::Left);
         }
-        let record = std::fs::read(data.join("removed.json")).ok()?;
-        let RemovalRecord(_node, _mesh, removal) = serde_json::from_slice(&record).ok()?;
-        Log::exists(data).then_some(Self::Removed(Removed(removal)))
+        let removed = removal::last(data)?;
+        Log::exists(data).then_some(Self::Removed(removed))
     }
 
     pub fn cause(&self) -> String {

@@ -28,6 +28,11 @@ pub(crate) async fn of_folder(data: &Path) -> Option<Removed> {
     (own == (node, mesh)).then_some(Removed(removal))
 }
 
+/// Like [`of_folder`], without opening the log to check whose removal it is.
+pub(crate) fn last(data: &Path) -> Option<Removed> {
+    read(data).map(|Record(_, _, removal)| Removed(removal))
+}
+
 fn read(data: &Path) -> Option<Record> {
     serde_json::from_slice(&std::fs::read(path(data)).ok()?).ok()
 }
