@@ -9,8 +9,8 @@ use coel_placement::internal::PagingForecast;
 use crate::import::admission::{ImportContext, Unfit, check_fit, paging_lines};
 use crate::import::{ImportError, Importer};
 
-const AWAITS_NODES: &str = "The download goes on, and the model is served once it fits. `coel invite` adds a machine. \
-                            To choose a smaller model instead, stop the download with Ctrl-C";
+const AWAITS_NODES: &str = "The download goes on, but the model cannot be served until it fits. `coel invite` adds a \
+                            machine. To choose a smaller model instead, stop the download with Ctrl-C";
 
 /// Checks that the mesh could run the new model at `source`, and returns the lines to print first. Blocks.
 pub(super) fn admit(
