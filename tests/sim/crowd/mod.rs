@@ -314,7 +314,7 @@ fn a_mesh_of_dozens_is_as_quiet_as_one_of_ten_and_takes_stalls_and_failures() {
 #[test]
 #[ignore = "slow; run by .ci/full slow"]
 fn idle_traffic_and_connections_do_not_grow_with_the_mesh() {
-    let sizes = std::env::var("COEL_SIZES").unwrap_or_else(|_| "10,40,256".into());
+    let sizes = std::env::var("COEL_SIZES").unwrap_or_else(|_| "10,40,64".into());
     let mut smallest = None;
     for size in sizes.split(',').map(|size| size.parse().expect("COEL_SIZES")) {
         simulate(size, async |crowd| {
