@@ -10,7 +10,8 @@ use coel_os::file::Stamp;
 use coel_store::internal::EncoderEntry;
 use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, ModelDetails, free_disk_bytes};
 
-use super::{PARTIAL, Stock, explain, fetch};
+use super::folder::{PARTIAL, explain};
+use super::{Stock, fetch};
 use crate::catalog::encoders::read_note;
 use crate::catalog::frame::{LENGTH_BYTES, Layout, OriginalFile};
 use crate::catalog::inventory::parts::ModelPart;
