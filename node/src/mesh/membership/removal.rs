@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use coel_store::internal::Removal;
 use coel_store::{Log, MeshId, NodeId, replace_file};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::readmission::remove_note;
@@ -28,12 +29,14 @@ pub(crate) async fn of_folder(data: &Path) -> Option<Removed> {
     (own == (node, mesh)).then_some(Removed(removal))
 }
 
-/// Like [`of_folder`], without opening the log to check whose removal it is.
+/// Like [`of_folder`], without opening the log. It ignores the record of an earlier release, which could outlive its
+/// log.
 pub(crate) fn last(data: &Path) -> Option<Removed> {
-    read(data).map(|Record(_, _, removal)| Removed(removal))
+    let (_, _, removal): (NodeId, MeshId, Option<Removal>) = read(data)?;
+    Some(Removed(removal))
 }
 
-fn read(data: &Path) -> Option<Record> {
+fn read<T: DeserializeOwned>(data: &Path) -> Option<T> {
     serde_json::from_slice(&std::fs::read(path(data)).ok()?).ok()
 }
 
@@ -57,5 +60,15 @@ mod tests {
         std::fs::write(path(data.path()), serde_json::to_vec(&(NodeId(2), mesh)).unwrap()).unwrap();
         let Record(node, of, removal) = read(data.path()).unwrap();
         assert_eq!((node, of, removal), (NodeId(2), mesh, None));
+    }
+
+    #[test]
+    fn only_the_log_can_confirm_the_record_of_an_earlier_release() {
+        let data = tempfile::tempdir().unwrap();
+        let mesh = MeshId([1; 16]);
+        std::fs::write(path(data.path()), serde_json::to_vec(&(NodeId(2), mesh)).unwrap()).unwrap();
+        assert_eq!(last(data.path()), None);
+        record(data.path(), NodeId(2), mesh, &Removed(None)).unwrap();
+        assert_eq!(last(data.path()), Some(Removed(None)));
     }
 }
