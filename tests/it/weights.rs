@@ -15,6 +15,7 @@ use coel_testnet::node::NodeSpec;
 use serde_json::Value;
 
 use crate::precision::{all_serve, is_settled};
+use crate::pull;
 use crate::support::{
     Copy, Ended, MODEL, coel_at, expert_mesh, fixture, guarded, interrupt, launcher, mesh, run, spec, start, turn,
     until,
@@ -362,6 +363,29 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     coel_at(&second, ["weights".as_ref(), "export".as_ref(), again.path().as_os_str()]).await.printed();
     assert_eq!(hashes(again.path()), source(), "nothing is lost");
     mesh.shut_down().await;
+}
+
+#[tokio::test]
+async fn a_fetch_tells_what_the_cloud_sent_from_what_was_quantized_here() {
+    let _turn = turn().await;
+    let hub = pull::hub().await;
+    let mut mesh = pull::mesh(&hub, &["a"]).await;
+    let data = mesh.nodes()[0].data();
+    coel_at(&data, ["model", "pull", pull::REPOSITORY, "--wait"]).await.printed();
+    until(&mut mesh, 0, "it serves", is_settled).await;
+    let rows = ls(&data, &["--expert", "0.3"]).await.slices;
+    for row in rows.iter().filter(|row| row.here) {
+        std::fs::remove_file(path(&data, row)).unwrap();
+    }
+
+    let fetched = coel_at(&data, ["weights", "fetch", "--expert", "0.3", "--precision", "q8", "--json"]).await;
+    let done: Value = serde_json::from_str(fetched.printed().lines().last().unwrap()).unwrap();
+    let (exact, slices): (Vec<_>, Vec<_>) = rows.iter().partition(|row| row.slice == "exact");
+    assert_eq!(done["did"]["fetched"]["bytes"], exact[0].bytes, "{done}");
+    assert_eq!(done["did"]["made"]["bytes"], slices.iter().map(|row| row.bytes).sum::<u64>(), "{done}");
+    let sources = Vec::from_iter(done["sources"].as_object().unwrap());
+    let [(source, bytes)] = sources[..] else { panic!("{done}") };
+    assert!(source.contains(pull::REPOSITORY) && *bytes == exact[0].bytes, "{done}");
 }
 
 #[tokio::test]
