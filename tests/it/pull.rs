@@ -127,6 +127,24 @@ async fn a_first_model_that_cannot_be_served_yet_is_announced_before_its_downloa
     }
 }
 
+#[tokio::test]
+async fn run_does_not_download_a_model_that_it_could_not_serve() {
+    let _turn = turn().await;
+    let hub = hub().await;
+    let flags = ["--precision", "exact", "--auto-paging", "false"].map(Into::into).into();
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    mesh.create(NodeSpec { flags, env: on(&hub, "a").env, ..sized("a", 30) }).await.unwrap();
+    let data = mesh.nodes()[0].data();
+    let refused = coel_at(&data, ["run", REPOSITORY, QUESTION]).await;
+    refused.refused(1, &["does not fit: it needs", "raise --memory", "run `coel pull "]);
+    let (weights, _) = bytes();
+    assert!(hub.bytes_sent() < weights / 4, "{} bytes of {weights}", hub.bytes_sent());
+
+    let advised = refused.stderr.rsplit('`').nth(1).unwrap();
+    coel_at(&data, advised.split(' ').skip(1)).await.printed();
+    assert!(hub.bytes_sent() >= weights);
+}
+
 /// Kills the first node once `percent` of a pull is done, and restarts it.
 async fn kill_at(mesh: &mut Mesh, request: &Request, percent: u64) {
     let (seen, mut enough) = tokio::sync::mpsc::channel(1);

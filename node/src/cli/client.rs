@@ -149,13 +149,14 @@ async fn pull_on_node(Pull { location, client, name, wait, page }: Pull) -> Resu
 fn pull_of(location: Location, name: Option<String>) -> Result<request::Pull, Failure> {
     let location = paths::location_for_node(location)?;
     let environment = Some(Environment::of_process());
-    Ok(request::Pull { location, name, environment, until: Until::Servable, may_page: false })
+    Ok(request::Pull { location, name, environment, until: Until::Servable, may_page: false, must_fit: false })
 }
 
-/// Makes the node on `data` pull a model with this process's cloud variables, and shows progress. Prints nothing on
-/// stdout.
-pub async fn pull_model(location: Location, data: &Path, name: Option<String>) -> Result<ModelInfo, Failure> {
-    add_model(ControlRequest::Pull(pull_of(location, name)?), data).await
+/// Makes the node on `data` pull a model for immediate use, with this process's cloud variables. Shows progress, and
+/// prints nothing on stdout.
+pub async fn pull_model(location: Location, data: &Path) -> Result<ModelInfo, Failure> {
+    let pull = request::Pull { must_fit: true, ..pull_of(location, None)? };
+    add_model(ControlRequest::Pull(pull), data).await
 }
 
 /// `coel model restore`.

@@ -184,7 +184,7 @@ async fn find_or_add(
         (_, Some(model)) => return Ok(model.clone()),
         (WantedModel::Name(name), None) => return Err(unknown_model(name)),
         (WantedModel::Folder(folder), None) if is_older_release => {
-            return client::pull_model(folder.clone().into(), data, None).await;
+            return client::pull_model(folder.clone().into(), data).await;
         }
         (WantedModel::Folder(folder), None) => folder.clone(),
         (WantedModel::Remote(location), None) => {
@@ -224,7 +224,7 @@ async fn find_or_add(
 /// process, the pull resumes after every outage.
 async fn pull(data: &Path, location: &Location, gives_up: bool) -> Result<ModelInfo, Failure> {
     if gives_up {
-        return client::pull_model(location.clone(), data, None).await;
+        return client::pull_model(location.clone(), data).await;
     }
     let request = ControlRequest::ModelPull { location: location.clone() };
     let mut pause = PULL_RETRY;

@@ -71,7 +71,7 @@ impl From<Request> for ControlRequest {
             Request::Revoke { invite } => Self::Revoke { invite },
             Request::Import { dir, name } => Self::Import(Import { dir, name, rungs: Vec::new(), until }),
             Request::Pull { location, name } => {
-                Self::Pull(Pull { location, name, environment: None, until, may_page: false })
+                Self::Pull(Pull { location, name, environment: None, until, may_page: false, must_fit: false })
             }
             Request::Restore { name } => Self::Restore { name },
             Request::Forget { node } => Self::Forget { node },

@@ -23,9 +23,9 @@ pub(super) async fn import(client: &mut Conversation, importer: &Importer, impor
 }
 
 pub(super) async fn pull(client: &mut Conversation, importer: &Importer, pull: Pull) -> anyhow::Result<Value> {
-    let Pull { location, name, until, may_page, .. } = pull;
+    let Pull { location, name, until, may_page, must_fit, .. } = pull;
     run_with_progress(client, importer.cloud.waits(), |reporter| {
-        pull_until(importer, &location, name, AddOptions { until, may_page }, reporter)
+        pull_until(importer, &location, name, AddOptions { until, may_page, must_fit }, reporter)
             .map_err(anyhow::Error::from)
             .boxed()
     })

@@ -202,6 +202,9 @@ pub(crate) struct Pull {
     /// Whether the user accepts a model that fits only by paging.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub may_page: bool,
+    /// Whether the command is about to use the model, and so cannot wait for machines that join later.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub must_fit: bool,
 }
 
 /// The arguments of a plan.

@@ -41,6 +41,9 @@ pub(crate) enum Unfit {
     /// The model fits only by paging, which `command` accepts.
     #[error("{}.\nTo go on, run `{command}`", paging_lines(.model, *.forecast).join(".\n"))]
     OnlyPaged { model: String, forecast: PagingForecast, command: String },
+    /// The model needs further machines, and `command` downloads it ahead of them.
+    #[error("{shortage}.\nTo download it for machines that join later, run `{command}`")]
+    NeedsNodes { shortage: Box<Shortage>, command: String },
 }
 
 /// Tells the user that `model` fits only by paging, and how it would run.
@@ -104,6 +107,8 @@ pub(super) struct ImportContext {
     pub rung_locations: BTreeMap<String, String>,
     /// Whether the user accepts a model that fits only by paging.
     pub may_page: bool,
+    /// Whether to refuse a model that only further machines could serve.
+    pub must_fit: bool,
 }
 
 impl ImportContext {
@@ -141,6 +146,7 @@ impl ImportContext {
             mergeable: None,
             rung_locations: BTreeMap::new(),
             may_page: false,
+            must_fit: false,
             asked,
             called,
             known,

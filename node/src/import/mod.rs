@@ -89,11 +89,13 @@ pub(crate) struct AddOptions {
     pub until: Until,
     /// Whether the user accepts a model that fits only by paging.
     pub may_page: bool,
+    /// Whether to refuse a model that only further machines could serve.
+    pub must_fit: bool,
 }
 
 impl From<Until> for AddOptions {
     fn from(until: Until) -> Self {
-        Self { until, may_page: false }
+        Self { until, may_page: false, must_fit: false }
     }
 }
 

@@ -60,7 +60,7 @@ pub(crate) async fn pull_until(
     options: AddOptions,
     progress: impl FnMut(Report) + Send + 'static,
 ) -> Result<ModelInfo, ImportError> {
-    let AddOptions { until, may_page } = options;
+    let AddOptions { until, may_page, must_fit } = options;
     let turn = &Turn::begin(&importer.imports, &location.to_string(), progress).await?;
     let (importer, _guard) = &importer.guarded();
     importer.cloud.forget(location);
@@ -76,6 +76,7 @@ pub(crate) async fn pull_until(
     importer.view.catch_up().await;
     let mut context = ImportContext::new(importer, name.clone(), called).await;
     context.may_page = may_page;
+    context.must_fit = must_fit;
     context.locate(importer, location, &checkpoint);
     context.resolve_aliases(importer, location, &checkpoint);
     let movable = context.movable_alias.clone();

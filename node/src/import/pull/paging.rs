@@ -1,6 +1,7 @@
 //! Tells the user before a download that the model fits only by paging, or does not fit yet.
 //!
-//! The pull stops only where [`check_fit`] refuses it. A mesh's first model is often pulled before the machines join.
+//! A mesh's first model is often pulled before the machines join. The pull therefore stops only where [`check_fit`]
+//! refuses it, or where its command would fail after the download.
 
 use coel_base::internal::{shell_flag, shell_operand, shell_word};
 use coel_model::weights::checkpoint::Checkpoint;
@@ -24,8 +25,14 @@ pub(super) fn admit(
     let fit = check_fit(importer, &context.called, &sizes, is_in_place);
     let mesh = importer.view.model_inputs();
     let Some(forecast) = mesh.paging_forecast(&sizes, is_in_place) else {
-        let lines = fit?.map(|shortage| vec![shortage.to_string(), AWAITS_NODES.to_owned()]);
-        return Ok(lines.unwrap_or_default());
+        return match fit? {
+            None => Ok(Vec::new()),
+            // A node that has just started counts its peers as down until it hears from them.
+            Some(shortage) if context.must_fit && shortage.down.is_empty() => {
+                Err(Unfit::NeedsNodes { shortage, command: pull_command(source, context.asked.as_deref()) }.into())
+            }
+            Some(shortage) => Ok(vec![shortage.to_string(), AWAITS_NODES.to_owned()]),
+        };
     };
     let is_paged_now =
         || context.predecessor().is_some_and(|old| mesh.paging_forecast(&old.meta.sizes, true).is_some());
@@ -42,9 +49,13 @@ fn notice(model: &str, forecast: PagingForecast) -> Vec<String> {
 }
 
 fn refusal(model: &str, forecast: PagingForecast, source: &str, name: Option<&str>) -> Unfit {
-    let name = name.map(|name| format!(" {}", shell_flag("--name", name))).unwrap_or_default();
-    let command = format!("coel pull {}{name} --page", shell_word(source));
+    let command = format!("{} --page", pull_command(source, name));
     Unfit::OnlyPaged { model: model.into(), forecast, command }
+}
+
+fn pull_command(source: &str, name: Option<&str>) -> String {
+    let name = name.map(|name| format!(" {}", shell_flag("--name", name))).unwrap_or_default();
+    format!("coel pull {}{name}", shell_word(source))
 }
 
 #[cfg(test)]
