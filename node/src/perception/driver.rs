@@ -228,11 +228,12 @@ fn device_usage(limits: &Limits, engine: Option<&Engine>, cpu_threads: usize) ->
 
 fn log(allowance: Allowance, budget_bytes: u64) {
     let Allowance { memory_bytes, busy, critical, .. } = allowance;
-    let memory = Size(memory_bytes.unwrap_or(budget_bytes));
     let budget = Size(budget_bytes);
     if allowance == Allowance::default() {
         info!(%budget, "outside load has ended; offering the whole budget");
+    } else if let Some(memory) = memory_bytes.map(Size) {
+        info!(%memory, %budget, busy, critical, "other programs need this machine's memory; offering less");
     } else {
-        info!(%memory, %budget, busy, critical, "other programs need this machine; offering less");
+        info!(busy, critical, "other programs need this machine; taking less work");
     }
 }
