@@ -8,7 +8,7 @@ use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 use serde_json::{Value, json};
 
-use crate::support::{coel_at, fixture, get, guarded, launcher, post, spec, start, turn};
+use crate::support::{coel_at, fixture, get, guarded, launcher, post, spec, start, turn, until};
 
 /// Waits until the `progress` in the node's status satisfies `wanted`.
 async fn until_progress(data: &Path, wanted: impl Fn(&[Value]) -> bool) {
@@ -62,4 +62,23 @@ async fn a_pull_and_a_transfer_are_shown_by_the_other_node() {
     until_progress(&a, |steps| has_time_left(steps, "b", "transferring weights")).await;
     mesh.node(1).kill();
     until_progress(&a, |steps| steps.iter().all(|step| step["name"] == "a" && step["kind"] != "import")).await;
+}
+
+#[tokio::test]
+async fn status_shows_the_download_of_a_pending_layout() {
+    let _turn = turn().await;
+    let mut mesh = Mesh::new(launcher()).unwrap();
+    let flags = ["--split", "layers", "--upload-limit", "1MB/s"].map(Into::into).into();
+    mesh.create(NodeSpec { flags, ..spec("a") }).await.unwrap();
+    let a = mesh.nodes()[0].data();
+    coel_at(&a, ["model", "import", fixture().to_str().unwrap(), "--wait"]).await.printed();
+    until(&mut mesh, 0, "it serves", |status| status.readiness.ready).await;
+
+    let invite = mesh.invite(1).await.unwrap();
+    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    until_progress(&a, |steps| has_time_left(steps, "b", "transferring weights")).await;
+    let status = coel_at(&a, ["status"]).await.printed().split_whitespace().collect::<Vec<_>>().join(" ");
+    for words in [", ready", "pending layers ", "waiting for b", "transferring weights in the background on b, "] {
+        assert!(status.contains(words), "{words}: {status}");
+    }
 }

@@ -6,19 +6,18 @@ use coel_store::NodeId;
 
 use super::narrow;
 use crate::cli::console::single_line;
-use crate::monitor::status::{DeploymentStatus, HopStatus, StageStatus};
+use crate::monitor::status::{DeploymentStatus, HopStatus, PendingStatus, StageStatus};
 use crate::util::rung_names::RungNames;
 
-/// Prints one line each for the split, the route, the entry-only nodes and a pending layout, where they apply.
+/// Prints one line each for the split, the route and the entry-only nodes, where they apply.
 pub(super) fn summary<'a>(
     out: &mut impl Write,
     deployment: &DeploymentStatus,
     own: NodeId,
     name_of: impl Fn(NodeId) -> &'a str,
 ) -> io::Result<()> {
-    let DeploymentStatus { split, layers, stages, entry_only, route, pending, .. } = deployment;
+    let DeploymentStatus { split, layers, stages, entry_only, route, .. } = deployment;
     let mut line = |label: &str, text: String| writeln!(out, "{label:<10}{}", single_line(&text));
-    let names = |nodes: &[NodeId]| nodes.iter().map(|node| name_of(*node)).collect::<Vec<_>>().join(", ");
     match stages.len() {
         0 if route.is_empty() => line("split", split.to_string())?,
         0 if entry_only.is_empty() => line("split", format!("{split}: every node runs all {layers} layers"))?,
@@ -29,17 +28,28 @@ pub(super) fn summary<'a>(
         line("route", if route.is_empty() { "none".into() } else { hops(route, " → ") })?;
     }
     if !entry_only.is_empty() {
-        line("entry", format!("no layers on {}; requests there go to other nodes", names(entry_only)))?;
-    }
-    if let Some(pending) = pending {
-        let layout =
-            if pending.stages.is_empty() { "all layers on each node".into() } else { hops(&pending.stages, ", ") };
-        let done = pending.fetched.len();
-        let all = pending.fetched.len() + pending.waiting.len();
-        let waiting = if done < all { format!(", waiting for {}", names(&pending.waiting)) } else { String::new() };
-        line("pending", format!("{layout}: downloaded by {done} of {all} node(s){waiting}"))?;
+        line("entry", format!("no layers on {}; requests there go to other nodes", names(entry_only, name_of)))?;
     }
     Ok(())
+}
+
+/// Prints the layout that nodes are downloading, if there is one.
+pub(super) fn pending<'a>(
+    out: &mut impl Write,
+    deployment: &DeploymentStatus,
+    name_of: impl Fn(NodeId) -> &'a str,
+) -> io::Result<()> {
+    let Some(PendingStatus { stages, fetched, waiting, .. }) = &deployment.pending else { return Ok(()) };
+    let layout =
+        if stages.is_empty() { "all layers on each node".into() } else { format!("layers {}", hops(stages, ", ")) };
+    let done = fetched.len();
+    let all = done + waiting.len();
+    let waiting = if done < all { format!(", waiting for {}", names(waiting, name_of)) } else { String::new() };
+    writeln!(out, "pending   {}", single_line(&format!("{layout}: downloaded by {done} of {all} node(s){waiting}")))
+}
+
+fn names<'a>(nodes: &[NodeId], name_of: impl Fn(NodeId) -> &'a str) -> String {
+    nodes.iter().map(|node| name_of(*node)).collect::<Vec<_>>().join(", ")
 }
 
 /// The table of stages, if there are any.
@@ -100,6 +110,7 @@ mod tests {
     fn lines(deployment: Value) -> Vec<String> {
         let (mut text, deployment) = (Vec::new(), serde_json::from_value(deployment).unwrap());
         summary(&mut text, &deployment, NodeId(1), |node| NAMES[node.0 as usize]).unwrap();
+        pending(&mut text, &deployment, |node| NAMES[node.0 as usize]).unwrap();
         String::from_utf8(text).unwrap().lines().map(str::to_owned).collect()
     }
 
@@ -114,7 +125,7 @@ mod tests {
                 "split     auto: 8 layers in 3 stage(s)",
                 "route     desk 0-3 → rack/cuda:0 4-6 → rack/cuda:1 7",
                 "entry     no layers on lap␛[2J␊top; requests there go to other nodes",
-                "pending   lap␛[2J␊top 0-1, desk 2-7: downloaded by 1 of 2 node(s), waiting for lap␛[2J␊top",
+                "pending   layers lap␛[2J␊top 0-1, desk 2-7: downloaded by 1 of 2 node(s), waiting for lap␛[2J␊top",
             ]
         );
     }

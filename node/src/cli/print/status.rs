@@ -99,7 +99,9 @@ fn served(out: &mut impl Write, status: &StatusDocument, model: Option<&ModelSum
         }
     }
     let Some(tokens) = status.context_tokens.get(&model.id) else { return Ok(()) };
-    let advice = status.deployment.context_advice.as_ref().map_or(String::new(), |advice| format!(". {advice}"));
+    // The advice is about the present layout, and the user may just have followed it.
+    let advice = status.deployment.context_advice.as_ref().filter(|_| status.deployment.pending.is_none());
+    let advice = advice.map_or(String::new(), |advice| format!(". {advice}"));
     writeln!(out, "context   {tokens} tokens{}", line(&advice))
 }
 
@@ -190,6 +192,7 @@ fn attention(out: &mut impl Write, status: &StatusDocument, model: Option<&Model
             }
         }
     }
+    stages::pending(out, &status.deployment, |node| name_of(status, node))?;
     models::progress(out, &status.progress)?;
     if !status.awaited.is_empty() {
         let names: Vec<_> = status.awaited.iter().map(|&node| name_of(status, node)).collect();

@@ -19,6 +19,7 @@ use super::machine::short_members;
 use super::roles::Role;
 use super::{HostingError, ModelHosting, RETRY};
 use crate::catalog::registry::ModelMeta;
+use crate::catalog::work::TRANSFERRING;
 use crate::config::Size;
 
 /// The interval at which a starting node checks whether it knows the model and its devices.
@@ -178,31 +179,54 @@ impl ModelHosting {
                 format!("it needs {} beside the present layout; free some space or raise --disk", Size(trunk_bytes));
             return Err(HostingError::load("the next trunk", why));
         }
-        let (parts, bytes) = within(missing, room);
+        let parts = within(missing, room);
+        let bytes: u64 = parts.iter().map(|(_, bytes)| bytes).sum();
         debug!(size = %Size(bytes), of = %Size(missing_bytes), "fetching the weights of the next layout");
-        let state = self.view.mesh();
-        let fetches: Vec<_> = parts.iter().map(|part| self.hold_at(part, &state, meta, Priority::Finer)).collect();
-        let fetched: Vec<_> = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect().await;
-        // Choose the error by its text, so that it does not depend on the order in which the fetches ended.
-        if let Some(error) = fetched.into_iter().filter_map(Result::err).min_by_key(ToString::to_string) {
-            return Err(error);
-        }
+        self.fetch_parts(meta, &parts, bytes).await?;
         info!(size = %Size(bytes), postponed = %Size(missing_bytes - bytes), "fetched the weights of the next layout");
         Ok(())
     }
+
+    /// Fetches parts whose missing bytes add up to `total`, and publishes the progress.
+    async fn fetch_parts(
+        &self,
+        meta: &ModelMeta,
+        parts: &[(WantedPart<'_>, u64)],
+        total: u64,
+    ) -> Result<(), HostingError> {
+        let state = &self.view.mesh();
+        let mut fetches = Vec::new();
+        for (part, bytes) in parts {
+            fetches.push(async move { self.hold_at(part, state, meta, Priority::Finer).await.map(|()| *bytes) });
+        }
+        let mut fetches = stream::iter(fetches).buffer_unordered(self.fetches_max());
+        let task = self.imports.background(meta.id);
+        let mut done = 0;
+        let mut errors = Vec::new();
+        task.set(TRANSFERRING, done, total);
+        while let Some(fetched) = fetches.next().await {
+            match fetched {
+                Ok(bytes) => done += bytes,
+                Err(error) => errors.push(error),
+            }
+            task.set(TRANSFERRING, done, total);
+        }
+        // Choose the error by its text, so that it does not depend on the order in which the fetches ended.
+        errors.into_iter().min_by_key(ToString::to_string).map_or(Ok(()), Err)
+    }
 }
 
-/// Takes `parts` in order, skipping each one that does not fit the remaining `room`. Also returns the bytes taken.
-fn within<T>(parts: Vec<(T, u64)>, room: u64) -> (Vec<T>, u64) {
+/// Takes `parts` in order, skipping each one that does not fit the remaining `room`.
+fn within<T>(parts: Vec<(T, u64)>, room: u64) -> Vec<(T, u64)> {
     let mut fitting = Vec::new();
     let mut taken = 0;
     for (part, bytes) in parts {
         if bytes <= room - taken {
-            fitting.push(part);
+            fitting.push((part, bytes));
             taken += bytes;
         }
     }
-    (fitting, taken)
+    fitting
 }
 
 #[cfg(test)]
@@ -212,8 +236,8 @@ mod tests {
     #[test]
     fn prefetch_is_limited_to_free_disk_space() {
         let fetched = |room| within(vec![("trunk", 6), ("large", 5), ("small", 2)], room);
-        assert_eq!(fetched(u64::MAX), (vec!["trunk", "large", "small"], 13));
-        assert_eq!(fetched(9), (vec!["trunk", "small"], 8));
-        assert_eq!(fetched(0), (vec![], 0));
+        assert_eq!(fetched(u64::MAX), [("trunk", 6), ("large", 5), ("small", 2)]);
+        assert_eq!(fetched(9), [("trunk", 6), ("small", 2)]);
+        assert_eq!(fetched(0), []);
     }
 }

@@ -43,6 +43,20 @@ fn status_begins_with_model_address_context_and_next_step() {
 }
 
 #[test]
+fn a_pending_layout_replaces_the_advice_to_add_a_node() {
+    let mut document = document("qwen", "attic");
+    document["deployment"] = json!({"context_advice": "add a node"});
+    assert!(text(&document, false).contains("4096 tokens. add a node"));
+
+    let stages = json!([{"node": 1, "name": "desk", "device": 0, "layers": [0, 4]},
+                        {"node": 2, "name": "attic", "device": 0, "layers": [4, 8]}]);
+    document["deployment"]["pending"] = json!({"revision": 1, "stages": stages, "fetched": [1], "waiting": [2]});
+    let brief = text(&document, false);
+    assert!(brief.contains("pending   layers desk 0-3, attic 4-7") && !brief.contains("add a node"), "{brief}");
+    assert_eq!(text(&document, true).matches("pending").count(), 1);
+}
+
+#[test]
 fn down_node_is_named_and_duplicate_causes_are_hidden() {
     let mut document = document("qwen", "attic");
     document["nodes"][1]["liveness"] = "down".into();
