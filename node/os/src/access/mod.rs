@@ -59,7 +59,10 @@ mod tests {
     #[test]
     fn an_existing_folder_can_be_made_private() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = dir.path().join("log");
+        // Wine adds the parent's entries even to a protected list, but does not pass them on to a new folder.
+        let data = dir.path().join("data");
+        create_private_folder(&data).unwrap();
+        let folder = data.join("log");
         fs::create_dir(&folder).unwrap();
         #[cfg(unix)]
         fs::set_permissions(&folder, std::os::unix::fs::PermissionsExt::from_mode(0o775)).unwrap();
