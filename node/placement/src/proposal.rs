@@ -236,7 +236,9 @@ impl Proposal {
             replicas: facts.state.settings.replicas(),
             copies,
         };
-        let mut proposal = Self::under_load(&input, &facts.loads(model, &candidates), name, judged_by);
+        let offered = |node| Some((node, model.sizes.offered_memory(facts.offer(node)?)?));
+        let memory = candidates.iter().filter_map(|candidate| offered(candidate.node)).collect();
+        let mut proposal = Self::from_input(&input, &memory, &facts.loads(model, &candidates), name, judged_by);
         let speeds = homes.keys().map(|&node| (node, facts.home_speed(model, node, &facts.reports)));
         let measured = speeds.filter(|(_, speed)| speed.device.is_measured);
         let prefill = Prefill { sizes: &model.sizes, depth: facts.depth(), nodes: measured.collect() };
@@ -254,23 +256,16 @@ impl Proposal {
         Ok(proposal)
     }
 
-    /// Plans, and compares the plan with the current placement.
-    pub(super) fn from_input(
+    /// Plans, and compares the plan with the current placement. `memory` has each node's bytes of memory for experts,
+    /// which exceed its capacity if its disk limits that.
+    fn from_input(
         input: &PlannerInput<'_>,
-        name: impl Fn(NodeId) -> String,
-        judged_by: impl Fn(NodeId) -> JudgedBy,
-    ) -> Self {
-        Self::under_load(input, &Loads::default(), name, judged_by)
-    }
-
-    fn under_load(
-        input: &PlannerInput<'_>,
+        memory: &BTreeMap<NodeId, u64>,
         loads: &Loads,
         name: impl Fn(NodeId) -> String,
         judged_by: impl Fn(NodeId) -> JudgedBy,
     ) -> Self {
         let &PlannerInput { experts, evidence, homes, .. } = input;
-        let candidates = loads.limit(input.candidates);
         let (planned, problem) = match input.plan() {
             Ok(plan) => (loads.shed(&plan, input), None),
             Err(shortfall) => {
@@ -300,8 +295,7 @@ impl Proposal {
             };
             let Prediction { token_s, waits_s, .. } = &predicted_planned[&node];
             let longest = waits_s.iter().max_by(|(_, a), (_, b)| a.total_cmp(b));
-            let room_bytes =
-                candidates.iter().find(|candidate| candidate.node == node).map_or(0, |c| c.expert_bytes_max);
+            let room_bytes = loads.rooms.get(&node).or(memory.get(&node)).copied().unwrap_or(0);
             HomeProposal {
                 node,
                 name: name(node),

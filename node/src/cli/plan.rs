@@ -177,9 +177,7 @@ impl PlanArgs {
             note("The model is not loaded. This plan gives it the whole budget of every node that is up.");
         }
         if status.deployment.pending.is_some() {
-            note(
-                "The nodes are downloading a new layout, which may differ from this plan; see `coel status --verbose`.",
-            );
+            note("The nodes are downloading a new layout, which may differ from this plan; see `coel status`.");
         }
         let labels = status.labels();
         print::relabel_plan(&mut proposal, &mut pipeline, &labels);

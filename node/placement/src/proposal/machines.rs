@@ -27,6 +27,7 @@ use crate::facts::inputs::candidate;
 use crate::facts::trunks::{Choices, choose};
 use crate::plan::Current;
 use crate::search::outlook::PlannerInput;
+use crate::search::shed::Loads;
 use crate::stages::{Device, Mode, StageInput};
 use crate::usage::popularity::Popularity;
 use crate::usage::traffic::Traffic;
@@ -321,15 +322,18 @@ fn whole(
         let loss = input.loss.clone().with_disks(settings.disk_rates());
         let depth = Depth::of(sizes, settings.recent_context);
         let mut evidence = input.evidence.clone();
+        let mut memory = BTreeMap::new();
         for ((&node, machine), trunk) in nodes.iter().zip(trunks(sizes, input.loss, nodes, copies)) {
             let offer = sizes.offer(&machine.limits, trunk);
+            memory.insert(node, sizes.offered_memory(&offer).unwrap_or(0));
             let (_, fixed_bytes_max) = machine.limits.fixed_budget();
             let home = HomeSpeed::new(sizes, &offer, settings.speed(node, machine), fixed_bytes_max);
             home.set_bandwidth(node, &mut evidence.speeds);
             evidence.load.trunk_bytes.insert(node, home.trunk_bytes(sizes, depth, evidence.speeds.bytes_s(node)));
         }
         let homes = &evidence.load.trunk_bytes;
-        Proposal::from_input(&PlannerInput { loss: &loss, evidence: &evidence, homes, ..*input }, name, |_| judged_by)
+        let input = PlannerInput { loss: &loss, evidence: &evidence, homes, ..*input };
+        Proposal::from_input(&input, &memory, &Loads::default(), name, |_| judged_by)
     })
 }
 

@@ -49,6 +49,9 @@ pub(crate) fn label_machines(machines: &mut [Machine]) {
 
 /// Prints the plan of a model that is not split by layers.
 pub fn proposal(proposal: &Proposal, rungs: &RungNames) -> Result<(), Failure> {
+    if proposal.homes.is_empty() {
+        return conclusions(&mut stdout(), proposal, rungs);
+    }
     if is_dense(proposal) {
         return dense_proposal(proposal, rungs);
     }
