@@ -23,7 +23,7 @@ const COMMON_SETTINGS: [&str; 6] = ["name", "memory", "kv_tokens", "device", "ap
 const RARE_FLAGS: [&str; 4] = ["log_format", "shows_log", "require_mesh", "mesh_marker"];
 
 /// The examples that a help page starts with, by command. The first entry is that of the program.
-const EXAMPLES: [(&str, &[&str]); 9] = [
+const EXAMPLES: [(&str, &[&str]); 12] = [
     ("coel", &["run MODEL \"Name a planet.\"", "up --model MODEL"]),
     ("run", &["run MODEL", "run MODEL \"Name a planet.\""]),
     ("chat", &["chat --model MODEL", "chat \"Name a planet.\""]),
@@ -32,6 +32,9 @@ const EXAMPLES: [(&str, &[&str]); 9] = [
     ("rm", &["rm MODEL"]),
     ("up", &["up --model MODEL --detach"]),
     ("restart", &["restart --memory 8GiB"]),
+    ("join", &["join coel1... --detach"]),
+    ("launch", &["launch opencode --model MODEL"]),
+    ("weights", &["weights ls MODEL", "weights fetch MODEL --all"]),
     ("generate", &["generate --model MODEL \"Once upon\""]),
 ];
 /// Stands for `MODEL` in the examples. It is small enough for any machine.

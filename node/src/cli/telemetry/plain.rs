@@ -37,8 +37,39 @@ pub fn from_log(line: &str) -> Option<String> {
     let (_time, record) = line.split_once(' ')?;
     let (level, record) = record.trim_start().split_once(' ')?;
     let level = [Level::WARN, Level::ERROR].into_iter().find(|known| known.as_str() == level)?;
-    let (_target, text) = record.split_once(": ")?;
-    Some(format!("{}: {text}", label(level)))
+    let (mut prefix, mut text) = record.split_once(": ")?;
+    // The spans come before the target.
+    while prefix.ends_with('}') {
+        (prefix, text) = text.split_once(": ")?;
+    }
+    Some(format!("{}: {}", label(level), parse_fields(text)))
+}
+
+/// Splits a logged text of the form `message name=value name="quoted value"`.
+fn parse_fields(text: &str) -> Line {
+    let mut line = Line::default();
+    let mut name = "message";
+    let mut rest = text;
+    loop {
+        let mut strings = serde_json::Deserializer::from_str(rest).into_iter::<String>();
+        let quoted = strings.next().and_then(Result::ok).filter(|_| name != "message");
+        let searched_from = if quoted.is_some() { strings.byte_offset() } else { 0 };
+        let next = next_field(rest, searched_from);
+        let end = next.map_or(rest.len(), |(start, _)| start);
+        line.add(name, quoted.as_deref().unwrap_or(&rest[..end]));
+        let Some((_, next_name)) = next else { return line };
+        name = next_name;
+        rest = &rest[end + " =".len() + name.len()..];
+    }
+}
+
+/// The position and the name of the first ` name=` at or after `from`.
+fn next_field(text: &str, from: usize) -> Option<(usize, &str)> {
+    let is_name = |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+    text.match_indices(' ').filter(|(start, _)| *start >= from).find_map(|(start, _)| {
+        let (name, _) = text[start + 1..].split_once('=')?;
+        is_name(name).then_some((start, name))
+    })
 }
 
 /// An event's fields, escaped and abridged.
@@ -49,14 +80,20 @@ struct Line {
     causes: Vec<String>,
 }
 
-impl Visit for Line {
-    fn record_str(&mut self, field: &Field, value: &str) {
+impl Line {
+    fn add(&mut self, name: &str, value: &str) {
         let value = single_line(&abridged(value, FIELD_CHARS_MAX)).into_owned();
-        match field.name() {
+        match name {
             "message" => self.message = value,
             name if CAUSES.contains(&name) => self.causes.push(value),
             name => self.details.push(format!("{name} {value}")),
         }
+    }
+}
+
+impl Visit for Line {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        self.add(field.name(), value);
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
@@ -98,5 +135,11 @@ mod tests {
         let plain = from_log("2026-01-01T00:00:01Z  WARN coel_node::runtime: slow: very");
         assert_eq!(plain.as_deref(), Some("Warning: slow: very"));
         assert_eq!(from_log("desk is up: http://127.0.0.1:4680"), None);
+    }
+
+    #[test]
+    fn a_logged_warning_reads_like_one_of_a_foreground_node() {
+        let logged = r#"2026-01-01T00:00:01Z  WARN epoch{epoch=1}: coel_node::hosting: cannot load reason="x \"y\" z=1" size=2 GiB"#;
+        assert_eq!(from_log(logged).unwrap(), r#"Warning: cannot load (size 2 GiB): x "y" z=1"#);
     }
 }
