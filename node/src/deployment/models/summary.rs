@@ -106,7 +106,7 @@ pub struct ModelSummary {
     pub share_bytes: Option<u64>,
     /// The members that have a share above zero.
     pub shares: Vec<ModelShare>,
-    /// The members that hold parts of it in memory.
+    /// The live members that hold parts of it in memory.
     pub nodes: Vec<String>,
     /// The members that have its tower in memory, or the model itself if it is an embedding model.
     pub(crate) encoder_nodes: Vec<String>,
@@ -242,7 +242,10 @@ impl LocalDeployment {
             _ => progress.problem.or_else(peer_problem).or_else(|| view.why_encoder_is_lost(id)),
         };
         let problem = problem.or_else(|| self.loaded.adapters().why_lost().filter(|_| state != ModelState::Loading));
-        let holders = agreed.members.keys().copied().filter(|&node| holds_parts(node) && (!local || node == own));
+        // The log keeps a node's parts for a while after it has gone down.
+        let down = view.down();
+        let members = agreed.members.keys().copied().filter(|node| !down.contains(node));
+        let holders = members.filter(|&node| holds_parts(node) && (!local || node == own));
         ModelSummary {
             name: self.name(),
             local,
