@@ -407,6 +407,41 @@ async fn run_creates_a_mesh_after_leave_but_not_after_a_lost_log() {
 }
 
 #[tokio::test]
+async fn a_stopped_node_holds_no_model_and_one_that_has_left_runs_it_by_name() {
+    let _turn = turn().await;
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [desk, attic] = folders.each_ref().map(|folder| folder.path());
+    let _detached = [attic, desk].map(Detached);
+    on_loopback(desk, &["up", "-d", "--name", "desk", "--model", fixture().to_str().unwrap()]).await.printed();
+    let plan: Value = serde_json::from_str(coel_at(desk, ["plan", "--json"]).await.printed()).unwrap();
+    assert!(plan["homes"][0]["free_bytes"].as_u64().unwrap() > 100 << 20, "{plan}");
+
+    let invite = coel_at(desk, ["invite"]).await;
+    on_loopback(attic, &["join", invite.printed(), "-d", "--name", "attic"]).await.printed();
+    coel_at(attic, ["weights", "fetch", "--all"]).await.printed();
+    let until_listed = async |is_listed: bool| {
+        while coel_at(desk, ["ps"]).await.printed().contains("attic") != is_listed {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    guarded(until_listed(true)).await;
+    coel_at(attic, ["stop"]).await.printed();
+    guarded(async {
+        while !coel_at(desk, ["status"]).await.printed().contains(" down ") {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    })
+    .await;
+    assert!(!coel_at(desk, ["ps"]).await.printed().contains("attic"));
+
+    on_loopback(attic, &["up", "-d"]).await.printed();
+    guarded(until_listed(true)).await;
+    coel_at(attic, ["leave"]).await.printed();
+    on_loopback(attic, &["run", "other", QUESTION]).await.refused(2, &["unknown model"]);
+    assert_eq!(on_loopback(attic, &["run", "fixture", QUESTION]).await.printed(), PARIS);
+}
+
+#[tokio::test]
 async fn a_joiner_names_the_mesh_and_knows_its_models() {
     let _turn = turn().await;
     let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
@@ -455,11 +490,12 @@ async fn a_terminal_gets_events_unless_it_asks_for_logs() {
     let log = std::fs::read_to_string(attic.join("coel.log")).unwrap();
     assert!(log.contains(" INFO ") && !log.contains("--memory"), "a client needs no memory: {log}");
     coel_at(attic, ["leave"]).await.printed();
-    shown += &terminal.exchange("", "attic left the mesh.").await;
+    shown += &terminal.exchange("", "attic is no longer in the mesh.").await;
     assert!(shown.contains("Next: run `coel chat`") && !shown.contains("INFO") && !shown.contains("WARN"), "{shown}");
     for data in [attic, desk] {
         coel_at(data, ["stop"]).await.printed();
     }
+    terminal.exchange("", "desk has stopped.").await;
 
     let mut with_filter = up("");
     with_filter.env("RUST_LOG", "coel=info");

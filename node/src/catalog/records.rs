@@ -104,12 +104,17 @@ pub(crate) fn fate_of(data: &Path, state: &MeshState, node: NodeId, model: Model
     fate(state, model, node, read(data, model).map(|record| record.origin))
 }
 
+/// The models that have a record.
+pub(crate) fn recorded(data: &Path) -> BTreeSet<ModelId> {
+    let files = fs::read_dir(data).into_iter().flatten().flatten();
+    files
+        .filter_map(|file| file.file_name().to_str()?.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.parse().ok())
+        .collect()
+}
+
 /// The records of the models that `state` does not list, each with its fate.
 pub(crate) fn unlisted(data: &Path, state: &MeshState, node: NodeId) -> Vec<(ModelId, Record, Fate)> {
-    let files = fs::read_dir(data).into_iter().flatten().flatten();
-    let mut models: BTreeSet<ModelId> = files
-        .filter_map(|file| file.file_name().to_str()?.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.parse().ok())
-        .collect();
+    let mut models = recorded(data);
     models.retain(|model| state.ids().all(|(listed, _)| listed != *model));
     let judge = |model| {
         let record = read(data, model)?;

@@ -97,7 +97,8 @@ impl Told {
             let presence = if is_new && seen == Presence::Down { Presence::New } else { seen };
             self.members.insert(node.node_id, (name.clone(), presence));
         }
-        lines.extend(before.into_values().map(|(name, _)| format!("{name} left the mesh.")));
+        // Status does not say whether a node has left or was removed.
+        lines.extend(before.into_values().map(|(name, _)| format!("{name} is no longer in the mesh.")));
         lines
     }
 

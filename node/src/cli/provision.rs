@@ -14,6 +14,7 @@ use super::console::note;
 use super::paths;
 use super::print::Progress;
 use super::{Failure, client, interruptible, models, until_interrupted};
+use crate::catalog::records;
 use crate::catalog::work::LOADING;
 use crate::control::models::await_model;
 use crate::control::request::Import;
@@ -75,9 +76,13 @@ impl WantedModel {
         }
     }
 
-    /// Fails for a name that cannot be imported or pulled, and so could only refer to a model already in a mesh.
-    pub fn check_obtainable(&self) -> Result<(), Failure> {
-        if let Self::Name(name) = self { ollama_file(name).map(drop) } else { Ok(()) }
+    /// Fails for a name that cannot be imported, pulled or restored, and so could only refer to a model already in a
+    /// mesh.
+    pub fn check_obtainable(&self, data: &Path) -> Result<(), Failure> {
+        match self {
+            Self::Name(name) if !is_restorable(data, name) => ollama_file(name).map(drop),
+            _ => Ok(()),
+        }
     }
 
     fn compare(&self, served: &ModelInfo) -> Match {
@@ -272,6 +277,11 @@ fn announce(model: &ModelInfo, status: &StatusDocument) {
 
 async fn register(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<ModelInfo, Failure> {
     let (dir, name) = match wanted {
+        WantedModel::Name(name) if is_restorable(data, name) => {
+            note(format_args!("Restoring {wanted} from the weights on this disk"));
+            client::add_model(ControlRequest::Restore { name: None }, data).await?;
+            return named(data, name).await;
+        }
         WantedModel::Folder(folder) => (folder.clone(), None),
         WantedModel::Name(name) => (paths::for_node(&ollama_model(name)?.manifest)?, Some(name.clone())),
         WantedModel::Remote(location) => {
@@ -282,6 +292,14 @@ async fn register(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<M
     note(format_args!("Importing {wanted}{}", if name.is_some() { " from Ollama's store" } else { "" }));
     let import = Import { dir, name, rungs: Vec::new(), until: Until::Servable };
     client::add_model(ControlRequest::Import(import), data).await
+}
+
+/// Whether the data folder has kept a model of this name from a former mesh. A model in Ollama's store is imported
+/// instead, because the folder may have only a part of it.
+fn is_restorable(data: &Path, name: &str) -> bool {
+    let describe = |id| Some(ModelInfo { name: records::read(data, id)?.name, id: format!("{id}") });
+    let kept = Vec::from_iter(records::recorded(data).into_iter().filter_map(describe));
+    ModelInfo::find(&kept, Some(name)).is_some() && ollama_model(name).is_err()
 }
 
 fn ollama_file(name: &str) -> Result<PathBuf, Failure> {
@@ -444,7 +462,8 @@ mod tests {
         assert_eq!(WantedModel::parse("src/other").unwrap(), WantedModel::Remote("hf://src/other".parse().unwrap()));
         for (text, cause) in [("./absent", "no such file or folder"), ("src/lib.rs", "is a file"), ("tiny", "ORG/NAME")]
         {
-            let failure = WantedModel::parse(text).and_then(|model| model.check_obtainable()).unwrap_err();
+            let failure =
+                WantedModel::parse(text).and_then(|model| model.check_obtainable("absent".as_ref())).unwrap_err();
             assert!(failure.message.contains(cause), "{failure:?}");
         }
     }

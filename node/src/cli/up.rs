@@ -13,11 +13,11 @@ use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::chat::api::{ChatApi, Node};
-use super::console::note;
+use super::console::{note, single_line};
 use super::detach::{self, DetachArgs, Role};
 use super::on_demand::{self, Found};
 use super::provision::{self, WantedModel};
-use super::{Failure, draft, events, interruptible, joined};
+use super::{Failure, draft, events, interruptible, joined, telemetry};
 use crate::config::spelling::unquote;
 use crate::config::{
     DataArgs, FILE_NAME, Flags, Limits, NodeConfig, Settings, Size, StartArgs, Startup, remember_has_api_key,
@@ -228,7 +228,7 @@ pub fn origin_in(data: &Path, lifetime: Lifetime) -> Result<Origin, Failure> {
 pub fn origin_for(model: &WantedModel, data: &Path, lifetime: Lifetime) -> Result<Origin, Failure> {
     let origin = origin_in(data, lifetime)?;
     if matches!(origin, Origin::New) {
-        model.check_obtainable()?;
+        model.check_obtainable(data)?;
     }
     Ok(origin)
 }
@@ -307,7 +307,12 @@ async fn run_node(
         remember(&startup.previous, startup.had_api_key);
     }
     match outcome? {
-        Exit::Stopped => Ok(()),
+        Exit::Stopped => {
+            if lifetime == Lifetime::UntilStopped && telemetry::is_plain() {
+                note(format_args!("{} has stopped.", single_line(&startup.config.name)));
+            }
+            Ok(())
+        }
         Exit::Removed(removed) => Err(Failure::lasting(removed)),
     }
 }
