@@ -4,7 +4,7 @@ import { bytes, count, element, list, renew } from "./text.js";
 
 const SENTENCES = {
   joined: (event, name) => `${name} joined`,
-  left: (event, name) => `${name} left the mesh`,
+  left: (event, name) => `${name} is no longer in the mesh`,
   down: (event, name) => `${name} is down`,
   back: (event, name) => `${name} is back`,
   leads: (event, name) => `${name} became leader`,

@@ -45,8 +45,9 @@ function show() {
   showApi(chosenModel(), hasKey() || !find("#key").hidden);
   say(...health());
   renew(find("#warnings"), ...words.warnings.map((warning) => element("li", {}, ...prose(warning))));
-  const { context_tokens: tokens, context_advice: advice } = mesh.deployment;
-  renew(find("#context"), ...(tokens ? prose(`The context is ${tokens} tokens${advice ? `. ${advice}` : ", the model's limit."}`) : []));
+  const { context_tokens: tokens, context_advice: advice, pending } = mesh.deployment;
+  const remark = advice ? `. ${pending ? "A new layout is being downloaded." : advice}` : ", the model's limit.";
+  renew(find("#context"), ...(tokens ? prose(`The context is ${tokens} tokens${remark}`) : []));
   showRoute(mesh, selected);
   showMachines(mesh, selected, select);
   showNetwork(mesh, selected, select);
