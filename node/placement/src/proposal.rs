@@ -236,7 +236,12 @@ impl Proposal {
             replicas: facts.state.settings.replicas(),
             copies,
         };
-        let offered = |node| Some((node, model.sizes.offered_memory(facts.offer(node)?)?));
+        let offered = |node| {
+            let offer = facts.offer(node)?;
+            let allowed_bytes = facts.allowances.get(&node).and_then(|allowance| allowance.memory_bytes);
+            let withheld_bytes = allowed_bytes.map_or(0, |bytes| offer.memory_bytes.saturating_sub(bytes));
+            Some((node, model.sizes.offered_memory(offer)?.saturating_sub(withheld_bytes)))
+        };
         let memory = candidates.iter().filter_map(|candidate| offered(candidate.node)).collect();
         let mut proposal = Self::from_input(&input, &memory, &facts.loads(model, &candidates), name, judged_by);
         let speeds = homes.keys().map(|&node| (node, facts.home_speed(model, node, &facts.reports)));
