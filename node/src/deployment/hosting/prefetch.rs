@@ -17,7 +17,7 @@ use tracing::{debug, info, warn};
 use super::blobs::{WantedPart, trunk_parts};
 use super::machine::short_members;
 use super::roles::Role;
-use super::{HostingError, ModelHosting, RETRY};
+use super::{COUNT_PERIOD, HostingError, ModelHosting, RETRY};
 use crate::catalog::registry::ModelMeta;
 use crate::catalog::work::TRANSFERRING;
 use crate::config::Size;
@@ -182,37 +182,33 @@ impl ModelHosting {
         let parts = within(missing, room);
         let bytes: u64 = parts.iter().map(|(_, bytes)| bytes).sum();
         debug!(size = %Size(bytes), of = %Size(missing_bytes), "fetching the weights of the next layout");
-        self.fetch_parts(meta, &parts, bytes).await?;
+        self.fetch_parts(meta, &parts).await?;
         info!(size = %Size(bytes), postponed = %Size(missing_bytes - bytes), "fetched the weights of the next layout");
         Ok(())
     }
 
-    /// Fetches parts whose missing bytes add up to `total`, and publishes the progress.
-    async fn fetch_parts(
-        &self,
-        meta: &ModelMeta,
-        parts: &[(WantedPart<'_>, u64)],
-        total: u64,
-    ) -> Result<(), HostingError> {
-        let state = &self.view.mesh();
-        let mut fetches = Vec::new();
-        for (part, bytes) in parts {
-            fetches.push(async move { self.hold_at(part, state, meta, Priority::Finer).await.map(|()| *bytes) });
-        }
-        let mut fetches = stream::iter(fetches).buffer_unordered(self.fetches_max());
-        let task = self.imports.background(meta.id);
-        let mut done = 0;
-        let mut errors = Vec::new();
-        task.set(TRANSFERRING, done, total);
-        while let Some(fetched) = fetches.next().await {
-            match fetched {
-                Ok(bytes) => done += bytes,
-                Err(error) => errors.push(error),
+    /// Fetches `parts`, each of which has its missing bytes, and publishes the progress.
+    async fn fetch_parts(&self, meta: &ModelMeta, parts: &[(WantedPart<'_>, u64)]) -> Result<(), HostingError> {
+        let count = async {
+            let task = self.imports.background(meta.id);
+            let total = parts.iter().map(|(_, bytes)| bytes).sum();
+            let arrived = |(part, bytes): &(WantedPart<'_>, u64)| {
+                let blobs = part.blobs().unwrap_or_default();
+                blobs.iter().map(|(_, blob)| self.arrived(&blob.id)).sum::<u64>().min(*bytes)
+            };
+            loop {
+                sleep(COUNT_PERIOD).await;
+                task.set(TRANSFERRING, parts.iter().map(arrived).sum(), total);
             }
-            task.set(TRANSFERRING, done, total);
-        }
+        };
+        let state = self.view.mesh();
+        let fetches: Vec<_> = parts.iter().map(|(part, _)| self.hold_at(part, &state, meta, Priority::Finer)).collect();
+        let fetched: Vec<_> = tokio::select! {
+            fetched = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect() => fetched,
+            () = count => unreachable!("it counts until the rest is done"),
+        };
         // Choose the error by its text, so that it does not depend on the order in which the fetches ended.
-        errors.into_iter().min_by_key(ToString::to_string).map_or(Ok(()), Err)
+        fetched.into_iter().filter_map(Result::err).min_by_key(ToString::to_string).map_or(Ok(()), Err)
     }
 }
 
