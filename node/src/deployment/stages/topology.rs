@@ -48,6 +48,8 @@ pub(crate) fn route(view: &ModelView, loaded: &Loaded) -> Result<Route, NoRoute>
     if stays_home(view) && loaded.whole().is_some() {
         topology.stages.retain(|stage| stage.hop.slot.node == view.node());
     }
+    // The log keeps a removed node's stages until another layout fits. The error must not say that it is only down.
+    topology.stages.retain(|stage| stage.is_usable || topology.names.contains_key(&stage.hop.slot.node));
     entry.update(topology, now);
     entry.route(now)
 }
@@ -89,8 +91,6 @@ pub(crate) fn of_model(view: &ModelView, loaded: &Loaded) -> Topology {
             node => describe_peer(stage, view, &meta, peer(node), deployment.is_staged()),
         }
     }
-    // The log keeps a removed node's stages until another layout fits, but that node will not return.
-    stages.retain(|stage| stage.is_usable || state.members.contains_key(&stage.hop.slot.node));
     let mut topology = Topology::new(model_tag(model), layers, stages);
     topology.round_trips = round_trips(view, &topology.stages);
     topology.names = state.labels().into_map();
