@@ -56,7 +56,9 @@ fn parse_fields(text: &str) -> Line {
         let searched_from = if quoted.is_some() { strings.byte_offset() } else { 0 };
         let next = next_field(rest, searched_from);
         let end = next.map_or(rest.len(), |(start, _)| start);
-        line.add(name, quoted.as_deref().unwrap_or(&rest[..end]));
+        // A value without quotes of its own may still begin with a quoted word.
+        let whole = quoted.filter(|_| searched_from == end);
+        line.add(name, whole.as_deref().unwrap_or(&rest[..end]));
         let Some((_, next_name)) = next else { return line };
         name = next_name;
         rest = &rest[end + " =".len() + name.len()..];
@@ -141,5 +143,6 @@ mod tests {
     fn a_logged_warning_reads_like_one_of_a_foreground_node() {
         let logged = r#"2026-01-01T00:00:01Z  WARN epoch{epoch=1}: coel_node::hosting: cannot load reason="x \"y\" z=1" size=2 GiB"#;
         assert_eq!(from_log(logged).unwrap(), r#"Warning: cannot load (size 2 GiB): x "y" z=1"#);
+        assert_eq!(parse_fields(r#"failed error="x" is not valid"#).to_string(), r#"failed: "x" is not valid"#);
     }
 }
