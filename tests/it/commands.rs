@@ -419,26 +419,46 @@ async fn a_stopped_node_holds_no_model_and_one_that_has_left_runs_it_by_name() {
     let invite = coel_at(desk, ["invite"]).await;
     on_loopback(attic, &["join", invite.printed(), "-d", "--name", "attic"]).await.printed();
     coel_at(attic, ["weights", "fetch", "--all"]).await.printed();
-    let until_listed = async |is_listed: bool| {
-        while coel_at(desk, ["ps"]).await.printed().contains("attic") != is_listed {
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    };
-    guarded(until_listed(true)).await;
+    let has_model = |status: &Value| status["model_details"][0]["nodes"].as_array().unwrap().contains(&json!("attic"));
+    let is_down = |status: &Value| status["nodes"].as_array().unwrap().iter().any(|node| node["liveness"] == "down");
+    until_status(desk, has_model).await;
     coel_at(attic, ["stop"]).await.printed();
-    guarded(async {
-        while !coel_at(desk, ["status"]).await.printed().contains(" down ") {
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    })
-    .await;
-    assert!(!coel_at(desk, ["ps"]).await.printed().contains("attic"));
+    assert!(!has_model(&until_status(desk, is_down).await));
 
     on_loopback(attic, &["up", "-d"]).await.printed();
-    guarded(until_listed(true)).await;
+    until_status(desk, has_model).await;
     coel_at(attic, ["leave"]).await.printed();
     on_loopback(attic, &["run", "other", QUESTION]).await.refused(2, &["unknown model"]);
     assert_eq!(on_loopback(attic, &["run", "fixture", QUESTION]).await.printed(), PARIS);
+}
+
+#[tokio::test]
+async fn a_client_that_has_left_does_not_restore_a_model_without_its_weights() {
+    let _turn = turn().await;
+    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [desk, attic] = folders.each_ref().map(|folder| folder.path());
+    let _detached = [attic, desk].map(Detached);
+    on_loopback(desk, &["up", "-d", "--model", fixture().to_str().unwrap()]).await.printed();
+    let invite = coel_at(desk, ["invite"]).await;
+    on_loopback(attic, &["join", invite.printed(), "-d", "--memory", "0"]).await.printed();
+    assert_eq!(coel_at(attic, ["chat", QUESTION]).await.printed(), PARIS);
+    coel_at(attic, ["leave"]).await.printed();
+    on_loopback(attic, &["run", "fixture", QUESTION]).await.refused(1, &["former mesh", "pull or import it again"]);
+    assert!(!coel_at(attic, ["ls"]).await.printed().contains("fixture"));
+}
+
+/// Returns the first status of the node on `data` that is `wanted`.
+async fn until_status(data: &Path, wanted: impl Fn(&Value) -> bool) -> Value {
+    guarded(async {
+        loop {
+            let status = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
+            if wanted(&status) {
+                return status;
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    })
+    .await
 }
 
 #[tokio::test]

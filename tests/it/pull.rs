@@ -143,6 +143,10 @@ async fn run_does_not_download_a_model_that_it_could_not_serve() {
     let advised = refused.stderr.rsplit('`').nth(1).unwrap();
     coel_at(&data, advised.split(' ').skip(1)).await.printed();
     assert!(hub.bytes_sent() >= weights);
+
+    coel_at(&data, ["rm", REPOSITORY]).await.printed();
+    let _up = start(&data, ["up", "--detach", "--model", REPOSITORY]);
+    until(&mut mesh, 0, "`up` has downloaded it for later nodes", |status| !status.models.is_empty()).await;
 }
 
 /// Kills the first node once `percent` of a pull is done, and restarts it.

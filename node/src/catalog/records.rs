@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+use coel_api::service::ModelInfo;
 use coel_store::internal::{EncoderEntry, MeshState, Provenance};
 use coel_store::{AdapterVersion, AttachedManifest, BlobEntry, MeshId, ModelId, NodeId, Wish, cbor, replace_file};
 use serde::{Deserialize, Serialize};
@@ -104,8 +105,19 @@ pub(crate) fn fate_of(data: &Path, state: &MeshState, node: NodeId, model: Model
     fate(state, model, node, read(data, model).map(|record| record.origin))
 }
 
+/// The record that `name` selects, as it would select a registered model.
+pub(crate) fn named(data: &Path, name: &str) -> Option<(ModelId, Record)> {
+    let mut records = Vec::from_iter(recorded(data).into_iter().filter_map(|id| Some((id, read(data, id)?))));
+    let describe = |(id, record): &(ModelId, Record)| ModelInfo { id: id.to_string(), name: record.name.clone() };
+    let models = Vec::from_iter(records.iter().map(describe));
+    let by_alias = records.iter().position(|(_, record)| record.aliases.contains(name));
+    let found = ModelInfo::find(&models, Some(name));
+    let index = by_alias.or_else(|| models.iter().position(|model| Some(model) == found))?;
+    Some(records.swap_remove(index))
+}
+
 /// The models that have a record.
-pub(crate) fn recorded(data: &Path) -> BTreeSet<ModelId> {
+fn recorded(data: &Path) -> BTreeSet<ModelId> {
     let files = fs::read_dir(data).into_iter().flatten().flatten();
     files
         .filter_map(|file| file.file_name().to_str()?.strip_prefix(PREFIX)?.strip_suffix(SUFFIX)?.parse().ok())

@@ -152,10 +152,10 @@ fn pull_of(location: Location, name: Option<String>) -> Result<request::Pull, Fa
     Ok(request::Pull { location, name, environment, until: Until::Servable, may_page: false, must_fit: false })
 }
 
-/// Makes the node on `data` pull a model for immediate use, with this process's cloud variables. Shows progress, and
-/// prints nothing on stdout.
-pub async fn pull_model(location: Location, data: &Path) -> Result<ModelInfo, Failure> {
-    let pull = request::Pull { must_fit: true, ..pull_of(location, None)? };
+/// Makes the node on `data` pull a model with this process's cloud variables, and shows progress. Prints nothing on
+/// stdout.
+pub async fn pull_model(location: Location, data: &Path, must_fit: bool) -> Result<ModelInfo, Failure> {
+    let pull = request::Pull { must_fit, ..pull_of(location, None)? };
     add_model(ControlRequest::Pull(pull), data).await
 }
 

@@ -52,6 +52,23 @@ pub enum WantedModel {
     Name(String),
 }
 
+/// What the command does with the model.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Goal {
+    /// It chats with it at once.
+    Chat,
+    /// It returns, and leaves it to a node in another process.
+    HandOver,
+    /// It serves it until stopped, and so can wait for nodes that add the missing memory.
+    Serve,
+}
+
+impl Goal {
+    fn gives_up(self) -> bool {
+        self != Self::Serve
+    }
+}
+
 /// Whether the wanted model is a registered one, judging by names alone.
 #[derive(Debug, PartialEq)]
 enum Match {
@@ -80,7 +97,7 @@ impl WantedModel {
     /// mesh.
     pub fn check_obtainable(&self, data: &Path) -> Result<(), Failure> {
         match self {
-            Self::Name(name) if !is_restorable(data, name) => ollama_file(name).map(drop),
+            Self::Name(name) if !is_kept(data, name) => ollama_file(name).map(drop),
             _ => Ok(()),
         }
     }
@@ -119,16 +136,14 @@ impl fmt::Display for WantedModel {
 }
 
 /// Registers `wanted` unless the mesh has it, and waits until the node serves it or a version that replaces it.
-///
-/// Unless `gives_up` is set, there is no timeout, because nodes that join later may add the missing memory.
-pub async fn provide(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<ModelInfo, Failure> {
+pub async fn provide(data: &Path, wanted: &WantedModel, goal: Goal) -> Result<ModelInfo, Failure> {
     let status = interruptible(settled_status(data, wanted)).await?;
     let model = if status.models.is_empty() {
-        register(data, wanted, gives_up).await?
+        register(data, wanted, goal).await?
     } else {
-        find_or_add(data, wanted, &status, gives_up).await?
+        find_or_add(data, wanted, &status, goal).await?
     };
-    interruptible(until_served(data, model, gives_up)).await
+    interruptible(until_served(data, model, goal.gives_up())).await
 }
 
 /// Waits until the node serves the current version of `model`, and returns that version.
@@ -170,8 +185,9 @@ async fn find_or_add(
     data: &Path,
     wanted: &WantedModel,
     status: &StatusDocument,
-    gives_up: bool,
+    goal: Goal,
 ) -> Result<ModelInfo, Failure> {
+    let gives_up = goal.gives_up();
     let matching = |found| status.models.iter().filter(move |model| wanted.compare(model) == found);
     let text = wanted.to_string();
     let alias_owner = status.model_details.iter().find(|model| model.aliases.contains(&text));
@@ -184,12 +200,13 @@ async fn find_or_add(
     let dir = match (wanted, registered) {
         (WantedModel::Name(name), _) if !is_older_release => match named(data, name).await {
             Err(_) if paths::in_ollama(name.as_ref())?.is_some() => ollama_file(name)?,
+            Err(_) if is_kept(data, name) => return restore(data, name).await,
             found => return found,
         },
         (_, Some(model)) => return Ok(model.clone()),
         (WantedModel::Name(name), None) => return Err(unknown_model(name)),
         (WantedModel::Folder(folder), None) if is_older_release => {
-            return client::pull_model(folder.clone().into(), data).await;
+            return client::pull_model(folder.clone().into(), data, false).await;
         }
         (WantedModel::Folder(folder), None) => folder.clone(),
         (WantedModel::Remote(location), None) => {
@@ -197,7 +214,7 @@ async fn find_or_add(
             // A pull compares hashes, and skips anything that the mesh already has.
             note(format_args!("Pulling {wanted}, unless the mesh has it under another name"));
             // A failed download must not stop a long-running node that has other models.
-            match pull(data, location, gives_up).await {
+            match pull(data, location, goal).await {
                 Err(failure) if !gives_up => note(format_args!("Cannot pull {wanted}: {}", failure.message)),
                 pulled => return pulled,
             }
@@ -222,14 +239,13 @@ async fn find_or_add(
         return Ok(model);
     }
     until_leader().await?;
-    register(data, wanted, gives_up).await
+    register(data, wanted, goal).await
 }
 
-/// Pulls a model. With `gives_up`, a failed pull is final. Without it, which is only for a node that runs in this
-/// process, the pull resumes after every outage.
-async fn pull(data: &Path, location: &Location, gives_up: bool) -> Result<ModelInfo, Failure> {
-    if gives_up {
-        return client::pull_model(location.clone(), data).await;
+/// Pulls a model. For [`Goal::Serve`], the pull resumes after every outage. Otherwise a failure is final.
+async fn pull(data: &Path, location: &Location, goal: Goal) -> Result<ModelInfo, Failure> {
+    if goal.gives_up() {
+        return client::pull_model(location.clone(), data, goal == Goal::Chat).await;
     }
     let request = ControlRequest::ModelPull { location: location.clone() };
     let mut pause = PULL_RETRY;
@@ -275,18 +291,14 @@ fn announce(model: &ModelInfo, status: &StatusDocument) {
     }
 }
 
-async fn register(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<ModelInfo, Failure> {
+async fn register(data: &Path, wanted: &WantedModel, goal: Goal) -> Result<ModelInfo, Failure> {
     let (dir, name) = match wanted {
-        WantedModel::Name(name) if is_restorable(data, name) => {
-            note(format_args!("Restoring {wanted} from the weights on this disk"));
-            client::add_model(ControlRequest::Restore { name: None }, data).await?;
-            return named(data, name).await;
-        }
+        WantedModel::Name(name) if is_kept(data, name) => return restore(data, name).await,
         WantedModel::Folder(folder) => (folder.clone(), None),
         WantedModel::Name(name) => (paths::for_node(&ollama_model(name)?.manifest)?, Some(name.clone())),
         WantedModel::Remote(location) => {
             note(format_args!("Pulling {wanted}"));
-            return pull(data, location, gives_up).await;
+            return pull(data, location, goal).await;
         }
     };
     note(format_args!("Importing {wanted}{}", if name.is_some() { " from Ollama's store" } else { "" }));
@@ -294,12 +306,16 @@ async fn register(data: &Path, wanted: &WantedModel, gives_up: bool) -> Result<M
     client::add_model(ControlRequest::Import(import), data).await
 }
 
-/// Whether the data folder has kept a model of this name from a former mesh. A model in Ollama's store is imported
-/// instead, because the folder may have only a part of it.
-fn is_restorable(data: &Path, name: &str) -> bool {
-    let describe = |id| Some(ModelInfo { name: records::read(data, id)?.name, id: format!("{id}") });
-    let kept = Vec::from_iter(records::recorded(data).into_iter().filter_map(describe));
-    ModelInfo::find(&kept, Some(name)).is_some() && ollama_model(name).is_err()
+/// Whether the data folder has a record of this name, as it does for the models of a former mesh. A model in Ollama's
+/// store is imported instead, because the folder may have only a part of it.
+fn is_kept(data: &Path, name: &str) -> bool {
+    records::named(data, name).is_some() && ollama_model(name).is_err()
+}
+
+async fn restore(data: &Path, name: &str) -> Result<ModelInfo, Failure> {
+    let model = client::add_model(ControlRequest::RestoreNamed { name: name.to_owned() }, data).await?;
+    note(format_args!("Restored {} from the weights on this disk", model.name));
+    Ok(model)
 }
 
 fn ollama_file(name: &str) -> Result<PathBuf, Failure> {

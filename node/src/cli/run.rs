@@ -8,7 +8,7 @@ use coel_base::internal::shell_flag;
 
 use super::chat::{self, ChatArgs};
 use super::console::note;
-use super::provision::{self, WantedModel};
+use super::provision::{self, Goal, WantedModel};
 use super::up::{self, Lifetime};
 use super::{Failure, draft, interruptible, models};
 use crate::config::{DataArgs, StartArgs};
@@ -50,7 +50,7 @@ impl Run {
         let flags = &flags;
         let chat = self.chat;
         let work = move |is_own_node| async move {
-            let model = provision::provide(data, wanted, true).await?;
+            let model = provision::provide(data, wanted, Goal::Chat).await?;
             draft::check(data, &model, flags).await?;
             suggest_q8(data, &model, is_own_node).await;
             chat::chat(Scope::new(data, &model.id), chat, api_key).await

@@ -16,7 +16,7 @@ use super::chat::api::{ChatApi, Node};
 use super::console::{note, single_line};
 use super::detach::{self, DetachArgs, Role};
 use super::on_demand::{self, Found};
-use super::provision::{self, WantedModel};
+use super::provision::{self, Goal, WantedModel};
 use super::{Failure, draft, events, interruptible, joined, telemetry};
 use crate::config::spelling::unquote;
 use crate::config::{
@@ -83,8 +83,8 @@ impl Up {
         let data = &startup.config.data;
         // For a background node, the launcher pulls and loads the model, so that the user sees the progress.
         let to_provide = model.as_ref().filter(|_| role != Role::Background);
-        let provide = async |gives_up| match to_provide {
-            Some(model) => draft::check(data, &provision::provide(data, model, gives_up).await?, &given.flags).await,
+        let provide = async |goal| match to_provide {
+            Some(model) => draft::check(data, &provision::provide(data, model, goal).await?, &given.flags).await,
             None => Ok(()),
         };
         block_on(async {
@@ -93,7 +93,7 @@ impl Up {
                 if model.is_none() && given.ignored(data).is_empty() {
                     note(format_args!("A node is already running on {}. `coel restart` restarts it.", data.display()));
                 }
-                return provide(true).await;
+                return provide(Goal::HandOver).await;
             }
             let origin = if self.new {
                 Origin::New
@@ -103,11 +103,11 @@ impl Up {
                 Origin::Existing
             };
             if role == Role::Launcher {
-                return detach::launch(data, "", self.detach, provide(true)).await;
+                return detach::launch(data, "", self.detach, provide(Goal::HandOver)).await;
             }
             with_node(&startup, origin, Lifetime::UntilStopped, async {
                 create_marker();
-                events::beside(data, provide(false)).await
+                events::beside(data, provide(Goal::Serve)).await
             })
             .await
         })

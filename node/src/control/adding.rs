@@ -11,7 +11,7 @@ use super::heap::on_heap;
 use super::request::{Import, Pull};
 use crate::catalog::progress::Report;
 use crate::import::pull::pull_until;
-use crate::import::restore::restore_with_notes;
+use crate::import::restore::{restore_whole, restore_with_notes};
 use crate::import::{AddOptions, ImportFailure, Importer, Until, import_until};
 
 pub(super) async fn import(client: &mut Conversation, importer: &Importer, import: Import) -> anyhow::Result<Value> {
@@ -54,8 +54,23 @@ pub(super) async fn restore(
 ) -> anyhow::Result<ModelInfo> {
     let mut notes = Vec::new();
     let restored = on_heap(|| restore_with_notes(importer, name, &mut notes)).await;
+    report_notes(client, notes).await;
+    Ok(restored?)
+}
+
+pub(super) async fn restore_named(
+    client: &mut Conversation,
+    importer: &Importer,
+    name: &str,
+) -> anyhow::Result<ModelInfo> {
+    let mut notes = Vec::new();
+    let restored = on_heap(|| restore_whole(importer, name, &mut notes)).await;
+    report_notes(client, notes).await;
+    Ok(restored?)
+}
+
+async fn report_notes(client: &mut Conversation, notes: Vec<String>) {
     for note in notes {
         client.report(Report::Note(note)).await;
     }
-    Ok(restored?)
 }

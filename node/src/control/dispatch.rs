@@ -48,7 +48,7 @@ impl Precondition {
             AdapterList { .. } | AdapterModel | AdapterResolve { .. } | AdapterDownload { .. } => Self::Synced,
             AdapterPublish { .. } | AdapterRollback { .. } | AdapterRemove { .. } => Self::Synced,
             Leave | Invite { .. } | Revoke { .. } | Forget { .. } | Kick { .. } => Self::Confirmed,
-            Import(_) | ImportLadder(_) | Pull(_) | Restore { .. } => Self::Confirmed,
+            Import(_) | ImportLadder(_) | Pull(_) | Restore { .. } | RestoreNamed { .. } => Self::Confirmed,
             ModelIdentify { .. } | ModelPull { .. } => Self::Confirmed,
             Precision { .. } | Place { .. } | Weights { .. } | ExportGguf { .. } => Self::Confirmed,
             ModelLoad { .. } | ModelUnload | ModelRemove | ModelDefault | ModelTemplate { .. } => Self::Member,
@@ -154,6 +154,7 @@ impl Target {
             Import(import) | ImportLadder(import) => adding::import(client, &node.importer, import).await,
             Pull(pull) => adding::pull(client, &self.with_cloud(pull.environment.as_ref()).importer, pull).await,
             Restore { name } => json(&adding::restore(client, &node.importer, name).await?),
+            RestoreNamed { name } => json(&adding::restore_named(client, &node.importer, &name).await?),
 
             Settings => json(&settings::read(view, self.chat_view()?.as_ref())?),
             Replicas { count } => json(&settings::set_replicas(view, self.chat_view()?.as_ref(), Some(count)).await?),

@@ -81,6 +81,8 @@ pub(crate) enum ControlRequest {
     Pull(Pull),
     /// Registers the models on this node's disk after the log was lost, and returns the same as an import.
     Restore { name: Option<String> },
+    /// Restores only the model that had this name, if all of it is on this node's disk.
+    RestoreNamed { name: String },
 
     /// Returns the [`SettingsReply`](super::settings::SettingsReply), as the next four requests do.
     Settings,

@@ -42,6 +42,11 @@ pub(crate) enum RestoreError {
     HasModel { name: String },
     #[error("this mesh already has its models, '{}'; nothing has to be restored", .names.join("', '"))]
     HasModels { names: Vec<String> },
+    #[error(
+        "'{name}' is from a former mesh, and this disk does not have all of its weights; pull or import it again, which \
+         reuses those that it has"
+    )]
+    Incomplete { name: String },
     /// The model cannot have its name.
     #[error(transparent)]
     Name(ChangeError),
@@ -126,6 +131,24 @@ pub(crate) async fn restore_with_notes(
         }
     }
     outcome
+}
+
+/// Registers the model that had `name`, if this disk has all of its parts. The other models stay unlisted.
+pub(crate) async fn restore_whole(
+    importer: &Importer,
+    name: &str,
+    notes: &mut Vec<String>,
+) -> Result<ModelInfo, RestoreError> {
+    set_variants_aside(importer).await;
+    let data = importer.data.clone();
+    let asked = name.to_owned();
+    let wanted = run_blocking(move || records::named(&data, &asked)).await.map(|(id, _)| id);
+    let found = restorable(importer, &importer.view.mesh()).await;
+    if !found.iter().any(|model| Some(model.id) == wanted && model.is_whole()) {
+        return Err(RestoreError::Incomplete { name: name.to_owned() });
+    }
+    let mut others = found.iter().map(|model| model.id).filter(|id| Some(*id) != wanted).collect();
+    restore_next(importer, None, &mut others, notes).await
 }
 
 /// Makes aliases of the names that listed models had in another mesh, and returns one of them.
@@ -325,6 +348,12 @@ struct Found {
     manifest_bytes: u64,
     experts: usize,
     trunk: usize,
+}
+
+impl Found {
+    fn is_whole(&self) -> bool {
+        self.experts == self.manifest.experts.len() && self.trunk == self.manifest.trunk.len()
+    }
 }
 
 /// The models on this disk, in ascending order of local experts and then of local trunk parts.
