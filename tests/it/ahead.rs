@@ -11,13 +11,18 @@ use crate::support::{CALIBRATIONS, Copy, guarded, interrupt, launcher, spec, sta
 
 /// Holds three of the six layers, so that measured speeds cannot move the cut.
 const HALF_BYTES: u64 = 184 << 20;
+/// The experts of a layer. There are enough that a probe of the disk reads only a small share of them.
+const EXPERTS: u64 = 96;
 /// Puts the peer's downloads before the registration. On a busy machine, loopback would count as a slow link.
 const WAIT_FOR_PEERS: &str = "TEST_WAIT_FOR_PEERS";
 
 /// A folder with a model of 280 MiB, and the model's path.
 fn wide_model() -> (TempDir, String) {
     let (like, folder) = (Copy::new(), tempfile::tempdir().unwrap());
-    like.edit("config.json", |config| config["moe_intermediate_size"] = 1280.into());
+    like.edit("config.json", |config| {
+        config["num_experts"] = EXPERTS.into();
+        config["moe_intermediate_size"] = 320.into();
+    });
     let model = folder.path().join("wide");
     SynthSpec::new(like.dir().to_str().unwrap(), None, 1).unwrap().write(&model, |_, _| ()).unwrap();
     (folder, model.to_str().unwrap().into())
@@ -45,11 +50,15 @@ async fn mesh_of(nodes: usize, memory_bytes: u64) -> Mesh {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn the_mesh_reads_a_checkpoint_once_before_it_serves() {
+    use coel_model::internal::disk_rate::PROBED_EXPERTS_MAX;
+
     use crate::support::{MODEL, coel_at, continue_tokens};
 
-    let read_bytes = |mesh: &Mesh| -> u64 {
+    const LAYERS: u64 = 6;
+
+    let read_bytes = |mesh: &Mesh| -> Vec<u64> {
         let each = mesh.nodes().iter().map(|node| std::fs::read_to_string(format!("/proc/{}/io", node.pid().unwrap())));
-        each.map(|io| io.unwrap().split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()).sum()
+        each.map(|io| io.unwrap().split_whitespace().nth(1).unwrap().parse::<u64>().unwrap()).collect()
     };
     let (_turn, (_folder, model), mut replies) = (turn().await, wide_model(), Vec::new());
     let bytes: u64 = std::fs::read_dir(&model).unwrap().map(|file| file.unwrap().metadata().unwrap().len()).sum();
@@ -58,9 +67,18 @@ async fn the_mesh_reads_a_checkpoint_once_before_it_serves() {
         let before = read_bytes(&mesh);
         coel_at(&mesh.nodes()[0].data(), ["model", "import", &model, "--name", MODEL]).await.printed();
         until(&mut mesh, 0, "it serves", |status| status.readiness.ready).await;
-        let passes = (read_bytes(&mesh) - before) as f64 / bytes as f64;
-        // A second read by one node would add half a pass. Slicing, which follows the load, may just have begun.
-        assert!((0.99..1.25).contains(&passes), "{nodes} nodes: {passes}\n{}", mesh.last_words().await);
+        let part_bytes = bytes / nodes as u64;
+        // A node that cannot hold the model alone measures its disk once its part is loaded.
+        let probe_bytes = if nodes > 1 { PROBED_EXPERTS_MAX as u64 * bytes / (LAYERS * EXPERTS) } else { 0 };
+        // Slicing, which follows the load, may just have begun.
+        let later_bytes = probe_bytes + part_bytes / 4;
+        assert!(later_bytes < part_bytes, "a second read of a node's part would go unnoticed");
+        for (node, (after, before)) in read_bytes(&mesh).into_iter().zip(before).enumerate() {
+            let needed = if node == 0 { bytes } else { 0 };
+            let read = after - before;
+            let is_once = (needed / 100 * 99..needed + later_bytes).contains(&read);
+            assert!(is_once, "node {node} of {nodes} read {read} of {bytes} bytes\n{}", mesh.last_words().await);
+        }
         replies.push(continue_tokens(&mesh.nodes()[0].api().unwrap(), &[5, 6, 7], 4, |_| ()).await.unwrap().text);
     }
     assert_eq!(replies[0], replies[1]);
