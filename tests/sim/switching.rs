@@ -256,7 +256,7 @@ fn some_orders_of_switching_lose_nothing() {
 }
 
 #[test]
-#[ignore = "slow; run by .ci/full slow"]
+#[ignore = "slow; run by .ci/full random:switching"]
 fn every_order_of_switching_loses_nothing() {
     check_orders(1);
 }
