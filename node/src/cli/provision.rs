@@ -52,14 +52,14 @@ pub enum WantedModel {
     Name(String),
 }
 
-/// What the command does with the model.
+/// The purpose for which a command requests a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Goal {
-    /// It chats with it at once.
+    /// Chat with the model immediately.
     Chat,
-    /// It returns, and leaves it to a node in another process.
+    /// Return once a node in another process serves it.
     HandOver,
-    /// It serves it until stopped, and so can wait for nodes that add the missing memory.
+    /// Serve it until stopped. The command can therefore wait for nodes that add the missing memory.
     Serve,
 }
 

@@ -321,7 +321,8 @@ mod tests {
     #[test]
     fn export_waits_for_the_folder_lock() {
         let dir = tempfile::tempdir().unwrap();
-        let (first, path) = (lock_output_folder(dir.path()).unwrap(), dir.path().to_owned());
+        let first = lock_output_folder(dir.path()).unwrap();
+        let path = dir.path().to_owned();
         let (ended, has_ended) = std::sync::mpsc::channel();
         let second = std::thread::spawn(move || lock_output_folder(&path).map(|_| has_ended.try_recv().is_ok()));
         sleep(Duration::from_millis(200));
