@@ -62,3 +62,9 @@ pub fn measure<T>(work: impl FnOnce() -> T) -> (T, [u64; 2]) {
     COUNTS_PROCESS.store(true, Relaxed);
     (work(), [&HELD, &PEAK].map(|bytes| bytes.load(Relaxed).max(0) as u64))
 }
+
+/// The bytes that dropping `value` frees, over all threads. The test must run in a process of its own.
+pub fn size_of_dropped<T>(value: T) -> u64 {
+    measure(|| drop(value));
+    (-HELD.load(Relaxed)).max(0) as u64
+}

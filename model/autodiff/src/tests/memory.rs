@@ -7,7 +7,7 @@ use std::{env, process::Command};
 
 use coel_weights::slices::Precision;
 
-use self::allocator::measure;
+use self::allocator::{measure, size_of_dropped};
 use super::support::{ALL, CPU, INPUTS, Tiny, sequences};
 use crate::{Device, Keep, Label, Memory, Model, Part, Target, memory::lent_bytes, pack, passes::Adapter};
 
@@ -33,8 +33,10 @@ fn check(tiny: &Tiny, model: &mut Model, device: Device, weights: u64, lengths: 
         within(&format!("keeping {kept}"), peak, memory.total(layers, kept) + weights);
     }
 
-    let (_, [held, _]) =
-        measure(|| model.forward(tiny.layers(), &packed.batch, input.clone(), &adapter, ALL).unwrap().tape);
+    // The pass itself retains more than the tape: a thread allocates its scratch whenever it gets its first matmul.
+    let tape = model.forward(tiny.layers(), &packed.batch, input.clone(), &adapter, ALL).unwrap().tape;
+    let held = size_of_dropped(tape);
+    assert!(held >= size_of_val(&hidden[..]) as u64, "a tape of {held} bytes cannot hold its input");
     within("the tape", held, layers as u64 * (memory.input + memory.activations));
 
     let label = Label::Hidden(&hidden[..hidden.len() / rows]);
@@ -88,7 +90,6 @@ fn passes_stay_within_the_estimate() {
         let tiny = Tiny::open(family, Precision::Exact);
         let stored = tiny.layers().map(|layer| tiny.source()(Part::Layer(layer)).unwrap().data_bytes()).max().unwrap();
         let lent = lent_bytes(&tiny.spec, stored);
-        // The two-row case uses one thread. A second one might allocate its scratch during the tape's measurement.
         for (device, lengths, rank) in [(CPU, &[200, 100][..], 2), (Device::Cpu { threads: 1 }, &[2], 64)] {
             check(&tiny, &mut tiny.on(device), device, lent - stored, lengths, rank);
         }
