@@ -422,8 +422,11 @@ async fn a_stopped_node_holds_no_model_and_one_that_has_left_runs_it_by_name() {
     let has_model = |status: &Value| status["model_details"][0]["nodes"].as_array().unwrap().contains(&json!("attic"));
     let is_down = |status: &Value| status["nodes"].as_array().unwrap().iter().any(|node| node["liveness"] == "down");
     until_status(desk, has_model).await;
+    assert!(coel_at(desk, ["ls", "--verbose"]).await.printed().contains("attic"));
     coel_at(attic, ["stop"]).await.printed();
     assert!(!has_model(&until_status(desk, is_down).await));
+    let listing = coel_at(desk, ["ls", "--verbose"]).await;
+    assert!(listing.printed().contains("desk") && !listing.stdout.contains("attic"), "{listing:#?}");
 
     on_loopback(attic, &["up", "-d"]).await.printed();
     until_status(desk, has_model).await;

@@ -104,7 +104,7 @@ pub struct ModelSummary {
     pub memory_bytes: u64,
     /// Its share of this node; `None` if it has the whole budget or is unloaded.
     pub share_bytes: Option<u64>,
-    /// The members that have a share above zero.
+    /// The live members that have a share above zero.
     pub shares: Vec<ModelShare>,
     /// The live members that hold parts of it in memory.
     pub nodes: Vec<String>,
@@ -214,7 +214,9 @@ impl LocalDeployment {
         let mut peers = view.members_of(id);
         peers.remove(&own);
 
-        let shares = agreed.members.iter().filter_map(|(&node, member)| {
+        let down = view.down();
+        let live = agreed.members.iter().filter(|(node, _)| !down.contains(node));
+        let shares = live.clone().filter_map(|(&node, member)| {
             let bytes = resident.as_ref()?.share(node).or_else(|| view.budget_of(node))?;
             (bytes > 0).then(|| ModelShare { node, name: member.name.clone(), bytes })
         });
@@ -243,9 +245,7 @@ impl LocalDeployment {
         };
         let problem = problem.or_else(|| self.loaded.adapters().why_lost().filter(|_| state != ModelState::Loading));
         // The log keeps a node's parts for a while after it has gone down.
-        let down = view.down();
-        let members = agreed.members.keys().copied().filter(|node| !down.contains(node));
-        let holders = members.filter(|&node| holds_parts(node) && (!local || node == own));
+        let holders = live.map(|(&node, _)| node).filter(|&node| holds_parts(node) && (!local || node == own));
         ModelSummary {
             name: self.name(),
             local,
