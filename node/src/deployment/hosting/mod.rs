@@ -53,7 +53,9 @@ use coel_model::serve::device::Device;
 use coel_model::serve::engine::Engine;
 use coel_model::serve::expert_source::ExpertSource;
 use coel_store::internal::Rounded;
-use coel_store::{BlobId, Blobs, Split};
+use coel_store::{BlobId, Blobs, ModelId, Split};
+use futures::{StreamExt, stream};
+use tokio::time::timeout;
 
 pub use blobs::{PartStore, WantedPart};
 pub(crate) use broker::Broker;
@@ -71,6 +73,7 @@ use self::machine::{Fault, RETRY, roles};
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::{ModelMeta, ModelRegistry, RegistryError};
+use crate::catalog::work::TRANSFERRING;
 pub use crate::compat::hosting::{HostingHandles, run};
 pub use crate::compat::in_hosting::*;
 use crate::config::Limits;
@@ -210,6 +213,25 @@ impl ModelHosting {
     /// The number of bytes of a blob that have been received and verified.
     fn arrived(&self, blob: &BlobId) -> u64 {
         self.fetcher.watch().arrived(blob).unwrap_or(0)
+    }
+
+    /// Runs `fetches` concurrently, and returns their results in the order in which they end. Meanwhile it publishes
+    /// `arrived()` of `total` bytes as the progress of `model`.
+    async fn fetch_with_progress(
+        &self,
+        model: ModelId,
+        fetches: Vec<impl Future<Output = Result<(), HostingError>>>,
+        total: u64,
+        arrived: impl Fn() -> u64,
+    ) -> Vec<Result<(), HostingError>> {
+        let task = self.imports.background(model);
+        let mut fetched = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect();
+        loop {
+            match timeout(COUNT_PERIOD, &mut fetched).await {
+                Ok(results) => return results,
+                Err(_) => task.set(TRANSFERRING, arrived(), total),
+            }
+        }
     }
 }
 

@@ -10,16 +10,14 @@ use coel_placement::internal::Sources;
 use coel_store::internal::ModelSnapshot;
 use coel_store::{Layout, ModelId, Pending, Precision, Update};
 use coel_transfer::sources::Priority;
-use futures::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::blobs::{WantedPart, trunk_parts};
 use super::machine::short_members;
 use super::roles::Role;
-use super::{COUNT_PERIOD, HostingError, ModelHosting, RETRY};
+use super::{HostingError, ModelHosting, RETRY};
 use crate::catalog::registry::ModelMeta;
-use crate::catalog::work::TRANSFERRING;
 use crate::config::Size;
 
 /// The interval at which a starting node checks whether it knows the model and its devices.
@@ -189,24 +187,14 @@ impl ModelHosting {
 
     /// Fetches `parts`, each of which has its missing bytes, and publishes the progress.
     async fn fetch_parts(&self, meta: &ModelMeta, parts: &[(WantedPart<'_>, u64)]) -> Result<(), HostingError> {
-        let count = async {
-            let task = self.imports.background(meta.id);
-            let total = parts.iter().map(|(_, bytes)| bytes).sum();
-            let arrived = |(part, bytes): &(WantedPart<'_>, u64)| {
-                let blobs = part.blobs().unwrap_or_default();
-                blobs.iter().map(|(_, blob)| self.arrived(&blob.id)).sum::<u64>().min(*bytes)
-            };
-            loop {
-                sleep(COUNT_PERIOD).await;
-                task.set(TRANSFERRING, parts.iter().map(arrived).sum(), total);
-            }
-        };
         let state = self.view.mesh();
-        let fetches: Vec<_> = parts.iter().map(|(part, _)| self.hold_at(part, &state, meta, Priority::Finer)).collect();
-        let fetched: Vec<_> = tokio::select! {
-            fetched = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect() => fetched,
-            () = count => unreachable!("it counts until the rest is done"),
+        let fetches = parts.iter().map(|(part, _)| self.hold_at(part, &state, meta, Priority::Finer)).collect();
+        let total = parts.iter().map(|(_, bytes)| bytes).sum();
+        let arrived_of = |(part, bytes): &(WantedPart<'_>, u64)| {
+            let blobs = part.blobs().unwrap_or_default();
+            blobs.iter().map(|(_, blob)| self.arrived(&blob.id)).sum::<u64>().min(*bytes)
         };
+        let fetched = self.fetch_with_progress(meta.id, fetches, total, || parts.iter().map(arrived_of).sum()).await;
         // Choose the error by its text, so that it does not depend on the order in which the fetches ended.
         fetched.into_iter().filter_map(Result::err).min_by_key(ToString::to_string).map_or(Ok(()), Err)
     }

@@ -7,15 +7,12 @@ use std::cmp::Reverse;
 
 use coel_store::internal::MeshState;
 use coel_store::{BlobEntry, Precision};
-use futures::{StreamExt, stream};
-use tokio::time::sleep;
 use tracing::debug;
 
 use super::blobs::WantedPart;
-use super::{COUNT_PERIOD, HostingError, ModelHosting};
+use super::{HostingError, ModelHosting};
 use crate::catalog::inventory::parts::{slice_of, stored_precision};
 use crate::catalog::registry::ModelMeta;
-use crate::catalog::work::TRANSFERRING;
 use crate::config::Size;
 use coel_transfer::fetch::FetchError;
 use coel_transfer::sources::{Likelihood, Priority};
@@ -71,20 +68,13 @@ impl ModelHosting {
         debug!(parts = missing.len(), bytes = %Size(bytes), "storing weights for the other nodes");
         let coming: Vec<_> = missing.iter().map(|it| it.blob.id).collect();
         let fetches: Vec<_> = missing.into_iter().map(|it| self.copy(state, &meta, it.part, it.blob)).collect();
-        let count = async {
-            let task = self.imports.background(meta.id);
-            loop {
-                sleep(COUNT_PERIOD).await;
-                let arrived: u64 = coming.iter().map(|blob| self.arrived(blob)).sum();
-                task.set(TRANSFERRING, arrived, bytes);
-                self.loaded.set_bytes(total_bytes, held_bytes + arrived);
-            }
+        let count_arrived = || {
+            let arrived: u64 = coming.iter().map(|blob| self.arrived(blob)).sum();
+            self.loaded.set_bytes(total_bytes, held_bytes + arrived);
+            arrived
         };
         // A part without a source must not block the others.
-        let copied: Vec<_> = tokio::select! {
-            copied = stream::iter(fetches).buffer_unordered(self.fetches_max()).collect() => copied,
-            () = count => unreachable!("it counts until the rest is done"),
-        };
+        let copied = self.fetch_with_progress(meta.id, fetches, bytes, count_arrived).await;
         self.take_inventory(&meta).await;
         copied.into_iter().collect()
     }
