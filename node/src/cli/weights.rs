@@ -40,6 +40,8 @@ use which::Which;
 
 /// Minimum interval between progress events with `--json`.
 const EVENT_PERIOD: Duration = Duration::from_millis(250);
+/// The number of failed steps that text output lists. They tend to have one cause.
+const FAILURES_LISTED: usize = 3;
 
 /// `coel weights`.
 #[derive(Debug, Subcommand)]
@@ -366,6 +368,7 @@ struct Screen {
     style: Style,
     /// Whether text output has a line for each slice that would be deleted.
     lists_drops: bool,
+    failures: usize,
     totals: Totals,
 }
 
@@ -387,14 +390,20 @@ impl Screen {
         } else {
             Style::Lines { last: Instant::now(), done: 0 }
         };
-        Self { style, lists_drops: false, totals: Totals::default() }
+        Self { style, lists_drops: false, failures: 0, totals: Totals::default() }
     }
 
     fn show(&mut self, reply: &Reply) {
         if let Reply::Step(step) = reply {
             self.totals.add(step);
+            self.failures += usize::from(step.did == Did::Failed);
         }
-        let is_listed = |did| is_notable(did) || (self.lists_drops && did == Did::WouldDrop);
+        let is_listed = |did| match did {
+            Did::Damaged | Did::Repaired => true,
+            Did::Failed => self.failures <= FAILURES_LISTED,
+            Did::WouldDrop => self.lists_drops,
+            _ => false,
+        };
         match (&mut self.style, reply) {
             // A wait for the cloud is reported as progress, but printed as a message.
             (style, Reply::Progress { what, done, total })
@@ -450,6 +459,9 @@ impl Screen {
             Style::Terminal(bar) => bar.finish_and_clear(),
             Style::Lines { .. } => {}
         }
+        if self.failures > FAILURES_LISTED {
+            note(format_args!("{} more failed; --json lists them all.", self.failures - FAILURES_LISTED));
+        }
         for line in self.totals.lines(&report.base, &report.extra) {
             writeln!(std::io::stdout(), "{}", single_line(&line))?;
         }
@@ -482,11 +494,6 @@ fn fields(step: &Step) -> Value {
         fields["rung"] = rung.into();
     }
     fields
-}
-
-/// Whether steps with this outcome are always listed individually in text output.
-fn is_notable(did: Did) -> bool {
-    matches!(did, Did::Damaged | Did::Repaired | Did::Failed)
 }
 
 /// Formats a step, as in `3.17 base damaged, 5.0 MiB: chunk 2`.

@@ -61,7 +61,16 @@ pub struct Fetcher {
     pub(super) pacer: Arc<Pacer>,
     /// Damaged local blobs that await repair, with the cause. The cause is kept here because the damaged copy is
     /// removed to make room for a good one.
-    damaged: Arc<Mutex<BTreeMap<BlobId, String>>>,
+    damaged: Arc<Mutex<BTreeMap<BlobId, Damage>>>,
+}
+
+/// The reason that a local blob cannot be read.
+#[derive(Clone, PartialEq, Eq)]
+enum Damage {
+    /// The store's own file is damaged.
+    Stored(String),
+    /// An imported file has changed. The cause is the same for all of its blobs.
+    Imported(String),
 }
 
 /// A failure to obtain a blob. Retryable unless [`is_lasting`](Self::is_lasting).
@@ -71,7 +80,7 @@ pub enum FetchError {
     #[error("{what} could not be fetched: {}", list_tried(.tried))]
     NoSource { blob: BlobId, what: String, tried: Vec<(String, SourceFault)> },
     /// The local copy is damaged, and no source could replace it.
-    #[error("{what} on this node's disk cannot be used ({fault}), and no peer could replace it: {}", list_tried(.tried))]
+    #[error("{what} cannot be used: {fault}. {}", no_replacement(.tried))]
     Lost { blob: BlobId, what: String, fault: String, tried: Vec<(String, SourceFault)> },
     /// It could not be stored or read.
     #[error("{what} could not be stored: {source}")]
@@ -84,6 +93,14 @@ fn list_tried(tried: &[(String, SourceFault)]) -> String {
         "no connected peer could have it; start the node that has it, or import the model again".into()
     } else {
         each.join("; ")
+    }
+}
+
+fn no_replacement(tried: &[(String, SourceFault)]) -> String {
+    if tried.is_empty() {
+        "No connected peer has a copy".into()
+    } else {
+        format!("No peer could replace it: {}", list_tried(tried))
     }
 }
 
@@ -164,17 +181,19 @@ impl Fetcher {
             Ok(found) => Ok(Some(found)),
             Err(fault) if !fault.is_damage() => Err(store(fault)),
             Err(fault) if fault.is_source_changed() => {
-                // Warn only on the first attempt.
-                if self.damaged().insert(entry.id, fault.to_string()).is_none() {
-                    warn!(what, %fault, "a blob's source file has changed; fetching the blob from peers");
+                let damage = Damage::Imported(fault.to_string());
+                let mut damaged = self.damaged();
+                if !damaged.values().any(|known| *known == damage) {
+                    warn!(%fault, "a blob's source file has changed; fetching the blob from peers");
                 }
+                damaged.insert(entry.id, damage);
                 Ok(None)
             }
             Err(fault) => {
                 // Keep the first cause: later attempts see only a missing file.
                 if let Entry::Vacant(first) = self.damaged().entry(entry.id) {
                     warn!(what, %fault, "a stored blob is damaged; replacing the damaged parts");
-                    first.insert(fault.to_string());
+                    first.insert(Damage::Stored(fault.to_string()));
                 }
                 // If the file is missing, a download may already be in progress.
                 if !fault.is_gone() {
@@ -281,7 +300,7 @@ impl Fetcher {
             }
             Err(fault) => {
                 if fault.is_source_changed() {
-                    self.damaged().insert(entry.id, fault.to_string());
+                    self.damaged().insert(entry.id, Damage::Imported(fault.to_string()));
                 }
                 false
             }
@@ -342,12 +361,16 @@ impl Fetcher {
         tried.sort_by(|(a, _), (b, _)| a.cmp(b));
         let damage = self.damaged().get(&entry.id).cloned();
         match damage {
-            Some(fault) => FetchError::Lost { blob: entry.id, what, fault, tried },
+            Some(Damage::Stored(fault)) => FetchError::Lost { blob: entry.id, what, fault, tried },
+            // Without the part's name, retries give the same message whichever part fails first.
+            Some(Damage::Imported(fault)) => {
+                FetchError::Lost { blob: entry.id, what: "an imported checkpoint".into(), fault, tried }
+            }
             None => FetchError::NoSource { blob: entry.id, what, tried },
         }
     }
 
-    pub(crate) fn damaged(&self) -> MutexGuard<'_, BTreeMap<BlobId, String>> {
+    fn damaged(&self) -> MutexGuard<'_, BTreeMap<BlobId, Damage>> {
         lock(&self.damaged)
     }
 

@@ -92,8 +92,7 @@ pub enum BlobError {
     /// The referenced checkpoint has changed since the import. The blob stays indexed, because the checkpoint may be
     /// restored.
     #[error(
-        "blob {id} is stored in a checkpoint that was imported here and has changed: {what}; restore it, or import \
-         it again from where it is now: coel model import DIR"
+        "{what}; restore the imported checkpoint, or give its present path to `coel run` or `coel model import DIR`"
     )]
     SourceChanged {
         /// The blob.

@@ -65,10 +65,9 @@ impl Keep {
             BlobError::Truncated { id, path, found: 0, .. } if !path.exists() => {
                 BlobError::SourceChanged { id, what: format!("{} is not there", path.display()) }
             }
-            BlobError::Truncated { id, path, needed, found } => BlobError::SourceChanged {
-                id,
-                what: format!("{} has {found} bytes where {needed} are needed", path.display()),
-            },
+            BlobError::Truncated { id, path, .. } => {
+                BlobError::SourceChanged { id, what: format!("{} is shorter than at its import", path.display()) }
+            }
             BlobError::Corrupt { id, place, .. } => {
                 BlobError::SourceChanged { id, what: format!("{place} has other bytes than those that were imported") }
             }

@@ -238,9 +238,13 @@ async fn metadata_files(stock: &Stock) -> anyhow::Result<Vec<(String, Vec<u8>)>>
 /// Fails if a stopped node lacks any exact weights.
 fn check_complete(stock: &Stock, weights: &[&ModelPart<'_>]) -> anyhow::Result<()> {
     let missing = weights.iter().map(|part| part.exact()).filter(|exact| !stock.blobs.has(&exact.id));
-    let bytes: u64 = missing.map(|exact| exact.bytes).sum();
+    let bytes: u64 = missing.clone().map(|exact| exact.bytes).sum();
     if bytes == 0 {
         return Ok(());
+    }
+    let mut faults = missing.filter_map(|exact| stock.blobs.read_verified(exact).err());
+    if let Some(changed) = faults.find(|fault| fault.is_source_changed()) {
+        return Err(changed.into());
     }
     let rungs = stock.rung_names();
     let fact = format!("{} of weights are not stored here at {} precision", Size(bytes), rungs.name(exported(stock)));
