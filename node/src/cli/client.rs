@@ -136,7 +136,7 @@ pub fn pull(arguments: Pull) -> Result<(), Failure> {
     on_demand::with_any_node(&data, || up::origin_in(&data, Lifetime::Command), pull_on_node(arguments))
 }
 
-async fn pull_on_node(Pull { location, client, name, wait, page }: Pull) -> Result<(), Failure> {
+async fn pull_on_node(Pull { location, client, name, wait, page, .. }: Pull) -> Result<(), Failure> {
     let location = match location {
         PullSource::Location(location) => location,
         PullSource::Ollama(model) => return import(&model, &[], client, name, wait).await,
@@ -185,5 +185,8 @@ fn print_model(model: &ModelInfo, client: &ClientArgs) -> Result<(), Failure> {
         return print::json(model);
     }
     writeln!(std::io::stdout(), "{}  {}", single_line(&model.name), model.id)?;
+    if std::io::stdout().is_terminal() {
+        note("The model was added. `coel ls` lists the models, and `coel run MODEL` chats with one.");
+    }
     Ok(())
 }

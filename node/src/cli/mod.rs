@@ -354,6 +354,10 @@ struct Pull {
     /// Download the model even if it fits only by paging experts from disk.
     #[arg(long)]
     page: bool,
+    /// Show the log of the node that this command starts, with the network's own errors. `coel logs` shows that of a
+    /// running node.
+    #[arg(long, short)]
+    verbose: bool,
 }
 
 /// `--json`, for commands that print data.
@@ -463,8 +467,10 @@ fn execute(cli: Cli) -> Result<(), Failure> {
     let is_verbose = match &cli.command {
         Command::Up(up) => up.detach.verbose,
         Command::Join { detach, .. } => detach.verbose,
+        Command::Pull(pull) | Command::Model(Model::Pull(pull)) => pull.verbose,
         _ => false,
     };
+    let filter = if is_verbose { NODE_FILTER } else { filter };
     telemetry::init_for_user(cli.log_format.or(is_verbose.then_some(LogFormat::Text)), filter);
     coel_model::gpu::internal::let_gpus_sleep();
     match cli.command {

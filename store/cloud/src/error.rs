@@ -47,7 +47,7 @@ pub enum Problem {
         missing: u64,
     },
     /// The server is rate-limiting or temporarily unavailable.
-    #[error("the server is busy or unavailable ({status})")]
+    #[error("the server{} ({status})", if *.status == 429 { "'s rate limit was reached" } else { " is busy or unavailable" })]
     Busy {
         /// The HTTP status.
         status: u16,

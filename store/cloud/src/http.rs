@@ -161,7 +161,7 @@ impl Http {
 }
 
 fn too_many_redirects() -> Problem {
-    Problem::Malformed(format!("the server redirects more than {REDIRECTS_MAX} times"))
+    Problem::Malformed(format!("the server redirects more than {REDIRECTS_MAX} times; check the address and any proxy"))
 }
 
 /// Trusts the system's root certificates and the bundled web PKI roots. Loading the system's takes 15 ms, so only this
@@ -254,7 +254,14 @@ fn version(headers: &HeaderMap) -> Option<String> {
 }
 
 fn unreachable(error: reqwest::Error) -> Problem {
-    Problem::Unreachable(innermost(&error.without_url()))
+    let was_connected = !error.is_connect() && !error.is_timeout() && !error.is_builder();
+    let cause = innermost(&error.without_url());
+    if !was_connected {
+        return Problem::Unreachable(cause);
+    }
+    // The HTTP library's wording of these faults tells a user nothing more.
+    tracing::info!(cause, "a request failed on an open connection");
+    Problem::Unreachable("the connection broke, or the reply is not HTTP".into())
 }
 
 /// The message of the root cause. The outer errors add nothing, and some contain the URL.

@@ -48,7 +48,6 @@ impl fmt::Display for Wait {
         let decimals = usize::from(pause.as_secs() < 10);
         write!(f, "{PREFIX}{:.decimals$} s to retry (attempt {attempt} of {attempts}): ", pause.as_secs_f64())?;
         match problem {
-            Problem::Busy { status: 429, .. } => f.write_str("the server's rate limit was reached (429)"),
             Problem::Unreachable(_) | Problem::Stalled(_) => write!(f, "the server {problem}"),
             _ => write!(f, "{problem}"),
         }

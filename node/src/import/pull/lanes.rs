@@ -255,7 +255,7 @@ impl Lanes {
     fn note(&mut self, name: String, why: &str) {
         let fault = format!("{name}: {why}");
         if !self.faults.contains(&fault) {
-            warn!(node = name, why, "a node refused or dropped out of the pull");
+            warn!(fault, "a node refused or dropped out of the pull");
             self.faults.push(fault);
         }
     }

@@ -163,6 +163,19 @@ async fn an_interrupted_body_resumes_at_its_offset() {
 }
 
 #[tokio::test]
+async fn a_broken_connection_and_a_rate_limit_are_named_plainly() {
+    let (_folder, hub, _, repository) = started().await;
+    for (fault, cause) in [
+        (Fault::BreakOff(0), "the connection broke, or the reply is not HTTP; check the network"),
+        (Fault::status(429), "the server's rate limit was reached (429); try again later"),
+    ] {
+        hub.misbehave(vec![fault; 4]);
+        let error = repository.read(WEIGHTS, 0..10).await.unwrap_err();
+        assert!(error.to_string().contains(cause), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn a_stalled_request_times_out_and_is_retried() {
     let folder = checkpoint();
     let hub = Hub::start("org/name", folder.path()).await.unwrap();
