@@ -131,8 +131,8 @@ async fn plan_for_a_nodes_file_starts_with_a_verdict() {
     let ample = plan("256MiB").await;
     let shown = ample.printed();
     assert!(shown.starts_with("The model fits in the memory of these machines."), "{shown}");
-    assert!(shown.contains("slower than with both the trunk and the experts at the lowest precision"), "{shown}");
-    assert!(shown.contains("lower `trunk` and `precision` on each node"), "{shown}");
+    assert!(shown.contains("This plan has higher precision"), "{shown}");
+    assert!(shown.contains("set `trunk` and `precision` to the lowest precision on each node"), "{shown}");
     assert!(shown.matches("\nadvice ").count() == 1 && !shown.contains(" would "), "{shown}");
 
     let paged = plan("24MiB").await;

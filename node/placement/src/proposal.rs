@@ -136,6 +136,23 @@ impl Proposal {
         split: Option<Split>,
     ) -> Result<(Self, PipelinePlan), ProposalError> {
         let (_, model) = facts.served().ok_or(ProposalError::NoModel)?;
+        let (mut proposal, pipeline) = Self::plan_layout(facts, trace, answers, split)?;
+        // The downloads were derived from what each node has loaded, but its disk may have more.
+        for home in &mut proposal.homes {
+            if facts.offer(home.node).is_some_and(|offer| offer.has_all_of(model.id)) {
+                home.fetch_bytes = 0;
+            }
+        }
+        Ok((proposal, pipeline))
+    }
+
+    fn plan_layout(
+        facts: &PlanFacts,
+        trace: Option<&RouteTrace>,
+        answers: Option<f64>,
+        split: Option<Split>,
+    ) -> Result<(Self, PipelinePlan), ProposalError> {
+        let (_, model) = facts.served().ok_or(ProposalError::NoModel)?;
         let split = split.unwrap_or(facts.state.settings.split);
         let plan_whole = |copies: &BTreeSet<NodeId>| Self::without_stages(facts, trace, answers, copies);
         // Without complete copies, the nodes pool their experts.

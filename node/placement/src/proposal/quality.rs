@@ -89,7 +89,7 @@ fn forward(proposal: &mut Proposal, input: &StageInput<'_>, merit: &mut Merit) {
 /// A message that names a layout which would decode noticeably faster than the `planned` one, and what the plan gains
 /// instead.
 fn tradeoff(input: &StageInput<'_>, planned: &Merit, name: impl Fn(NodeId) -> String) -> Option<String> {
-    // The message up to "slower than", if `other` is noticeably faster and the plan gains something over it.
+    // The message up to "slower", if `other` is noticeably faster and the plan gains something over it.
     let compare = |other: Merit| {
         let gains = [
             planned.is_more_precise_than(&other).then(|| "higher precision".to_owned()),
@@ -103,35 +103,36 @@ fn tradeoff(input: &StageInput<'_>, planned: &Merit, name: impl Fn(NodeId) -> St
             .filter_map(|(node, faster)| Some((*node, 1.0 - planned.tokens_s.get(node)? / faster)));
         let (node, lost) =
             slowdowns.max_by(|(_, a), (_, b)| a.total_cmp(b)).filter(|(_, lost)| *lost > SLOWDOWN_MAX)?;
-        Some(format!("For {gains}, requests to {} decode {:.0} % slower than", name(node), 100.0 * lost))
+        Some(format!(
+            "This plan has {gains}. In return, requests to {} decode {:.0} % slower",
+            name(node),
+            100.0 * lost
+        ))
     };
     let nodes: BTreeSet<NodeId> = input.devices.iter().map(|device| device.slot.node).collect();
     let without = |left_out: NodeId| {
         let opening = compare(input.only(|node| node != left_out).merit()?)?;
-        Some(format!("{opening} without {}.", name(left_out)))
+        Some(format!("{opening} than without {}.", name(left_out)))
     };
     let compare_lowest = |lowest: Merit| {
-        let ending = describe_lowest(planned, &lowest, input.sizes.is_dense());
+        let settings = settings_of_lowest(planned, &lowest, input.sizes.is_dense());
         let opening = compare(lowest)?;
-        Some(format!("{opening} {ending}"))
+        Some(format!("{opening}. For the higher speed, {settings} on each node."))
     };
     let at_lowest = || input.lowest_merits().find_map(compare_lowest);
     nodes.into_iter().rev().take(LEFT_OUT_MAX).find_map(without).or_else(at_lowest)
 }
 
-/// Ends a comparison with the `lowest` layout: what that gives up, and the settings that select it.
-fn describe_lowest(planned: &Merit, lowest: &Merit, is_dense: bool) -> String {
-    let weights = if is_dense { "the model" } else { "both the trunk and the experts" };
+/// The change of settings that selects the `lowest` layout instead of the `planned` one.
+fn settings_of_lowest(planned: &Merit, lowest: &Merit, is_dense: bool) -> String {
     let flags = if is_dense { "`--trunk`" } else { "`--trunk` and `--precision`" };
+    let precision = format!("set {flags} to the lowest precision");
     let tokens = lowest.context;
     if !planned.is_more_precise_than(lowest) {
-        format!("with the shorter one. For that speed, set `--kv-tokens` to {tokens} on each node.")
+        format!("set `--kv-tokens` to {tokens}")
     } else if planned.context > tokens {
-        format!(
-            "with the shorter one and {weights} at the lowest precision. For that speed, lower {flags} on each node, \
-             and set `--kv-tokens` to {tokens}."
-        )
+        format!("{precision} and `--kv-tokens` to {tokens}")
     } else {
-        format!("with {weights} at the lowest precision. For that speed, lower {flags} on each node.")
+        precision
     }
 }

@@ -346,3 +346,11 @@ fn a_failed_node_is_awaited_if_a_takeover_would_lower_precision() {
     assert!([mesh.settle(), mesh.after(29)].concat().is_empty());
     assert_eq!(mesh.after(1).first(), Some(&"deploy"));
 }
+
+#[test]
+fn a_plan_has_no_download_for_a_node_whose_disk_has_the_model() {
+    let mesh = Mesh::new(GRANITE, vec![holding(GRANITE, 0.8); 2]);
+    let (proposal, _) = Proposal::plan(&mesh.plan_facts(), None, None, None).unwrap();
+    let downloads = Vec::from_iter(proposal.homes.iter().map(|home| (home.node.0, home.fetch_bytes > 0)));
+    assert_eq!(downloads, [(1, false), (2, true)], "node 1 has imported the model");
+}
