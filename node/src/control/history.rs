@@ -11,7 +11,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 
 use super::client::broken;
 use super::{ControlError, ControlRequest, Conversation, Scope, explain_older};
-use crate::monitor::history::HistoryEntry;
+use crate::monitor::history::{History, HistoryEntry};
 use crate::util::system::run_blocking;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -38,9 +38,10 @@ pub(crate) struct HistoryStream(Lines<BufReader<Stream>>);
 pub(super) async fn send(mut conversation: Conversation, log: &Log, follow: bool) {
     let mut state = mesh_state(log);
     let mut reader = LogReader::new(log);
+    let mut history = History::default();
     loop {
         let reply;
-        (reply, reader) = run_blocking(move || (read(&mut reader), reader)).await;
+        (reply, reader, history) = run_blocking(move || (read(&mut reader, &mut history), reader, history)).await;
         if follow && matches!(reply, HistoryReply::End) {
             tokio::select! {
                 changed = state.changed() => if changed.is_err() { return },
@@ -56,9 +57,9 @@ pub(super) async fn send(mut conversation: Conversation, log: &Log, follow: bool
     }
 }
 
-fn read(reader: &mut LogReader) -> HistoryReply {
+fn read(reader: &mut LogReader, history: &mut History) -> HistoryReply {
     match reader.read() {
-        Ok(Some(LogItem::Entry(entry))) => HistoryReply::Item(HistoryItem::Entry(HistoryEntry::of(&entry))),
+        Ok(Some(LogItem::Entry(entry))) => HistoryReply::Item(HistoryItem::Entry(history.describe(&entry))),
         Ok(Some(LogItem::Compacted(indices))) => HistoryReply::Item(HistoryItem::Compacted(indices)),
         Ok(None) => HistoryReply::End,
         Err(error) => HistoryReply::Failed(error.to_string()),

@@ -19,14 +19,16 @@ pub(super) struct Describer<'a> {
     before: Option<&'a MeshState>,
     after: &'a MeshState,
     labels: NodeLabels,
+    /// The names from earlier entries, for nodes that have gone since.
+    earlier_names: &'a BTreeMap<NodeId, String>,
 }
 
 impl<'a> Describer<'a> {
-    pub fn new(entry: &'a RetainedEntry) -> Self {
+    pub fn new(entry: &'a RetainedEntry, earlier_names: &'a BTreeMap<NodeId, String>) -> Self {
         let before = entry.replay.as_ref().map(|replay| &replay.before);
         let members = before.into_iter().chain([&entry.state]).flat_map(|state| &state.members);
         let labels = NodeLabels::new(members.map(|(node, member)| (*node, member.name.as_str())));
-        Self { before, after: &entry.state, labels }
+        Self { before, after: &entry.state, labels, earlier_names }
     }
 
     pub fn node(&self, node: NodeId) -> String {
@@ -199,7 +201,8 @@ impl<'a> Describer<'a> {
     }
 
     fn moves(&self, moves: &[Move]) -> String {
-        let each = moves.iter().map(|one| MoveStatus::new(one, |node| self.labels.get(node)).text);
+        let name_of = |node| self.labels.get(node).or(self.earlier_names.get(&node).map(String::as_str));
+        let each = moves.iter().map(|one| MoveStatus::new(one, name_of).text);
         format!("records moves ({})", joined(&Vec::from_iter(each), "none"))
     }
 

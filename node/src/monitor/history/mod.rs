@@ -8,6 +8,8 @@ pub(crate) mod replicas;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 use coel_store::internal::{Content, RetainedEntry};
 use coel_store::{Command, ModelId, NodeId, Update};
 use serde::{Deserialize, Serialize};
@@ -42,9 +44,24 @@ pub(crate) enum EntryOutcome {
     Unknown,
 }
 
+/// Describes entries in the order of the log. It remembers the members' names, because the moves that follow a
+/// departure are recorded after the state has dropped the name.
+#[derive(Default)]
+pub(crate) struct History {
+    names: BTreeMap<NodeId, String>,
+}
+
+impl History {
+    pub fn describe(&mut self, entry: &RetainedEntry) -> HistoryEntry {
+        let described = HistoryEntry::of(entry, &self.names);
+        self.names.extend(entry.state.labels().into_map());
+        described
+    }
+}
+
 impl HistoryEntry {
-    pub fn of(entry: &RetainedEntry) -> Self {
-        let describer = Describer::new(entry);
+    fn of(entry: &RetainedEntry, earlier_names: &BTreeMap<NodeId, String>) -> Self {
+        let describer = Describer::new(entry, earlier_names);
         let (kind, proposed) = match &entry.content {
             Content::Elected => ("elected", "becomes the leader".to_owned()),
             Content::Group { voters, learners } => ("voters", describer.group(voters, learners)),

@@ -2,7 +2,8 @@ use coel_model::internal::USER_TEMPLATE;
 use coel_store::Precision::{Exact, Q4, Q8};
 use coel_store::internal::{ApiKey, MeshState, Replay};
 use coel_store::{
-    Attachment, Command, Epoch, ExpertId, Member, Model, ModelDetails, ModelId, Precision, TokenHash, Update,
+    Attachment, Cause, Command, Epoch, ExpertId, Member, Model, ModelDetails, ModelId, Move, Precision, TokenHash,
+    Update,
 };
 
 use super::*;
@@ -51,25 +52,32 @@ fn a_plan_is_described_by_what_it_changes() {
         (plan(4, &[(1, Q4)]), "places expert 2.7 on desk at q4; drops expert 2.7 from attic"),
         (plan(5, &[(1, Q4)]), "keeps the placement"),
     ] {
-        assert_eq!(HistoryEntry::of(&applied(&mut state, plan)).effect, format!("qwen: {expected}"));
+        assert_eq!(History::default().describe(&applied(&mut state, plan)).effect, format!("qwen: {expected}"));
     }
 }
 
 #[test]
 fn an_entry_that_was_refused_or_cannot_be_replayed_claims_no_effect() {
     let stale = applied(&mut mesh(), plan(9, &[(1, Q8)]));
-    let refused = HistoryEntry::of(&stale);
+    let refused = History::default().describe(&stale);
     assert_eq!(refused.outcome, EntryOutcome::Refused);
     assert!(refused.effect.starts_with("refused (made for epoch 9, but the mesh is at epoch 0): "), "{refused:?}");
-    let unknown = HistoryEntry::of(&RetainedEntry { replay: None, ..stale });
+    let unknown = History::default().describe(&RetainedEntry { replay: None, ..stale });
     assert_eq!((unknown.outcome, unknown.digest), (EntryOutcome::Unknown, None));
     assert_eq!(unknown.effect, "proposed: qwen: places expert 2.7 on desk at q8");
 }
 
 #[test]
 fn a_removed_member_is_still_named() {
-    let entry = applied(&mut mesh(), Content::Command(Command::Forget { node: NodeId(2) }));
-    assert_eq!(HistoryEntry::of(&entry).effect, "forgets attic");
+    let mut state = mesh();
+    let mut history = History::default();
+    history.describe(&applied(&mut state, Content::Elected));
+    let entry = applied(&mut state, Content::Command(Command::Forget { node: NodeId(2) }));
+    assert_eq!(history.describe(&entry).effect, "forgets attic");
+    let moves = vec![Move::new(NodeId(2), Cause::Left)];
+    let entry = applied(&mut state, Content::Update(Update::ModelMoves { model: MODEL, moves }));
+    let effect = history.describe(&entry).effect;
+    assert!(effect.contains("records moves (attic: left"), "{effect}");
 }
 
 #[test]
@@ -83,7 +91,7 @@ fn a_change_of_the_chat_template_is_not_listed_as_a_registration() {
         let mut details = ModelDetails::default();
         details.files.insert(USER_TEMPLATE.into(), template.into());
         let update = Update::RegisterModel { id, model: Model { name: name.into(), ..Model::default() }, details };
-        assert_eq!(HistoryEntry::of(&applied(&mut state, Content::Update(update))).effect, expected);
+        assert_eq!(History::default().describe(&applied(&mut state, Content::Update(update))).effect, expected);
     }
 }
 
@@ -103,7 +111,7 @@ fn tokens_locations_and_import_errors_are_left_out() {
         Content::Command(registration()),
         Content::Update(Update::Attach { model: MODEL, attachment }),
     ] {
-        let json = serde_json::to_string(&HistoryEntry::of(&applied(&mut mesh(), content))).unwrap();
+        let json = serde_json::to_string(&History::default().describe(&applied(&mut mesh(), content))).unwrap();
         assert!(!["abab", "171", "secret"].iter().any(|secret| json.contains(secret)), "{json}");
     }
 }

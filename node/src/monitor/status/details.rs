@@ -141,7 +141,8 @@ impl PlacementDetails {
             })
         });
         let labels = state.labels();
-        let name_of = |node| labels.get(node);
+        // The state keeps no name of a node that has gone.
+        let name_of = |node| labels.get(node).or(Some("a former member"));
         Self {
             replicas_wanted: state.settings.replicas(),
             precision_frozen: record.precision.frozen.is_some(),
