@@ -351,18 +351,53 @@ async fn everyday_commands_need_no_running_node() {
     for fact in ["id", "default", "size_bytes", "source", "family", "parameters", "context_limit", "capabilities"] {
         assert!(!running[fact].is_null() && running[fact] == stopped[fact], "{fact}: {running} {stopped}");
     }
+    #[cfg(target_os = "linux")]
+    {
+        let plan = Terminal::start(command(data, &["plan"], "")).exchange("", "replicas  ").await;
+        assert!(plan.lines().all(|line| line.chars().count() <= 80), "{plan}");
+        assert!(coel_at(data, ["plan"]).await.printed().lines().any(|line| line.chars().count() > 80));
+    }
     coel_at(data, ["stop"]).await.printed();
 
     #[cfg(target_os = "linux")]
     {
         // With the whole id, the row is too long for a terminal. A pipe gets it on one line.
-        let table = Terminal::start(command(data, &["ls", "--verbose"], "")).exchange("", "\r\n═").await;
-        assert!(table.lines().all(|line| line.chars().count() <= 80), "{table}");
+        let id = format!("id        {}", stopped["id"].as_str().unwrap());
+        let listing = Terminal::start(command(data, &["ls", "--verbose"], "")).exchange("", &id).await;
+        assert!(listing.lines().all(|line| line.chars().count() <= 80), "{listing}");
     }
     assert!(coel_at(data, ["ls", "--verbose"]).await.printed().contains(stopped["id"].as_str().unwrap()));
 
     on_loopback(data, &["rm", "tiny"]).await.printed();
     assert_eq!(json(&["ls"]).await, json!([]));
+    let pulled = on_loopback(data, &["pull", fixture().to_str().unwrap(), "--verbose"]).await;
+    assert!(pulled.printed().starts_with("fixture  ") && pulled.stderr.contains("INFO"), "{pulled:#?}");
+}
+
+#[tokio::test]
+async fn a_moved_checkpoint_is_reported_briefly_and_runs_from_its_new_path() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let data = &folder.path().join("data");
+    let _detached = Detached(data);
+    let copy = Copy::new();
+    on_loopback(data, &["run", copy.dir().to_str().unwrap(), QUESTION]).await.printed();
+    let moved = folder.path().join("moved");
+    std::fs::rename(copy.dir(), &moved).unwrap();
+    let cause = "model.safetensors is not there; restore the imported checkpoint";
+
+    let out = folder.path().join("out");
+    coel_at(data, ["weights", "export", out.to_str().unwrap()]).await.refused(1, &[cause]);
+
+    on_loopback(data, &["up", "--detach"]).await.printed();
+    let fetched = coel_at(data, ["weights", "fetch", "--all", "--no-cloud"]).await;
+    fetched.refused(1, &[cause, "more failed; --json lists them all"]);
+    assert!(fetched.stderr.lines().count() < 10, "{fetched:#?}");
+    coel_at(data, ["stop"]).await.printed();
+    let log = std::fs::read_to_string(data.join("coel.log")).unwrap();
+    assert!(log.matches("cannot host all assigned weights").count() <= 1, "retries repeat no warning: {log}");
+
+    assert_eq!(on_loopback(data, &["run", moved.to_str().unwrap(), QUESTION]).await.printed(), PARIS);
 }
 
 #[tokio::test]
@@ -427,6 +462,8 @@ async fn a_stopped_node_holds_no_model_and_one_that_has_left_runs_it_by_name() {
     assert!(!has_model(&until_status(desk, is_down).await));
     let listing = coel_at(desk, ["ls", "--verbose"]).await;
     assert!(listing.printed().contains("desk") && !listing.stdout.contains("attic"), "{listing:#?}");
+    let plan = coel_at(desk, ["plan"]).await;
+    assert!(plan.stderr.contains("leaves out the nodes that are down: attic."), "{plan:#?}");
 
     on_loopback(attic, &["up", "-d"]).await.printed();
     until_status(desk, has_model).await;

@@ -25,6 +25,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 const CELL_CHARS_MAX: usize = 400;
 
 static BACKGROUND: OnceLock<BackgroundWriter> = OnceLock::new();
+static HAS_PROGRESS_BAR: AtomicBool = AtomicBool::new(false);
 
 /// Writes a line to stderr, with control characters escaped and very long text abridged. Write errors are ignored.
 pub fn note(message: impl Display) {
@@ -87,12 +88,22 @@ fn write(bytes: &[u8]) {
     }
 }
 
+/// Records whether a progress bar is on stderr's last line. Log lines then erase it, and it redraws itself below them.
+pub(super) fn set_has_progress_bar(has_bar: bool) {
+    HAS_PROGRESS_BAR.store(has_bar, Ordering::Relaxed);
+}
+
 /// Stderr for the logger. It never reports an error.
 pub(super) struct LogWriter;
 
 impl Write for LogWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        write(bytes);
+        const ERASE_LINE: &[u8] = b"\r\x1b[K";
+        if HAS_PROGRESS_BAR.load(Ordering::Relaxed) {
+            write(&[ERASE_LINE, bytes].concat());
+        } else {
+            write(bytes);
+        }
         Ok(bytes.len())
     }
 

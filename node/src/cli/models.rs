@@ -104,7 +104,7 @@ pub async fn list(List { client, verbose }: List) -> Result<(), Failure> {
         return print::json(&status.model_list());
     }
     let status = status.labelled();
-    let mut out = std::io::stdout();
+    let mut out = print::stdout();
     match &status.model_list()[..] {
         [] if !status.has_joined() => note(NOT_SYNCED),
         [] if status.any_import().is_some() => {}
@@ -130,7 +130,7 @@ fn list_stopped(models: &[ModelSummary], client: &ClientArgs, verbose: bool) -> 
     if models.is_empty() {
         return Ok(());
     }
-    Ok(print::models::list(&mut std::io::stdout(), models, verbose)?)
+    Ok(print::models::list(&mut print::stdout(), models, verbose)?)
 }
 
 /// `coel ps`.
@@ -160,9 +160,9 @@ pub async fn running(client: ClientArgs) -> Result<(), Failure> {
         [] if status.any_import().is_some() => {}
         [] if status.models.is_empty() => note(format_args!("The mesh {NO_MODELS}.")),
         [] => note("No model is loaded. `coel ls` lists those that a request can load."),
-        models => print::models::brief(&mut std::io::stdout(), models, &status)?,
+        models => print::models::brief(&mut print::stdout(), models, &status)?,
     }
-    Ok(print::models::progress(&mut std::io::stdout(), &status.progress)?)
+    Ok(print::models::progress(&mut print::stdout(), &status.progress)?)
 }
 
 impl Named {
@@ -186,7 +186,7 @@ impl Named {
         if self.client.output.json {
             return print::json(&model);
         }
-        Ok(print::description(&mut std::io::stdout(), &model)?)
+        Ok(print::description(&mut print::stdout(), &model)?)
     }
 
     /// `coel model unload`.

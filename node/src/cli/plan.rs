@@ -180,19 +180,23 @@ impl PlanArgs {
             note("The nodes are downloading a new layout, which may differ from this plan; see `coel status`.");
         }
         let labels = status.labels();
+        let down = Vec::from_iter(status.nodes.iter().filter(|node| node.liveness == "down").map(|node| node.node_id));
+        if !down.is_empty() {
+            note(format_args!("This plan leaves out the nodes that are down: {}.", single_line(&labels.list(down))));
+        }
         print::relabel_plan(&mut proposal, &mut pipeline, &labels);
         details.relabel(&labels);
 
         show(&proposal, &pipeline, &details.rungs)?;
         print_advice(advice(&proposal, &pipeline, &details.rungs))?;
-        print::measured_speeds(&mut std::io::stdout(), &details)?;
-        print::source_type(&mut std::io::stdout(), details.source_type.as_deref(), &details.rungs)?;
+        print::measured_speeds(&mut print::stdout(), &details)?;
+        print::source_type(&mut print::stdout(), details.source_type.as_deref(), &details.rungs)?;
         // `layers` counts only the layers that have experts.
         let is_dense = proposal.layers == 0;
         if is_dense && pipeline.stages.is_empty() {
             return Ok(());
         }
-        print::placement_details(&mut std::io::stdout(), &details, is_dense)
+        print::placement_details(&mut print::stdout(), &details, is_dense)
     }
 
     /// Plans `model` for the machines that `file` describes, without a node.
@@ -228,13 +232,13 @@ impl PlanArgs {
             return print::json(&Extended { base: plan, extra: print::Source { source_type } });
         }
         let missing_bytes = pipeline.missing_bytes;
-        writeln!(super::console::stdout(), "{}", verdict(proposal.problem.is_some(), missing_bytes))?;
+        writeln!(print::stdout(), "{}", verdict(proposal.problem.is_some(), missing_bytes))?;
         show(&proposal, &pipeline, rungs)?;
         // The verdict has given the advice on paging.
         if missing_bytes.is_none() {
             print_advice(advice(&proposal, &pipeline, rungs).map(with_file_keys))?;
         }
-        print::source_type(&mut std::io::stdout(), source_type, rungs)?;
+        print::source_type(&mut print::stdout(), source_type, rungs)?;
         if pipeline.stages.is_empty() {
             show_trunks(&machines, &proposal, &pipeline, &sizes, rungs)?;
         }
@@ -271,7 +275,7 @@ fn show_trunks(
     sizes: &ModelSizes,
     rungs: &RungNames,
 ) -> Result<(), Failure> {
-    let mut out = std::io::stdout();
+    let mut out = print::stdout();
     for Machine { name, .. } in machines {
         let shown = single_line(name);
         match proposal.homes.iter().zip(&pipeline.trunks).find(|(home, _)| home.name == *name) {
@@ -300,7 +304,7 @@ fn show(proposal: &Proposal, pipeline: &PipelinePlan, rungs: &RungNames) -> Resu
         .map(|tokens| format!("Speeds are for a context of about {tokens} tokens, as in recent requests."));
     let helped = print::helped_speeds(proposal, pipeline);
     for line in recent.iter().chain(&helped).chain(&pipeline.replication).chain(&context) {
-        writeln!(std::io::stdout(), "{}", single_line(line))?;
+        writeln!(print::stdout(), "{}", single_line(line))?;
     }
     Ok(())
 }
@@ -327,7 +331,7 @@ fn with_file_keys(advice: String) -> String {
 
 fn print_advice(advice: Option<String>) -> Result<(), Failure> {
     if let Some(advice) = advice {
-        writeln!(std::io::stdout(), "advice    {}", single_line(&advice))?;
+        writeln!(print::stdout(), "advice    {}", single_line(&advice))?;
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde::Serialize;
 
 use super::Failure;
-use super::console::{abridged, cell, message, note, printable_json, single_line};
+use super::console::{abridged, cell, message, note, printable_json, set_has_progress_bar, single_line};
 use super::wrap::terminal_columns;
 use crate::catalog::progress::{Phase, Report};
 use crate::catalog::work::{Pace, time_left};
@@ -27,6 +27,7 @@ use crate::mesh::now_ms;
 use crate::monitor::status::PlacementDetails;
 use crate::util::rung_names::RungNames;
 pub use description::description;
+pub use narrow::stdout;
 pub use plan::proposal;
 pub(crate) use plan::{best_alternative, helped_speeds, label_machines, relabel_plan, staged_proposal};
 pub use status::{next_step_when_settled, status};
@@ -247,6 +248,7 @@ impl Progress {
             self.bar.tick();
             self.bar.reset_eta();
             self.bar.set_draw_target(ProgressDrawTarget::stderr());
+            set_has_progress_bar(!self.bar.is_hidden());
             self.phase = Some(phase.clone());
         }
         self.bar.set_length(total);
@@ -257,6 +259,9 @@ impl Progress {
 impl Drop for Progress {
     fn drop(&mut self) {
         self.bar.finish_and_clear();
+        if self.phase.is_some() {
+            set_has_progress_bar(false);
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use coel_api::internal::ModelKind;
 use comfy_table::Table;
 
 use super::{line, narrow, table};
+use crate::cli::wrap::terminal_columns;
 use crate::config::Size;
 use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::status::{ModelState, ModelSummary, RemovalStatus, StatusDocument};
@@ -26,14 +27,35 @@ pub fn list(out: &mut impl Write, models: &[ModelSummary], verbose: bool) -> io:
         ("kind", &kind),
         ("state", &state),
         ("aliases", &|model| model.aliases.join(", ")),
-        ("memory shares", &|model| detail(shares(model))),
+        ("shares", &|model| detail(shares(model))),
         ("requests", &|model| detail(requests(model))),
         ("weights", &|model| model.rungs.list().or_else(|| model.source_type.clone()).unwrap_or_default()),
         ("size", &|model| model.size_bytes.map(|bytes| Size(bytes).to_string()).unwrap_or_default()),
         ("id", &|model| if verbose { model.id.clone() } else { short_id(&model.id) }),
     ];
-    writeln!(out, "{}", model_table(&columns, "size", models))?;
+    // A full id leaves a terminal no room for the other columns.
+    if verbose && terminal_columns().is_some() {
+        paragraphs(out, &columns, models)?;
+    } else {
+        writeln!(out, "{}", model_table(&columns, "size", models))?;
+    }
     problems(out, models)
+}
+
+/// Prints each model as labelled lines, one for each of its cells that is not empty.
+fn paragraphs(out: &mut impl Write, columns: &[Column<'_>], models: &[ModelSummary]) -> io::Result<()> {
+    for (index, model) in models.iter().enumerate() {
+        if index > 0 {
+            writeln!(out)?;
+        }
+        for (title, cell) in columns {
+            let text = cell(model);
+            if !text.is_empty() {
+                writeln!(out, "{title:<10}{}", line(&text))?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Prints a narrow table of each model's nodes and context length, and a line for each problem.

@@ -1,9 +1,14 @@
 //! Fits labelled lines and tables into 80 columns.
 
+use std::fmt;
 use std::io::{self, Write};
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{ColumnConstraint, Table, Width};
+use unicode_width::UnicodeWidthStr;
+
+use crate::cli::console::printable;
+use crate::cli::wrap::{WordWrap, terminal_columns};
 
 const WIDTH: u16 = 80;
 /// The column at which the value of a labelled line starts.
@@ -25,6 +30,53 @@ pub fn wrapped(out: &mut impl Write, lines: impl FnOnce(&mut Vec<u8>) -> io::Res
         column.set_padding((0, 0)).set_constraint(ColumnConstraint::Absolute(Width::Fixed(width)));
     }
     writeln!(out, "{}", table.load_style(NOTHING).trim_fmt())
+}
+
+/// Stdout for a report of tables, labelled lines and sentences. It escapes control characters. On a terminal it wraps
+/// long lines, whereas in a pipe they stay whole, for scripts. Each write must consist of whole lines.
+pub fn stdout() -> impl Write {
+    Fitted { columns: terminal_columns().map(|columns| columns.max(WIDTH.into())) }
+}
+
+struct Fitted {
+    columns: Option<usize>,
+}
+
+impl Write for Fitted {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(bytes);
+        let text = printable(&text);
+        let fitted = match self.columns {
+            Some(columns) => Vec::from_iter(text.split('\n').map(|line| wrap_line(line, columns))).join("\n"),
+            None => text.into_owned(),
+        };
+        io::stdout().write_all(fitted.as_bytes())?;
+        Ok(bytes.len())
+    }
+
+    fn write_fmt(&mut self, text: fmt::Arguments<'_>) -> io::Result<()> {
+        self.write_all(text.to_string().as_bytes())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        io::stdout().flush()
+    }
+}
+
+/// Wraps a line between words, with a hanging indent after a label. A line with a word that fits on none, such as a
+/// long address, stays whole so that the word can be copied.
+fn wrap_line(line: &str, columns: usize) -> String {
+    let is_label = |label: &str| label.starts_with(char::is_lowercase) && label.ends_with(' ');
+    let labelled = line.split_at_checked(LABEL_WIDTH.into()).filter(|(label, _)| is_label(label));
+    let (label, value) = labelled.unwrap_or(("", line));
+    let indent = label.width();
+    let room = columns - indent;
+    if line.width() <= columns || value.split(' ').any(|word| word.width() > room) {
+        return line.to_owned();
+    }
+    let mut wrap = WordWrap::new(room);
+    let value = wrap.push(value) + &wrap.finish();
+    format!("{label}{}", value.replace('\n', &format!("\n{:indent$}", "")))
 }
 
 /// The table in 80 columns.
@@ -68,4 +120,21 @@ fn longest_word(table: &Table, column: usize) -> u16 {
     let cells = table.column_cells_with_header_iter(column).flatten();
     let lengths = cells.filter_map(|cell| cell.content().split(' ').map(|word| word.chars().count() as u16).max());
     lengths.max().unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_lines_wrap_under_their_label_and_long_words_stay_whole() {
+        for (line, wrapped) in [
+            ("advice    add a second node", "advice    add a\n          second\n          node"),
+            ("The model is split by layers.", "The model is split\nby layers."),
+            ("source    hf://an/address", "source    hf://an/address"),
+            ("a   table   row", "a   table   row"),
+        ] {
+            assert_eq!(wrap_line(line, 20), wrapped);
+        }
+    }
 }

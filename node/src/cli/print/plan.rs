@@ -6,9 +6,9 @@ use std::io::Write;
 use coel_base::internal::shell_word;
 use coel_store::{NodeId, NodeLabels, Precision};
 
-use super::{narrow, wide_table};
+use super::{narrow, stdout, wide_table};
 use crate::cli::Failure;
-use crate::cli::console::{single_line, stdout};
+use crate::cli::console::single_line;
 use crate::config::Size;
 use crate::monitor::status::Counts;
 use crate::placement::{Alternative, Change, JudgedBy, Machine, PipelinePlan, Proposal, Share, StagePlan};
