@@ -14,11 +14,13 @@ use crate::membership::message::FACTS_BYTES_MAX;
 pub enum StartError {
     #[error("no address to listen on was given")]
     NoListenAddress,
-    #[error("cannot listen on {address}: the port is in use; stop the process that holds it, or choose another port")]
+    #[error(
+        "cannot listen on {address}: the port is in use; stop the process that holds it, or choose another port with --listen"
+    )]
     PortInUse { address: Multiaddr },
     #[error(
         "cannot listen on {address}: permission denied; allow ports below 1024 with `sudo setcap cap_net_bind_service=+ep PROGRAM`, \
-         or choose another port"
+         or choose another port with --listen"
     )]
     PortDenied { address: Multiaddr },
     #[error("cannot listen on {address}: {cause}")]

@@ -327,7 +327,7 @@ fn ollama_model(name: &str) -> Result<OllamaModel, Failure> {
 }
 
 fn unknown_model(name: &str) -> Failure {
-    Failure::usage(format!("unknown model '{name}': expected {SOURCES}"))
+    Failure::usage(format!("unknown model '{name}': no file or folder has this name; expected {SOURCES}"))
 }
 
 fn takes_imports(status: &StatusDocument) -> bool {
@@ -432,7 +432,7 @@ async fn wait_until_ready(
         }
         if gives_up && last_progress_at.elapsed() >= timeout(&status) {
             return Err(Failure::new(format!(
-                "the model cannot be served: {readiness}\nTo add machines, keep this node running with `coel up` and see `coel invite`"
+                "the model cannot be served: {readiness}\nIf it needs another machine, keep this node running with `coel up` and see `coel invite`"
             )));
         }
         if last_progress_at.elapsed() < EXPLAIN_AFTER {
