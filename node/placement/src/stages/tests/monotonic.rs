@@ -208,7 +208,8 @@ fn a_plan_reports_the_node_that_slows_decode_and_the_quality_gained() {
     let mesh = Mesh::settled(SMALL, vec![holding(SMALL, 0.6); 2]);
     let said = mesh.plan(None).1.tradeoff.unwrap();
     assert!(
-        said.starts_with("For higher precision, requests to node-1") && said.ends_with("without node-2."),
+        said.starts_with("This plan has higher precision. In return, requests to node-1")
+            && said.ends_with("without node-2."),
         "{said}"
     );
 }
