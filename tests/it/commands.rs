@@ -391,11 +391,16 @@ async fn a_moved_checkpoint_is_reported_briefly_and_runs_from_its_new_path() {
 
     on_loopback(data, &["up", "--detach"]).await.printed();
     let fetched = coel_at(data, ["weights", "fetch", "--all", "--no-cloud"]).await;
-    fetched.refused(1, &[cause, "more failed; --json lists them all"]);
+    // The message names no part, so a node that retries does not log it again.
+    fetched.refused(
+        1,
+        &[cause, "could not be fetched: an imported checkpoint cannot be used", "more failed; --json lists them all"],
+    );
     assert!(fetched.stderr.lines().count() < 10, "{fetched:#?}");
     coel_at(data, ["stop"]).await.printed();
     let log = std::fs::read_to_string(data.join("coel.log")).unwrap();
-    assert!(log.matches("cannot host all assigned weights").count() <= 1, "retries repeat no warning: {log}");
+    let warnings = log.lines().filter(|line| line.contains("an imported file has changed") && line.contains(cause));
+    assert_eq!(warnings.count(), 1, "{log}");
 
     assert_eq!(on_loopback(data, &["run", moved.to_str().unwrap(), QUESTION]).await.printed(), PARIS);
 }

@@ -181,12 +181,7 @@ impl Fetcher {
             Ok(found) => Ok(Some(found)),
             Err(fault) if !fault.is_damage() => Err(store(fault)),
             Err(fault) if fault.is_source_changed() => {
-                let damage = Damage::Imported(fault.to_string());
-                let mut damaged = self.damaged();
-                if !damaged.values().any(|known| *known == damage) {
-                    warn!(%fault, "a blob's source file has changed; fetching the blob from peers");
-                }
-                damaged.insert(entry.id, damage);
+                self.note_changed_source(entry.id, &fault);
                 Ok(None)
             }
             Err(fault) => {
@@ -300,11 +295,21 @@ impl Fetcher {
             }
             Err(fault) => {
                 if fault.is_source_changed() {
-                    self.damaged().insert(entry.id, Damage::Imported(fault.to_string()));
+                    self.note_changed_source(entry.id, &fault);
                 }
                 false
             }
         }
+    }
+
+    /// Records that the imported file of a blob has changed, and warns once for all of its blobs.
+    fn note_changed_source(&self, blob: BlobId, fault: &BlobError) {
+        let damage = Damage::Imported(fault.to_string());
+        let mut damaged = self.damaged();
+        if !damaged.values().any(|known| *known == damage) {
+            warn!(%fault, "an imported file has changed, so its weights must come from peers");
+        }
+        damaged.insert(blob, damage);
     }
 
     /// Records that the local copy is intact. Returns whether it was marked as damaged.
