@@ -186,7 +186,7 @@ fn print_model(model: &ModelInfo, client: &ClientArgs) -> Result<(), Failure> {
     }
     writeln!(std::io::stdout(), "{}  {}", single_line(&model.name), model.id)?;
     if std::io::stdout().is_terminal() {
-        note("The model was added. `coel ls` lists the models, and `coel run MODEL` chats with one.");
+        note("Done. `coel ls` lists the models.");
     }
     Ok(())
 }

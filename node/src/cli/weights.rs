@@ -18,7 +18,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::console::{note, single_line};
+use super::console::{note, set_has_progress_bar, single_line};
 use super::paths;
 use super::print::LINE_PERIOD;
 use super::read_only::ShadowFolder;
@@ -420,6 +420,7 @@ impl Screen {
                         "{msg} {wide_bar} {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left";
                     *bar = ProgressBar::new(*total)
                         .with_style(ProgressStyle::with_template(template).expect("a constant template"));
+                    set_has_progress_bar(!bar.is_hidden());
                 }
                 bar.set_message(print::bar_label(what));
                 bar.set_length(*total);
@@ -476,6 +477,7 @@ impl Drop for Screen {
     fn drop(&mut self) {
         if let Style::Terminal(bar) = &self.style {
             bar.finish_and_clear();
+            set_has_progress_bar(false);
         }
     }
 }

@@ -21,23 +21,24 @@ pub fn short_id(id: &str) -> String {
 
 /// Prints the model table, and a line for each problem.
 pub fn list(out: &mut impl Write, models: &[ModelSummary], verbose: bool) -> io::Result<()> {
+    // A full id leaves a terminal no room for the other columns.
+    let is_table = !verbose || terminal_columns().is_none();
     let detail = |text: String| if verbose { text } else { String::new() };
     let columns: [Column<'_>; 9] = [
         ("model", &name),
         ("kind", &kind),
         ("state", &state),
         ("aliases", &|model| model.aliases.join(", ")),
-        ("shares", &|model| detail(shares(model))),
+        (if is_table { "memory shares" } else { "shares" }, &|model| detail(shares(model))),
         ("requests", &|model| detail(requests(model))),
         ("weights", &|model| model.rungs.list().or_else(|| model.source_type.clone()).unwrap_or_default()),
         ("size", &|model| model.size_bytes.map(|bytes| Size(bytes).to_string()).unwrap_or_default()),
         ("id", &|model| if verbose { model.id.clone() } else { short_id(&model.id) }),
     ];
-    // A full id leaves a terminal no room for the other columns.
-    if verbose && terminal_columns().is_some() {
-        paragraphs(out, &columns, models)?;
-    } else {
+    if is_table {
         writeln!(out, "{}", model_table(&columns, "size", models))?;
+    } else {
+        paragraphs(out, &columns, models)?;
     }
     problems(out, models)
 }
