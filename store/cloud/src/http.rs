@@ -255,13 +255,23 @@ fn version(headers: &HeaderMap) -> Option<String> {
 
 fn unreachable(error: reqwest::Error) -> Problem {
     let was_connected = !error.is_connect() && !error.is_timeout() && !error.is_builder();
+    let server = error.url().and_then(host_and_port);
     let cause = innermost(&error.without_url());
     if !was_connected {
-        return Problem::Unreachable(cause);
+        // The location need not name the server, which may come from a variable or a redirect.
+        return Problem::Unreachable(match server {
+            Some(server) => format!("no connection to {server}: {cause}"),
+            None => cause,
+        });
     }
     // The HTTP library's wording of these faults tells a user nothing more.
     tracing::info!(cause, "a request failed on an open connection");
     Problem::Unreachable("the connection broke, or the reply is not HTTP".into())
+}
+
+/// The part of a URL that is safe to show: it has no login, path or signed query.
+fn host_and_port(url: &Url) -> Option<String> {
+    Some(format!("{}:{}", url.host_str()?, url.port_or_known_default()?))
 }
 
 /// The message of the root cause. The outer errors add nothing, and some contain the URL.

@@ -329,6 +329,19 @@ async fn a_local_gguf_model_is_found_despite_models_in_subfolders() {
 }
 
 #[tokio::test]
+async fn an_unreachable_server_is_named_without_its_login_or_path() {
+    // The port is reserved, but nothing listens on it.
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let server = socket.local_addr().unwrap();
+    let variables = [("HF_ENDPOINT", format!("http://me:hunter2@{server}/private"))];
+    let cloud = Cloud::new(Environment::new(variables), Limits { attempts: 1, ..limits() }).unwrap();
+    let error = cloud.open(&"org/name".parse().unwrap()).await.unwrap_err().to_string();
+    assert!(error.contains(&format!("cannot be reached: no connection to {server}: ")), "{error}");
+    assert!(!error.contains("hunter2") && !error.contains("/private"), "{error}");
+}
+
+#[tokio::test]
 async fn proxy_variables_and_no_proxy_are_honoured() {
     let folder = checkpoint();
     let proxy = Hub::start("org/name", folder.path()).await.unwrap();
