@@ -57,6 +57,10 @@ struct Settings {
 }
 
 impl Settings {
+    fn has_proxy(&self) -> bool {
+        !self.proxies.is_empty()
+    }
+
     fn client(&self, connect: Duration) -> Result<reqwest::Client, Problem> {
         let builder = reqwest::Client::builder()
             .user_agent(concat!("coel/", env!("CARGO_PKG_VERSION")))
@@ -128,7 +132,7 @@ impl Http {
         if let Some(range) = range {
             request = request.header(RANGE, format!("bytes={}-{}", range.start, range.end.saturating_sub(1)));
         }
-        request.send().await.map_err(unreachable)
+        request.send().await.map_err(|error| unanswered(error, self.settings.has_proxy()))
     }
 
     /// Sends a GET and follows redirects. Also returns the final URL.
@@ -253,16 +257,21 @@ fn version(headers: &HeaderMap) -> Option<String> {
     tag.or_else(settled_modification_time).map(str::to_owned)
 }
 
+/// The problem of a request that got no response. A failure to connect names the server, because the location need not:
+/// the server may come from a variable or a redirect.
+fn unanswered(error: reqwest::Error, has_proxy: bool) -> Problem {
+    let server = error.url().filter(|_| error.is_connect()).and_then(host_and_port);
+    let Some(server) = server else { return unreachable(error) };
+    // The error does not tell whether the request went through the proxy.
+    let or_proxy = if has_proxy { " or to the proxy" } else { "" };
+    Problem::Unreachable(format!("no connection to {server}{or_proxy}: {}", innermost(&error.without_url())))
+}
+
 fn unreachable(error: reqwest::Error) -> Problem {
     let was_connected = !error.is_connect() && !error.is_timeout() && !error.is_builder();
-    let server = error.url().and_then(host_and_port);
     let cause = innermost(&error.without_url());
     if !was_connected {
-        // The location need not name the server, which may come from a variable or a redirect.
-        return Problem::Unreachable(match server {
-            Some(server) => format!("no connection to {server}: {cause}"),
-            None => cause,
-        });
+        return Problem::Unreachable(cause);
     }
     // The HTTP library's wording of these faults tells a user nothing more.
     tracing::info!(cause, "a request failed on an open connection");

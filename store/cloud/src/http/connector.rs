@@ -1,6 +1,6 @@
 //! Routes `object_store`'s requests through this crate's client and response validation.
 
-use super::{Http, asked_range, check_response, unreachable};
+use super::{Http, asked_range, check_response, unanswered, unreachable};
 use async_trait::async_trait;
 use http_body_util::BodyExt;
 use object_store::client::{
@@ -54,13 +54,15 @@ impl HttpConnector for Connector {
             client.map_err(|problem| object_store::Error::Generic { store: "HTTP", source: problem.into() })?;
         let is_metadata = timeout == Some(METADATA_CONNECT);
         self.uses_metadata.fetch_or(is_metadata, Ordering::Relaxed);
-        Ok(HttpClient::new(Service { client, metadata_host: self.metadata_host.clone() }))
+        let has_proxy = self.http.settings.has_proxy();
+        Ok(HttpClient::new(Service { client, has_proxy, metadata_host: self.metadata_host.clone() }))
     }
 }
 
 #[derive(Debug)]
 struct Service {
     client: reqwest::Client,
+    has_proxy: bool,
     metadata_host: Option<String>,
 }
 
@@ -92,7 +94,8 @@ impl HttpService for Service {
             value.set_sensitive(true);
         }
         *outgoing.body_mut() = body.as_bytes().filter(|body| !body.is_empty()).cloned().map(Into::into);
-        let response = self.client.execute(outgoing).await.map_err(|error| failed(unreachable(error)))?;
+        let response =
+            self.client.execute(outgoing).await.map_err(|error| failed(unanswered(error, self.has_proxy)))?;
         check_response(response.status(), response.headers(), asked.as_ref()).map_err(failed)?;
         let (parts, body) = http::Response::<reqwest::Body>::from(response).into_parts();
         let body = body.map_err(move |error| HttpError::new(HttpErrorKind::Interrupted, unreachable(error)));

@@ -334,11 +334,13 @@ async fn an_unreachable_server_is_named_without_its_login_or_path() {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let server = socket.local_addr().unwrap();
-    let variables = [("HF_ENDPOINT", format!("http://me:hunter2@{server}/private"))];
-    let cloud = Cloud::new(Environment::new(variables), Limits { attempts: 1, ..limits() }).unwrap();
-    let error = cloud.open(&"org/name".parse().unwrap()).await.unwrap_err().to_string();
-    assert!(error.contains(&format!("cannot be reached: no connection to {server}: ")), "{error}");
-    assert!(!error.contains("hunter2") && !error.contains("/private"), "{error}");
+    for (proxy, or_proxy) in [(String::new(), ""), (format!("http://me:hunter2@{server}"), " or to the proxy")] {
+        let variables = [("HF_ENDPOINT", format!("http://me:hunter2@{server}/private")), ("HTTP_PROXY", proxy)];
+        let cloud = Cloud::new(Environment::new(variables), Limits { attempts: 1, ..limits() }).unwrap();
+        let error = cloud.open(&"org/name".parse().unwrap()).await.unwrap_err().to_string();
+        assert!(error.contains(&format!("cannot be reached: no connection to {server}{or_proxy}: ")), "{error}");
+        assert!(!error.contains("hunter2") && !error.contains("/private"), "{error}");
+    }
 }
 
 #[tokio::test]
