@@ -205,7 +205,8 @@ impl<'a> Reader<'a> {
     /// Reads the fields before the metadata, and returns the numbers of tensors and of keys.
     fn counts(&mut self) -> Result<(u64, u64), HeaderError> {
         if self.take(4)? != MAGIC {
-            return Err("it is not a GGUF file: it does not begin with \"GGUF\"".to_owned().into());
+            let remedy = "check the name, or download it again";
+            return Err(format!("it is not a GGUF file: it does not begin with \"GGUF\"; {remedy}").into());
         }
         match self.u32()? {
             2 | 3 => {}

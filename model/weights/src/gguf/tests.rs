@@ -115,7 +115,7 @@ fn sizes_are_checked_before_allocation() {
 
 #[test]
 fn a_malformed_header_is_refused() {
-    check_refused(b"<html>not found</html>".to_vec(), &["not a GGUF file"]);
+    check_refused(b"<html>not found</html>".to_vec(), &["not a GGUF file", "download it again"]);
     check_refused(by_hand(1, &SEVEN, &[3, 2], 0, 0), &["version 1"]);
     check_refused(by_hand(3 << 24, &SEVEN, &[3, 2], 0, 0), &["big-endian"]);
     check_refused(by_hand(3, &[13, 0, 0, 0], &[3, 2], 0, 0), &["metadata key k", "type 13"]);
