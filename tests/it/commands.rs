@@ -402,7 +402,26 @@ async fn a_moved_checkpoint_is_reported_briefly_and_runs_from_its_new_path() {
     let warnings = log.lines().filter(|line| line.contains("an imported file has changed") && line.contains(cause));
     assert_eq!(warnings.count(), 1, "{log}");
 
-    assert_eq!(on_loopback(data, &["run", moved.to_str().unwrap(), QUESTION]).await.printed(), PARIS);
+    let from_new_path = on_loopback(data, &["run", moved.to_str().unwrap(), QUESTION]).await;
+    assert_eq!(from_new_path.printed(), PARIS);
+    for warning in ["an imported file has changed", "cannot host all assigned weights"] {
+        assert!(!from_new_path.stderr.contains(warning), "{from_new_path:#?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn a_chat_warns_when_its_checkpoint_disappears() {
+    let _turn = turn().await;
+    let folder = tempfile::tempdir().unwrap();
+    let data = &folder.path().join("data");
+    let copy = Copy::new();
+    let mut terminal = Terminal::start(command(data, &["run", copy.dir().to_str().unwrap()], LOOPBACK));
+    terminal.exchange("", PROMPT).await;
+
+    std::fs::rename(copy.dir(), folder.path().join("moved")).unwrap();
+    terminal.exchange("", "its weights are gone from the disk").await;
+    terminal.exchange(&format!("{QUESTION}\r"), PARIS).await;
 }
 
 #[tokio::test]

@@ -18,8 +18,10 @@ pub(super) use plain::from_log as plain_line;
 /// A node's default filter: coel's own events, and dependency warnings except those that unauthenticated peers can
 /// trigger at will. Targets match by prefix, so `coel` covers all of its crates.
 pub const NODE_FILTER: &str = "warn,coel=info,openraft=off,libp2p_yamux=error,libp2p_identify=error";
-/// The filter of a node that runs for the duration of a command. A chat itself reports failed requests.
-pub const CHAT_FILTER: &str = "off,coel=warn,coel_node::deployment::generation=error";
+/// The filter of a node that runs for the duration of a command. The command itself reports failed requests, and
+/// why its model does not load. It may also be about to remove that cause, by importing a checkpoint from a new path.
+pub const CHAT_FILTER: &str = "off,coel=warn,coel_node::deployment::generation=error,\
+    coel_node::deployment::hosting::machine::retry=error,coel_transfer::fetch::source=error";
 /// The filter of all other commands.
 pub const COMMAND_FILTER: &str = "warn";
 /// Replaces [`NODE_FILTER`] on a terminal, where the node prints events instead.

@@ -307,7 +307,7 @@ impl Fetcher {
         let damage = Damage::Imported(fault.to_string());
         let mut damaged = self.damaged();
         if !damaged.values().any(|known| *known == damage) {
-            warn!(%fault, "an imported file has changed, so its weights must come from peers");
+            warn!(target: "coel_transfer::fetch::source", %fault, "an imported file has changed and cannot be used");
         }
         damaged.insert(blob, damage);
     }

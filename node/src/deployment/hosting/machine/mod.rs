@@ -57,6 +57,8 @@ const RECHECK: Duration = Duration::from_secs(30);
 const FAILURES_MAX: u32 = 5;
 /// How long freed memory stays reserved after the node last shed load, so that the shed experts can return.
 const RETURN_WITHIN: Duration = Duration::from_secs(180);
+/// The log target of failed loads. A command that waits for the model reports them itself, and filters them out.
+const FAILED_LOAD_TARGET: &str = concat!(module_path!(), "::retry");
 
 /// One decision of a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -494,7 +496,13 @@ impl Machine {
         let failed_passes = failed_before + 1;
         self.settled = None;
         if logged.as_ref() != Some(&why) {
-            warn!(error = why, "cannot host all assigned weights yet; retrying");
+            const MESSAGE: &str = "cannot host all assigned weights yet; retrying";
+            if fault == Fault::FilesGone {
+                // The model still serves, so no command reports this fault.
+                warn!(error = why, "{MESSAGE}");
+            } else {
+                warn!(target: FAILED_LOAD_TARGET, error = why, "{MESSAGE}");
+            }
         }
         if fault != Fault::Passing || failed_passes >= FAILURES_MAX {
             self.actions.push_back(Action::SetProblem(Some(why.clone())));
