@@ -41,7 +41,6 @@ install_packages() {
     for package in python3-venv mesa-vulkan-drivers iptables iproute2 chromium-headless-shell; do
         dpkg -s "$package" >/dev/null 2>&1 || missing+=("$package")
     done
-    command -v npm >/dev/null || missing+=(nodejs npm)
     if ((${#missing[@]})) && command -v apt-get >/dev/null; then
         step "${missing[*]}"
         apt-get update -qq

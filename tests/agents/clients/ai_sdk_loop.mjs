@@ -5,7 +5,7 @@ import process from "node:process";
 import { createAnthropic } from "@ai-sdk/anthropic";
 import { createOpenAI } from "@ai-sdk/openai";
 import { createOpenAICompatible } from "@ai-sdk/openai-compatible";
-import { Output, generateText, stepCountIs, streamText, tool } from "ai";
+import { Output, generateText, isStepCount, streamText, tool } from "ai";
 import { z } from "zod";
 
 const [url, api, mode] = process.argv.slice(2);
@@ -29,11 +29,11 @@ const thermometer = tool({
 function run(messages, schema) {
   return (mode === "streamed" ? streamText : generateText)({
     model: provider("coel"),
-    system: "Be brief.",
+    instructions: "Be brief.",
     messages,
     tools: { thermometer },
     output: Output.object({ schema }),
-    stopWhen: stepCountIs(2),
+    stopWhen: isStepCount(2),
     maxRetries: 0,
     providerOptions: { anthropic: { structuredOutputMode: "outputFormat" } },
   });
@@ -44,7 +44,7 @@ const first = await run([question], z.object({ city: z.string(), celsius: z.numb
 const outcome = { calls, result: await first.output };
 if (api === "responses") {
   // The first answer goes back as an item_reference.
-  const history = [question, ...(await first.response).messages, { role: "user", content: "And in Fahrenheit?" }];
+  const history = [question, ...(await first.responseMessages), { role: "user", content: "And in Fahrenheit?" }];
   const second = await run(history, z.object({ fahrenheit: z.number().int() }));
   outcome.follow_up = await second.output;
 }
