@@ -6,9 +6,11 @@ Building a release with Cargo would compile all of its dependencies again, so th
 import itertools
 import json
 import os
+import re
 import subprocess
 import sys
 import tomllib
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,6 +20,8 @@ Externs = dict[str, Path]
 
 # Members that are not libraries for other programs.
 INTERNAL = {"coel_unify", "coel_fuzz", "coel_commit"}
+# Dependencies whose current versions the releases do not compile with. No public item names them.
+INCOMPATIBLE = {"rcgen", "sysinfo"}
 
 
 @dataclass(frozen=True)
@@ -158,15 +162,29 @@ def working_libraries(*build: str) -> tuple[Externs, dict[str, Path]]:
     return check_working_tree()
 
 
+def search_flags(libraries: Iterable[Path]) -> list[str]:
+    """Lets rustc find these libraries and their dependencies. Cargo keeps each in its own build/PACKAGE/HASH/out."""
+    folders = {file.parent for file in libraries}
+    builds = {folder.parents[2] for folder in folders if folder.match("build/*/*/out")}
+    folders |= {file.parent for build in builds for file in build.glob("*/*/out/lib*")}
+    return [f"-Ldependency={folder}" for folder in sorted(folders)]
+
+
+def release_series(id_: str) -> str:
+    """A package id without the parts of its version that a compatible update changes."""
+    return re.sub(r"@((0\.)*\d+).*", r"@\1", id_)
+
+
 def check_dropped_dependencies(tree: Path, externs: Externs, checked: dict[str, Path], out: Path) -> Externs:
-    """Checks the direct dependencies of `tree` that are not in `externs`. Build scripts are not run."""
+    """Checks the direct dependencies of `tree` that are incompatible or not in `externs`. Build scripts are not run."""
     graph, direct = resolve(tree)
     out.mkdir(parents=True, exist_ok=True)
-    checked = dict(checked)
-    search = [f"-Ldependency={folder}" for folder in {out, *(file.parent for file in checked.values())}]
+    checked = {release_series(id_): file for id_, file in checked.items()}
+    search = [f"-Ldependency={out}", *search_flags(checked.values())]
 
     def check(id_: str) -> Path:
-        if id_ not in checked:
+        series = release_series(id_)
+        if series not in checked:
             package = graph[id_]
             target = package["targets"][0]
             file = out / f"lib{target['name']}-{package['version']}.rmeta"
@@ -174,10 +192,11 @@ def check_dropped_dependencies(tree: Path, externs: Externs, checked: dict[str, 
             flags += [f'--cfg=feature="{feature}"' for feature in package["features"]]
             flags += [f"--extern={dependency['name']}={check(dependency['pkg'])}" for dependency in package["deps"]]
             output("rustc", target["src_path"], "--crate-type=lib", "--cap-lints=allow", *flags, *search)
-            checked[id_] = file
-        return checked[id_]
+            checked[series] = file
+        return checked[series]
 
-    return {name: check(id_) for name, id_ in direct.items() if name not in externs and graph[id_]["source"]}
+    usable = externs.keys() - INCOMPATIBLE
+    return {name: check(id_) for name, id_ in direct.items() if name not in usable and graph[id_]["source"]}
 
 
 def remove_blanket_impls(file: Path) -> None:
@@ -213,7 +232,7 @@ class Compiler:
         # Only the crates that the code names are loaded.
         externs = {name: file for name, file in self.externs.items() if name != package.name or not is_library}
         command += [f"--extern={name}={file}" for name, file in externs.items()]
-        command += [f"-Ldependency={folder}" for folder in {file.parent for file in self.externs.values()}]
+        command += search_flags(self.externs.values())
         environment = os.environ | {
             "CARGO_MANIFEST_DIR": str(package.folder),
             "CARGO_PKG_VERSION": package.version,

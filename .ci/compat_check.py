@@ -53,12 +53,12 @@ def extract(commit: str, folder: Path) -> Path:
     return tree
 
 
-def baseline(tree: Path, externs: Externs, checked: dict[str, Path]) -> list[Path]:
+def baseline(tree: Path, externs: Externs) -> list[Path]:
     """A release's rustdoc JSON, which is generated once."""
     out, members = tree.parent / "baseline", libraries(tree)
     files = [out / f"{package.name}.json" for package in members]
     if not all(file.exists() for file in files):
-        compiler = Compiler(externs | check_dropped_dependencies(tree, externs, checked, out), out)
+        compiler = Compiler(dict(externs), out)
         for package, file in zip(members, files, strict=True):
             print(f"Building the baseline of {package.name}", file=sys.stderr)
             if not file.exists():
@@ -91,7 +91,8 @@ def find_breaks(commit: str, work: Path) -> dict[str, str]:
     # A release's tests need the dev-dependencies too.
     externs, checked = working_libraries("test-all", "--release", "--no-run")
     tree = extract(commit, work / commit[:7])
-    old = baseline(tree, externs, checked)
+    dropped = check_dropped_dependencies(tree, externs, checked, tree.parent / "dependencies")
+    old = baseline(tree, externs | dropped)
     compiler = Compiler(externs, work / "current")
     new = {package.name: compiler.document_if_changed(package, PRIVATE_ITEMS) for package in libraries(Path.cwd())}
     found: dict[str, str] = {}
@@ -99,6 +100,7 @@ def find_breaks(commit: str, work: Path) -> dict[str, str]:
         if file.stem in new:
             print(f"Running cargo-semver-checks on {file.stem}", file=sys.stderr)
             found |= semver_breaks(file, new[file.stem])
+    compiler = Compiler(externs | dropped, compiler.out)
     for package in packages(tree):
         for test in package.tests:
             errors = compiler.test_errors(package, test, tree)

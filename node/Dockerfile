@@ -1,5 +1,5 @@
 # A node in a container. From the top of the repository: docker build -t coel -f node/Dockerfile .
-FROM rust:1.92-trixie AS build
+FROM rust:1.100-trixie AS build
 WORKDIR /coel
 COPY . .
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/coel/target \

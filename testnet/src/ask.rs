@@ -77,6 +77,13 @@ async fn stream_events(
     limit.await.unwrap_or_else(|_| Err(overdue()))
 }
 
+/// A client for the testnet's nodes, which are local and serve plain HTTP. It ignores proxy variables, and does not
+/// load the system's certificates, which a machine may lack.
+#[doc(hidden)]
+pub fn local_client() -> reqwest::ClientBuilder {
+    reqwest::Client::builder().no_proxy().tls_certs_only([])
+}
+
 fn broken(url: &str, reason: &dyn std::fmt::Display) -> AskError {
     AskError::Broken { url: url.to_owned(), reason: reason.to_string() }
 }
@@ -90,8 +97,8 @@ async fn stream_unguarded(
 ) -> Result<Answer, AskError> {
     body["stream"] = true.into();
     body["stream_options"] = json!({"include_usage": true});
-    // The node is local, so ignore proxy variables.
-    let client = reqwest::Client::builder().no_proxy().build().map_err(|error| broken(url, &describe(&error)))?;
+    let client = if url.starts_with("https:") { reqwest::Client::builder().no_proxy() } else { local_client() };
+    let client = client.build().map_err(|error| broken(url, &describe(&error)))?;
     let request = client.post(url).json(&body).send();
     let mut response = request.await.map_err(|error| broken(url, &describe(&error)))?;
     if !response.status().is_success() {

@@ -6,6 +6,7 @@ use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
 use coel_store::Split;
+use coel_testnet::ask::local_client;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 use serde_json::{Value, json};
@@ -36,7 +37,7 @@ async fn pair(flags: &[&str]) -> Mesh {
 /// Asks the first node for 64 tokens, and returns the reply's `usage.coel`.
 async fn ask(mesh: &Mesh, headers: &[(&str, &str)]) -> Value {
     let url = format!("{}/v1/completions", mesh.nodes()[0].api().unwrap());
-    let request = reqwest::Client::builder().no_proxy().build().unwrap().post(url);
+    let request = local_client().build().unwrap().post(url);
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     let body = json!({ "prompt": QUESTION, "max_tokens": 64, "ignore_eos": true, "temperature": 0 });
     let reply: Value = guarded(async { request.json(&body).send().await?.json().await }).await.unwrap();

@@ -28,7 +28,7 @@ async fn open() -> LocalModel {
 fn samples(model: &LocalModel) -> Vec<Vec<u32>> {
     let text = std::fs::read_to_string(fixture().join("README.md")).unwrap();
     let tokens = model.text.tokenizer.encode(&text, false).unwrap();
-    let samples: Vec<_> = tokens.chunks_exact(SAMPLE_TOKENS / 2).take(12).map(<[u32]>::to_vec).collect();
+    let samples: Vec<_> = tokens.as_chunks::<{ SAMPLE_TOKENS / 2 }>().0.iter().take(12).map(Vec::from).collect();
     assert_eq!(samples.len(), 12);
     samples
 }

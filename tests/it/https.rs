@@ -24,7 +24,7 @@ impl Certificate {
         let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let files = Self { cert: folder.join(format!("{name}.crt")), key: folder.join(format!("{name}.key")) };
         std::fs::write(&files.cert, generated.cert.pem()).unwrap();
-        std::fs::write(&files.key, generated.key_pair.serialize_pem()).unwrap();
+        std::fs::write(&files.key, generated.signing_key.serialize_pem()).unwrap();
         files
     }
 
@@ -34,7 +34,7 @@ impl Certificate {
 
     fn client(&self) -> reqwest::Client {
         let root = reqwest::Certificate::from_pem(&std::fs::read(&self.cert).unwrap()).unwrap();
-        reqwest::Client::builder().no_proxy().add_root_certificate(root).build().unwrap()
+        reqwest::Client::builder().no_proxy().tls_certs_only([root]).build().unwrap()
     }
 }
 

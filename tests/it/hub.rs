@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use coel_cloud::testing::{COMMIT, Hub};
+use coel_testnet::ask::local_client;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
 use serde_json::{Value, json};
@@ -100,7 +101,7 @@ async fn with_api_pull_a_client_downloads_from_the_hub_only_and_can_chat_at_once
     }
     assert!(hub.requests().is_empty());
 
-    let request = reqwest::Client::builder().no_proxy().build().unwrap().post(&pull).json(&json!({ "model": name }));
+    let request = local_client().build().unwrap().post(&pull).json(&json!({ "model": name }));
     let text = guarded(async { request.send().await?.text().await }).await.unwrap();
     let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let [.., complete, last] = &lines[..] else { panic!("{text}") };

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use coel_testnet::ask::local_client;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
 use serde_json::{Value, json};
@@ -15,7 +16,7 @@ fn with_flags(name: &str, flags: &[&str]) -> NodeSpec {
 
 /// The status with which each node answers a request with `key`.
 async fn statuses(mesh: &Mesh, key: &str, path: &str) -> Vec<u16> {
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let client = local_client().build().unwrap();
     let mut statuses = Vec::new();
     for node in mesh.nodes() {
         let request = client.get(format!("{}{path}", node.api().unwrap())).bearer_auth(key);

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use coel_store::Split;
+use coel_testnet::ask::local_client;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::stages::{Goal, MODEL, spec};
 use serde_json::{Value, json};
@@ -32,7 +33,7 @@ fn has_estimate(text: &str) -> bool {
 }
 
 async fn until_dashboard_has_estimate(api: &str) {
-    let request = reqwest::Client::builder().no_proxy().build().unwrap().get(format!("{api}/v1/coel/mesh"));
+    let request = local_client().build().unwrap().get(format!("{api}/v1/coel/mesh"));
     let (mut events, mut text) = (request.send().await.unwrap(), String::new());
     while !has_estimate(&text) {
         text += &String::from_utf8_lossy(&events.chunk().await.unwrap().expect("the stream stays open"));

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use coel_cloud::testing::{Fault, Hub};
+use coel_testnet::ask::local_client;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -157,7 +158,7 @@ async fn commands_find_a_node_as_soon_as_it_is_healthy() {
     let flags = ["--api", &free, "--listen", "/ip4/127.0.0.1/tcp/0", "--mdns", "false", "--store-only"];
     let node = crate::support::start(data.path(), ["up", "--new"].iter().chain(&flags));
     // The request waits in the listen backlog, so the node answers it as early as it can.
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let client = local_client().build().unwrap();
     guarded(async {
         while client.get(format!("http://{free}/healthz")).send().await.is_err() {
             tokio::time::sleep(Duration::from_millis(2)).await;

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use coel_store::Split;
+use coel_testnet::ask::local_client;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 use serde_json::{Value, json};
@@ -28,7 +29,7 @@ fn held(status: &Value) -> Value {
 /// The first overview that the dashboard of the first node gets.
 async fn overview(mesh: &Mesh) -> Value {
     let url = format!("{}/v1/coel/mesh", mesh.nodes()[0].api().unwrap());
-    let mut response = reqwest::Client::builder().no_proxy().build().unwrap().get(url).send().await.unwrap();
+    let mut response = local_client().build().unwrap().get(url).send().await.unwrap();
     let mut text = String::new();
     loop {
         text += &String::from_utf8_lossy(&guarded(response.chunk()).await.unwrap().unwrap());

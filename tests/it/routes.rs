@@ -1,7 +1,7 @@
 //! Requests are routed to the best complete copy of the model in the mesh.
 
 use coel_store::{Precision, Split};
-use coel_testnet::ask::Transcript;
+use coel_testnet::ask::{Transcript, local_client};
 use coel_testnet::client::Client;
 use coel_testnet::layout::Route;
 use coel_testnet::mesh::Mesh;
@@ -91,7 +91,7 @@ async fn a_joiner_serves_a_request_that_arrives_before_it_has_the_log() {
     // The API's port is bound before the node joins, so a request can wait in its backlog.
     let api = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let laptop = NodeSpec { flags: vec!["--api".into(), api.to_string().into()], ..crate::support::spec("laptop") };
-    let client = reqwest::Client::builder().no_proxy().build().unwrap();
+    let client = local_client().build().unwrap();
     let first_reply = async {
         loop {
             let post = client.post(format!("http://{api}/v1/completions")).header("content-type", "application/json");

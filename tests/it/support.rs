@@ -17,6 +17,7 @@ use std::time::Duration;
 use coel_model::nn::rounding::WireMode;
 use coel_node::status::Status;
 use coel_store::{Bounds, Precision, Split};
+use coel_testnet::ask::local_client;
 use coel_testnet::budget::Budget;
 use coel_testnet::internal::wait_for_any_split;
 use coel_testnet::job::{Job, import};
@@ -279,13 +280,7 @@ pub async fn continue_tokens(
 
 /// Posts a JSON body, and returns the status and the reply. A reply that is not JSON is returned as a JSON string.
 pub async fn post(url: &str, body: impl Into<reqwest::Body>) -> (u16, Value) {
-    let request = reqwest::Client::builder()
-        .no_proxy()
-        .build()
-        .unwrap()
-        .post(url)
-        .header("content-type", "application/json")
-        .body(body);
+    let request = local_client().build().unwrap().post(url).header("content-type", "application/json").body(body);
     let response = tokio::time::timeout(STATE_LIMIT, request.send()).await.expect("no reply").unwrap();
     let status = response.status().as_u16();
     let text = response.text().await.unwrap();
@@ -294,7 +289,7 @@ pub async fn post(url: &str, body: impl Into<reqwest::Body>) -> (u16, Value) {
 
 /// Sends a GET request, and returns the status and the body.
 pub async fn get(url: &str) -> (u16, String) {
-    let request = reqwest::Client::builder().no_proxy().build().unwrap().get(url).send();
+    let request = local_client().build().unwrap().get(url).send();
     let response = guarded(request).await.unwrap();
     (response.status().as_u16(), response.text().await.unwrap())
 }

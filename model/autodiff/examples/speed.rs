@@ -34,7 +34,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let matrices = trunk_targets(spec, layer).into_iter().map(|(matrix, _)| matrix).chain(experts);
         adapter.entry(layer).or_default().initialize(spec, layer, matrices, RANK, 16.0, 0)?;
     }
-    let pairs = TEXT.chunks_exact(2).map(|pair| u32::from(pair[0]) * 128 + u32::from(pair[1]));
+    let pairs = TEXT.as_chunks::<2>().0.iter().map(|pair| u32::from(pair[0]) * 128 + u32::from(pair[1]));
     let tokens: Vec<_> = pairs.map(|token| token % spec.vocab_size() as u32).cycle().take(rows).collect();
     let packed = pack(&tokens.chunks(SEQUENCE).collect::<Vec<_>>());
     let target = |(row, token): (usize, &u32)| Target { row, weight: 1.0, label: Label::Token(*token) };

@@ -12,7 +12,7 @@
 
 mod references;
 
-use bytes::{Buf, BufMut, BytesMut};
+use bytes::{BufMut, BytesMut};
 
 use self::references::{REFERENCES_MAX, Reference, Search, WEIGHT_ONE};
 use crate::nn::codec::{SumFormat, common_exponent, vectorized};
@@ -106,8 +106,8 @@ pub fn decode_sums(mut bytes: &[u8], rows: usize, width: usize) -> Option<Vec<f6
         if count > REFERENCES_MAX {
             return None;
         }
-        let read = |mut bytes: &[u8]| Reference { back: bytes.get_u8(), weight: bytes.get_i16_le() };
-        references.push(bytes.split_off(..3 * count)?.chunks_exact(3).map(read).collect::<Vec<_>>());
+        let read = |&[back, low, high]: &[u8; 3]| Reference { back, weight: i16::from_le_bytes([low, high]) };
+        references.push(bytes.split_off(..3 * count)?.as_chunks().0.iter().map(read).collect::<Vec<_>>());
     }
     let mut sums = SumFormat::Whole.decode(bytes, rows, width)?;
     vectorized(

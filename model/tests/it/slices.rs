@@ -120,7 +120,7 @@ fn check_distance(sliced: &Sliced, dtype: DType, bytes: &[u8]) {
     let mut found = vec![0.0; cols];
     for row in 0..rows {
         sliced.widen_row(row, &mut found);
-        for (exact, found) in exact[row * cols..].chunks_exact(GROUP).zip(found.chunks_exact(GROUP)) {
+        for (exact, found) in exact[row * cols..].as_chunks::<GROUP>().0.iter().zip(found.as_chunks::<GROUP>().0) {
             let max = exact.iter().copied().fold(f32::MIN, f32::max);
             let min = exact.iter().copied().fold(f32::MAX, f32::min);
             // The error bound is half a step at the largest scale tried. The 2^-24 terms cover groups whose range is so
@@ -197,7 +197,7 @@ fn squared_error(exact: &[f32], found: &[f32]) -> f64 {
 fn other_formats(values: &[f32]) -> (Vec<f32>, Vec<f32>) {
     let rounded = |value: f32| f16::from_f32(value).to_f32();
     let (mut four, mut eight) = (Vec::new(), Vec::new());
-    for block in values.chunks_exact(GROUP) {
+    for block in values.as_chunks::<GROUP>().0 {
         let max = block.iter().copied().fold(f32::MIN, f32::max);
         let min = block.iter().copied().fold(f32::MAX, f32::min);
         let step = (max - min) / 15.0;

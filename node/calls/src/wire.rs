@@ -195,7 +195,7 @@ pub fn decode_call_with(frame: &Frame) -> Result<(Call, CallRequests), WireError
             return Err(WireError::Invalid("the call asks for too many outputs"));
         }
         let route = |mut bytes: &[u8]| Route { expert: bytes.get_u16_le(), weight: bytes.get_f32_le() };
-        routes.push(listed.chunks_exact(ROUTE_BYTES).map(route).collect());
+        routes.push(listed.as_chunks::<ROUTE_BYTES>().0.iter().map(|bytes| route(bytes)).collect());
         steps.push(SumStep::from_exponent(exponent).ok_or(WireError::Invalid("invalid fixed-point scale"))?);
     }
     // A row's routes are in strictly ascending order of expert, which rules out duplicates.

@@ -27,7 +27,7 @@ fn machine_cores() -> Option<usize> {
     if let Some(cores) = classes::machine_cores() {
         return Some(cores);
     }
-    sysinfo::System::physical_core_count()
+    sysinfo::System::physical_core_count().ok()
 }
 
 /// An Apple chip's cores other than its efficiency cores, since each compute step waits for its slowest thread. Level 0

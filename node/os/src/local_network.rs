@@ -11,7 +11,7 @@ pub const REMEDY: &str = "Allow coel in System Settings > Privacy & Security > L
 
 /// Whether this system has Local Network Privacy.
 pub fn is_restricted() -> bool {
-    cfg!(target_os = "macos") && sysinfo::System::os_version().is_some_and(|version| restricts(&version))
+    cfg!(target_os = "macos") && sysinfo::System::os_version().is_ok_and(|version| restricts(&version))
 }
 
 fn restricts(macos_version: &str) -> bool {

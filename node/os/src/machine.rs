@@ -35,7 +35,7 @@ pub fn processors() -> usize {
 }
 
 pub fn host_name() -> Option<String> {
-    let name = System::host_name()?;
+    let name = System::host_name().ok()?;
     if cfg!(target_os = "macos")
         && let Some(short) = name.strip_suffix(".local")
     {
@@ -60,8 +60,9 @@ pub fn loopback_id() -> Option<String> {
 /// The operating system and its kernel, with their versions.
 pub fn system_name() -> String {
     let release = procfs::read("/etc/os-release").unwrap_or_default();
-    let name = procfs::field(&release, "PRETTY_NAME").map(str::to_owned).or_else(System::long_os_version);
-    format!("{}, {}", name.as_deref().unwrap_or(std::env::consts::OS), System::kernel_long_version())
+    let name = procfs::field(&release, "PRETTY_NAME").map(str::to_owned).or_else(|| System::long_os_version().ok());
+    let kernel = System::kernel_long_version().unwrap_or_else(|_| "unknown kernel".to_owned());
+    format!("{}, {kernel}", name.as_deref().unwrap_or(std::env::consts::OS))
 }
 
 pub fn cpu_name() -> Option<String> {

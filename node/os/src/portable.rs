@@ -8,21 +8,22 @@ use sysinfo::{CpuRefreshKind, MemoryRefreshKind, Pid, ProcessRefreshKind, Proces
 
 use crate::sync::lock;
 
-fn system() -> MutexGuard<'static, System> {
-    static SYSTEM: LazyLock<Mutex<System>> = LazyLock::new(Mutex::default);
-    lock(&SYSTEM)
+/// `None` on a system that `sysinfo` does not support.
+fn system() -> Option<MutexGuard<'static, System>> {
+    static SYSTEM: LazyLock<Option<Mutex<System>>> = LazyLock::new(|| System::new().ok().map(Mutex::new));
+    SYSTEM.as_ref().map(lock)
 }
 
-/// Total and available bytes.
+/// Total and available bytes, or zeros if they are unknown.
 pub(crate) fn memory() -> (u64, u64) {
-    let mut system = system();
+    let Some(mut system) = system() else { return (0, 0) };
     system.refresh_memory_specifics(MemoryRefreshKind::nothing().with_ram());
     // On macOS, `available_memory` includes what running programs use.
     (system.total_memory(), system.total_memory().saturating_sub(system.used_memory()))
 }
 
 pub(crate) fn cpu_time(id: u32) -> Option<Duration> {
-    let mut system = system();
+    let mut system = system()?;
     let id = Pid::from_u32(id);
     let kind = ProcessRefreshKind::nothing().without_tasks().with_cpu();
     system.refresh_processes_specifics(ProcessesToUpdate::Some(&[id]), true, kind);
@@ -30,7 +31,7 @@ pub(crate) fn cpu_time(id: u32) -> Option<Duration> {
 }
 
 pub(crate) fn cpu_name() -> Option<String> {
-    let system = System::new_with_specifics(RefreshKind::nothing().with_cpu(CpuRefreshKind::nothing()));
+    let system = System::new_with_specifics(RefreshKind::nothing().with_cpu(CpuRefreshKind::nothing())).ok()?;
     Some(system.cpus().first()?.brand().trim().to_owned()).filter(|name| !name.is_empty())
 }
 

@@ -132,7 +132,7 @@ impl ModelTraining<'_> {
             // Otherwise the hold would wait for that drain.
             let kept = self.deployment.offer.keep();
             if let Ok(_hold) = self.deployment.hold().await {
-                return std::future::pending().await;
+                std::future::pending::<()>().await;
             }
             drop(kept);
             sleep(HOLD_RETRY).await;

@@ -23,7 +23,7 @@ pub enum Kind {
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{place}: {problem}{}", self.advice())]
 pub struct Error {
-    location: Location,
+    location: Box<Location>,
     /// The location, including the file name if there is one.
     place: String,
     problem: Problem,
@@ -155,7 +155,7 @@ impl Error {
             Some(file) => format!("{file} of {location}"),
             None => location.to_string(),
         };
-        Self { location: location.clone(), place, problem, rejected_token: None }
+        Self { location: Box::new(location.clone()), place, problem, rejected_token: None }
     }
 
     /// Notes that the Hub has rejected the token from this variable or file.

@@ -66,7 +66,7 @@ impl Settings {
             .user_agent(concat!("coel/", env!("CARGO_PKG_VERSION")))
             .redirect(reqwest::redirect::Policy::none())
             .connect_timeout(connect)
-            .use_preconfigured_tls(self.tls.clone())
+            .tls_backend_preconfigured(self.tls.clone())
             .no_proxy();
         let builder = self.proxies.iter().cloned().fold(builder, reqwest::ClientBuilder::proxy);
         builder.build().map_err(|error| Problem::Environment(innermost(&error)))
@@ -90,7 +90,9 @@ impl Http {
             if let Some(address) = environment.proxy(scheme) {
                 let proxy =
                     new_proxy(address.to_owned()).map_err(|_| unusable(&format!("{}_PROXY", scheme.to_uppercase())))?;
-                proxies.push(proxy.no_proxy(NoProxy::from_string(&excluded)));
+                if has_proxy_scheme(address) {
+                    proxies.push(proxy.no_proxy(NoProxy::from_string(&excluded)));
+                }
             }
         }
         let settings = Settings { tls: tls()?, proxies };
@@ -174,10 +176,18 @@ pub fn tls() -> Result<ClientConfig, Problem> {
     let mut roots = RootCertStore::from_iter(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
     // System stores often contain unparsable certificates, which are skipped.
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
     let config =
         config.with_safe_default_protocol_versions().map_err(|error| Problem::Environment(error.to_string()))?;
     Ok(config.with_root_certificates(roots).with_no_client_auth())
+}
+
+/// Whether the client accepts the scheme of a proxy's address. Desktops set `ALL_PROXY=socks://...` beside the other
+/// variables, which must still work.
+fn has_proxy_scheme(address: &str) -> bool {
+    const SCHEMES: [&str; 6] = ["http", "https", "socks4", "socks4a", "socks5", "socks5h"];
+    let Some((scheme, _)) = address.split_once("://") else { return true };
+    SCHEMES.iter().any(|known| scheme.eq_ignore_ascii_case(known))
 }
 
 /// The redirect target, if any. A downgrade from HTTPS to HTTP is an error.

@@ -31,6 +31,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
+use crate::ask::local_client;
 use crate::checkpoint::budget::Budget;
 use crate::checkpoint::synthetic;
 use crate::cluster::mesh::Mesh;
@@ -290,7 +291,7 @@ impl<'a> Bench<'a> {
     /// Bytes of weights that a node has sent.
     async fn sent(&self, index: usize) -> Result<u64> {
         let url = format!("{}/metrics", self.mesh.nodes()[index].api()?);
-        let text = reqwest::Client::builder().no_proxy().build()?.get(url).send().await?.text().await?;
+        let text = local_client().build()?.get(url).send().await?.text().await?;
         let value = text.lines().find_map(|line| line.strip_prefix("coel_weights_sent_bytes_total "));
         Ok(value.context("the node does not report its sent bytes")?.trim().parse()?)
     }

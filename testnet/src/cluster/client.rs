@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::node::Node;
-use crate::ask::Transcript;
+use crate::ask::{Transcript, local_client};
 use crate::network;
 
 /// Timeout for a reply, as a guard against hangs. It exceeds the 120 s for which a node waits for missing layers.
@@ -113,7 +113,7 @@ impl Client {
     pub async fn metrics(&self) -> Result<Metrics> {
         let url = format!("{}/metrics", self.api);
         let get = async move {
-            let client = reqwest::Client::builder().no_proxy().timeout(METRICS_TIMEOUT).build()?;
+            let client = local_client().timeout(METRICS_TIMEOUT).build()?;
             client.get(url).send().await?.text().await
         };
         Ok(Metrics(self.visit(get).await??))

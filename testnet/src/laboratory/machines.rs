@@ -17,6 +17,7 @@ use super::scenario::{LinkTable, NodeTable, Scenario};
 use super::timeline::Stage;
 use super::values::Memory;
 use super::workload::Endpoint;
+use crate::ask::local_client;
 use crate::checkpoint::budget::Budget;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{Node, NodeSpec, Start};
@@ -167,9 +168,7 @@ async fn start_commands(mesh: &mut Mesh, scenario: &Scenario, progress: &mut Pro
         let Endpoint { namespace, api } = endpoint(&mesh.nodes()[index], &scenario.nodes[index])?;
         loop {
             let url = format!("{api}/v1/models");
-            let probe = async move || {
-                Ok(reqwest::Client::builder().no_proxy().build()?.get(url).send().await?.status().is_success())
-            };
+            let probe = async move || Ok(local_client().build()?.get(url).send().await?.status().is_success());
             let served: reqwest::Result<bool> = network::visit(namespace.clone(), probe).await?;
             if served.unwrap_or(false) {
                 break;

@@ -10,6 +10,7 @@ use coel_os::file::Stamp;
 use comfy_table::{CellAlignment, ColumnConstraint, Table, presets};
 use serde_json::Value;
 
+use crate::ask::local_client;
 use crate::checkpoint::remote::Remote;
 use crate::cluster::gpu::GpuShare;
 use crate::cluster::mesh::Mesh;
@@ -41,7 +42,7 @@ struct NodeUsage {
 impl Usage {
     /// Measures the running nodes.
     pub(crate) async fn of(mesh: &Mesh, report: &Report, pulled: Option<&Remote>, peaks: &Peaks) -> Result<Self> {
-        let client = reqwest::Client::builder().no_proxy().build()?;
+        let client = local_client().build()?;
         let mut nodes = Vec::new();
         for (node, reported) in mesh.nodes().iter().zip(&report.nodes) {
             let name = node.name().to_owned();

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use coel_cloud::testing::Hub;
 use coel_node::config::Size;
+use coel_testnet::ask::local_client;
 use coel_testnet::process::Process;
 use serde_json::{Value, json};
 
@@ -123,7 +124,7 @@ impl Found {
     /// Waits until the dashboard and the status have each shown a background task. Its thread has idle priority, so it
     /// may start late, and on a fast machine it may end before the other commands do.
     async fn progress(&mut self, api: &str, on_node: &[&OsStr]) {
-        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        let client = local_client().build().unwrap();
         let wanted = ["json GET /v1/coel/mesh .models.progress[].kind", "json coel status .progress[].kind"];
         loop {
             let mut sample = Self::default();
@@ -238,7 +239,7 @@ impl Found {
     }
 
     async fn routes(&mut self, api: &str) {
-        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        let client = local_client().build().unwrap();
         let one_model = format!("/v1/models/{MODEL}");
         for path in ["/", "/health", "/healthz", "/readyz", "/metrics", "/v1/models", &one_model, "/v1/coel/mesh"] {
             self.request(&format!("GET {path}"), client.get(format!("{api}{path}"))).await;
@@ -297,7 +298,7 @@ impl Found {
     }
 
     async fn encoder_routes(&mut self, api: &str, data: &Path) {
-        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        let client = local_client().build().unwrap();
         for name in ["bert", "bert-reranker"] {
             let model = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/encoder/tests/text").join(name);
             let args = [model.as_os_str(), "--data".as_ref(), data.as_os_str()];

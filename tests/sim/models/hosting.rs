@@ -188,8 +188,8 @@ impl Driver {
     }
 }
 
+#[allow(clippy::result_large_err, reason = "there is one event per action")]
 impl Hosting {
-    #[allow(clippy::result_large_err, reason = "there is one event per action")]
     fn go_on(&mut self) -> Result<(), Event> {
         self.next_look = self.driver.now() + TICK;
         let is_outdated = self.machine.observe(self.driver.surroundings(self.id, &self.lease), self.driver.now());

@@ -119,7 +119,7 @@ impl DeltaRule<'_> {
             let sequence = sequence(self.forest, segment);
             // The state before each run. The last token is left out, since no run starts after it.
             let mut checkpoints = vec![vec![0.0; state_len]];
-            for (index, run) in sequence[..sequence.len() - 1].chunks_exact(RUN).enumerate() {
+            for (index, run) in sequence[..sequence.len() - 1].as_chunks::<RUN>().0.iter().enumerate() {
                 let mut state = checkpoints[index].clone();
                 run.iter().for_each(|row| advance(isa, self.token(*row, head), &mut state, &mut errors[..dim]));
                 checkpoints.push(state);

@@ -413,7 +413,7 @@ pub fn run(
 
         // Score the keys, `SHARE` positions at a time.
         let (corner_query, corner_key) = corner();
-        let mut max_score = f32::new(-3.0e38);
+        let mut max_score = f32::new(-3.0e38f32);
         let mut first = start;
         while first < end {
             let positions = min(end - first, SHARE);

@@ -85,8 +85,8 @@ fn keep_groups(
     let mut sums = SharedMemory::<u32>::new(groups);
     let group = UNIT_POS as usize;
     if group < groups {
-        let mut best = f32::new(-3.0e38);
-        let mut second = f32::new(-3.0e38);
+        let mut best = f32::new(-3.0e38f32);
+        let mut second = f32::new(-3.0e38f32);
         for index in 0..size {
             let choice = choices[group * size + index];
             second = max(second, min(best, choice));

@@ -87,7 +87,7 @@ pub fn pool_groups(
     if column < dim {
         let end = pages.spans[2usize * row] as usize;
         let width = halves * dim;
-        let mut max_logit = f32::new(-3.0e38);
+        let mut max_logit = f32::new(-3.0e38f32);
         let mut total = 0.0f32;
         let mut sum = 0.0f32;
         for position in end - min(end, halves * ratio)..end {

@@ -59,7 +59,7 @@ pub fn stream_gates(
             let mut matrix = Array::<f32>::new(comptime!(streams * streams));
             #[unroll]
             for from in 0..streams {
-                let mut max_logit = f32::new(-3.0e38);
+                let mut max_logit = f32::new(-3.0e38f32);
                 #[unroll]
                 for to in 0..streams {
                     let index = from * streams + to + matrix_at;

@@ -20,7 +20,7 @@ fn random(rng: &mut ChaCha8Rng, count: usize) -> Vec<f32> {
 }
 
 fn routes(logits: &[f32]) -> Vec<Vec<Route>> {
-    logits.chunks_exact(EXPERTS).map(|row| route(&mut row.to_vec(), TOP_K, true)).collect()
+    logits.as_chunks::<EXPERTS>().0.iter().map(|row| route(&mut row.to_vec(), TOP_K, true)).collect()
 }
 
 /// Runs one token through layers 0 and 1. Returns the guess, and layer 1's routes.

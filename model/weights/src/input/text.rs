@@ -59,13 +59,14 @@ enum Encoding {
 impl Encoding {
     fn detect(bytes: &[u8]) -> Result<Self, DecodeError> {
         let sample = &bytes[..bytes.len().min(SAMPLE_BYTES)];
+        let (units, _) = sample.as_chunks::<2>();
         // Without a byte order mark, UTF-16 is recognized by the zero high bytes of its ASCII characters.
-        let zeros = |side: usize| sample.chunks_exact(2).filter(|unit| unit[side] == 0).count();
+        let zeros = |side: usize| units.iter().filter(|unit| unit[side] == 0).count();
         // `side` is a byte's index in a code unit. It is the high byte if it is zero in more than half of the units,
         // and none of those is a control character below tab, which suggests binary data.
         let is_high_byte = |side: usize| {
-            let is_control = |unit: &[u8]| unit[side] == 0 && unit[1 - side] < b'\t';
-            zeros(side) * 4 > sample.len() && !sample.chunks_exact(2).any(is_control)
+            let is_control = |unit: &[u8; 2]| unit[side] == 0 && unit[1 - side] < b'\t';
+            zeros(side) * 4 > sample.len() && !units.iter().any(is_control)
         };
         match sample {
             [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => Err(DecodeError::Utf32),

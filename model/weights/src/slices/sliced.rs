@@ -98,7 +98,7 @@ impl Sliced {
     pub fn widen_row(&self, row: usize, out: &mut [f32]) {
         let block = row / BLOCK_ROWS;
         let lane = row % BLOCK_ROWS;
-        for (group, out) in out.chunks_exact_mut(GROUP).enumerate() {
+        for (group, out) in out.as_chunks_mut::<GROUP>().0.iter_mut().enumerate() {
             let cell = block * self.groups() + group;
             let base = &self.base()[cell * BASE_CELL..][..BASE_CELL];
             let refine = self.refine().map(|refine| &refine[cell * REFINE_CELL..][..REFINE_CELL]);

@@ -36,7 +36,7 @@ pub enum BadTls {
     NoKey,
     #[error("its private key is encrypted; remove the password with `openssl pkey -in FILE -out NEW_FILE`")]
     EncryptedKey,
-    #[error("its private key is damaged, or is not RSA of 2048 to 4096 bits, ECDSA with P-256 or P-384, or Ed25519")]
+    #[error("its private key is damaged, or is not RSA of 2048 to 8192 bits, ECDSA (P-256, P-384, P-521) or Ed25519")]
     InvalidKey,
     #[error("its private key does not belong to the first certificate of the chain")]
     OtherKey,
@@ -64,8 +64,8 @@ impl Tls {
             pem::Error::NoItemsFound => BadTls::NoKey,
             _ => BadTls::InvalidKey,
         })?;
-        let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-        let builder = builder.with_safe_default_protocol_versions().expect("ring supports the default versions");
+        let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
+        let builder = builder.with_safe_default_protocol_versions().expect("aws-lc supports the default versions");
         let mut config = builder.with_no_client_auth().with_single_cert(chain, key).map_err(|error| match error {
             rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => BadTls::OtherKey,
             rustls::Error::InvalidCertificate(_) => BadTls::InvalidCertificate,

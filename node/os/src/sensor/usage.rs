@@ -3,20 +3,27 @@
 use std::collections::BTreeSet;
 
 #[cfg(unix)]
-#[derive(Default)]
-pub(super) struct Usage(sysinfo::System);
+pub(super) struct Usage(Option<sysinfo::System>);
+
+#[cfg(unix)]
+impl Default for Usage {
+    fn default() -> Self {
+        Self(sysinfo::System::new().ok())
+    }
+}
 
 #[cfg(unix)]
 impl Usage {
     /// The number of allowed CPUs, and how many of them were busy since the last call.
     pub fn read(&mut self, allowed: Option<&BTreeSet<usize>>) -> (f64, f64) {
-        self.0.refresh_cpu_usage();
+        let Some(system) = &mut self.0 else { return (0.0, 0.0) };
+        system.refresh_cpu_usage();
         let is_allowed = |name: &str| match (allowed, name.trim_start_matches("cpu").parse::<usize>()) {
             (Some(allowed), Ok(number)) => allowed.contains(&number),
             _ => true,
         };
-        let cores = self.0.cpus().iter().filter(|core| is_allowed(core.name()));
-        cores.fold((0.0, 0.0), |(count, used), core| (count + 1.0, used + f64::from(core.cpu_usage()) / 100.0))
+        let cores = system.cpus().iter().filter(|core| is_allowed(core.name()));
+        cores.fold((0.0, 0.0), |(count, used), core| (count + 1.0, used + f64::from(core.usage()) / 100.0))
     }
 }
 

@@ -203,7 +203,7 @@ impl ChatApi {
             .pool_max_idle_per_host(0);
         // A node's certificate often comes from a private authority, which only the system's store has.
         let client = match coel_cloud::internal::client_tls() {
-            Ok(tls) => client.use_preconfigured_tls(tls),
+            Ok(tls) => client.tls_backend_preconfigured(tls),
             Err(_) => client,
         };
         Ok(Self { client: client.build()?, api_key })

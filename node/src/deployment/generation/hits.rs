@@ -81,7 +81,7 @@ impl HitLog {
     pub fn fingerprint(&self, tokens: &[u32], images: &[ImageSpan], adapter: Option<BlobId>) -> Fingerprint {
         let mut hasher = DefaultHasher::new();
         adapter.map(|version| version.0).hash(&mut hasher);
-        let pages = tokens.chunks_exact(PAGE_TOKENS).enumerate().map(|(index, page)| {
+        let pages = tokens.as_chunks::<PAGE_TOKENS>().0.iter().enumerate().map(|(index, page)| {
             page.hash(&mut hasher);
             images.iter().filter(|span| span.start / PAGE_TOKENS == index).for_each(|span| span.key.hash(&mut hasher));
             hasher.finish()

@@ -24,7 +24,7 @@ impl SpotChecks {
     /// Randomly decides whether to check a part of this size, and charges the budget if so.
     pub fn draw(&self, bytes: u64, rng: &mut impl Rng) -> bool {
         let spend = |left: u64| left.checked_sub(bytes.min(CHUNK));
-        rng.random_ratio(1, SAMPLED) && self.0.fetch_update(Relaxed, Relaxed, spend).is_ok()
+        rng.random_ratio(1, SAMPLED) && self.0.try_update(Relaxed, Relaxed, spend).is_ok()
     }
 }
 

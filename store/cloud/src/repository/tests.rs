@@ -349,8 +349,12 @@ async fn proxy_variables_and_no_proxy_are_honoured() {
     let proxy = Hub::start("org/name", folder.path()).await.unwrap();
     let through = |excluded: &str| {
         // Nothing listens on this port.
-        let variables =
-            [("HF_ENDPOINT", "http://127.0.0.1:1"), ("no_proxy", excluded), ("HTTP_PROXY", &proxy.endpoint())];
+        let variables = [
+            ("HF_ENDPOINT", "http://127.0.0.1:1"),
+            ("no_proxy", excluded),
+            ("HTTP_PROXY", &proxy.endpoint()),
+            ("ALL_PROXY", "socks://127.0.0.1:1"),
+        ];
         Cloud::new(Environment::new(variables), Limits { attempts: 1, ..limits() }).unwrap()
     };
     let error = through("").open(&"org/name".parse().unwrap()).await.unwrap_err();

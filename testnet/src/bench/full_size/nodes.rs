@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::machine;
 use super::setup::{POLL, STEP_LIMIT, Setup, last_line};
-use crate::ask::Transcript;
+use crate::ask::{Transcript, local_client};
 use crate::cluster::client::Client;
 use crate::cluster::layout::Route;
 use crate::cluster::mesh::Mesh;
@@ -91,7 +91,7 @@ impl Nodes {
 
     /// Waits until the mesh is ready, requests one token, and returns the seconds since `begun`.
     async fn first_token_s(&mut self, begun: Instant) -> Result<f64> {
-        let http = reqwest::Client::builder().no_proxy().timeout(REPORT_PERIOD).build()?;
+        let http = local_client().timeout(REPORT_PERIOD).build()?;
         let url = format!("{}/readyz", self.mesh.node(0).api()?);
         let mut state = String::new();
         let mut state_changed_at = Instant::now();

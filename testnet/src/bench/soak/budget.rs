@@ -23,6 +23,7 @@ use tokio::time::sleep;
 
 use super::series::{self, Reading};
 use super::{Soak, models};
+use crate::ask::local_client;
 use crate::bench::samples::Samples;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{Node, NodeSpec, Start};
@@ -173,7 +174,7 @@ pub(super) async fn run(soak: &Soak, budget_bytes: u64, launcher: &Launcher, scr
     let mut run = Run {
         node: mesh.create(NodeSpec { name: "desk".into(), memory_bytes: budget_bytes, ..NodeSpec::default() }).await?,
         scratch,
-        http: reqwest::Client::builder().no_proxy().timeout(REQUEST_TIMEOUT).build()?,
+        http: local_client().timeout(REQUEST_TIMEOUT).build()?,
         meter: Meter::start(),
         report: Report { budget_bytes, ..Report::default() },
     };

@@ -143,7 +143,7 @@ impl Run {
             truth.versions.extend(home.source.kinds().iter().flat_map(|kind| (0..VERSIONS).map(|it| kind.model(it))));
             let stamp = FileStamp { bytes: 1, modified_ns: 0, inode: 0 };
             let file = (home.source, Checkpoint { folder: 0, stamp, version: 0, is_damaged: false });
-            truth.machines[home.machine].disk.checkpoints.extend(Some(file).filter(|_| home.source != Source::Hub));
+            truth.machines[home.machine].disk.checkpoints.extend((home.source != Source::Hub).then_some(file));
         }
     }
 

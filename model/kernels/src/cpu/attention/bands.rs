@@ -114,7 +114,7 @@ unsafe fn attend_body<V: Lanes, const R: usize, const C: usize>(
     for first in (0..positions).step_by(VALUES) {
         let (values, mut ahead) = split(&values[first..], VALUES);
         let block = first..first + values.len();
-        for (band, weights) in weights.chunks_exact_mut(VALUES).enumerate() {
+        for (band, weights) in weights.as_chunks_mut::<VALUES>().0.iter_mut().enumerate() {
             exponentials(&mut scores[band * stride..][block.clone()], max[band], weights, &mut sums[band]);
         }
         for (strip, mixed) in mixed.chunks_exact_mut(seen.len()).enumerate() {

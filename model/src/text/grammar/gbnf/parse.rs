@@ -180,7 +180,8 @@ impl<'a> Parser<'a, '_> {
         } else if self.eat("[") {
             self.class(place)?
         } else if self.eat(".") {
-            Expr::Class { ranges: vec!['\0'..=char::MAX], is_negated: false }
+            let any_character = char::MIN..=char::MAX;
+            Expr::Class { ranges: vec![any_character], is_negated: false }
         } else if self.eat("(") {
             if depth == DEPTH_MAX {
                 return Err(self.error_at(place, &format!("groups are nested more than {DEPTH_MAX} deep")));

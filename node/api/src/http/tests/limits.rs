@@ -49,7 +49,7 @@ async fn idle_connections_are_evicted_for_new_requests() {
     rest(&mut silent[0]).await;
     // Three active connections keep their slots, and the fourth is refused.
     let streams: Vec<_> = futures::future::join_all((0..3).map(async |_| {
-        let client = reqwest::Client::builder().no_proxy().build().unwrap();
+        let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
         let request = client.post(format!("{}{CHAT}", server.base)).json(&chat_body(json!({"stream": true})));
         request.send().await.unwrap()
     }))

@@ -430,7 +430,7 @@ impl Server {
         let (stop, stopped) = oneshot::channel();
         let shutdown = async { stopped.await.unwrap_or_default() };
         let task = tokio::spawn(serve_with(vec![listener], script.clone(), options, protection, shutdown, timeouts));
-        let client = reqwest::Client::builder().no_proxy().timeout(HANG).build().unwrap();
+        let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(HANG).build().unwrap();
         Self { base, script, stop, task, client }
     }
 
