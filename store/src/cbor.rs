@@ -58,6 +58,8 @@ fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, erased_serde::Error> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -65,8 +67,8 @@ mod tests {
         let bytes = to_vec(&7u32).unwrap();
         assert_eq!(from_slice::<u32>(&bytes, 1), Ok(7));
         assert_eq!(from_slice::<u32>(&[0, 0], 1), Err(CborError::TooLong { bytes: 2, limit: 1 }));
-        assert!(matches!(from_slice::<u32>(&[0, 0], 2), Err(CborError::Malformed(_))));
-        assert!(matches!(from_slice::<u32>(&[], 2), Err(CborError::Malformed(_))));
+        assert_matches!(from_slice::<u32>(&[0, 0], 2), Err(CborError::Malformed(_)));
+        assert_matches!(from_slice::<u32>(&[], 2), Err(CborError::Malformed(_)));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The log on slow links and slow disks, with entries as large as those of a real model.
 
+use std::assert_matches;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -131,7 +132,7 @@ fn a_member_catches_up_from_a_large_snapshot() {
         let id = world.node_id(away);
         world.kill(away);
         commit(world, leader, registration(LARGE_MODEL, "large")).await;
-        assert!(matches!(commit(world, leader, placement(world, leader)).await, Outcome::Epoch(_)));
+        assert_matches!(commit(world, leader, placement(world, leader)).await, Outcome::Epoch(_));
         // Write more entries than the log retains, to force a snapshot transfer.
         for _ in 0..60 {
             world.write(leader);

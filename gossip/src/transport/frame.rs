@@ -228,6 +228,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use futures::FutureExt;
     use futures::io::Cursor;
     use proptest::prelude::*;
@@ -288,7 +290,7 @@ mod tests {
     fn oversized_length_is_rejected_before_allocation() {
         let mut framed = Framed::new(Cursor::new(u32::MAX.to_le_bytes().to_vec()), 1000);
         let refused = framed.recv().now_or_never().expect("in-memory I/O is ready");
-        assert!(matches!(refused, Err(FrameError::TooLarge { bytes: 0xffff_ffff, max: 1000 })));
+        assert_matches!(refused, Err(FrameError::TooLarge { bytes: 0xffff_ffff, max: 1000 }));
         assert!(framed.body.is_none());
     }
 
@@ -298,14 +300,14 @@ mod tests {
         bytes.extend([0; 10]);
         let mut framed = Framed::new(Cursor::new(bytes), u32::MAX);
         let cut = framed.recv().now_or_never().expect("in-memory I/O is ready");
-        assert!(matches!(cut, Err(FrameError::Truncated)));
+        assert_matches!(cut, Err(FrameError::Truncated));
         assert_eq!(framed.body.expect("begun").buffer.len(), PREALLOCATED_BYTES_MAX);
     }
 
     #[test]
     fn a_header_that_does_not_fit_its_frame_is_refused() {
-        assert!(matches!(read(vec![3, 0, 0, 0, 2, 0, 1], 100), Err(FrameError::Malformed { header: 2, frame: 3 })));
-        assert!(matches!(read(vec![1, 0, 0, 0, 9], 100), Err(FrameError::Malformed { header: 0, frame: 1 })));
+        assert_matches!(read(vec![3, 0, 0, 0, 2, 0, 1], 100), Err(FrameError::Malformed { header: 2, frame: 3 }));
+        assert_matches!(read(vec![1, 0, 0, 0, 9], 100), Err(FrameError::Malformed { header: 0, frame: 1 }));
     }
 
     #[test]
@@ -313,13 +315,13 @@ mod tests {
         let mut framed = Framed::new(Cursor::new(Vec::new()), 100);
         let large = Frame::new("", vec![0; 99]);
         let refused = framed.send(&large).now_or_never().expect("in-memory I/O is ready");
-        assert!(matches!(refused, Err(FrameError::TooLarge { bytes: 101, max: 100 })));
+        assert_matches!(refused, Err(FrameError::TooLarge { bytes: 101, max: 100 }));
         let fits = framed.send(&Frame::new("", vec![0; 98])).now_or_never().expect("in-memory I/O is ready");
         assert!(fits.is_ok());
         let long = Frame::new(vec![0; 65_536], "");
         let mut framed = Framed::new(Cursor::new(Vec::new()), u32::MAX);
         let refused = framed.send(&long).now_or_never().expect("in-memory I/O is ready");
-        assert!(matches!(refused, Err(FrameError::HeaderTooLarge { bytes: 65_536 })));
+        assert_matches!(refused, Err(FrameError::HeaderTooLarge { bytes: 65_536 }));
     }
 
     #[tokio::test]
@@ -342,7 +344,7 @@ mod tests {
         let (near, _far) = tokio::io::duplex(8);
         let mut near = Framed::new(near.compat(), 1000);
         assert!(near.send(&Frame::new("", vec![0; 100])).now_or_never().is_none());
-        assert!(matches!(near.send(&Frame::default()).await, Err(FrameError::Torn)));
+        assert_matches!(near.send(&Frame::default()).await, Err(FrameError::Torn));
     }
 
     #[tokio::test]

@@ -1,5 +1,6 @@
 //! Requests on direct sockets, and their fallback to multiplexed streams.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -106,7 +107,7 @@ async fn a_socket_is_not_reused_after_a_late_or_cancelled_request() {
     let pool = connected_pool(&client, &server).await;
     let deadline = Duration::from_millis(1);
     let late = pool.request(peer, Frame::new(IGNORE, ""), deadline).await;
-    assert!(matches!(late, Err(RequestError::TimedOut { after, .. }) if after == deadline), "{late:?}");
+    assert_matches!(late, Err(RequestError::TimedOut { after, .. }) if after == deadline);
     assert_eq!(ask(&pool, peer, "").await.unwrap().header, MULTIPLEXED);
 
     let pool = connected_pool(&client, &server).await;
@@ -171,7 +172,7 @@ async fn a_removed_member_loses_its_direct_socket() {
     server.set_members(BTreeMap::new());
     // The pool keeps its end open, so only the server can end this wait.
     let ended = guarded("the removal", stream.recv()).await;
-    assert!(matches!(ended, Err(StreamError::PeerLost { .. })), "{ended:?}");
+    assert_matches!(ended, Err(StreamError::PeerLost { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread")]

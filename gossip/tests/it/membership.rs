@@ -1,5 +1,7 @@
 //! Access control for members and non-members, and the state that members share.
 
+use std::assert_matches;
+
 use bytes::Bytes;
 use coel_gossip::{
     Access, DialError, FACTS_BYTES_MAX, Frame, Identity, Liveness, OpenError, Protocol, RequestError, Status,
@@ -169,7 +171,7 @@ async fn dialling_names_every_failure() {
     assert!(error.to_string().contains(&b.local_peer_id().to_string()), "{error}");
     let reached = guarded("dialling", a.dial(addresses, None, HANG_TIMEOUT)).await.expect("b is there");
     assert_eq!(reached, b.local_peer_id());
-    assert!(matches!(a.dial(vec![], None, HANG_TIMEOUT).await, Err(DialError::NoAddress)));
+    assert_matches!(a.dial(vec![], None, HANG_TIMEOUT).await, Err(DialError::NoAddress));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,5 +1,6 @@
 //! Requests and replies, as frames.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -156,7 +157,7 @@ async fn unknown_protocol_is_reported_as_unsupported() {
     let (a, b) = (node(TCP).await, node(TCP).await);
     join(&[&a, &b]).await;
     let opened = guarded("opening", a.open(b.local_peer_id(), Protocol::new("/coel/nobody/1", 10))).await;
-    assert!(matches!(opened, Err(OpenError::Unsupported { .. })), "{opened:?}");
+    assert_matches!(opened, Err(OpenError::Unsupported { .. }));
 }
 
 #[tokio::test(flavor = "multi_thread")]

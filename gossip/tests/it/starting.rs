@@ -1,5 +1,7 @@
 //! Starting listeners, and the errors when that fails.
 
+use std::assert_matches;
+
 use coel_gossip::{Config, Identity, StartError};
 
 use crate::bench::{QUIC, TCP, config, node};
@@ -35,7 +37,7 @@ async fn a_failed_quic_listener_is_fatal_only_without_tcp() {
         let mut both = quic();
         both.listen.push(TCP.parse().expect("a multiaddress"));
         let node = coel_gossip::start(both).await.expect("continues on TCP");
-        assert!(matches!(&node.listen_addresses()[..], [only] if only.to_string().contains("/tcp/")));
+        assert_matches!(&node.listen_addresses()[..], [only] if only.to_string().contains("/tcp/"));
         node.shutdown().await;
     }
 }

@@ -64,6 +64,8 @@ pub fn pools(device: Device) -> Option<Pools> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use coel_gpu::internal::WGPU_API;
 
     use super::*;
@@ -83,7 +85,7 @@ mod tests {
 
     #[test]
     fn auto_always_resolves() {
-        assert!(matches!(Device::Auto.resolve(), Ok(Device::Cpu | Device::Cuda(_) | Device::Vulkan(_))));
+        assert_matches!(Device::Auto.resolve(), Ok(Device::Cpu | Device::Cuda(_) | Device::Vulkan(_)));
         assert_eq!(Device::Cpu.resolve(), Ok(Device::Cpu));
     }
 

@@ -1,5 +1,7 @@
 //! Tests the engine's memory accounting and input validation, and that its results match a bare forward pass.
 
+use std::assert_matches;
+
 use coel_model::{
     kernels::{cpu::CpuKernels, kv::KvPrecision},
     nn::batch::{DecodeError, Want},
@@ -106,7 +108,7 @@ fn pages_used_at_rest(engine: &Engine) -> usize {
 fn concurrent_sessions_finish_in_a_pool_that_fits_only_one() {
     let (_dir, checkpoint) = small();
     let engine = start_with(&checkpoint, EngineOptions { kv_tokens: 100, page_tokens: 20, ..EngineOptions::default() });
-    assert!(matches!(engine.open_session(1), Err(EngineError::NoTrunk)));
+    assert_matches!(engine.open_session(1), Err(EngineError::NoTrunk));
     block_on(engine.load_checkpoint(&checkpoint)).unwrap();
     let refused = engine.open_session(101).unwrap_err();
     assert!(matches!(refused, EngineError::TooLong { wanted: 101, limit: 100 }), "{refused}");
@@ -148,7 +150,7 @@ fn the_ledger_counts_what_is_loaded() {
     assert_eq!(ledger.trunk_bytes, footprint.trunk_bytes);
     assert_eq!(ledger.expert_bytes, 10 * footprint.expert_bytes);
     assert!(ledger.total() > ledger.trunk_bytes + ledger.expert_bytes);
-    assert!(matches!(block_on(engine.load_checkpoint(&checkpoint)), Err(EngineError::TrunkLoaded)));
+    assert_matches!(block_on(engine.load_checkpoint(&checkpoint)), Err(EngineError::TrunkLoaded));
 }
 
 #[test]
@@ -185,7 +187,7 @@ fn peer_expert_calls_are_validated_and_batch_invariant() {
     for index in 0..5 {
         block_on(engine.drop_expert(ExpertId { layer: 1, index })).unwrap();
     }
-    assert!(matches!(block_on(session.advance(&[1, 2], Want::Last)), Err(EngineError::NotHeld(_))));
+    assert_matches!(block_on(session.advance(&[1, 2], Want::Last)), Err(EngineError::NotHeld(_)));
     for index in 0..5 {
         let id = ExpertId { layer: 1, index };
         block_on(engine.load_expert_tensors(id, checkpoint.expert(id))).unwrap();
@@ -199,16 +201,16 @@ fn mismatched_blobs_are_refused() {
     let engine = start(&checkpoint, 8);
     let id = ExpertId { layer: 0, index: 0 };
     let junk = WeightBytes::from(vec![0xab; 200]);
-    assert!(matches!(block_on(engine.load_expert(id, junk.clone())), Err(EngineError::Load(_))));
-    assert!(matches!(block_on(engine.load_trunk(vec![junk])), Err(EngineError::Load(_))));
+    assert_matches!(block_on(engine.load_expert(id, junk.clone())), Err(EngineError::Load(_)));
+    assert_matches!(block_on(engine.load_trunk(vec![junk])), Err(EngineError::Load(_)));
     let other = checkpoint.expert(ExpertId { layer: 0, index: 1 });
     let message = block_on(engine.load_expert_tensors(id, other)).unwrap_err().to_string();
     assert!(message.contains("model.layers.0.mlp.experts.1.") && message.contains("not part"), "{message}");
     let beyond = ExpertId { layer: 9, index: 0 };
-    assert!(matches!(
+    assert_matches!(
         block_on(engine.load_expert_tensors(beyond, checkpoint.expert(id))),
         Err(EngineError::NoSuchExpert(_))
-    ));
+    );
     assert!(engine.held().is_empty());
 }
 
@@ -216,7 +218,7 @@ fn mismatched_blobs_are_refused() {
 fn an_absent_gpu_is_an_error_and_auto_finds_the_cpu() {
     let (_dir, checkpoint) = small();
     let explicit = Engine::start(Device::Cuda(4096), checkpoint.config().clone(), EngineOptions::default());
-    assert!(matches!(explicit, Err(EngineError::Device(DeviceError::Missing { device: Device::Cuda(4096), .. }))));
+    assert_matches!(explicit, Err(EngineError::Device(DeviceError::Missing { device: Device::Cuda(4096), .. })));
     let auto = Engine::start(Device::Auto, checkpoint.config().clone(), EngineOptions::default()).unwrap();
     assert_ne!(auto.device(), Device::Auto);
     assert!(!auto.class().is_empty());

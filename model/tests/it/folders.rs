@@ -1,5 +1,6 @@
 //! Tests model folders: slicing to disk, resuming and repairing it, random checkpoints, and memory estimates.
 
+use std::assert_matches;
 use std::{fs, io, path::Path};
 
 use coel_model::{
@@ -77,7 +78,7 @@ fn a_sliced_folder_matches_slicing_on_load() {
         ModelFolder::open(from.path()).unwrap().trunk(Precision::Exact).unwrap().data_bytes() + 10 * 3 * 2 * 64 * 32;
     assert!(seen.is_sorted() && seen.last() == Some(&(total, total)), "{seen:?}");
     let (checkpoint, sliced) = (ModelFolder::open(from.path()).unwrap(), ModelFolder::open(out.path()).unwrap());
-    assert!(matches!((&checkpoint, &sliced), (ModelFolder::Checkpoint(_), ModelFolder::Sliced(_))));
+    assert_matches!((&checkpoint, &sliced), (ModelFolder::Checkpoint(_), ModelFolder::Sliced(_)));
     for precision in SLICED {
         assert_same(&sliced.trunk(precision).unwrap(), &checkpoint.trunk(precision).unwrap());
         for id in layout::experts(checkpoint.config()) {
@@ -339,7 +340,7 @@ fn random_checkpoints_are_the_same_for_the_same_seed() {
     assert!(tensor(&one, name) != tensor(&other, name));
     assert!(tensor(&one, name) != tensor(&one, "model.layers.0.mlp.experts.4.up_proj.weight"));
     check_names(SynthSpec::new(&like, None, 0).unwrap().write(dir.path(), |_, _| {}).unwrap_err(), &["holds a model"]);
-    assert!(matches!(SynthSpec::new("gpt-5", None, 0), Err(SynthError::Unknown(_))));
+    assert_matches!(SynthSpec::new("gpt-5", None, 0), Err(SynthError::Unknown(_)));
 }
 
 #[test]

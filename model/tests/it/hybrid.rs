@@ -1,6 +1,7 @@
 //! Families with recurrent, latent or mixed caches. With the tuned executor, results are bit-identical to a single
 //! pass, however a sequence is chunked, cached, predicted, repeated or split over stages.
 
+use std::assert_matches;
 use std::{fs, path::Path, thread};
 
 use coel_model::{
@@ -170,7 +171,7 @@ fn a_failed_step_can_be_retried() {
         let lost = || layout::experts(config).filter(|id| usize::from(id.layer) + 1 == config.num_hidden_layers);
         lost().for_each(|id| assert!(block_on(engine.drop_expert(id)).unwrap()));
         let failed = block_on(session.advance(&case.tokens[20..23], Want::Last));
-        assert!(matches!(failed, Err(EngineError::NotHeld(_))), "{failed:?}");
+        assert_matches!(failed, Err(EngineError::NotHeld(_)));
         lost().for_each(|id| block_on(engine.load_expert_tensors(id, case.checkpoint.expert(id))).unwrap());
         let rows = engine.activity().rows;
         case.check(&mut session, [23, 24]);

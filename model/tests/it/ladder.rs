@@ -1,6 +1,8 @@
 //! Tests one engine with weights from several GGUF quantizations of the same model. Each file is a *rung* of the
 //! model's precision ladder.
 
+use std::assert_matches;
+
 use bytes::BytesMut;
 use coel_model::{
     internal::EngineSettings,
@@ -101,7 +103,7 @@ fn an_expert_takes_int8_rows_only_if_they_change_no_result() {
         load(&engine, id, packed.expert(id).labelled(label), is_paged);
         assert_eq!(call(&engine, RowFormat::Quantized).unwrap(), call(&engine, RowFormat::F32).unwrap());
         load(&engine, id, floats.expert(id).labelled(label), is_paged);
-        assert!(matches!(call(&engine, RowFormat::Quantized), Err(EngineError::RowsWanted(_))));
+        assert_matches!(call(&engine, RowFormat::Quantized), Err(EngineError::RowsWanted(_)));
     }
     if gpu::gpu().is_some() {
         let settings = EngineSettings { kv_tokens: 256, ..Default::default() };

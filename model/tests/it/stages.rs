@@ -1,5 +1,6 @@
 //! Tests engines that run a range of layers. A chain of them must be bit-identical to one engine.
 
+use std::assert_matches;
 use std::{fs, ops::Range, thread};
 
 use coel_model::{
@@ -273,10 +274,10 @@ fn a_live_session_is_resumed_with_its_partial_page_and_shares_its_full_ones() {
     // A rollback into a cached page fails: the page is read-only, and the stage lacks the input to recompute its
     // earlier rows.
     let row = Some(ran.rows[6 * width..7 * width].to_vec());
-    assert!(matches!(block_on(last.run(6, &tokens[6..7], row, ran.lineage, Want::Last)), Err(StageError::Evicted)));
+    assert_matches!(block_on(last.run(6, &tokens[6..7], row, ran.lineage, Want::Last)), Err(StageError::Evicted));
     assert_eq!(resume(&mut last, 6), (4, 0));
     block_on(chain.0[0].resize_kv(128)).unwrap();
-    assert!(matches!(block_on(first.saved(0..1)), Err(StageError::Evicted)));
+    assert_matches!(block_on(first.saved(0..1)), Err(StageError::Evicted));
 }
 
 #[test]
@@ -359,12 +360,12 @@ fn a_shutdown_frees_an_engine_whose_handles_remain() {
     thread::scope(|scope| {
         let waiting = scope.spawn(|| block_on(route.sessions[0].run(2, &[3], None, Lineage::TOKENS, Want::Last)));
         block_on(engine.shut_down());
-        assert!(matches!(waiting.join().unwrap(), Err(StageError::Engine(EngineError::Stopped))));
+        assert_matches!(waiting.join().unwrap(), Err(StageError::Engine(EngineError::Stopped)));
     });
     assert!(engine.is_stopped() && engine.fault().is_none() && engine.held().is_empty());
     assert_eq!(engine.memory(), Ledger::default());
-    assert!(matches!(engine.open_stage(1, 0), Err(EngineError::Stopped)));
-    assert!(matches!(block_on(engine.measure_speed()), Err(EngineError::Stopped)));
+    assert_matches!(engine.open_stage(1, 0), Err(EngineError::Stopped));
+    assert_matches!(block_on(engine.measure_speed()), Err(EngineError::Stopped));
     block_on(engine.shut_down());
 }
 

@@ -1,5 +1,6 @@
 //! Compares calibration's counts and measurements with those of an engine, which computes them independently.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 use coel_model::{
@@ -191,7 +192,7 @@ fn calibration_can_be_cancelled() {
     let checkpoint = checkpoint();
     let mut source = Slicing { cancel_after: 2, ..Slicing::of(&checkpoint) };
     let ended = run(&mut source, &tokens(&checkpoint), 1);
-    assert!(matches!(ended, Err(SurveyError::Stopped)));
+    assert_matches!(ended, Err(SurveyError::Stopped));
     assert_eq!(source.asked.iter().map(|(id, _)| id.layer).max(), Some(1));
     let vocab = checkpoint.config().vocab_size as u32;
     let beyond = run(&mut Slicing::of(&checkpoint), &[1, vocab], 1).unwrap_err();

@@ -308,6 +308,8 @@ pub fn rows_max(hidden_size: usize, experts_per_token: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -382,11 +384,11 @@ mod tests {
             change(&mut call);
             decode_call(&encode_call(&call)).unwrap_err()
         };
-        assert!(matches!(refused(|call| _ = call.experts.rows.pop()), WireError::Payload { .. }));
-        assert!(matches!(refused(|call| call.experts.rows.clear()), WireError::Payload { .. }));
-        assert!(matches!(refused(|call| _ = call.experts.steps.pop()), WireError::Payload { .. }));
-        assert!(matches!(refused(|call| call.experts.routes[0].swap(0, 1)), WireError::Invalid(_)));
-        assert!(matches!(refused(|call| call.experts.routes.iter_mut().for_each(Vec::clear)), WireError::Invalid(_)));
+        assert_matches!(refused(|call| _ = call.experts.rows.pop()), WireError::Payload { .. });
+        assert_matches!(refused(|call| call.experts.rows.clear()), WireError::Payload { .. });
+        assert_matches!(refused(|call| _ = call.experts.steps.pop()), WireError::Payload { .. });
+        assert_matches!(refused(|call| call.experts.routes[0].swap(0, 1)), WireError::Invalid(_));
+        assert_matches!(refused(|call| call.experts.routes.iter_mut().for_each(Vec::clear)), WireError::Invalid(_));
     }
 
     #[test]
@@ -397,7 +399,7 @@ mod tests {
         assert_eq!(decode_reply(&frame, &call), Ok((header, Some(sums))));
         let (mut fewer, mut more) = (call.clone(), call.clone());
         fewer.experts.steps.pop();
-        assert!(matches!(decode_reply(&frame, &fewer), Err(WireError::Payload { .. })));
+        assert_matches!(decode_reply(&frame, &fewer), Err(WireError::Payload { .. }));
         more.experts.hidden = 512;
         assert!(decode_reply(&frame, &more).is_err());
         let missing = ReplyHeader::NotHeld(vec![ExpertId { layer: 5, index: 3 }]);
@@ -435,7 +437,7 @@ mod tests {
         for bad in
             [String::new(), long(class::CLASS_BYTES_MAX), long(60_000), "cpu\nfake log/exact".into(), "cpu".into()]
         {
-            assert!(matches!(class(bad), Err(WireError::Invalid(_))));
+            assert_matches!(class(bad), Err(WireError::Invalid(_)));
         }
         let refused = encode_reply(&ReplyHeader::Refused("\u{1b}[31m".repeat(10_000)));
         let Ok((ReplyHeader::Refused(reason), None)) = decode_reply(&refused, &call) else { panic!("a refusal") };
@@ -445,8 +447,8 @@ mod tests {
             decode_reply(&encode_reply(&ReplyHeader::NotHeld(experts)), &call)
         };
         assert!(not_held(3).is_ok());
-        assert!(matches!(not_held(0), Err(WireError::Invalid(_))));
-        assert!(matches!(not_held(4), Err(WireError::Invalid(_))));
+        assert_matches!(not_held(0), Err(WireError::Invalid(_)));
+        assert_matches!(not_held(4), Err(WireError::Invalid(_)));
     }
 
     /// A change of one part of a frame.

@@ -9,6 +9,7 @@ mod moves;
 mod routes;
 mod world;
 
+use std::assert_matches;
 use std::time::Duration;
 
 use coel_store::NodeId;
@@ -254,7 +255,7 @@ fn slow_attempts_do_not_extend_the_wait_for_experts() {
         world.pass(SECOND);
     }
     let before = world.now;
-    assert!(matches!(world.wait(id), Err(Failure::Unavailable { .. })));
+    assert_matches!(world.wait(id), Err(Failure::Unavailable { .. }));
     assert_eq!(world.now, before, "the request had already failed");
 }
 

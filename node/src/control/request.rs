@@ -255,6 +255,8 @@ mod until_flags {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn parse(line: &str) -> serde_json::Result<RequestLine> {
@@ -305,9 +307,9 @@ mod tests {
     #[test]
     fn additions_of_a_later_release_are_ignored() {
         let plan = parse(r#"{"do": "plan", "split": "heads", "depth": 3}"#).unwrap().request;
-        assert!(matches!(plan, ControlRequest::Plan(Plan { split: None, .. })), "{plan:?}");
+        assert_matches!(plan, ControlRequest::Plan(Plan { split: None, .. }));
         let pull = parse(r#"{"do": "pull", "location": "hf://org/name", "environment": [1]}"#).unwrap().request;
-        assert!(matches!(pull, ControlRequest::Pull(Pull { environment: None, .. })), "{pull:?}");
-        assert!(matches!(parse(r#"{"do": "status", "verbose": true}"#).unwrap().request, ControlRequest::Status));
+        assert_matches!(pull, ControlRequest::Pull(Pull { environment: None, .. }));
+        assert_matches!(parse(r#"{"do": "status", "verbose": true}"#).unwrap().request, ControlRequest::Status);
     }
 }

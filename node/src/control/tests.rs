@@ -1,5 +1,6 @@
 //! The client and the server of the control socket, tested against each other.
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
 
 use super::request::{Import, RequestLine};
@@ -48,7 +49,7 @@ async fn a_refusal_is_distinguished_from_a_closed_connection() {
     let data = tempfile::tempdir().unwrap();
     let refused = node(data.path(), vec![Reply::Failed("no quorum".into())]).await;
     let error = ask::<String>(data.path(), &Request::Leave, |_, _, _| ()).await.unwrap_err();
-    assert!(matches!(error, ControlError::Refused(reason) if reason == "no quorum"));
+    assert_matches!(error, ControlError::Refused(reason) if reason == "no quorum");
     refused.await.unwrap();
     let silent = node(data.path(), vec![]).await;
     let error = ask::<String>(data.path(), &Request::Leave, |_, _, _| ()).await.unwrap_err();
@@ -77,7 +78,7 @@ async fn rungs_reach_the_node_and_an_older_one_refuses_them() {
     let mut listener = listen(data.path());
     let read = async { listener.next().await.read::<RequestLine>().await.unwrap() };
     let (RequestLine { request, model }, _) = tokio::join!(read, ask());
-    assert!(matches!(&request, ControlRequest::ImportLadder(read) if read.rungs == rungs), "{request:?}");
+    assert_matches!(&request, ControlRequest::ImportLadder(read) if read.rungs == rungs);
     assert_eq!(model.as_deref(), Some("tiny"));
 }
 

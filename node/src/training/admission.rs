@@ -109,6 +109,8 @@ impl Runs {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -129,10 +131,10 @@ mod tests {
         let runs = Runs::default();
         let stages = [runs.admit(1, 2, "desk").unwrap(), runs.admit(1, 2, "desk").unwrap()];
         assert!(runs.admit(1, 2, "desk").is_err(), "a third stage would exceed the node's memory");
-        assert!(matches!(runs.admit(2, 9, "attic").map(drop), Err(Fault::Failed(why)) if why.contains("desk")));
+        assert_matches!(runs.admit(2, 9, "attic").map(drop), Err(Fault::Failed(why)) if why.contains("desk"));
         assert!(matches!(runs.check_idle(1), Err(Fault::Lost(_))), "its own next attempt waits");
         stages.iter().for_each(|gate| gate.close());
-        assert!(matches!(runs.check_idle(2), Err(Fault::Lost(_))));
+        assert_matches!(runs.check_idle(2), Err(Fault::Lost(_)));
         drop(stages);
         assert!(runs.admit(2, 1, "attic").is_ok());
     }

@@ -167,6 +167,8 @@ impl Link {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     async fn pair() -> (Link, Link) {
@@ -182,7 +184,7 @@ mod tests {
         let (mut host, command) = pair().await;
         drop(command);
         let ended = host.during(std::future::pending::<Result<(), _>>(), || Packet::Alive).await;
-        assert!(matches!(ended, Err(Fault::Lost(_))));
+        assert_matches!(ended, Err(Fault::Lost(_)));
     }
 
     #[tokio::test]

@@ -83,6 +83,8 @@ pub(crate) fn files_below(folder: &Path) -> BTreeMap<String, u64> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[cfg(unix)]
@@ -102,6 +104,6 @@ mod tests {
         let file = |name: &str| File { name: name.into(), bytes: 1 };
         assert_eq!(checked(vec![file("b"), file("a"), file("b")]), Ok(vec![file("a"), file("b")]));
         assert_eq!(checked(vec![file("a"), file("../b")]), Err(Problem::UnsafeName("../b".into())));
-        assert!(matches!(checked(vec![file("a"); FILES_MAX + 1]), Err(Problem::Malformed(_))));
+        assert_matches!(checked(vec![file("a"); FILES_MAX + 1]), Err(Problem::Malformed(_)));
     }
 }

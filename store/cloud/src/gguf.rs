@@ -255,7 +255,7 @@ pub(crate) fn quantizations(
     for tag in &tags {
         rungs.extend(choose(&names, Some(&Choice::Tag((*tag).into())))?.and_then(measured));
     }
-    if let Some(at) = rungs.windows(2).position(|pair| pair[0].0 >= pair[1].0) {
+    if let Some(at) = rungs.array_windows().position(|[rung, next]| rung.0 >= next.0) {
         return Err(ChoiceError::UnorderedRange { first: tags[at].to_owned(), second: tags[at + 1].to_owned() });
     }
     // `LOW..HIGH` also includes every size between the two.

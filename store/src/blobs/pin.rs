@@ -47,6 +47,8 @@ impl Drop for Pinned {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::BlobError;
 
@@ -56,8 +58,8 @@ mod tests {
         let (blobs, id) = (Blobs::open(dir.path()).unwrap(), BlobId::of(b"weights"));
         let (first, second) = (blobs.pin(vec![id, id]), blobs.pin(vec![id]));
         drop(first);
-        assert!(matches!(blobs.discard(&id), Err(BlobError::Busy { .. })));
-        assert!(matches!(blobs.discard_copy(&id), Err(BlobError::Busy { .. })));
+        assert_matches!(blobs.discard(&id), Err(BlobError::Busy { .. }));
+        assert_matches!(blobs.discard_copy(&id), Err(BlobError::Busy { .. }));
         drop(second);
         assert!(!blobs.is_pinned(&id) && blobs.discard(&id).is_ok());
     }

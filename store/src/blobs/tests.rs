@@ -5,6 +5,7 @@ use super::*;
 use crate::disk::{OpenError, Room, WEIGHTS_RESERVE_BYTES};
 use crate::ids::BlobId;
 use crate::manifest::{BlobEntry, CHUNK_BYTES, Slices};
+use std::assert_matches;
 use std::fs;
 use std::io::{Seek, SeekFrom, Write};
 use std::path::Path;
@@ -45,8 +46,8 @@ fn stored_blobs_survive_a_restart() {
     assert_eq!(blobs.read_verified(&entry).unwrap(), long);
     assert_eq!(blobs.read_verified(&empty).unwrap(), []);
     assert_eq!(blobs.read_chunk(&entry.id, 2).unwrap(), piece(&long, 2));
-    assert!(matches!(blobs.read_chunk(&entry.id, 3), Err(BlobError::NoSuchChunk { chunk: 3, .. })));
-    assert!(matches!(blobs.read_chunk(&BlobId([0; 32]), 0), Err(BlobError::Missing { .. })));
+    assert_matches!(blobs.read_chunk(&entry.id, 3), Err(BlobError::NoSuchChunk { chunk: 3, .. }));
+    assert_matches!(blobs.read_chunk(&BlobId([0; 32]), 0), Err(BlobError::Missing { .. }));
     let mut held = vec![(entry.id, entry.bytes), (empty.id, 0)];
     held.sort();
     assert_eq!(blobs.list().unwrap(), held);
@@ -113,11 +114,11 @@ fn a_partial_download_resumes() {
     let entry = BlobEntry::of(&long);
     let mut partial = blobs.receive(&entry).unwrap();
     assert_eq!(partial.missing(), [0, 1, 2, 3, 4]);
-    assert!(matches!(blobs.receive(&entry), Err(BlobError::Busy { .. })));
+    assert_matches!(blobs.receive(&entry), Err(BlobError::Busy { .. }));
     partial.write(3, piece(&long, 3)).unwrap();
     partial.write(0, piece(&long, 0)).unwrap();
     assert_eq!(partial.bytes_held(), 2 << 20);
-    assert!(matches!(blobs.read_verified(&entry), Err(BlobError::Missing { .. })));
+    assert_matches!(blobs.read_verified(&entry), Err(BlobError::Missing { .. }));
     drop(partial);
     drop(blobs);
 
@@ -129,13 +130,13 @@ fn a_partial_download_resumes() {
     for chunk in [4, 1] {
         partial.write(chunk, piece(&long, chunk)).unwrap();
     }
-    assert!(matches!(partial.finish(), Err(BlobError::Incomplete { missing: 1, .. })));
+    assert_matches!(partial.finish(), Err(BlobError::Incomplete { missing: 1, .. }));
     let mut partial = blobs.receive(&entry).unwrap();
     assert_eq!(partial.missing(), [2]);
     partial.write(2, piece(&long, 2)).unwrap();
     partial.finish().unwrap();
     assert_eq!(blobs.read_verified(&entry).unwrap(), long);
-    assert!(matches!(blobs.receive(&entry), Err(BlobError::Held { .. })));
+    assert_matches!(blobs.receive(&entry), Err(BlobError::Held { .. }));
     assert!(!dir.path().join("partial").join(entry.id.to_string()).exists());
 }
 
@@ -147,10 +148,10 @@ fn chunks_are_accepted_only_if_their_hashes_match() {
     let mut partial = blobs.receive(&entry).unwrap();
     let mut flipped = piece(&long, 1).to_vec();
     flipped[50] ^= 4;
-    assert!(matches!(partial.write(1, &flipped), Err(BlobError::Corrupt { chunk: 1, .. })));
-    assert!(matches!(partial.write(1, &flipped[..99]), Err(BlobError::Corrupt { chunk: 1, .. })));
-    assert!(matches!(partial.write(0, piece(&long, 1)), Err(BlobError::Corrupt { chunk: 0, .. })));
-    assert!(matches!(partial.write(2, &[]), Err(BlobError::NoSuchChunk { chunk: 2, .. })));
+    assert_matches!(partial.write(1, &flipped), Err(BlobError::Corrupt { chunk: 1, .. }));
+    assert_matches!(partial.write(1, &flipped[..99]), Err(BlobError::Corrupt { chunk: 1, .. }));
+    assert_matches!(partial.write(0, piece(&long, 1)), Err(BlobError::Corrupt { chunk: 0, .. }));
+    assert_matches!(partial.write(2, &[]), Err(BlobError::NoSuchChunk { chunk: 2, .. }));
     assert_eq!(partial.missing(), [0, 1]);
 }
 
@@ -159,18 +160,18 @@ fn chunk_hashes_must_combine_to_the_blob_id() {
     let (dir, blobs) = fresh();
     let long = content(2 * CHUNK_BYTES);
     let short = BlobEntry { id: BlobId([7; 32]), ..BlobEntry::of(b"short") };
-    assert!(matches!(blobs.receive(&short), Err(BlobError::Entry(_))));
+    assert_matches!(blobs.receive(&short), Err(BlobError::Entry(_)));
     assert_eq!(fs::read_dir(dir.path().join("partial")).unwrap().count(), 0);
     // A multi-chunk entry could be of manifest format 3, so only the content reveals the mismatch.
     let entry = BlobEntry { id: BlobId([7; 32]), ..BlobEntry::of(&long) };
     assert!(entry.check().is_err());
     let mut partial = blobs.receive(&entry).unwrap();
     (0..2).for_each(|chunk| partial.write(chunk, piece(&long, chunk)).unwrap());
-    assert!(matches!(partial.finish(), Err(BlobError::OtherContent { .. })));
+    assert_matches!(partial.finish(), Err(BlobError::OtherContent { .. }));
     assert!(!blobs.has(&entry.id));
     let lies = BlobEntry { bytes: u64::MAX, ..BlobEntry::of(&long) };
-    assert!(matches!(blobs.receive(&lies), Err(BlobError::Entry(_))));
-    assert!(matches!(blobs.read_verified(&lies), Err(BlobError::Entry(_))));
+    assert_matches!(blobs.receive(&lies), Err(BlobError::Entry(_)));
+    assert_matches!(blobs.read_verified(&lies), Err(BlobError::Entry(_)));
 }
 
 #[test]
@@ -289,7 +290,7 @@ fn a_truncated_file_is_reported_with_its_length() {
     assert_eq!(partial.missing(), [1]);
     drop(partial);
     fs::remove_file(blobs.partial_path(&entry.id)).unwrap();
-    assert!(matches!(blobs.read_verified(&entry), Err(BlobError::Truncated { found: 0, .. })));
+    assert_matches!(blobs.read_verified(&entry), Err(BlobError::Truncated { found: 0, .. }));
 }
 
 #[test]
@@ -322,9 +323,9 @@ fn a_checkpoint_is_referenced_in_place() {
     assert_eq!(fs::read_dir(dir.path().join("blobs")).unwrap().count(), 0, "nothing was copied");
 
     let short = refer(&entry, segments[..2].to_vec());
-    assert!(matches!(short, Err(BlobError::Reference { .. })));
+    assert_matches!(short, Err(BlobError::Reference { .. }));
     let beyond = refer(&BlobEntry::of(&file), vec![range(1, 3 * CHUNK_BYTES)]);
-    assert!(matches!(beyond, Err(BlobError::Truncated { .. })));
+    assert_matches!(beyond, Err(BlobError::Truncated { .. }));
 
     // The checkpoint changes under the reference.
     overwrite(&checkpoint, 2_000_000, &[file[2_000_000] ^ 0x80]);
@@ -358,7 +359,7 @@ fn a_blob_is_read_into_the_callers_buffer() {
         assert_eq!((&read[..whole.len()], &read[whole.len()..]), (&whole[..], &[7, 7, 7][..]));
         blobs.verify(&entry).unwrap();
         let refused = blobs.read_verified_into(&entry, |_| Err::<Vec<u8>, _>(std::io::ErrorKind::OutOfMemory.into()));
-        assert!(matches!(refused, Err(BlobError::Io { .. })));
+        assert_matches!(refused, Err(BlobError::Io { .. }));
     }
 }
 
@@ -510,7 +511,7 @@ fn the_budget_is_enforced_and_errors_give_both_sizes() {
     let mut partial = blobs.receive(&three).unwrap();
     assert!(blobs.receive(&two).unwrap_err().is_over_budget());
     partial.write(0, piece(&content(3 * CHUNK_BYTES), 0)).unwrap();
-    assert!(matches!(blobs.discard(&three.id), Err(BlobError::Busy { .. })));
+    assert_matches!(blobs.discard(&three.id), Err(BlobError::Busy { .. }));
     drop(partial);
     assert_eq!(blobs.usage().used_bytes, 7 << 20, "received chunks stay for the next attempt");
     blobs.put(&content(2 * CHUNK_BYTES)).unwrap();
@@ -609,7 +610,7 @@ fn importing_fetched_blobs_does_not_duplicate_them() {
 
     // Slices passed as `Held` must exist.
     blobs.remove(&refine.id).unwrap();
-    assert!(matches!(import(3, NewSlices::Held([base, refine])), Err(BlobError::Missing { .. })));
+    assert_matches!(import(3, NewSlices::Held([base, refine])), Err(BlobError::Missing { .. }));
 }
 
 #[test]
@@ -626,7 +627,7 @@ fn a_locally_made_blob_replaces_its_partial_download() {
         draft.write_all(bytes).unwrap();
         blobs.keep_as(draft, &entry)
     };
-    assert!(matches!(made(&whole[1..]), Err(BlobError::MadeOther { .. })));
+    assert_matches!(made(&whole[1..]), Err(BlobError::MadeOther { .. }));
     assert!(!blobs.has(&entry.id));
     made(&whole).unwrap();
     assert_eq!(blobs.read_verified(&entry).unwrap(), whole);
@@ -677,7 +678,7 @@ fn a_blob_of_manifest_format_3_is_received_only_under_its_own_id() {
     };
     let entry = crate::manifest::tests::format_3_entry(&content);
     let other = BlobEntry { id: BlobId::of(b"other"), ..entry.clone() };
-    assert!(matches!(receive(&other), Err(BlobError::OtherContent { got, .. }) if got == entry.id));
+    assert_matches!(receive(&other), Err(BlobError::OtherContent { got, .. }) if got == entry.id);
     assert!(!blobs.has(&other.id));
     receive(&entry).unwrap();
     assert_eq!(blobs.read_verified(&entry).unwrap(), content);

@@ -430,6 +430,8 @@ fn open_sled(path: &Path) -> Result<sled::Db, OpenError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::super::Disk;
     use super::*;
     use std::sync::atomic::{AtomicU64, Ordering};
@@ -509,6 +511,6 @@ mod tests {
         let given_up = tokio::spawn(async move { waiting.write(value(b"given up", 9)).await });
         full.wait_for(Option::is_some).await.unwrap();
         disk.when_full(WhenFull::Refuse);
-        assert!(matches!(given_up.await.unwrap(), Err(DiskError::Full(_))));
+        assert_matches!(given_up.await.unwrap(), Err(DiskError::Full(_)));
     }
 }

@@ -115,6 +115,8 @@ impl MeshState {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::internal::{Provenance, gather, views};
     use crate::{Attachment, Bounds, Command, Model, NodeId, Precision, Preference, Update, Wish};
@@ -212,7 +214,7 @@ mod tests {
             EncoderEntry { weights: BlobEntry { bytes: u64::MAX, ..tower.weights.clone() }, ..(*tower).clone() },
             EncoderEntry { config: " ".repeat(TEXT_BYTES_MAX + 1), ..(*tower).clone() },
         ] {
-            assert!(matches!(state.apply_update(&attach(invalid), None), Err(UpdateRefusal::Encoder(_))));
+            assert_matches!(state.apply_update(&attach(invalid), None), Err(UpdateRefusal::Encoder(_)));
         }
         apply(&mut state, attach((*tower).clone()));
         register(&mut state, CHAT, "chat", None);

@@ -5,6 +5,7 @@ use coel_store::{
     Cause, Extensions, Log, Model, ModelDetails, ModelId, Move, NodeId, Recovery, Refusal, Timing, Update,
     UpdateRefusal,
 };
+use std::assert_matches;
 use std::sync::Arc;
 
 const MODEL: ModelId = ModelId([1; 32]);
@@ -33,7 +34,7 @@ async fn a_follower_forwards_updates_and_learns_why_one_is_refused() {
     assert_eq!(update(&mesh, "b", moves.clone()).await, Err(not_leader.into()));
     assert_eq!(update(&mesh, "a", moves).await, Ok(()));
     let oversized = update(&mesh, "b", registration(5 << 20)).await;
-    assert!(matches!(oversized, Err(UpdateRefusal::General(Refusal::TooLarge { .. }))), "{oversized:?}");
+    assert_matches!(oversized, Err(UpdateRefusal::General(Refusal::TooLarge { .. })));
 
     let log = mesh.log("b");
     let seen_with_the_model = tokio::spawn(async move {

@@ -1,5 +1,7 @@
 //! Handles that are limited to one model.
 
+use std::assert_matches;
+
 use crate::mesh::{GUARD, Mesh, peer};
 use coel_store::{
     Bounds, Command, Epoch, ExpertId, Log, Model, ModelDetails, ModelId, NodeId, Outcome, Precision, Preference,
@@ -44,7 +46,7 @@ async fn a_scoped_handle_sees_and_changes_only_its_model() {
     seen_by_b.mark_unchanged();
     assert_eq!(leader.for_model(B).propose(place(B), GUARD).await, Ok(Outcome::Epoch(Epoch(1))));
     let refused = b.propose(place(B), GUARD).await;
-    assert!(matches!(refused, Ok(Outcome::Refused(Refusal::NotTheLeader { .. }))), "{refused:?}");
+    assert_matches!(refused, Ok(Outcome::Refused(Refusal::NotTheLeader { .. })));
     update(&b, Update::Freeze(true)).await;
     assert_eq!((seen_by_a.has_changed().unwrap(), seen_by_b.has_changed().unwrap()), (false, true));
     assert_eq!(seen_by_a.borrow().applied, follower.state().borrow().applied);

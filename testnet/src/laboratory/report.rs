@@ -223,10 +223,10 @@ fn links(scenario: &Scenario, measured: &Measured) -> Vec<LinkReport> {
 
 /// A link's throughput between consecutive samples, as (time of the later sample in seconds, bytes per second).
 fn rates(samples: &[Sample], link: usize) -> impl Iterator<Item = (f64, f64)> {
-    samples.windows(2).map(move |pair| {
-        let seconds = (pair[1].at - pair[0].at).as_secs_f64();
-        let bytes = pair[1].traffic[link].since(pair[0].traffic[link]).bytes;
-        (pair[1].at.as_secs_f64(), bytes as f64 / seconds.max(f64::MIN_POSITIVE))
+    samples.array_windows().map(move |[earlier, later]| {
+        let seconds = (later.at - earlier.at).as_secs_f64();
+        let bytes = later.traffic[link].since(earlier.traffic[link]).bytes;
+        (later.at.as_secs_f64(), bytes as f64 / seconds.max(f64::MIN_POSITIVE))
     })
 }
 

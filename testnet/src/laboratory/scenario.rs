@@ -568,6 +568,7 @@ impl Scenario {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::time::Duration;
 
     use super::super::load::LoadPlan;
@@ -599,7 +600,7 @@ mod tests {
         assert_eq!(scenario.nodes[0].memory, Memory::Bytes(Size(12 << 30)));
         assert_eq!(scenario.model, Some("there/model".into()));
         assert_eq!(scenario.workload.domains, ["chat", "there/notes.txt"]);
-        assert!(matches!(&scenario.events[0].action, Action::Kill(name) if name == "a"));
+        assert_matches!(&scenario.events[0].action, Action::Kill(name) if name == "a");
         let shape = |from, to| {
             let covering = scenario.links.iter().filter(|table| table.covers(from, to));
             covering.fold(Shape::default(), |shape, table| table.over(shape))

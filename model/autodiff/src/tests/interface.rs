@@ -1,5 +1,6 @@
 //! Gradient accumulation, cancellation and invalid arguments.
 
+use std::assert_matches;
 use std::sync::mpsc;
 
 use coel_adapters::Lora;
@@ -50,7 +51,7 @@ fn the_source_is_asked_before_every_layer_and_can_cancel() {
     let mut model = Model::open(&tiny.spec, CPU, Box::new(source)).unwrap();
     let tape = model.forward(0..2, &batch(3), rows(3), &adapter, ALL).unwrap().tape.unwrap();
     let result = model.backward(tape, rows(3), &adapter, &mut Adapter::new());
-    assert!(matches!(result, Err(Error::Source(why)) if why == "cancelled"));
+    assert_matches!(result, Err(Error::Source(why)) if why == "cancelled");
     assert_eq!(parts.try_iter().collect::<Vec<_>>(), [0, 1, 1, 0].map(Part::Layer));
     model.forward(0..2, &batch(3), rows(3), &adapter, ALL).unwrap();
 }

@@ -1,5 +1,6 @@
 //! Tests against the outputs of sentence-transformers, which `model/scripts/make_embedders.py` records.
 
+use std::assert_matches;
 use std::{collections::BTreeMap, error::Error, fs};
 
 use coel_weights::{
@@ -235,7 +236,7 @@ fn bad_inputs_cancellation_and_damaged_weights_are_errors() {
     let (embedder, (inputs, _), cpu) = (load(folder("bert", json!({}))), cases("bert"), &mut Cpu::new(1));
     for tokens in [vec![], vec![1; 49], vec![1, u32::MAX]] {
         let result = embedder.embed(cpu, &[Input { tokens, second: usize::MAX }], &mut || true);
-        assert!(matches!(result, Err(EmbedError::Invalid(_))), "{result:?}");
+        assert_matches!(result, Err(EmbedError::Invalid(_)));
     }
     assert_eq!(embedder.embed(cpu, &inputs, &mut || false), Err(EmbedError::Cancelled));
     let damaged = load(gguf_file("bert", &|file| file.tensors[0].bytes.fill(0xff)));

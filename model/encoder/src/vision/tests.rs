@@ -1,5 +1,6 @@
 //! Tests of the towers against transformers, on the checkpoints of `model/tests/vision`.
 
+use std::assert_matches;
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -323,7 +324,7 @@ fn images_of_any_shape_fill_their_layout_within_the_memory_estimate() {
             assert_eq!(rows.len(), config.layout(&image, cap).tokens() * config.row_width());
             assert!(rows.iter().all(|value| value.is_normal()), "{name}, {image:?}");
             assert!(peak <= config.scratch_bytes(cap), "{name}: {peak} of {}", config.scratch_bytes(cap));
-            assert!(matches!(tower.encode(&image, cap, &mut cpu, &mut || false), Err(TowerError::Cancelled(_))));
+            assert_matches!(tower.encode(&image, cap, &mut cpu, &mut || false), Err(TowerError::Cancelled(_)));
         }
     }
 }

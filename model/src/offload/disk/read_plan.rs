@@ -121,6 +121,7 @@ impl ReadPlan {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::{fs::File, path::Path};
 
     use super::super::{
@@ -196,6 +197,6 @@ mod tests {
     #[test]
     fn read_plan_requires_file_backed_weights() {
         let sliced = tensors(fixture(), ExpertId { layer: 0, index: 0 }).sliced(Precision::Q4).unwrap();
-        assert!(matches!(ReadPlan::of(&sliced), Err(ReadError::NotInAFile { .. })));
+        assert_matches!(ReadPlan::of(&sliced), Err(ReadError::NotInAFile { .. }));
     }
 }

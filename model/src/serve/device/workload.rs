@@ -192,6 +192,7 @@ impl Workload {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::path::Path;
 
     use Encoding::*;
@@ -211,7 +212,7 @@ mod tests {
     fn a_workload_has_the_models_tensor_types() {
         let (gguf, plain) = (open("tests/gguf/gpt-oss-mxfp4.gguf"), open("fixture"));
         let exact = [Precision::Exact; 2];
-        assert!(matches!(kinds(&Workload::of_folder(&gguf, exact, 0))[..], [Float(_), .., Packed(MXFP4)]));
+        assert_matches!(kinds(&Workload::of_folder(&gguf, exact, 0))[..], [Float(_), .., Packed(MXFP4)]);
         assert_eq!([&gguf, &plain].map(|folder| exact_encoding(folder.spec())), [Some(MXFP4), None]);
         let inferred = |folder: &ModelFolder, names: [&str; 2]| {
             Workload::inferred(folder.spec(), names.map(|name| (name, None)), 0)

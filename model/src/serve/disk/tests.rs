@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::fs::{self, File};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -139,11 +140,11 @@ fn one_budget_covers_all_models_and_a_new_entry_never_evicts_its_own_prefix() {
     store(&other, 1, 0..4).unwrap();
     store(&cache, 1, 0..2).unwrap();
     assert_eq!((restored(&other, 1), restored(&cache, 1), files(dir.path()).len()), (2, 2, 4));
-    assert!(matches!(store(&cache, 1, 2..9), Err(Refusal::Full)));
+    assert_matches!(store(&cache, 1, 2..9), Err(Refusal::Full));
     assert_eq!((restored(&other, 1), restored(&cache, 1), all.bytes()), (0, 5, 5 * BLOCK));
     assert_eq!(restored(&open(dir.path(), 3).1, 1), 2);
     fs::write(dir.path().join("mine.txt"), "not the cache's").unwrap();
-    assert!(matches!(store(&open(dir.path(), 0).1, 1, 0..1), Err(Refusal::Off)));
+    assert_matches!(store(&open(dir.path(), 0).1, 1, 0..1), Err(Refusal::Off));
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
 }
 
@@ -152,7 +153,7 @@ fn the_cache_shrinks_with_the_free_space() {
     let (dir, room) = (tempfile::tempdir().unwrap(), Arc::new(AtomicU64::new(4 * BLOCK)));
     let read = room.clone();
     let all = PromptCache::open(dir.path(), 1 << 30, Box::new(move || read.load(Ordering::Relaxed)));
-    assert!(matches!(store(&all.model(MODEL), 1, 0..9), Err(Refusal::Full)));
+    assert_matches!(store(&all.model(MODEL), 1, 0..9), Err(Refusal::Full));
     assert_eq!(all.bytes(), 4 * BLOCK);
     room.store(5 * BLOCK / 2, Ordering::Relaxed);
     all.maintain();
@@ -234,7 +235,7 @@ fn a_clear_also_stops_earlier_requests_and_spares_other_models() {
     let mut draft = cache.begin(earlier, &TRACKS[..1], 1).unwrap();
     draft.push(vec![0]).unwrap();
     all.clear(Some(MODEL)).unwrap();
-    assert!(matches!(draft.commit(), Err(Refusal::Cleared)));
+    assert_matches!(draft.commit(), Err(Refusal::Cleared));
     assert!(matches!(cache.begin(earlier, &TRACKS, 1), Err(Refusal::Cleared)));
     assert_eq!((restored(&cache, 1), restored(&other, 1), files(dir.path()).len()), (0, 1, 1));
     assert!(all.state().reserved.is_zero());
@@ -249,7 +250,7 @@ fn single_layers_are_exported_and_imported_while_encrypted() {
     assert_eq!(Vec::from_iter(listed.iter().map(|it| it.tokens.clone())), [0..32, 32..64]);
     for (layers, pages) in [(4..9, 0), (0..4, 2)] {
         for file in listed.iter().map(|info| from.export(info.id, layers.clone()).unwrap()) {
-            assert!(matches!(all.model([8; 32]).import(&file, 0), Err(Refusal::Malformed)));
+            assert_matches!(all.model([8; 32]).import(&file, 0), Err(Refusal::Malformed));
             to.import(&file, 0).unwrap();
         }
         assert_eq!(restored(&to, 1), pages);

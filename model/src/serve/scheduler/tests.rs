@@ -1,5 +1,6 @@
 //! Scheduler decisions in simulated time.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use proptest::{collection::vec, prelude::*};
@@ -81,7 +82,7 @@ fn a_batch_waits_briefly_and_once_for_returning_sessions() {
         sim.ask(session, 1);
         let decision = sim.scheduler.next(sim.now);
         match session {
-            1 => assert!(matches!(&decision, Decision::Run(chunks) if chunks.len() == 8), "{decision:?}"),
+            1 => assert_matches!(&decision, Decision::Run(chunks) if chunks.len() == 8),
             _ => assert_eq!(decision, Decision::WaitUntil(answered + 6 * MS)),
         }
         sim.now += MS / 2;

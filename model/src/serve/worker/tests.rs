@@ -1,5 +1,6 @@
 //! Steps the worker loop round by round, with real sessions, no thread and a manual clock.
 
+use std::assert_matches;
 use std::{
     path::Path,
     pin::Pin,
@@ -212,7 +213,7 @@ fn a_batch_waits_until_sessions_return_or_close() {
     let mut sessions: Vec<_> = requests.iter_mut().map(|request| poll(request).unwrap().0).collect();
     drop(requests);
     let mut first = bench.ask(sessions.pop().unwrap(), &[7]);
-    assert!(matches!(bench.round(), Turn::Wait(Some(until)) if until > bench.now));
+    assert_matches!(bench.round(), Turn::Wait(Some(until)) if until > bench.now);
     // One session returns and the other closes, so the batch need not wait.
     let mut second = bench.ask(sessions.pop().unwrap(), &[8]);
     drop(sessions);
@@ -334,7 +335,7 @@ fn exact_experts_do_not_compute_on_quantized_rows() {
         RemoteCall { layer, rows, format: RowFormat::Quantized, experts: vec![(expert, vec![0])], terms: Vec::new() };
     bench.worker.work(Job::RunExperts { call, reply });
     let refused = answer.try_recv().expect("nothing is on disk");
-    assert!(matches!(refused, Err(EngineError::RowsWanted(_))), "{refused:?}");
+    assert_matches!(refused, Err(EngineError::RowsWanted(_)));
 }
 
 /// Two engines: one that lacks every third expert, and one that has them all.
@@ -469,12 +470,12 @@ fn a_source_error_reaches_only_the_affected_requests() {
     drop(source.take());
     bench.rest();
     let (session, result) = poll(&mut request).unwrap();
-    assert!(matches!(result, Err(EngineError::Source(SourceError::Failed(_)))));
+    assert_matches!(result, Err(EngineError::Source(SourceError::Failed(_))));
     let mut request = bench.ask(session, &inputs[0]);
     bench.rest();
     source.take().into_iter().for_each(|request| request.reply.answer(Ok(ExpertOutputs::default())));
     bench.rest();
-    assert!(matches!(poll(&mut request).unwrap().1, Err(EngineError::Source(SourceError::Failed(_)))));
+    assert_matches!(poll(&mut request).unwrap().1, Err(EngineError::Source(SourceError::Failed(_))));
 }
 
 #[test]
@@ -731,7 +732,7 @@ fn a_panic_in_a_peers_call_does_not_affect_later_calls() {
     switches.panics.store(true, Ordering::Relaxed);
     bench.rest();
     let Poll::Ready(result) = call.as_mut().poll(context) else { panic!("the call has not completed") };
-    assert!(matches!(result, Err(EngineError::Panicked(_))), "{result:?}");
+    assert_matches!(result, Err(EngineError::Panicked(_)));
     assert_eq!(compute(&mut bench, 2, rows, vec![(3, vec![0])]), expected);
 }
 
@@ -747,7 +748,7 @@ fn a_panic_while_replacing_an_expert_keeps_the_old_one() {
     switches.panics.store(true, Ordering::Relaxed);
     bench.rest();
     let Poll::Ready(result) = load.as_mut().poll(context) else { panic!("the call has not completed") };
-    assert!(matches!(result, Err(EngineError::Panicked(_))), "{result:?}");
+    assert_matches!(result, Err(EngineError::Panicked(_)));
     assert_eq!(bench.engine.held().get(&id), Some(&Precision::Exact));
     assert!(bench.alone(&tokens(20, 4)).0 == expected);
 }

@@ -1,5 +1,7 @@
 //! Tests the bundled model's template against its expected output, and the idioms and errors of other templates.
 
+use std::assert_matches;
+
 use serde_json::json;
 
 use super::*;
@@ -117,7 +119,7 @@ fn tojson_matches_python() {
 fn a_model_without_a_template_loads_and_fails_to_render_with_a_remedy() {
     let template = configured(json!({"eos_token": "</s>"})).unwrap();
     assert!(!template.is_present());
-    assert!(matches!(template.render(&said(&[Message::user("Hi")]), true), Err(ChatError::NoTemplate)));
+    assert_matches!(template.render(&said(&[Message::user("Hi")]), true), Err(ChatError::NoTemplate));
     assert!(refused(&template).contains("chat_template.jinja"));
 }
 

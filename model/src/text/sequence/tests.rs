@@ -1,5 +1,7 @@
 //! Tests generations with a scripted model, whose logits at each step select the next token of a list.
 
+use std::assert_matches;
+
 use proptest::prelude::*;
 
 use super::*;
@@ -143,7 +145,7 @@ fn context_overflow_error_states_prompt_length_and_limit() {
     let message = error.to_string();
     assert!(message.contains("8 tokens") && message.contains("at most 7"), "{message}");
     assert_eq!(new(0, 8).err(), Some(SequenceError::EmptyPrompt));
-    assert!(matches!(new(1, 0).err(), Some(SequenceError::ContextOverflow { .. })));
+    assert_matches!(new(1, 0).err(), Some(SequenceError::ContextOverflow { .. }));
 }
 
 #[test]
@@ -189,7 +191,7 @@ fn an_incomplete_final_character_becomes_the_replacement_character() {
 fn damaged_logits_are_an_error_and_change_nothing() {
     let mut sequence = sequence(greedy());
     let error = sequence.accept(&[f32::NAN; 4096]).unwrap_err();
-    assert!(matches!(error, SequenceError::Sampling(SamplingError::NotFinite { token: 0, .. })));
+    assert_matches!(error, SequenceError::Sampling(SamplingError::NotFinite { token: 0, .. }));
     assert_eq!((sequence.next_input(), sequence.usage().completion_tokens), ([10, 11, 12].as_slice(), 0));
 }
 

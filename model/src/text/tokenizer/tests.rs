@@ -1,6 +1,7 @@
 //! Tests the fixture's byte-level tokenizer against its reference files and the library's decoder, and a small
 //! SentencePiece tokenizer built here.
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use proptest::prelude::*;
@@ -207,7 +208,7 @@ fn a_larger_vocabulary_than_the_models_is_a_mismatch() {
     let load = || Tokenizer::from_bytes(&fixture_file("tokenizer.json"), None).unwrap();
     assert!(load().within(4096).is_ok() && load().within(151_936).is_ok());
     let error = load().within(4095).err().unwrap();
-    assert!(matches!(error, TokenizerError::VocabularyMismatch { tokenizer: 4096, model: 4095 }));
+    assert_matches!(error, TokenizerError::VocabularyMismatch { tokenizer: 4096, model: 4095 });
     assert!(error.to_string().contains("4096") && error.to_string().contains("4095"));
 }
 

@@ -1,5 +1,6 @@
 //! Whole runs on the bundled model, with stages that fail on demand.
 
+use std::assert_matches;
 use std::{
     fs,
     ops::Range,
@@ -89,10 +90,10 @@ fn interruptions_lost_stages_and_splits_do_not_change_the_result() {
         stop.store(true, Ordering::Relaxed);
         Ok(())
     };
-    assert!(matches!(run.train(&mut pipeline(&model, 2, 2, interrupt), &mut drop), Err(Error::Interrupted)));
+    assert_matches!(run.train(&mut pipeline(&model, 2, 2, interrupt), &mut drop), Err(Error::Interrupted));
     assert_eq!(run.report().losses.len(), 1);
     let lost = run.train(&mut pipeline(&model, 5, 3, |_| Err(StageError::Lost("gone".into()))), &mut drop);
-    assert!(matches!(lost, Err(Error::Stage(StageError::Lost(_)))));
+    assert_matches!(lost, Err(Error::Stage(StageError::Lost(_))));
     drop(run);
 
     let mut other = self::job(dir.path(), "cherry");
@@ -164,7 +165,7 @@ fn a_worker_refuses_inconsistent_requests_and_what_exceeds_its_memory() {
         Request::Save { layer: 4 },
         Request::Load { layer: 2, state: Box::new(LayerState { weights, moments: Some(Default::default()) }) },
     ] {
-        assert!(matches!(worker.call(request), Err(StageError::Failed(_))));
+        assert_matches!(worker.call(request), Err(StageError::Failed(_)));
     }
     assert!(worker.call(forward(None, 2, 512)).is_ok());
     assert!(worker.call(Request::Backward { gradient: Rows(vec![0.0; 5]) }).is_err());

@@ -1,5 +1,7 @@
 //! Tests checkpoints with lookup tables, 4-bit experts or an MTP layer, including round trips through blobs.
 
+use std::assert_matches;
+
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -142,7 +144,7 @@ fn a_truncated_table_is_an_error() {
     let checkpoint = Checkpoint::open(dir.path()).unwrap();
     let table = NgramTable::read(checkpoint.spec(), 0, checkpoint.tensors()).unwrap().unwrap();
     fs::write(dir.path().join(SINGLE), []).unwrap();
-    assert!(matches!(table.embed(&[1], &mut [0.0; 64]), Err(ReadError::Lost { .. })));
+    assert_matches!(table.embed(&[1], &mut [0.0; 64]), Err(ReadError::Lost { .. }));
 }
 
 #[test]

@@ -180,6 +180,8 @@ fn expand_variables(path: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, Pat
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     fn cleaned(text: &str) -> Result<String, PathError> {
@@ -245,7 +247,7 @@ mod tests {
         ] {
             assert_eq!(cleaned(text), Err(error), "{text:?}");
         }
-        assert!(matches!(cleaned("%USERPROFILE%\\coel"), Err(PathError::Unexpanded(_))));
+        assert_matches!(cleaned("%USERPROFILE%\\coel"), Err(PathError::Unexpanded(_)));
         assert_eq!(clean_with(b"~/x", &|_| None), Err(PathError::NoHome));
     }
 

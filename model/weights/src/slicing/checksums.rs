@@ -120,6 +120,8 @@ fn read_cache(dir: &Path) -> BTreeMap<String, Verified> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -146,6 +148,6 @@ mod tests {
         fs::write(dir.path().join("a"), b"bytes").unwrap();
         let checksum = checksum_of_file(&dir.path().join("a")).unwrap();
         verify(dir.path(), vec![("a", &checksum)]).unwrap();
-        assert!(matches!(verify(dir.path(), vec![("a", "00")]), Err(LoadError::Corrupt { .. })));
+        assert_matches!(verify(dir.path(), vec![("a", "00")]), Err(LoadError::Corrupt { .. }));
     }
 }

@@ -359,6 +359,8 @@ fn nibble_blocks<const N: usize>(values: &[u8], scales: &[[u8; N]]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::{
         layout::TensorSpec,
@@ -418,7 +420,7 @@ mod tests {
         };
         let message = truncated("F8_E4M3", 4).to_string();
         assert!(message.contains("truncated: tensor b ends"), "{message}");
-        assert!(matches!(truncated("BF16", 8), LoadError::Length { .. }));
+        assert_matches!(truncated("BF16", 8), LoadError::Length { .. });
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Tests of [`LayerCall`] with scripted hosts and a manual clock.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -356,7 +357,7 @@ fn rows_for_sliced_experts_are_quantized_unless_the_host_refuses_them() {
     let (attempt, sent) = format(&home.handle(wanted(attempt)));
     assert_eq!((sent, home.hosts.is_cooling_down(NodeId(2), home.now)), (RowFormat::F32, false));
     // A host that asks for unquantized rows after receiving them has failed.
-    assert!(matches!(home.handle(wanted(attempt))[0], CallEffect::Report { failure: HostFailure::Unasked, .. }));
+    assert_matches!(home.handle(wanted(attempt))[0], CallEffect::Report { failure: HostFailure::Unasked, .. });
 }
 
 #[test]
@@ -646,7 +647,7 @@ fn a_fault_of_this_nodes_engine_ends_the_call() {
         let mut home = home(&[&[0, 1]], &[(0, &[1, 2]), (1, &[2])]);
         let [here, there] = home.asked(CallInput::Start).try_into().expect("here and there");
         let outcome = home.finishes(CallInput::Computed { attempt: here.attempt, sums });
-        assert!(matches!(outcome, Err(CallError::Engine(_))), "{outcome:?}");
+        assert_matches!(outcome, Err(CallError::Engine(_)));
         assert_eq!(home.hosts.rows_in_flight(NodeId(2)), 0);
         assert_eq!(home.handle(there.done()), []);
     }

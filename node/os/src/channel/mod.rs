@@ -39,6 +39,7 @@ impl Drop for Listener {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::io::{ErrorKind, Read, Write};
     use std::time::Duration;
 
@@ -88,7 +89,7 @@ mod tests {
         let (_folder, path, mut listener) = listen();
         let mut client = connect_blocking(&path, Duration::from_millis(50)).unwrap();
         let (mut server, mut byte) = (listener.accept().await.unwrap(), [0]);
-        assert!(matches!(client.read(&mut byte).unwrap_err().kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut));
+        assert_matches!(client.read(&mut byte).unwrap_err().kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
         client.write_all(&[1]).unwrap();
         assert_eq!(server.read_u8().await.unwrap(), 1);
         server.write_u8(2).await.unwrap();

@@ -103,6 +103,7 @@ impl Drop for Scratch {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::fs;
 
     use super::*;
@@ -141,7 +142,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [first, second] = [(); 2].map(|()| folder_lock(dir.path()).unwrap());
         first.try_lock().unwrap();
-        assert!(matches!(second.try_lock(), Err(fs::TryLockError::WouldBlock)));
+        assert_matches!(second.try_lock(), Err(fs::TryLockError::WouldBlock));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 

@@ -1,5 +1,7 @@
 //! Messages that are malformed, misdirected or too many.
 
+use std::assert_matches;
+
 use coel_store::NodeId;
 
 use super::world::{ENTRY, World, expected, prompt};
@@ -176,8 +178,8 @@ fn a_busy_replica_declines_to_be_a_standby() {
 fn an_invalid_advance_fails_at_once() {
     let mut world = replicated();
     let id = world.open();
-    assert!(matches!(world.advance(id, 1, &[1]), Err(Failure::Internal(_))));
-    assert!(matches!(world.advance(id, 0, &[]), Err(Failure::Internal(_))));
+    assert_matches!(world.advance(id, 1, &[1]), Err(Failure::Internal(_)));
+    assert_matches!(world.advance(id, 0, &[]), Err(Failure::Internal(_)));
     assert_eq!(world.advance(id, 0, &[1; 4097]), Err(Failure::TooLong { limit: 4096 }));
     world.change(|topology| topology.model = Some(1));
     assert_eq!(world.advance(id, 0, &[1]), Err(Failure::ModelChanged));

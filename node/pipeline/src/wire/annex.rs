@@ -85,6 +85,8 @@ pub fn read_annex(message: &mut Message, header: &mut &[u8]) -> Result<(), WireE
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -111,7 +113,7 @@ mod tests {
         };
         assert_eq!(receive(&header).unwrap(), sent);
         assert_eq!(receive(&[]).unwrap(), plain);
-        assert!(matches!(&plain[0].body, Body::Open(open) if !open.may_store));
+        assert_matches!(&plain[0].body, Body::Open(open) if !open.may_store);
         assert_eq!(receive(&header[..20]), Err(WireError::Truncated));
     }
 }

@@ -63,6 +63,8 @@ impl Reader<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use coel_common::rounding::WirePrecision;
 
     use super::*;
@@ -116,7 +118,7 @@ mod tests {
             Reader(&[&[RowFormat::Rounded.into()], &sizes[..]].concat()).rows()
         };
         assert_eq!(decoded(0, 1), Err(WireError::Invalid("row width")));
-        assert!(matches!(decoded(4096, u32::MAX), Err(WireError::TooLong { .. })));
+        assert_matches!(decoded(4096, u32::MAX), Err(WireError::TooLong { .. }));
         assert_eq!(decoded(4096, 1000), Err(WireError::Truncated));
     }
 }

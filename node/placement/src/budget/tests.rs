@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use coel_store::internal::Rounded;
 use coel_store::manifest::FORMAT;
 use coel_store::{BlobEntry, PartEntry};
@@ -63,7 +65,7 @@ fn quantized_model_is_planned_at_checkpoint_size_regardless_of_bounds() {
     let machines = [crate::Machine { name: "a".into(), limits, bytes_s: None, ping_us: None, link_bytes_s: None }];
     let outlook = crate::Outlook::for_machines("m", &sizes, &machines).unwrap();
     assert!(outlook.exact == 1.0 && outlook.tokens_s > 0.0, "{outlook:?}");
-    assert!(matches!(sizes.check_precisions(&limits), Err(Unmet::TooCoarse(why)) if why.contains("FP8")));
+    assert_matches!(sizes.check_precisions(&limits), Err(Unmet::TooCoarse(why)) if why.contains("FP8"));
     assert_eq!([q8, Bounds::AUTO].map(|bounds| sizes.of_host(0..1).check_expert_bounds(bounds)), [Ok(()), Ok(())]);
     assert!(sizes.of_host(0..1).check_expert_bounds(q4).is_err());
     assert_eq!(self::sizes().check_precisions(&limits), Ok(()), "a sliced model satisfies any bounds");

@@ -1,6 +1,7 @@
 mod dense;
 mod load;
 
+use std::assert_matches;
 use std::sync::Arc;
 
 use coel_kernels::kv::KvPrecision;
@@ -369,9 +370,9 @@ fn a_member_can_be_spared_if_the_others_have_the_memory() {
     assert!(why.starts_with("without this node, ") && why.contains("B is missing"), "{why}");
     assert_eq!(can_hold(&small.facts, Bounds::only(Precision::Q8)), Ok(()));
     small.facts.members.get_mut(&NodeId(2)).unwrap().offer = None;
-    assert!(matches!(can_hold(&small.facts, Bounds::AUTO), Err(Unplaceable::NotYet(_))));
+    assert_matches!(can_hold(&small.facts, Bounds::AUTO), Err(Unplaceable::NotYet(_)));
     small.facts.model = None;
-    assert!(matches!(can_spare(&small.facts, NodeId(2)), Err(Unplaceable::NotYet(_))));
+    assert_matches!(can_spare(&small.facts, NodeId(2)), Err(Unplaceable::NotYet(_)));
     small.state().models.clear();
     assert_eq!(can_spare(&small.facts, NodeId(2)), Ok(()), "there is nothing to hold");
 }

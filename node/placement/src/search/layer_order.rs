@@ -174,7 +174,7 @@ fn least_of(values: &[f64]) -> f64 {
 pub(crate) fn choose<'a>(orders: impl Iterator<Item = &'a LayerOrder>, room_bytes: u64) -> Vec<Vec<bool>> {
     let layers: Vec<&LayerOrder> = orders.collect();
     let steps = layers.iter().enumerate().flat_map(|(layer, order)| {
-        let pairs = order.hull_points.windows(2).map(|pair| [pair[0], pair[1]].map(usize::from));
+        let pairs = order.hull_points.array_windows().map(|pair| pair.map(usize::from));
         pairs.map(move |[now, more]| (order.gain(now, more), layer, more))
     });
     let mut steps: Vec<_> = steps.collect();

@@ -27,7 +27,7 @@ const EXCLUDED_HYSTERESIS: f64 = 0.75;
 pub(crate) fn limits(answers_s: &[f64]) -> impl Iterator<Item = f64> {
     let mut sorted = answers_s.to_vec();
     sorted.sort_by(f64::total_cmp);
-    let ratios = sorted.windows(2).map(|pair| (pair[1] / pair[0], pair[0]));
+    let ratios = sorted.array_windows().map(|&[lower, higher]| (higher / lower, lower));
     let mut gaps: Vec<_> = ratios.filter(|(ratio, _)| *ratio >= SLOW_RATIO_MIN).collect();
     gaps.sort_by(|(a, _), (b, _)| b.total_cmp(a));
     gaps.into_iter().take(REGIONS_MAX).map(|(_, limit)| limit)

@@ -194,9 +194,7 @@ impl<'a> Search<'a> {
         let (mut bounds, order): (Vec<usize>, Vec<usize>) = sorted.into_iter().unzip();
         *bounds.first_mut()? = 0;
         bounds.push(planner.layers.count());
-        let stages = order.iter().zip(bounds.windows(2)).map(|(&device, bounds)| {
-            let start = bounds[0];
-            let end = bounds[1];
+        let stages = order.iter().zip(bounds.array_windows()).map(|(&device, &[start, end])| {
             let is_possible = start < end && end <= self.reach[device][start] && planner.layers.is_boundary(end);
             if is_possible { planner.fit(device, start..end, self.level) } else { None }
         });

@@ -146,7 +146,7 @@ impl Planner<'_> {
     }
 
     fn crossings(&self, route: &[Fitted]) -> usize {
-        route.windows(2).filter(|pair| self.are_apart(pair[0].device, pair[1].device)).count()
+        route.array_windows().filter(|[from, to]| self.are_apart(from.device, to.device)).count()
     }
 
     /// The upper limits on `fill` to try. Lower ones are tried only if the mesh prefers speed.

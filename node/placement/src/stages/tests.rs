@@ -16,6 +16,7 @@ mod space;
 mod timed;
 mod worlds;
 
+use std::assert_matches;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -391,7 +392,7 @@ impl Mesh {
         for effect in effects {
             match effect {
                 Effect::Propose { command, .. } => {
-                    assert!(matches!(coel_store::apply(self.state(), &command, None), Outcome::Epoch(_)));
+                    assert_matches!(coel_store::apply(self.state(), &command, None), Outcome::Epoch(_));
                     self.log.push("place");
                 }
                 Effect::Report(report) => self.report = report,

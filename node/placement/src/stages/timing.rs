@@ -266,8 +266,8 @@ impl Planner<'_> {
         for stage in chain {
             timing = timing.with(self.work(stage, &[]));
         }
-        for pair in chain.windows(2) {
-            timing = self.forwarded(timing, pair[0].device, pair[1].device);
+        for [from, to] in chain.array_windows() {
+            timing = self.forwarded(timing, from.device, to.device);
         }
         timing
     }

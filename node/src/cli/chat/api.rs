@@ -388,6 +388,8 @@ impl EventReader {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -432,7 +434,7 @@ mod tests {
     #[test]
     fn an_error_event_ends_the_reply() {
         let read = EventReader::default().read(b"data: {\"error\":{\"message\":\"no replica\"}}\n", &mut |_| Ok(()));
-        assert!(matches!(read, Err(ReplyError::Refused(why)) if why == "no replica"));
+        assert_matches!(read, Err(ReplyError::Refused(why)) if why == "no replica");
     }
 
     #[test]
@@ -462,7 +464,7 @@ mod tests {
                 serde_json::json!({ "message": "include_progress", "code": "unknown_parameter", "param": param });
             refusal(&serde_json::json!({ "error": error }))
         };
-        assert!(matches!(refused("stream_options.include_progress"), ReplyError::ProgressUnknown(_)));
-        assert!(matches!(refused("seed"), ReplyError::Refused(_)));
+        assert_matches!(refused("stream_options.include_progress"), ReplyError::ProgressUnknown(_));
+        assert_matches!(refused("seed"), ReplyError::Refused(_));
     }
 }

@@ -132,6 +132,8 @@ impl Shared {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[tokio::test]
@@ -155,7 +157,7 @@ mod tests {
             _ = run(Lane::Bulk, endless) => panic!("it ends only when it is cancelled"),
             done = query => assert_eq!(done, Ok(vec![1.0; 3])),
         }
-        assert!(matches!(run(Lane::Bulk, Box::new(|_, _| panic!("a bug"))).await, Err(Fault::Unavailable(_))));
+        assert_matches!(run(Lane::Bulk, Box::new(|_, _| panic!("a bug"))).await, Err(Fault::Unavailable(_)));
         assert_eq!(run(Lane::Bulk, steps()).await, Ok(vec![1.0; 3]));
     }
 }

@@ -109,6 +109,8 @@ fn samples() -> [Call; 4] {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -120,7 +122,7 @@ mod tests {
         {
             assert_eq!(read_reply(&reply_frame(reply.clone()), 2), reply);
         }
-        assert!(matches!(read_reply(&reply_frame(Ok(vec![1.0])), 2), Err(Fault::Unavailable(_))));
+        assert_matches!(read_reply(&reply_frame(Ok(vec![1.0])), 2), Err(Fault::Unavailable(_)));
         assert!(encoder_calls().iter().all(|bytes| is_encoder_call(bytes)));
     }
 }

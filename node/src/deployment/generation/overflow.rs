@@ -68,6 +68,8 @@ impl Limit {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     #[test]
@@ -79,7 +81,7 @@ mod tests {
                 "prompt is too long: 64 tokens > 63 maximum. This model's maximum context length is 64 tokens";
             assert!(message.starts_with(expected), "{message}");
             assert_eq!(limit.shrunk(64), ServiceError::ContextExceeded(message));
-            assert!(matches!(limit.shrunk(63), ServiceError::NotReady(_)));
+            assert_matches!(limit.shrunk(63), ServiceError::NotReady(_));
         }
     }
 

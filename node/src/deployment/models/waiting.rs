@@ -112,6 +112,8 @@ impl WaitTimers {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// The second at which the request fails, within an hour.
@@ -149,7 +151,7 @@ mod tests {
         assert_eq!(too_large(true), Some((2, ServiceError::Invalid { param: Some("model"), message })));
         let no_quorum =
             fails_at(|s| Observed { blocked: (s > 3).then(|| Cause::Elsewhere("no quorum".into())), ..seen() });
-        assert!(matches!(no_quorum, Some((6, ServiceError::NotReady(why))) if why.ends_with("no quorum")));
+        assert_matches!(no_quorum, Some((6, ServiceError::NotReady(why))) if why.ends_with("no quorum"));
     }
 
     #[test]

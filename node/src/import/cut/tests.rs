@@ -1,5 +1,6 @@
 //! Hashes and slices the bundled model, including interrupted runs and corrupt weights.
 
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
@@ -111,7 +112,7 @@ fn every_part_has_three_blobs_that_hold_the_same_weights() {
 fn interrupted_import_resumes() {
     let data = tempfile::tempdir().unwrap();
     let stopped = run(&fixture(), data.path(), Some(70));
-    assert!(matches!(stopped, Err(ImportError::Work(WorkError::Stopped))));
+    assert_matches!(stopped, Err(ImportError::Work(WorkError::Stopped)));
     // Two full batches of 32 parts were committed, and the partial third was not.
     let kept: BTreeSet<_> = files(data.path());
     assert_eq!(kept.len(), 2 * 64);

@@ -46,6 +46,7 @@ pub fn load_or_create(path: &Path) -> Result<Identity, IdentityError> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::fs;
 
     use super::*;
@@ -67,7 +68,7 @@ mod tests {
         let path = folder.path().join("identity");
         fs::write(&path, b"not a key").expect("written");
         let error = load_or_create(&path).expect_err("damaged");
-        assert!(matches!(error, IdentityError::Damaged { .. }));
+        assert_matches!(error, IdentityError::Damaged { .. });
         assert!(error.to_string().contains(&path.display().to_string()), "{error}");
         assert_eq!(fs::read(&path).expect("still there"), b"not a key");
     }

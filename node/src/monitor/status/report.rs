@@ -178,7 +178,7 @@ impl StatusSource {
             calls_experts: loads.iter().any(|load| load.calls_peers),
             runs_all_layers: deployment.route.iter().all(|hop| hop.node == self.view.node())
                 && model.loaded.whole().is_some(),
-            crosses_nodes: deployment.route.windows(2).any(|pair| pair[0].node != pair[1].node),
+            crosses_nodes: deployment.route.array_windows().any(|[from, to]| from.node != to.node),
         })
     }
 

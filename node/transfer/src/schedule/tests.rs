@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use coel_gossip::PeerId;
 
 use super::super::sources::Place;
@@ -248,7 +250,7 @@ fn a_trickling_source_is_treated_like_a_silent_one() {
     let mut only = Simulation::new(&[Peer::at(1.0)]);
     only.want(1, 3);
     let took = only.run();
-    assert!(matches!(&only.failed[..], [(_, tried)] if matches!(tried[..], [(_, SourceFault::Unreachable(_))])));
+    assert_matches!(&only.failed[..], [(_, tried)] if matches!(tried[..], [(_, SourceFault::Unreachable(_))]));
     assert!(took < SILENCE_MAX.as_secs_f64() + 1.0, "{took}");
 }
 
@@ -538,5 +540,5 @@ fn paced_sources_take_turns_and_only_a_stalled_one_is_replaced() {
     let [Effect::Ask { source: first, chunk: stalled, .. }] = asked[..] else { panic!("{asked:?}") };
     assert!(schedule.step(now + LATE_BOUNDS.1).is_empty());
     let asked = schedule.step(now + LATE_BOUNDS.1 + MS);
-    assert!(matches!(asked[..], [Effect::Ask { source, chunk, .. }] if source != first && chunk == stalled));
+    assert_matches!(asked[..], [Effect::Ask { source, chunk, .. }] if source != first && chunk == stalled);
 }

@@ -357,6 +357,8 @@ pub(crate) fn check_vote(vote: &Vote<NodeId>, known: u64) -> Result<(), RpcRefus
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::log::raft::types::Entry;
     use openraft::CommittedLeaderId;
@@ -398,7 +400,7 @@ mod tests {
         bytes[0] = VERSION + 1;
         let refusal = Envelope::decode(&bytes).unwrap_err();
         assert_eq!(refusal, RpcRefusal::Version { got: VERSION + 1, known: VERSION });
-        assert!(matches!(Envelope::decode(&[]), Err(RpcRefusal::Malformed(_))));
+        assert_matches!(Envelope::decode(&[]), Err(RpcRefusal::Malformed(_)));
     }
 
     #[test]
@@ -409,10 +411,10 @@ mod tests {
         bytes.extend([1; 16]);
         bytes.extend(b"\x02\xa1\x67Propose\xa2\x67command\xa1\x65Leave\xa1\x64node\x03\x67wait_ms\x07");
         assert_eq!(envelope(request).encode().unwrap(), bytes);
-        assert!(matches!(
+        assert_matches!(
             Envelope::decode(&bytes).unwrap().request,
             RpcRequest::Propose { command: Command::Leave { node: NodeId(3) }, wait_ms: 7 }
-        ));
+        );
     }
 
     #[test]
@@ -469,7 +471,7 @@ mod tests {
         let vote = |term| Vote::new(term, NodeId(1));
         assert_eq!(check_vote(&vote(9 + TERMS_AHEAD_MAX), 9), Ok(()));
         for term in [10 + TERMS_AHEAD_MAX, u64::MAX] {
-            assert!(matches!(check_vote(&vote(term), 9), Err(RpcRefusal::Nonsense(_))));
+            assert_matches!(check_vote(&vote(term), 9), Err(RpcRefusal::Nonsense(_)));
         }
     }
 }

@@ -12,6 +12,7 @@ use crate::ids::{ExpertId, MeshId, Peer, TokenHash};
 use crate::precision::{Bounds, Precision, Preference};
 use crate::state::command::Assignment;
 use crate::state::{Loss, MemberInfo, Model, Replica, State};
+use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
 fn info(peer: u8) -> MemberInfo {
@@ -315,7 +316,7 @@ fn sensitivity_needs_the_models_shape_and_valid_losses() {
     ] {
         let before = state.clone();
         let outcome = apply(&mut state, &register(bad));
-        assert!(matches!(outcome, Outcome::Refused(Refusal::Sensitivity(_))), "{outcome:?}");
+        assert_matches!(outcome, Outcome::Refused(Refusal::Sensitivity(_)));
         assert_eq!(state, before);
     }
     assert_eq!(apply(&mut state, &register(vec![vec![loss(0.1, 0.0); 2]; 2])), Outcome::Done);

@@ -34,7 +34,7 @@ impl Sample {
         let decode_s = reply.last_token_s() - reply.first_token_s();
         // A reply that arrived all at once has no decode speed.
         let timed_tokens = reply.usage["completion_tokens"].as_f64().filter(|_| decode_s > 0.0);
-        let pauses = reply.arrivals.windows(2).map(|pair| pair[1].saturating_sub(pair[0]));
+        let pauses = reply.arrivals.array_windows().map(|&[earlier, later]| later.saturating_sub(earlier));
         Self {
             hour,
             machine,

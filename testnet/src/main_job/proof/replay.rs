@@ -162,6 +162,8 @@ impl Step<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use coel_model::serve::device::Device;
     use coel_model::text::chat::Message;
 
@@ -212,14 +214,14 @@ mod tests {
         assert_eq!(check(Tolerance::None, &|_| ()), Ok(Agreement { tokens: tops.len() + 1, ..Agreement::default() }));
 
         let shifted = |reply: &mut ScoredAnswer| reply.tokens[2].top_logprobs[1].logprob += 0.001;
-        assert!(matches!(check(Tolerance::None, &shifted), Err(Difference::Logprobs { position: 2, .. })));
+        assert_matches!(check(Tolerance::None, &shifted), Err(Difference::Logprobs { position: 2, .. }));
         assert!(check(Tolerance::Ties(0.1), &shifted).is_ok());
         let cut_short = check(Tolerance::Ties(0.1), &|reply| reply.tokens.truncate(3));
-        assert!(matches!(cut_short, Err(Difference::Token { position: 3, .. })));
+        assert_matches!(cut_short, Err(Difference::Token { position: 3, .. }));
         let misspelled = check(Tolerance::None, &|reply| reply.answer.text = "Rome".into());
-        assert!(matches!(misspelled, Err(Difference::Text { .. })));
+        assert_matches!(misspelled, Err(Difference::Text { .. }));
         let without_text = check(Tolerance::None, &|reply| reply.answer.text.clear());
-        assert!(matches!(without_text, Err(Difference::Text { .. })));
+        assert_matches!(without_text, Err(Difference::Text { .. }));
         let without_tokens = check(Tolerance::None, &|reply| {
             reply.answer = Answer::default();
             reply.tokens.clear();
@@ -233,11 +235,11 @@ mod tests {
             reply.tokens[0].bytes = spell(tops[0][1].0);
         };
         assert_eq!(check(Tolerance::Ties(gap + 0.01), &runner_up).unwrap().near_ties, [0]);
-        assert!(matches!(check(Tolerance::Ties(gap - 0.01), &runner_up), Err(Difference::Token { position: 0, .. })));
+        assert_matches!(check(Tolerance::Ties(gap - 0.01), &runner_up), Err(Difference::Token { position: 0, .. }));
         let then_nonsense = check(Tolerance::Ties(gap + 0.01), &|reply| {
             runner_up(reply);
             reply.tokens.push(ScoredToken { bytes: b"no such token".into(), ..reply.tokens[0] });
         });
-        assert!(matches!(then_nonsense, Err(Difference::Token { position: 1, .. })));
+        assert_matches!(then_nonsense, Err(Difference::Token { position: 1, .. }));
     }
 }

@@ -182,7 +182,7 @@ impl Prefetch {
 #[inline(never)]
 pub(super) fn run_rows(rows: &[u32]) -> usize {
     // Zero if each row is one more than the previous one.
-    let gaps = rows.windows(2).fold(0, |gaps, pair| gaps | (pair[0].wrapping_add(1) ^ pair[1]));
+    let gaps = rows.array_windows().fold(0, |gaps, [row, next]| gaps | (row.wrapping_add(1) ^ next));
     if gaps == 0 { rows.len().max(1) } else { 1 }
 }
 

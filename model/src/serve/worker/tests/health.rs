@@ -1,5 +1,6 @@
 //! An engine's reaction to failing kernels and non-finite values, with and without a fallback.
 
+use std::assert_matches;
 use std::{collections::BTreeSet, fs, pin::pin};
 
 use super::*;
@@ -95,7 +96,7 @@ fn a_device_that_fails_the_test_computation_is_lost_at_once() {
     let (mut bench, switches) = Faulty::bench();
     bench.engine.health().set_fallback();
     switches.lost.store(true, Ordering::Relaxed);
-    assert!(matches!(attempt(&mut bench), (Err(EngineError::Failed(_)), false)));
+    assert_matches!(attempt(&mut bench), (Err(EngineError::Failed(_)), false));
     assert!(bench.engine.health().is_lost());
 }
 
@@ -108,7 +109,7 @@ fn non_finite_outputs_count_against_a_gpu_unless_it_is_excused() {
     assert!(error.starts_with("cuda:1 computed non-finite values") && !error.contains("weights"), "{error}");
     bench.rest();
     state.health.set_fallback();
-    assert!(matches!(state.check_outputs(&[f32::NAN]), Err(EngineError::Failed(_))));
+    assert_matches!(state.check_outputs(&[f32::NAN]), Err(EngineError::Failed(_)));
     assert_eq!(bench.worker.guarded(None, &mut bench.queue, &|| bench.now), None);
     state.health.excuse_non_finite();
     assert!(state.check_outputs(&[f32::NAN]).is_ok());

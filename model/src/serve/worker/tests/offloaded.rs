@@ -1,5 +1,7 @@
 //! Streaming and swaps under CPU offload, on a device whose copies the test holds back.
 
+use std::assert_matches;
+
 use super::{streamed::prefill, *};
 use crate::{
     nn::trunk::expert_weights_with_spec,
@@ -143,7 +145,7 @@ fn a_token_beside_a_prompt_waits_for_no_upload() {
         poll(request).expect("answered").1.unwrap();
     }
     assert_eq!(bench.engine.activity().batches, 1);
-    assert!(matches!(switches.copies.counts(), [0, (1..), _]));
+    assert_matches!(switches.copies.counts(), [0, (1..), _]);
 }
 
 #[test]
@@ -165,7 +167,7 @@ fn a_failed_allocation_leaves_the_expert_to_the_cpu() {
     for input in [tokens(1, 2), tokens(70, 1), tokens(300, 3)] {
         assert!(bench.alone(&input) == Bench::new().alone(&input));
     }
-    assert!(matches!(switches.copies.counts(), [(1..), (1..), _]));
+    assert_matches!(switches.copies.counts(), [(1..), (1..), _]);
     assert!(bench.worker.executor.on_device().is_subset(&loaded));
     switches.copies.is_full.store(false, Ordering::Relaxed);
     bench.alone(&tokens(1, 2));

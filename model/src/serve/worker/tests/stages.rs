@@ -1,5 +1,6 @@
 //! Tests pipelines of workers in simulated time.
 
+use std::assert_matches;
 use std::{cell::RefCell, pin::pin, time::Duration};
 
 use rand::{Rng, SeedableRng};
@@ -207,8 +208,8 @@ fn a_shutdown_fails_work_that_is_queued_or_in_a_batch() {
     assert!(poll_once(pin!(engine.shut_down())).is_none(), "the worker still has its tensors");
     assert_eq!(worker.guarded(None, queue, &|| *now), None);
     drop(chain);
-    assert!(matches!(poll_once(in_batch), Some(Err(EngineError::Stopped))));
-    assert!(matches!(poll_once(queued), Some(Err(EngineError::Stopped))));
+    assert_matches!(poll_once(in_batch), Some(Err(EngineError::Stopped)));
+    assert_matches!(poll_once(queued), Some(Err(EngineError::Stopped)));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Long chunks with experts on disk.
 
+use std::assert_matches;
+
 use coel_adapters::{Adapter, Lora, Target};
 
 use super::{
@@ -168,7 +170,7 @@ fn a_chunk_sends_the_calls_of_a_layer_together() {
     let (advanced, routes) = loop {
         turn(&mut bench);
         let asked = source.take();
-        assert!(matches!(asked.len(), 0 | 2));
+        assert_matches!(asked.len(), 0 | 2);
         assert!(asked.iter().all(|call| call.reply.calls_together() == 2));
         asked.into_iter().rev().for_each(|call| serve(&mut other, call, "peer"));
         if let Some((_, result)) = poll(&mut request) {

@@ -1,5 +1,6 @@
 //! Tests of the slicing loop with an in-memory sink: output, order and resumption.
 
+use std::assert_matches;
 use std::{cell::Cell, io};
 
 use super::*;
@@ -203,7 +204,7 @@ fn out_of_range_weights_stay_exact_if_the_sink_allows() {
     infinite[200 + 8 + 2 * 70..][..2].copy_from_slice(&0x7f80u16.to_le_bytes());
     let mut sink = Memory { may_hold_exactly: true, ..Memory::new(2) };
     let refused = run(&parts, &infinite.into(), &mut sink).unwrap_err();
-    assert!(matches!(&refused, Failure::Slice(why) if why.contains("row 2, column 6: not a finite")), "{refused:?}");
+    assert_matches!(&refused, Failure::Slice(why) if why.contains("row 2, column 6: not a finite"));
 }
 
 /// A file that changes after the given number of reads.

@@ -1,5 +1,7 @@
 //! Checks the exact shapes of whole and streamed replies, and that the two agree.
 
+use std::assert_matches;
+
 use coel_model::text::sequence::FinishReason;
 use reqwest::header::CONTENT_TYPE;
 use serde_json::{Value, json};
@@ -46,7 +48,7 @@ async fn a_whole_chat_reply_has_openais_shape() {
         "usage": chat_counts(),
     });
     assert_eq!(settled(json_of(response).await, "chatcmpl-"), expected);
-    assert!(matches!(server.asked().prompt, Prompt::Chat(chat) if chat.messages[0].content == "Capital of France?"));
+    assert_matches!(server.asked().prompt, Prompt::Chat(chat) if chat.messages[0].content == "Capital of France?");
 }
 
 #[tokio::test]

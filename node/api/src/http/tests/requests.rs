@@ -1,5 +1,7 @@
 //! Every field of a request: the request that reaches the service, or the error that the client gets.
 
+use std::assert_matches;
+
 use coel_model::text::chat::{Message, ToolCall};
 use coel_model::text::grammar::Form;
 use coel_model::text::sampling::{SamplingParams, SamplingPreferences};
@@ -83,7 +85,7 @@ fn a_minimal_chat_uses_the_models_sampling_defaults() {
 fn a_completion_defaults_to_16_tokens() {
     let asked = text(json!({}));
     assert_eq!(asked.params.max_tokens, Some(16));
-    assert!(matches!(&asked.prompts[..], [Prompt::Text(text)] if text == "The capital of France is"));
+    assert_matches!(&asked.prompts[..], [Prompt::Text(text)] if text == "The capital of France is");
 }
 
 #[test]
@@ -407,10 +409,10 @@ fn bad_messages_are_refused_with_their_path() {
 #[test]
 fn prompts_are_texts_or_tokens() {
     let prompts = |value| text(json!({ "prompt": value })).prompts;
-    assert!(matches!(&prompts(json!("a"))[..], [Prompt::Text(text)] if text == "a"));
-    assert!(matches!(&prompts(json!(["a", "b"]))[..], [Prompt::Text(a), Prompt::Text(b)] if a == "a" && b == "b"));
-    assert!(matches!(&prompts(json!([1, 2.0, 3]))[..], [Prompt::Tokens(ids)] if ids == &[1, 2, 3]));
-    assert!(matches!(&prompts(json!([[1, 2], "a"]))[..], [Prompt::Tokens(ids), Prompt::Text(_)] if ids == &[1, 2]));
+    assert_matches!(&prompts(json!("a"))[..], [Prompt::Text(text)] if text == "a");
+    assert_matches!(&prompts(json!(["a", "b"]))[..], [Prompt::Text(a), Prompt::Text(b)] if a == "a" && b == "b");
+    assert_matches!(&prompts(json!([1, 2.0, 3]))[..], [Prompt::Tokens(ids)] if ids == &[1, 2, 3]);
+    assert_matches!(&prompts(json!([[1, 2], "a"]))[..], [Prompt::Tokens(ids), Prompt::Text(_)] if ids == &[1, 2]);
     refused_text(json!({"prompt": null}), "prompt", &["required"]);
     refused_text(json!({"prompt": []}), "prompt", &["empty array"]);
     refused_text(json!({"prompt": [[]]}), "prompt[0]", &["[]"]);

@@ -1,5 +1,7 @@
 //! The Responses API: namespaces, custom tools, tools of other kinds, and replies that are sent back as input.
 
+use std::assert_matches;
+
 use coel_model::text::chat::{Conversation, Message, ToolCall};
 
 use super::*;
@@ -247,7 +249,7 @@ async fn a_truncated_item_is_marked_incomplete_and_accepted_as_history() {
             assert_eq!(fields(response, &["status"]), json!([["incomplete"]]), "{text}");
             assert_eq!(response["output"][0].pointer(pointer).unwrap(), expected);
             let asked = read(json!({"tools": tools(), "input": response["output"]})).unwrap();
-            assert!(matches!(&chat(&asked).messages[..], [only] if only.role == "assistant"));
+            assert_matches!(&chat(&asked).messages[..], [only] if only.role == "assistant");
         }
     }
 }

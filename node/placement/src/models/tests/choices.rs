@@ -1,5 +1,7 @@
 //! The model planner's decisions in specific scenarios.
 
+use std::assert_matches;
+
 use Precision::{Exact, Q4};
 use coel_store::internal::Rounded;
 
@@ -275,7 +277,7 @@ fn shortage_reports_needed_and_available_bytes() {
     mesh.node(4).liveness = Liveness::Down;
     assert_eq!(shortage(mesh.facts.can_add("big", &sizes)).down, ["node-4"]);
     mesh.node(3).budget = None;
-    assert!(matches!(mesh.facts.can_add("big", &sizes), Err(Unloadable::NotYet(_))));
+    assert_matches!(mesh.facts.can_add("big", &sizes), Err(Unloadable::NotYet(_)));
 
     let mesh = Mesh::new([NodeBudget { disk_bytes: Some(1 << 20), ..holding(2.0, DENSE, Exact) }]);
     let short = shortage(mesh.facts.can_add("big", &sizes));

@@ -1,6 +1,8 @@
 //! Tests of the plan that an import predicts from the checkpoint's headers, and of the leader's first plan after the
 //! import.
 
+use std::assert_matches;
+
 use coel_store::{BlobId, Holdings};
 
 use super::*;
@@ -22,7 +24,7 @@ fn the_forecast_has_the_exact_layers_that_the_first_token_needs() {
     };
     let expected = |shares| within(shares, None);
     assert_eq!(within([0.1, 1.2], Some(1 << 20)), [], "the peer has no disk space");
-    assert!(matches!(expected([0.6, 0.6])[..], [(1, 10..=14), (2, 10..=14)]));
+    assert_matches!(expected([0.6, 0.6])[..], [(1, 10..=14), (2, 10..=14)]);
     assert_eq!(expected([0.1, 1.2]), [(2, 24)]);
     assert_eq!(expected([1.2, 1.2]), [(1, 24)], "the importer serves alone");
     assert_eq!(expected([0.3, 0.3]), [], "the plan needs slices");

@@ -1,5 +1,7 @@
 //! The leader's rollout of stage changes.
 
+use std::assert_matches;
+
 use super::*;
 use crate::{Allowance, Unplaceable};
 
@@ -106,7 +108,7 @@ fn a_model_that_fits_no_chain_is_reported_and_its_nodes_cannot_be_spared() {
     assert_eq!(mesh.plan(None).0.problem, Some(why));
     mesh.start(2, holding(DENSE, 0.25));
     assert_eq!((mesh.settle(), mesh.report.problem.take()), (vec!["deploy"], None));
-    assert!(matches!(mesh.context.can_spare(&mesh.facts, NodeId(2)), Err(Unplaceable::Short(_))));
+    assert_matches!(mesh.context.can_spare(&mesh.facts, NodeId(2)), Err(Unplaceable::Short(_)));
     mesh.extensions().split = Split::Experts;
     assert!(
         mesh.settle().is_empty()

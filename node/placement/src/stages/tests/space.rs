@@ -1,5 +1,7 @@
 //! Tests of the disk space that a node offers, and of plans under that limit.
 
+use std::assert_matches;
+
 use coel_store::Precision::{Exact, Q4};
 
 use super::*;
@@ -45,7 +47,7 @@ fn downloads_and_drift_leave_the_offer_unchanged() {
 fn offer_falls_when_the_part_does_not_fit_and_rises_when_space_is_freed() {
     assert_eq!(offers([500, 0, 500].map(|free| reading(free, 10, 30))), [None, Some(10), None]);
     let pending = SpaceReading { is_changing: true, ..reading(0, 40, 0) };
-    assert!(matches!(offers([reading(500, 40, 0), pending])[..], [None, Some(40..=42)]));
+    assert_matches!(offers([reading(500, 40, 0), pending])[..], [None, Some(40..=42)]);
 }
 
 #[test]

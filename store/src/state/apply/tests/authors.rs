@@ -1,5 +1,7 @@
 //! Authorization of every command, for permitted and forbidden authors.
 
+use std::assert_matches;
+
 use super::*;
 
 /// One command of each kind that is valid in the state of [`placed`]. Those about a node refer to node 2.
@@ -171,7 +173,7 @@ fn members_and_models_are_bounded() {
     };
     while state.members.len() < MEMBERS_MAX {
         let newcomer = numbered(state.members.len());
-        assert!(matches!(apply(&mut state, &newcomer), Outcome::Joined { .. }));
+        assert_matches!(apply(&mut state, &newcomer), Outcome::Joined { .. });
     }
     let too_many = |what: &str, limit: usize| Refusal::TooLarge {
         what: what.into(),

@@ -2,6 +2,7 @@
 
 use crate::Precision::Q8;
 use crate::*;
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -116,7 +117,7 @@ fn a_pending_layout_collects_reports_of_its_own_revision_until_it_is_deployed() 
 fn the_leader_records_the_offers_of_members_until_they_leave() {
     let mut mesh = Mesh::new();
     let considered = || Update::Considered { model: MODEL, offers: [(A, 10), (B, 20), (NodeId(7), 30)].into() };
-    assert!(matches!(mesh.update(B, considered()), Err(UpdateRefusal::General(Refusal::NotTheLeader { .. }))));
+    assert_matches!(mesh.update(B, considered()), Err(UpdateRefusal::General(Refusal::NotTheLeader { .. })));
     mesh.update(A, considered()).unwrap();
     mesh.deploy(Layout::default()).unwrap();
     assert_eq!(mesh.1.deployment(MODEL).considered, [(A, 10), (B, 20)].into());
@@ -134,11 +135,11 @@ fn invalid_layouts_and_wrong_authors_are_refused() {
     assert_eq!(why(layout(&[(NodeId(7), 0, 0..4)])), Refusal::NotAMember(NodeId(7)).to_string());
     assert_eq!(why(layout(&[(A, 0, 0..5)])), Refusal::UnknownExpert(ExpertId::new(4, 0)).to_string());
     let deploy = |expect| Update::Deploy { expect, model: MODEL, layout: layout(&[(A, 0, 0..2), (A, 1, 2..4)]) };
-    assert!(matches!(mesh.update(A, deploy(Epoch(5))), Err(UpdateRefusal::General(Refusal::StaleEpoch { .. }))));
-    assert!(matches!(mesh.update(B, deploy(Epoch(0))), Err(UpdateRefusal::General(Refusal::NotTheLeader { .. }))));
+    assert_matches!(mesh.update(A, deploy(Epoch(5))), Err(UpdateRefusal::General(Refusal::StaleEpoch { .. })));
+    assert_matches!(mesh.update(B, deploy(Epoch(0))), Err(UpdateRefusal::General(Refusal::NotTheLeader { .. })));
     mesh.update(A, deploy(Epoch(0))).unwrap();
     let for_another = mesh.update(A, Update::Running { model: MODEL, node: B, stages: BTreeMap::new() });
-    assert!(matches!(for_another, Err(UpdateRefusal::General(Refusal::SpeaksForAnother { .. }))));
+    assert_matches!(for_another, Err(UpdateRefusal::General(Refusal::SpeaksForAnother { .. })));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use crate::state::apply::{MODELS_MAX, NAME_BYTES_MAX};
 use crate::*;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
+use std::assert_matches;
 use std::collections::BTreeSet;
 
 /// The first model has the highest id, so that the single-model rule (the lowest id is the default) would prefer a
@@ -197,7 +198,7 @@ fn each_model_has_its_own_placement_and_settings_whichever_is_the_default() {
 
     let place = Command::Place { expect: Epoch(1), model: A, replicas: layout().replicas };
     for command in [place.clone(), Command::Forget { node: FOLLOWER }] {
-        assert!(matches!(mesh.update(Update::Command { model: B, command }), Err(UpdateRefusal::NotForModel(_))));
+        assert_matches!(mesh.update(Update::Command { model: B, command }), Err(UpdateRefusal::NotForModel(_)));
     }
     let update = Update::Command { model: A, command: place };
     let outcome = mesh.state.change(&mut mesh.extensions, |core| core.apply_update(&update, by(LEADER)));
@@ -244,12 +245,12 @@ fn unloading_keeps_the_placement_and_invalidates_every_report() {
     let deployment = mesh.extensions.deployment(A);
     assert!(placement.trunk_ready.is_empty() && deployment.running.is_empty() && deployment.pending.is_none());
     assert!(deployment.is_staged() && mesh.extensions.unloaded_at(A) > mesh.extensions.unloaded_at(B));
-    assert!(matches!(mesh.command(&ready(Epoch(2))), Outcome::Refused(Refusal::StaleEpoch { .. })));
+    assert_matches!(mesh.command(&ready(Epoch(2))), Outcome::Refused(Refusal::StaleEpoch { .. }));
     assert_eq!(mesh.update(running(A)), Err(UpdateRefusal::NotLoaded(A)));
     assert_eq!(mesh.update(Update::Prepare { model: A, layout: Some(layout()) }), Err(UpdateRefusal::NotLoaded(A)));
     mesh.reside(&[A, B], &[], &[]).unwrap();
     assert_eq!([A, B].map(|id| mesh.resident(id).unwrap().load), [2, 1]);
-    assert!(matches!(mesh.command(&ready(Epoch(2))), Outcome::Refused(Refusal::StaleEpoch { .. })));
+    assert_matches!(mesh.command(&ready(Epoch(2))), Outcome::Refused(Refusal::StaleEpoch { .. }));
     assert_eq!(mesh.command(&ready(Epoch(3))), Outcome::Done);
 }
 
@@ -274,7 +275,7 @@ fn a_residency_that_breaks_a_rule_or_races_with_an_operator_is_refused() {
     mesh.reside(&[A, B], &[], &[]).unwrap();
     let planned = mesh.change(&[A, B], &[B], &[]);
     mesh.update(Update::Pin { model: B, pinned: true }).unwrap();
-    assert!(matches!(mesh.update(Update::Reside(planned)), Err(UpdateRefusal::StaleResidency { .. })));
+    assert_matches!(mesh.update(Update::Reside(planned)), Err(UpdateRefusal::StaleResidency { .. }));
     mesh.wish(C, Wish::Remove);
     let mut whole = mesh.change(&[A, B], &[], &[]);
     whole.loaded.insert(A, None);
@@ -332,7 +333,7 @@ fn aliases_and_names_never_clash() {
     assert_eq!(mesh.command(&Command::RegisterModel { id: C, model: model("c") }), Outcome::Refused(taken));
     (1..ALIASES_MAX).for_each(|number| mesh.update(alias(&number.to_string(), Some(B))).unwrap());
     for name in ["one-more".into(), "x".repeat(NAME_BYTES_MAX + 1)] {
-        assert!(matches!(mesh.update(alias(&name, Some(A))), Err(UpdateRefusal::General(Refusal::TooLarge { .. }))));
+        assert_matches!(mesh.update(alias(&name, Some(A))), Err(UpdateRefusal::General(Refusal::TooLarge { .. })));
     }
     mesh.update(alias("1", Some(A))).unwrap();
     mesh.remove(B);
@@ -398,7 +399,7 @@ fn models_and_removals_are_bounded() {
     assert!(mesh.extensions.removed.keys().copied().eq((1..=REMOVED_MAX).map(numbered)));
     (1..MODELS_MAX).for_each(|number| mesh.update(register(numbered(number), &number.to_string())).unwrap());
     let refused = mesh.extensions.check_registration(&mesh.state, B, "b");
-    assert!(matches!(refused, Err(UpdateRefusal::General(Refusal::TooLarge { .. }))));
+    assert_matches!(refused, Err(UpdateRefusal::General(Refusal::TooLarge { .. })));
     assert_eq!(mesh.update(registration(B)), refused);
 }
 

@@ -1,6 +1,7 @@
 //! The rules of each update.
 
 use crate::*;
+use std::assert_matches;
 use std::collections::BTreeMap;
 
 const MODEL: ModelId = ModelId([1; 32]);
@@ -43,7 +44,7 @@ impl Mesh {
         let hosts = |precisions: &[Precision]| [LEADER, FOLLOWER].into_iter().zip(precisions.to_vec()).collect();
         let replicas = (0..).zip(experts).map(|(index, precisions)| (ExpertId::new(0, index), hosts(precisions)));
         let place = Command::Place { expect: self.state.epoch(), model: MODEL, replicas: replicas.collect() };
-        assert!(matches!(apply(&mut self.state, &place, None), Outcome::Epoch(_)));
+        assert_matches!(apply(&mut self.state, &place, None), Outcome::Epoch(_));
     }
 
     fn frozen(&self) -> Option<Vec<Precision>> {
