@@ -4,9 +4,11 @@
 
 use std::borrow::Cow;
 use std::fmt::Write;
+use std::sync::LazyLock;
 
 use minijinja::value::ValueKind;
 use minijinja::{Error, State, Value};
+use regex_syntax::hir::{Class, ClassUnicode, HirKind};
 
 use super::sandbox::{DEPTH_MAX, allocate};
 use super::values::{Namespace, pairs};
@@ -210,11 +212,14 @@ fn repr_string(text: &str) -> String {
     repr
 }
 
+/// Python's `str.isprintable`: the space, and every character outside the Unicode categories Other and Separator.
 fn is_printable(character: char) -> bool {
-    if character.is_ascii() {
-        return !character.is_ascii_control();
-    }
-    // Rust escapes the same Unicode categories as Python. It also escapes a leading combining mark, which the `a`
-    // prevents.
-    String::from_iter(['a', character]).escape_debug().count() == 2
+    static PRINTABLE: LazyLock<ClassUnicode> = LazyLock::new(|| {
+        let pattern = regex_syntax::parse(r"[ [^\p{Other}\p{Separator}]]").expect("a valid pattern");
+        let HirKind::Class(Class::Unicode(class)) = pattern.into_kind() else { unreachable!("the pattern is a class") };
+        class
+    });
+    let ranges = PRINTABLE.ranges();
+    let index = ranges.partition_point(|range| range.end() < character);
+    ranges.get(index).is_some_and(|range| range.start() <= character)
 }
