@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from api_list import IMPL, Items, Key
+from api_list import IMPL, Items, Key, resolve_aliases
 
 Json = Any
 
@@ -136,7 +136,9 @@ class Renderer:
             crate, *_, name = summary.get("path", ["_", *node["path"].split("::")])
             if crate not in ("std", "core", "alloc") and summary.get("kind") != "trait":
                 name = f"{'_' if crate in self.libraries.crates else crate}::{name}"
-        name += self.render(node["args"])
+        return self.or_self(resolve_aliases(name) + self.render(node["args"]))
+
+    def or_self(self, name: str) -> str:
         return "Self" if name == self.self_type else name
 
     def generics(self, node: Json) -> str:
@@ -164,6 +166,8 @@ class Renderer:
                 return "" if node.startswith("'") and node != "'static" else node
             case list():
                 return ", ".join(filter(None, map(render, node)))
+            case {"primitive": "never"}:
+                return self.or_self("never")
             case {"path": _, "args": _}:
                 return self.path(node)
             case {"angle_bracketed": inner}:

@@ -1,5 +1,6 @@
 """Lists of public items: their text form, and which differences between two of them break a caller."""
 
+import re
 from collections import defaultdict
 from collections.abc import Iterator
 
@@ -24,10 +25,15 @@ def dump(items: Items) -> str:
     return "".join(lines)
 
 
+def resolve_aliases(text: str) -> str:
+    """Gives `!` and its alias `Infallible` one name."""
+    return re.sub(r"\bInfallible\b", "never", text)
+
+
 def parse(text: str) -> Items:
     items: Items = {}
     key: Key = ()
-    for line in text.splitlines():
+    for line in resolve_aliases(text).splitlines():
         name, signature, *traits = line.split("\t")
         key = (*key[: len(name) - len(name.lstrip())], name.lstrip())
         items[key] = signature

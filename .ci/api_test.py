@@ -16,6 +16,7 @@ impl Handle {{ #[doc(hidden)] pub fn close(self) {{}} }}
 pub enum Command {{ Join(u32), Leave }}
 #[non_exhaustive] pub enum Update {{ Pin }}
 pub trait Service {{ fn submit(&self); }}
+pub fn serve() -> Option<std::convert::Infallible> {{ None }}
 #[doc(hidden)] pub fn old() {{}}
 #[doc(hidden)] pub mod internal {{ pub struct State; pub fn step() {{}} }}
 """
@@ -50,6 +51,7 @@ COMPATIBLE = [
     (STATE, f"mod compat {{ {STATE.replace('State', 'Released')} }} pub use compat::Released as State;"),
     (STATE, STATE.replace("impl State", "mod compat { impl crate::State") + "}"),
     ("fn new() -> Self", "const fn new() -> State"),
+    ("std::convert::Infallible", "!"),
     ("pub fn step()", "pub fn other(_: u8)"),
 ]
 # New functions that are marked as internal.

@@ -213,7 +213,9 @@ def remove_blanket_impls(file: Path) -> None:
 def is_internal_import(diagnostic: dict[str, Any], span: dict[str, Any]) -> bool:
     """Whether an error's `span` imports an item that an `internal` module has dropped. rustc checks the rest anyway."""
     is_unresolved = (diagnostic["code"] or {}).get("code") == "E0432"
-    return is_unresolved and (span["label"] or "").endswith("in `internal`")
+    # The label may be on the path's last segment.
+    parts = [part for part in diagnostic["spans"] if span["byte_start"] <= part["byte_start"] < span["byte_end"]]
+    return is_unresolved and any((part["label"] or "").endswith("in `internal`") for part in parts)
 
 
 @dataclass(frozen=True)
