@@ -409,6 +409,7 @@ async fn a_moved_checkpoint_is_reported_briefly_and_runs_from_its_new_path() {
     }
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
 async fn a_chat_warns_when_its_checkpoint_disappears() {

@@ -3,7 +3,7 @@
 //! Only a failing transport or listen address is fatal. Without QUIC, multicast or a DNS resolver, the node continues
 //! with a warning.
 
-#![expect(unreachable_code, reason = "the `NetworkBehaviour` derive wraps the events of behaviours that have none")]
+#![allow(unreachable_code, reason = "the `NetworkBehaviour` derive wraps the events of behaviours that have none")]
 
 use std::io;
 use std::net::{SocketAddr, TcpListener, UdpSocket};

@@ -1,7 +1,5 @@
 //! Tests checkpoints with lookup tables, 4-bit experts or an MTP layer, including round trips through blobs.
 
-use std::assert_matches;
-
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -144,7 +142,7 @@ fn a_truncated_table_is_an_error() {
     let checkpoint = Checkpoint::open(dir.path()).unwrap();
     let table = NgramTable::read(checkpoint.spec(), 0, checkpoint.tensors()).unwrap().unwrap();
     fs::write(dir.path().join(SINGLE), []).unwrap();
-    assert_matches!(table.embed(&[1], &mut [0.0; 64]), Err(ReadError::Lost { .. }));
+    std::assert_matches!(table.embed(&[1], &mut [0.0; 64]), Err(ReadError::Lost { .. }));
 }
 
 #[test]

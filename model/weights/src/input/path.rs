@@ -180,7 +180,6 @@ fn expand_variables(path: &[u8], variable: Variables<'_>) -> Result<Vec<u8>, Pat
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
 
     use super::*;
 
@@ -247,7 +246,7 @@ mod tests {
         ] {
             assert_eq!(cleaned(text), Err(error), "{text:?}");
         }
-        assert_matches!(cleaned("%USERPROFILE%\\coel"), Err(PathError::Unexpanded(_)));
+        std::assert_matches!(cleaned("%USERPROFILE%\\coel"), Err(PathError::Unexpanded(_)));
         assert_eq!(clean_with(b"~/x", &|_| None), Err(PathError::NoHome));
     }
 

@@ -99,7 +99,7 @@ fn check_term(theirs: &Vote, ours: &Vote) -> Result<(), Unreachable> {
 
 type Failure<E = openraft::error::Infallible> = RPCError<NodeId, RaftNode, RaftError<NodeId, E>>;
 
-#[expect(clippy::result_large_err, reason = "openraft defines the error")]
+#[allow(clippy::result_large_err, reason = "openraft defines the error")]
 impl PeerClient {
     async fn call<E: std::error::Error>(&self, kind: Kind, request: RpcRequest) -> Result<RpcReply, Failure<E>> {
         let envelope = Envelope { mesh: self.network.mesh, to: self.to, request };
