@@ -28,6 +28,10 @@ struct Thread {
     // Waits for all running lanes of the warp, and returns what each of them passed. Only a call without registers,
     // which is `__syncwarp`, orders their accesses to memory.
     const Exchange* (*exchange)(const void* registers, unsigned bytes);
+    // `griddepcontrol.wait` and `griddepcontrol.launch_dependents`, which matter only to the checker.
+    void (*await_previous)(), (*release_next)();
+    // Counts the blocks of all launches.
+    unsigned long block_serial;
 };
 
 struct Parameter {

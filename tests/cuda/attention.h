@@ -1,4 +1,5 @@
-// The PTX instructions of attention on tensor cores. Operands are in the order of their `asm` statements.
+// The PTX instructions of attention on tensor cores, some of which matmuls use too.
+// Operands are in the order of their `asm` statements.
 #pragma once
 
 MOCK_INLINE unsigned __cvta_generic_to_shared(const void* pointer) {
@@ -51,8 +52,8 @@ MOCK_UNCHECKED __attribute__((noinline)) inline void mma_f16(float& d0, float& d
 //
 // Lane 8i + r passes the address of row r of matrix i. Lane 4g + t receives elements 2t and 2t + 1 of row g of each
 // matrix, or of its column g.
-template <bool Transposed>
-__attribute__((noinline)) void load_matrices(unsigned& m0, unsigned& m1, unsigned& m2, unsigned& m3, unsigned address) {
+template <bool Transposed, class Word>
+__attribute__((noinline)) void load_matrices(Word& m0, Word& m1, Word& m2, Word& m3, unsigned address) {
     const Exchange* all = thread.exchange(&address, sizeof address);
     if (all->lanes != ~0u || address % 16 != 0) __builtin_trap();
     unsigned g = thread.lane / 4, t = thread.lane % 4;
@@ -74,34 +75,53 @@ struct __align__(16) Quad {
     unsigned words[4];
 };
 
-// A thread's copies that have not been awaited.
+// A thread's copies that have not been awaited: a ring from `finished` to `started`.
 struct Copies {
-    static constexpr unsigned MAX = 16;
-    unsigned count;
-    Quad* targets[MAX];
-    const Quad* sources[MAX];
+    static constexpr unsigned MAX = 64;
+    unsigned long block_serial;
+    unsigned finished, started, committed_groups;
+    struct Copy {
+        Quad value, *target;
+        unsigned group;
+    } ring[MAX];
 };
 
 inline Copies& own_copies() {
-    static Copies copies[1024];
-    return copies[threadIdx.x + blockDim.x * (threadIdx.y + blockDim.y * threadIdx.z)];
+    static Copies all[1024];
+    Copies& copies = all[threadIdx.x + blockDim.x * (threadIdx.y + blockDim.y * threadIdx.z)];
+    // What an earlier block never awaited is lost.
+    if (copies.block_serial != thread.block_serial) copies.finished = copies.started = copies.committed_groups = 0;
+    copies.block_serial = thread.block_serial;
+    return copies;
 }
 
-// `cp.async.cg.shared.global` of 16 bytes. The target holds NaNs until the copy is awaited.
+// `cp.async.cg.shared.global` of 16 bytes. The source is read at once, and the target holds NaNs until it is awaited.
 inline void start_copy(unsigned address, const void* source) {
     Copies& copies = own_copies();
-    if (copies.count == Copies::MAX || (address | reinterpret_cast<unsigned long>(source)) % 16 != 0) __builtin_trap();
+    bool is_full = copies.started - copies.finished == Copies::MAX;
+    if (is_full || (address | reinterpret_cast<unsigned long>(source)) % 16 != 0) __builtin_trap();
     Quad* target = reinterpret_cast<Quad*>(thread.shared + address);
     *target = {~0u, ~0u, ~0u, ~0u};
-    copies.targets[copies.count] = target;
-    copies.sources[copies.count++] = static_cast<const Quad*>(source);
+    copies.ring[copies.started++ % Copies::MAX] = {*static_cast<const Quad*>(source), target, copies.committed_groups};
+}
+
+// `cp.async.commit_group`
+inline void commit_copies() { own_copies().committed_groups++; }
+
+// `cp.async.wait_group`, whose number is in the instruction or an operand.
+template <unsigned Pending = 0>
+void finish_groups(unsigned pending = Pending) {
+    for (Copies& copies = own_copies(); copies.finished < copies.started; copies.finished++) {
+        const Copies::Copy& copy = copies.ring[copies.finished % Copies::MAX];
+        if (copy.group + pending >= copies.committed_groups) return;
+        *copy.target = copy.value;
+    }
 }
 
 // `cp.async.wait_all`
 inline void finish_copies() {
-    Copies& copies = own_copies();
-    for (unsigned index = 0; index < copies.count; index++) *copies.targets[index] = *copies.sources[index];
-    copies.count = 0;
+    commit_copies();
+    finish_groups();
 }
 
 }  // namespace mock

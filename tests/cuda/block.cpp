@@ -168,13 +168,15 @@ const char* run(const Launch& next) {
     launch = &next;
     Thread& thread = *next.kernel.thread;
     unsigned char* shared = shared_end - (next.shared_bytes + 127) / 128 * 128;
-    thread = {{}, {}, next.block, next.grid, 0, shared, next.shared_offsets, sync_block, exchange};
+    thread = {{}, {}, next.block, next.grid, 0, shared, next.shared_offsets, sync_block, exchange,
+              checker::await_previous, checker::release_next, thread.block_serial};
     unsigned threads = next.block.x * next.block.y * next.block.z;
     for (unsigned index = 0; index < threads; index++) fibers[index].index = position(index, next.block);
 
     uint64_t blocks = uint64_t(next.grid.x) * next.grid.y * next.grid.z;
     for (uint64_t block = 0; block < blocks; block++) {
         thread.block_idx = position(backwards ? blocks - 1 - block : block, next.grid);
+        thread.block_serial++;
         checker::begin_block();
         // Shared memory starts as NaNs.
         memset(shared, 0xFF, next.shared_bytes);

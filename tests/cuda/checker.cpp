@@ -3,6 +3,7 @@
 #include <sys/mman.h>
 
 #include <algorithm>
+#include <bitset>
 #include <cstring>
 #include <utility>
 #include <vector>
@@ -57,6 +58,9 @@ struct Overwrite {
 struct Check {
     const Thread& thread;
     Region shared;
+    Order order;
+    // The threads of a block, and those that have not yet waited for the previous kernel although they must.
+    std::bitset<MAX_THREADS> threads, early = {};
     std::vector<Region> arguments = {};
     // Whether the length of every argument is known.
     bool has_lengths = false;
@@ -140,10 +144,30 @@ bool is_device_memory(const char* at) {
     return after != check->mappings.begin() && at < std::prev(after)->second;
 }
 
+void check_order(const char* at, size_t size, bool is_write) {
+    auto [previous, own] = check->order;
+    bool is_early = previous && check->early[running_thread()];
+    if (!(is_early || (is_write && own)) || !is_device_memory(at)) return;
+    if (is_early && is_write) report("a write before griddepcontrol.wait");
+    for (uintptr_t byte = uintptr_t(at); byte < uintptr_t(at) + size; byte++) {
+        if (is_write) {
+            (*own)[byte / 64] |= 1ul << byte % 64;
+        } else if (auto found = previous->find(byte / 64); found != previous->end() && found->second >> byte % 64 & 1) {
+            report("a read of the previous kernel's output before griddepcontrol.wait");
+        }
+    }
+}
+
+void end_block() {
+    judge_overwrite();
+    if (check->early.any()) report("a thread ends without griddepcontrol.wait");
+}
+
 void check_access(const char* at, size_t size, bool is_write) {
     if (!check) return;
     const Region& shared = check->shared;
     if (shared.contains(at, size)) return check_races(shared, at, size, is_write);
+    check_order(at, size, is_write);
     for (const Region& argument : check->arguments) {
         if (!argument.contains(at, size)) continue;
         if (argument.histories) return check_races(argument, at, size, is_write);
@@ -209,16 +233,19 @@ bool is_on() {
     return is_set;
 }
 
-void begin_launch(const Launch& launch) {
+void begin_launch(const Launch& launch, Order order) {
     if (!is_on()) return;
-    check = new Check{*launch.kernel.thread, {"shared memory", nullptr, launch.shared_bytes, shared_histories}};
+    Region shared = {"shared memory", nullptr, launch.shared_bytes, shared_histories};
+    auto threads = ~std::bitset<MAX_THREADS>() >> (MAX_THREADS - launch.block.x * launch.block.y * launch.block.z);
+    check = new Check{*launch.kernel.thread, shared, order, threads};
     find_arguments(launch);
     check_overlaps();
 }
 
 void begin_block() {
     if (!check) return;
-    judge_overwrite();
+    end_block();
+    if (check->order.previous) check->early = check->threads;
     check->shared.begin = reinterpret_cast<const char*>(check->thread.shared);
     std::fill_n(check->warp_barriers, MAX_THREADS, 0);
     blocks++;
@@ -231,9 +258,18 @@ void pass_warp_barrier() {
     if (check) check->warp_barriers[running_thread()]++;
 }
 
+void await_previous() {
+    if (check) check->early.reset(running_thread());
+}
+
+// The next kernel could then overlap the previous one too, against which it is not checked.
+void release_next() {
+    if (check && check->early[running_thread()]) report("griddepcontrol.launch_dependents before griddepcontrol.wait");
+}
+
 std::set<std::string> end_launch() {
     if (!check) return {};
-    judge_overwrite();
+    end_block();
     for (const Region& argument : check->arguments) {
         if (argument.histories) munmap(argument.histories, argument.history_bytes());
     }

@@ -15,6 +15,9 @@ namespace mock {
 // The mock's "PTX" is this line, with the version of NVRTC and the compute capability, followed by the CUDA C++.
 constexpr const char* PTX_HEADER = "// mock PTX from NVRTC %d.%d for sm_%d\n";
 
+// The next line, if the kernel was compiled with this option.
+constexpr const char* UNFUSED = "// --fmad=false\n";
+
 inline std::string setting(const char* name, const std::string& otherwise = "") {
     const char* value = getenv(name);
     return value ? value : otherwise;

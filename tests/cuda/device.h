@@ -192,6 +192,10 @@ inline int __all_sync(unsigned mask, int predicate) { return __ballot_sync(mask,
 
 namespace mock {
 
+// `prefetch.global.L2`, of a pointer or of an address as a number.
+template <class Address>
+MOCK_INLINE void prefetch(Address) {}
+
 // `cvt.f32.f16` of a register's low half, in place.
 MOCK_INLINE void convert_half(unsigned& word) {
     word = bits<unsigned>(float(bits<_Float16>(static_cast<unsigned short>(word))));
@@ -234,6 +238,15 @@ MOCK_UNCHECKED void mma(const unsigned (&a_and_b)[6], const unsigned (&c)[4], un
         }
         *d[index] = sum;
     }
+}
+
+// The same in place, with the operands in the order of an `asm` statement.
+template <class Byte, class Sum, class... Words>
+MOCK_UNCHECKED void mma_into(Sum& d0, Sum& d1, Sum& d2, Sum& d3, Words... a_and_b) {
+    static_assert(sizeof...(Words) == 6);
+    unsigned d[] = {unsigned(d0), unsigned(d1), unsigned(d2), unsigned(d3)};
+    mma<Byte>({unsigned(a_and_b)...}, d, {d, d + 1, d + 2, d + 3});
+    d0 = d[0], d1 = d[1], d2 = d[2], d3 = d[3];
 }
 
 }  // namespace mock

@@ -50,6 +50,7 @@ Card read_card(int device) {
 // Answers a question about a device.
 template <class T>
 Result answer(int device, T* to, T value) {
+    calls++;
     if (!initialized) return NOT_INITIALIZED;
     if (device < 0 || device >= devices()) return INVALID_DEVICE;
     *to = value;
@@ -99,20 +100,26 @@ Result fault(Result result, const std::string& why) {
 }
 
 EXPORT Result cuInit(unsigned) {
+    calls++;
     if (setting("MOCK_CUDA_HANG") == "init") hang();
     initialized = devices() > 0;
     return initialized ? SUCCESS : NO_DEVICE;
 }
 
 EXPORT Result cuDriverGetVersion(int* version) {
+    calls++;
     *version = card(0).driver;
     return SUCCESS;
 }
 
 // The real NVRTC calls this in any libcuda that it finds.
-EXPORT Result cuGetExportTable(const void**, const void*) { return NOT_SUPPORTED; }
+EXPORT Result cuGetExportTable(const void**, const void*) {
+    calls++;
+    return NOT_SUPPORTED;
+}
 
 EXPORT Result cuGetErrorName(Result result, const char** name) {
+    calls++;
 #define MOCK_CASE(error, code) case error: *name = "CUDA_ERROR_" #error; return SUCCESS;
     switch (result) {
         case SUCCESS: *name = "CUDA_SUCCESS"; return SUCCESS;
@@ -131,7 +138,7 @@ EXPORT Result cuDeviceTotalMem_v2(size_t* bytes, int device) { return answer(dev
 EXPORT Result cuDeviceGetName(char* name, int length, int device) {
     // A faulty card is another card, to which the cached verdicts on a healthy one do not apply.
     std::string text = "Mock GPU";
-    for (const char* variable : {"MOCK_CUDA_CORRUPT", "MOCK_CUDA_FAIL", "MOCK_CUDA_LOSE"}) {
+    for (const char* variable : {"MOCK_CUDA_CORRUPT", "MOCK_CUDA_FAIL", "MOCK_CUDA_LOSE", "MOCK_CUDA_GRAPHS"}) {
         if (!setting(variable).empty()) text += std::string(" ") + variable + "=" + setting(variable);
     }
     snprintf(name, length, "%s", text.c_str());
@@ -171,23 +178,27 @@ EXPORT Result cuDevicePrimaryCtxRetain(void** context, int device) {
 EXPORT Result cuDevicePrimaryCtxRelease_v2(int device) { return answer(device, &device, device); }
 
 EXPORT Result cuCtxGetCurrent(void** context) {
+    calls++;
     *context = has_context() ? contexts.back() : nullptr;
     return SUCCESS;
 }
 
 EXPORT Result cuCtxSetCurrent(void* context) {
+    calls++;
     if (has_context()) contexts.pop_back();
     if (context) contexts.push_back(context);
     return SUCCESS;
 }
 
 EXPORT Result cuCtxPushCurrent_v2(void* context) {
+    calls++;
     if (!context) return INVALID_CONTEXT;
     contexts.push_back(context);
     return SUCCESS;
 }
 
 EXPORT Result cuCtxPopCurrent_v2(void** context) {
+    calls++;
     if (!has_context()) return INVALID_CONTEXT;
     if (context) *context = contexts.back();
     contexts.pop_back();

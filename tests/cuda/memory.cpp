@@ -10,6 +10,7 @@
 #include <mutex>
 #include <vector>
 
+#include "graphs.h"
 #include "replay.h"
 #include "streams.h"
 
@@ -24,7 +25,11 @@ struct Allocation {
     int device;
     size_t bytes;
     char* mapping;
-    size_t mapped_bytes;
+    size_t mapped_bytes, serial;
+};
+
+struct Pinned {
+    size_t bytes, serial;
 };
 
 // Makes reserved pages usable. With MOCK_CUDA_BACKING they belong to an unnamed file, so that the kernel can evict them.
@@ -42,9 +47,8 @@ bool commit(char* pages, size_t bytes) {
 std::mutex mutex;
 // Never destroyed: the program's threads may still use the driver while it exits.
 auto& allocations = *new std::map<const char*, Allocation>;
-// The sizes of pinned host buffers.
-auto& pinned = *new std::map<const char*, size_t>;
-size_t used[MAX_DEVICES], peak[MAX_DEVICES];
+auto& pinned = *new std::map<const char*, Pinned>;
+size_t used[MAX_DEVICES], peak[MAX_DEVICES], serials;
 
 size_t round_up(size_t bytes, size_t unit) { return (bytes + unit - 1) / unit * unit; }
 
@@ -58,17 +62,28 @@ Result check_range(const char* begin, size_t bytes) {
     return fault(INVALID_VALUE, "a copy of " + std::to_string(bytes) + " bytes leaves its allocation");
 }
 
-bool is_pinned(const char* pointer) {
+// The serial number of the buffer that has all these bytes, or 0.
+template <class Buffers>
+size_t serial_in(const Buffers& buffers, const char* begin, size_t bytes = 1) {
     std::lock_guard lock(mutex);
-    auto found = pinned.upper_bound(pointer);
-    if (found == pinned.begin()) return false;
+    auto found = buffers.upper_bound(begin);
+    if (found == buffers.begin()) return 0;
     --found;
-    return pointer < found->first + found->second;
+    return begin + bytes <= found->first + found->second.bytes ? found->second.serial : 0;
+}
+
+bool is_pinned(const char* pointer) { return serial_in(pinned, pointer); }
+
+Result check_copy(const char* device, const char* host, size_t bytes) {
+    if (is_pinned(host) && !serial_in(pinned, host, bytes)) {
+        return fault(INVALID_VALUE, "a copy leaves its pinned buffer");
+    }
+    return check_range(device, bytes);
 }
 
 // As on a card, pageable memory is read during the call, and pinned memory when the copy runs.
 Result upload(char* to, const char* from, size_t bytes, void* stream) {
-    if (Result result = check_range(to, bytes)) return result;
+    if (Result result = check_copy(to, from, bytes)) return result;
     std::vector<char> staged(from, is_pinned(from) ? from : from + bytes);
     enqueue(stream, [=, staged = std::move(staged), prefix = "matrix upload" + stream_field(stream)] {
         copy_and_recognize(to, staged.empty() ? from : staged.data(), bytes, prefix);
@@ -79,7 +94,7 @@ Result upload(char* to, const char* from, size_t bytes, void* stream) {
 
 // A download to pageable memory blocks.
 Result download(char* to, const char* from, size_t bytes, void* stream) {
-    if (Result result = check_range(from, bytes)) return result;
+    if (Result result = check_copy(from, to, bytes)) return result;
     enqueue(stream, [=, prefix = "matrix download" + stream_field(stream)] {
         copy_and_recognize(to, from, bytes, prefix);
         return SUCCESS;
@@ -87,8 +102,11 @@ Result download(char* to, const char* from, size_t bytes, void* stream) {
     return is_pinned(to) ? SUCCESS : await_stream(stream);
 }
 
-Result begin_copy(const char* direction, size_t bytes, void* stream) {
+// For the copies that cannot be captured.
+Result begin_copy(const std::string& direction, size_t bytes, void* stream) {
     if (Result result = check_stream(stream)) return result;
+    std::string what = direction == "upload" ? "a pageable or pitched upload" : "a download";
+    if (Result result = forbid_on_capturing_stream(what, stream)) return result;
     trace(direction + field("bytes", bytes) + stream_field(stream));
     return SUCCESS;
 }
@@ -118,6 +136,8 @@ Result check_pointer(const char* pointer, const std::string& what) {
     return check_device(found->second.device, what);
 }
 
+size_t serial_of(const char* pointer) { return std::max(serial_in(allocations, pointer), serial_in(pinned, pointer)); }
+
 std::map<const char*, const char*> device_mappings() {
     std::lock_guard lock(mutex);
     std::map<const char*, const char*> ends;
@@ -128,6 +148,7 @@ std::map<const char*, const char*> device_mappings() {
 }
 
 EXPORT Result cuMemGetInfo_v2(size_t* free, size_t* total) {
+    calls++;
     if (!has_context()) return INVALID_CONTEXT;
     std::lock_guard lock(mutex);
     int device = current_device();
@@ -137,7 +158,10 @@ EXPORT Result cuMemGetInfo_v2(size_t* free, size_t* total) {
 }
 
 EXPORT Result cuMemAllocAsync(char** pointer, size_t bytes, void* stream) {
+    calls++;
     if (Result result = check_stream(stream)) return result;
+    if (Result result = forbid_on_capturing_stream("an allocation", stream)) return result;
+    if (Result result = forbid_on_capturing_thread("an allocation")) return result;
     std::lock_guard lock(mutex);
     int device = current_device();
     size_t aligned = round_up(bytes, ALIGNMENT), paged = round_up(bytes, PAGE);
@@ -152,7 +176,7 @@ EXPORT Result cuMemAllocAsync(char** pointer, size_t bytes, void* stream) {
     }
     *pointer = mapping + PAGE + paged - aligned;
     memset(*pointer, 0xFF, std::min(bytes, POISONED_BYTES));
-    allocations[*pointer] = {device, bytes, mapping, paged + 2 * PAGE};
+    allocations[*pointer] = {device, bytes, mapping, paged + 2 * PAGE, ++serials};
     used[device] += bytes;
     trace("allocate" + field("bytes", bytes));
     if (used[device] > peak[device]) {
@@ -168,6 +192,8 @@ EXPORT Result cuMemAlloc_v2(char** pointer, size_t bytes) {
 }
 
 EXPORT Result cuMemFree_v2(char* pointer) {
+    calls++;
+    if (Result result = forbid_on_capturing_thread("freeing")) return result;
     finish_all();
     std::lock_guard lock(mutex);
     auto found = allocations.find(pointer);
@@ -183,10 +209,12 @@ EXPORT Result cuMemFree_v2(char* pointer) {
 EXPORT Result cuMemFreeAsync(char* pointer, void*) { return cuMemFree_v2(pointer); }
 
 EXPORT Result cuMemAllocHost_v2(void** pointer, size_t bytes) {
+    calls++;
     if (!has_context()) return INVALID_CONTEXT;
+    if (Result result = forbid_on_capturing_thread("an allocation")) return result;
     if (posix_memalign(pointer, PAGE, bytes) != 0) return OUT_OF_MEMORY;
     std::lock_guard lock(mutex);
-    pinned[static_cast<char*>(*pointer)] = bytes;
+    pinned[static_cast<char*>(*pointer)] = {bytes, ++serials};
     trace("pin" + field("bytes", bytes));
     return SUCCESS;
 }
@@ -194,24 +222,38 @@ EXPORT Result cuMemAllocHost_v2(void** pointer, size_t bytes) {
 EXPORT Result cuMemHostAlloc(void** pointer, size_t bytes, unsigned) { return cuMemAllocHost_v2(pointer, bytes); }
 
 EXPORT Result cuMemFreeHost(char* pointer) {
+    calls++;
+    if (Result result = forbid_on_capturing_thread("freeing")) return result;
     finish_all();
     std::lock_guard lock(mutex);
-    pinned.erase(pointer);
+    if (!pinned.erase(pointer)) return fault(INVALID_VALUE, "memory is freed that is not pinned");
     free(pointer);
     return SUCCESS;
 }
 
 EXPORT Result cuMemcpyHtoDAsync_v2(char* to, const char* from, size_t bytes, void* stream) {
-    if (Result result = begin_copy("upload", bytes, stream)) return result;
-    return upload(to, from, bytes, stream);
+    calls++;
+    if (!is_pinned(from)) {
+        if (Result result = begin_copy("upload", bytes, stream)) return result;
+        return upload(to, from, bytes, stream);
+    }
+    if (Result result = check_stream(stream)) return result;
+    auto issue = [=, target = serial_of(to), source = serial_of(from)](void* stream, const std::string& mark) {
+        if (serial_of(to) != target || serial_of(from) != source) return fault(INVALID_VALUE, "a copy of freed memory");
+        trace("upload" + field("bytes", bytes) + stream_field(stream) + mark);
+        return upload(to, from, bytes, stream);
+    };
+    return submit(stream, {false, issue});
 }
 
 EXPORT Result cuMemcpyDtoHAsync_v2(char* to, const char* from, size_t bytes, void* stream) {
+    calls++;
     if (Result result = begin_copy("download", bytes, stream)) return result;
     return download(to, from, bytes, stream);
 }
 
 EXPORT Result cuMemcpy2DAsync_v2(const Copy2D* rows, void* stream) {
+    calls++;
     const auto& [from, to, width, height] = *rows;
     if (width > from.pitch || width > to.pitch) return fault(INVALID_VALUE, "a row is wider than its pitch");
     bool is_upload = to.type == Side::DEVICE;

@@ -83,11 +83,13 @@ EXPORT Result nvrtcCompileProgram(Program* program, int count, const char** opti
     std::vector<int> supported = architectures();
     int architecture = supported.front();
     std::vector<std::string> folders;
+    std::string source = program->source;
     for (const char** option = options; option < options + count; option++) {
         if (const char* name = after(*option, "--gpu-architecture=")) {
             architecture = atoi(name + strcspn(name, "0123456789"));
         }
         if (const char* folder = after(*option, "--include-path=")) folders.push_back(folder);
+        if (strcmp(*option, "--fmad=false") == 0) source.insert(0, mock::UNFUSED);
     }
     if (std::find(supported.begin(), supported.end(), architecture) == supported.end()) {
         program->log = "nvrtc: error: invalid value for --gpu-architecture (-arch)\n";
@@ -99,10 +101,10 @@ EXPORT Result nvrtcCompileProgram(Program* program, int count, const char** opti
     }
     char header[64];
     snprintf(header, sizeof header, mock::PTX_HEADER, NVRTC_MAJOR, NVRTC_MINOR, architecture);
-    program->ptx = header + program->source;
+    program->ptx = header + source;
     // Machine code loads on every driver of its major version, like the PTX of that version's first release.
     snprintf(header, sizeof header, mock::PTX_HEADER, NVRTC_MAJOR, 0, architecture);
-    program->cubin = header + program->source;
+    program->cubin = header + source;
     return SUCCESS;
 }
 

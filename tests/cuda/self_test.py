@@ -5,17 +5,22 @@ Usage: with-mock python3 self_test.py [unittest arguments]
 
 import ctypes
 import os
+import re
 import subprocess
 import sys
 import tempfile
 import unittest
-from ctypes import byref, c_size_t, c_void_p
+from concurrent.futures import ThreadPoolExecutor
+from ctypes import byref, c_int, c_size_t, c_uint, c_void_p
 from pathlib import Path
 
 THREADS = 128
 NOT_READY = 600
 Words = ctypes.c_int * THREADS
 SIZE = c_size_t(ctypes.sizeof(Words))
+WAIT = 'asm volatile("griddepcontrol.wait;" ::: "memory");\n'
+RELEASE = 'asm volatile("griddepcontrol.launch_dependents;");\n'
+SHARED = "int* shared = reinterpret_cast<int*>(\n&dynamic_shared_mem[0]);\n"
 
 
 def call(name: str, *arguments: object) -> None:
@@ -36,12 +41,13 @@ def begin(step: str) -> None:
     call("cuCtxSetCurrent", create("cuDevicePrimaryCtxRetain", int(os.environ.get("ON_DEVICE_1") == step)))
 
 
-def load(name: str, parameters: str, body: str) -> c_void_p:
+def load(name: str, parameters: str, body: str, *options: str) -> c_void_p:
     source = "struct info_st { unsigned scalars[2], static_meta[6]; };\n"
-    source += f'extern "C" __global__ void {name}({parameters}) {{\nint t = threadIdx.x;\n{body}\n}}'
+    source += f'extern "C" __global__ void __launch_bounds__({THREADS}, 2) {name}({parameters}) {{\n'
+    source += f"int t = threadIdx.x;\n{body}\n}}"
     program = create("nvrtcCreateProgram", source.encode(), None, 0, None, None)
     ptx = ctypes.create_string_buffer(4096)
-    call("nvrtcCompileProgram", program, 0, None)
+    call("nvrtcCompileProgram", program, len(options), (ctypes.c_char_p * len(options))(*map(str.encode, options)))
     call("nvrtcGetPTX", program, ptx)
     return create("cuModuleGetFunction", create("cuModuleLoadData", ptx), name.encode())
 
@@ -74,12 +80,210 @@ def launch(body: str) -> None:
 def launch_checked(body: str) -> None:
     """Runs two blocks with 100 words of `shared` memory. `in` and `out` have 40 words, in one allocation."""
     begin("all")
-    prologue = "int* shared = reinterpret_cast<int*>(\n&dynamic_shared_mem[0]);\nint b = blockIdx.x;\n"
+    prologue = SHARED + "int b = blockIdx.x;\n"
     function = load("kernel", "const int* in, int* out, const info_st info", prologue + body)
     memory = create("cuMemAlloc_v2", SIZE)
     out = c_void_p((memory.value or 0) + 4 * int(os.environ.get("OUT_AT", "64")))
     start(function, memory, out, Words(0, 0, 40, 40), blocks=2, shared_bytes=400)
     read(memory)
+
+
+class Config(ctypes.Structure):
+    _fields_ = (("sizes", c_uint * 7), ("stream", c_void_p), ("attributes", c_void_p), ("count", c_uint))
+
+
+class Launcher:
+    """A stream whose kernels take `in` and `out`, from the buffers `a`, `b` and `c`. `pinned` holds sevens."""
+
+    def __init__(self) -> None:
+        begin("all")
+        self.stream, self.event = create("cuStreamCreate", 1), create("cuEventCreate", 0)
+        self.a, self.b, self.c = (create("cuMemAlloc_v2", SIZE) for _ in range(3))
+        self.pinned = Words.from_address(create("cuMemHostAlloc", SIZE, 0).value or 0)
+        self.pinned[:] = [7] * THREADS
+        self.executable = c_void_p()
+
+    def launch(
+        self, body: str, source: str, out: str, *options: str, name: str = "kernel", early: int = 0, size: int = THREADS
+    ) -> None:
+        architecture = f"--gpu-architecture=sm_{os.environ['MOCK_CUDA_CAPABILITY']}"
+        function = load(name, "const int* in, int* out, const info_st info", SHARED + body, architecture, *options)
+        call("cuFuncSetAttribute", function, 8, 64 << 10)
+        attribute = (c_int * 18)(6, 0, early)
+        config = Config((1, 1, 1, size, 1, 1, 64 << 10), self.stream, ctypes.addressof(attribute), 1)
+        info = Words(1, 0, THREADS, THREADS)
+        pointers = (c_void_p * 3)(*map(ctypes.addressof, (getattr(self, source), getattr(self, out), info)))
+        call("cuLaunchKernelEx", byref(config), function, pointers, None)
+        info[0] = 1000
+
+    def upload(self) -> None:
+        call("cuMemcpyHtoDAsync_v2", self.a, self.pinned, SIZE, self.stream)
+
+    def sync(self) -> None:
+        call("cuStreamSynchronize", self.stream)
+
+    def show(self, buffer: str) -> None:
+        words = Words()
+        call("cuMemcpyDtoHAsync_v2", words, getattr(self, buffer), SIZE, self.stream)
+        print(words[0])
+
+    def capture(self) -> None:
+        call("cuStreamBeginCapture_v2", self.stream, 1)
+
+    def instantiate(self) -> None:
+        graph = c_void_p()
+        call("cuStreamEndCapture", self.stream, byref(graph))
+        self.executable = create("cuGraphInstantiateWithFlags", graph, c_size_t(0))
+        call("cuGraphDestroy", graph)
+
+    def build(self) -> None:
+        """A graph that leaves twice the successor of `pinned` in `c`."""
+        self.capture()
+        self.upload()
+        self.launch("out[t] = in[t] + info.scalars[0];", "a", "b", name="first")
+        self.launch("out[t] = fma(float(in[t]), 2.0f, 0.0f);", "b", "c", name="second")
+        self.instantiate()
+
+    def replay(self) -> None:
+        call("cuGraphLaunch", self.executable, self.stream)
+
+
+class Scripted(unittest.TestCase):
+    """Runs statements in a new process, with a `Launcher` as `s`, on a checked card with `sm_90`."""
+
+    def play(self, script: str, failure: str | None = None, **settings: str) -> list[int]:
+        settings = {"CAPABILITY": "90", "CHECK": "1"} | settings
+        environment = os.environ | {f"MOCK_CUDA_{name}": value for name, value in settings.items()}
+        command = [sys.executable, __file__, "--play", script]
+        done = subprocess.run(command, check=False, env=environment, capture_output=True, text=True, timeout=120)
+        self.assertEqual(done.returncode != 0, failure is not None, f"{script}\n{done.stderr}")
+        self.assertIn(failure or "", done.stderr)
+        return list(map(int, done.stdout.split()))
+
+    def compute(self, body: str, *options: str, **settings: str) -> int:
+        return self.play(f"s.upload(); s.launch({body!r}, 'a', 'b', *{options}); s.show('b')", **settings)[0]
+
+
+class Instructions(Scripted):
+    def test_only_explicit_multiply_adds_fuse_without_fmad(self) -> None:
+        # The square of 4097 needs 25 bits.
+        body = "float x = 4090 + in[t];\nout[t] = x * x - 16785408.0f + 2 * fma(x, x, -16785408.0f);"
+        self.assertEqual([self.compute(body, *options, CHECK="0") for options in ([], ["--fmad=false"])], [3, 2])
+
+    def test_groups_of_copies_arrive_in_order(self) -> None:
+        copy = 'asm volatile("cp.async.cg.shared.global [%0], [%1], 16;" :: "r"(48 * t + AT), "l"(in));\n'
+        commit = 'asm volatile("cp.async.commit_group;");\n'
+        body = commit.join(copy.replace("AT", at) for at in ("0", "16", "32"))
+        for wait in ('wait_group 2;"', 'wait_group 1;" : : ', 'wait_group %0;" :: "n"(0)', 'wait_all;"'):
+            body += f'asm volatile("cp.async.{wait});\nfor (int i = 0; i < 12; i += 4) n += shared[12 * t + i] == 7;\n'
+            body += "n *= 10;\n"
+        self.assertEqual(self.compute(f"int n = 0;\n{body}out[t] = n;"), 1230)
+
+    def test_a_product_of_loaded_matrices(self) -> None:
+        body = """shared[t] = 0x01010101u * (252 + t / 32);
+            __syncthreads();
+            int a0, a1, a2, a3, d0 = 5, d1 = 0, d2 = 0, d3 = 0;
+            asm volatile("ldmatrix.sync.aligned.m8n8.x4.shared.b16 {%0, %1, %2, %3}, [%4];"
+                : "=r"(a0), "=r"(a1), "=r"(a2), "=r"(a3) : "r"(t % 32 * 16));
+            asm volatile("mma.sync.aligned.m16n8k32.row.col.s32.s8.s8.s32 ...;"
+                : "+r"(d0), "+r"(d1), "+r"(d2), "+r"(d3) : "r"(a0), "r"(a1), "r"(a2), "r"(a3), "r"(a3), "r"(a2));
+            out[t] = d0;"""
+        self.assertEqual(self.compute(body), 5 + 16 * (-4 * -1 + -2 * -2))
+
+    def test_a_prefetch_and_shuffles_of_floats(self) -> None:
+        body = 'asm volatile("prefetch.global.L2 [%0];" :: "l"(&in[1000]));\n'
+        self.assertEqual(self.compute(body + "out[t] = 2 * __shfl_xor_sync(-1, __shfl_sync(-1, t / 2.0f, 5), 1);"), 5)
+
+    def test_limits(self) -> None:
+        self.play("s.launch('', 'a', 'b', size=129)", "its launch bounds")
+        self.play("s.launch('', 'a', 'b')", "an attribute that the card does not support", CAPABILITY="61")
+        self.play("call('cuMemcpyDtoHAsync_v2', byref(s.pinned, 4), s.a, SIZE, s.stream)", "leaves its pinned buffer")
+        self.play("call('cuStreamDestroy_v2', s.stream); s.upload()", "a destroyed stream")
+
+
+class EarlyLaunches(Scripted):
+    def follow(self, body: str, finding: str | None, between: str = "pass") -> None:
+        """`body` follows a kernel that wrote the even words of its `in`, with and without a graph."""
+        steps = f"s.launch('out[t & ~1] = 1;', 'a', 'b'); {between}; s.launch({body!r}, 'b', 'c', early=1)"
+        self.play(f"{steps}; s.sync()", finding)
+        if "sync" not in between:
+            self.play(f"s.capture(); {steps}; s.instantiate(); s.replay(); s.sync()", finding)
+
+    def test_reads_before_the_wait(self) -> None:
+        finding = "a read of the previous kernel's output before"
+        self.follow(f"shared[t] = in[1];\n{WAIT}{RELEASE}out[t] = in[0];", None)
+        body = f"int x = in[2];\n{WAIT}{RELEASE}out[t] = x;"
+        self.follow(body, finding)
+        for between in ("s.upload()", "s.sync()", "s.launch('', 'a', 'c')"):
+            self.follow(body, None, between)
+        copy = 'asm volatile("cp.async.cg.shared.global [%0], [%1], 16;" :: "r"(16 * t), "l"(in));\n'
+        self.follow(copy + WAIT + 'asm volatile("cp.async.wait_all;");', finding)
+
+    def test_every_thread_waits_first(self) -> None:
+        self.follow(f"out[t] = 1;\n{WAIT}", "a write before griddepcontrol.wait")
+        self.follow(f"if (t == 127) return;\n{WAIT}", "a thread ends without griddepcontrol.wait")
+        self.follow(RELEASE + WAIT, "launch_dependents before griddepcontrol.wait")
+
+    def test_older_cards_and_drivers(self) -> None:
+        for body in (WAIT, RELEASE):
+            self.play(f"s.launch({body!r}, 'a', 'b')", "griddepcontrol needs sm_90", CAPABILITY="89")
+        self.play("s.launch('', 'a', 'b', early=1)", "an early launch needs", CAPABILITY="89")
+
+
+class Graphs(Scripted):
+    def test_arguments_are_copied_and_uploads_read_late(self) -> None:
+        script = "s.build(); s.show('c'); s.replay(); s.show('c'); s.replay(); s.pinned[0] = 9\n"
+        self.assertEqual(self.play(script + "call('cuGraphExecDestroy', s.executable); s.show('c')"), [-1, 16, 20])
+
+    def test_what_a_capture_forbids(self) -> None:
+        for step, what in (
+            ("s.sync()", "a sync"),
+            ("call('cuCtxSynchronize')", "a sync"),
+            ("call('cuEventSynchronize', s.event)", "a sync"),
+            ("ThreadPoolExecutor().submit(s.sync).result()", "a sync"),
+            ("call('cuEventRecord', s.event, s.stream)", "an event's record"),
+            ("s.show('a')", "a download"),
+            ("s.pinned = Words(); s.upload()", "a pageable or pitched upload"),
+            ("create('cuMemHostAlloc', SIZE, 0)", "an allocation"),
+        ):
+            self.play(f"s.capture(); {step}", f"{what} during a capture")
+        self.play("s.capture(); ctypes.CDLL('libcuda.so').cuCtxSynchronize(); s.instantiate()", "failed with 901")
+        self.play("s.capture(); ThreadPoolExecutor().submit(s.instantiate).result()", "ends on another thread")
+
+    def test_other_threads_go_on_during_a_capture(self) -> None:
+        script = "s.upload(); call('cuEventRecord', s.event, s.stream); s.capture(); pool = ThreadPoolExecutor()\n"
+        script += "pool.submit(call, 'cuEventSynchronize', s.event).result(); pool.submit(Launcher).result()\n"
+        self.play(script + "s.instantiate()")
+
+    def test_a_replay_after_something_was_freed(self) -> None:
+        for step, why in (
+            ("call('cuMemFree_v2', s.b); create('cuMemAlloc_v2', SIZE)", "first: an argument was freed"),
+            ("call('cuMemFreeHost', s.pinned)", "a copy of freed memory"),
+            ("call('cuGraphExecDestroy', s.executable)", "a graph is used that does not exist"),
+        ):
+            self.play(f"s.build(); {step}; s.replay()", why)
+
+    def test_planted_faults(self) -> None:
+        script = "s.build(); s.pinned[0] = 99; s.replay(); s.show('c')"
+        self.play(script, "cuGraphInstantiateWithFlags failed", GRAPHS="fail")
+        self.play(script, "cuGraphLaunch failed with 719", FAIL="second")
+        lose = "s.build(); ctypes.CDLL('libcuda.so').cuGraphLaunch(s.executable, s.stream); s.sync()"
+        self.play(lose, "cuStreamSynchronize failed with 719", LOSE="second")
+        self.assertEqual(self.play(script, GRAPHS="wrong"), [-2])
+        self.assertEqual(self.play(script, CORRUPT="second"), [206])
+        self.assertEqual(self.play(script, REPLAY=os.devnull), [0])
+        query = "print(ctypes.CDLL('libcuda.so').cuStreamQuery(s.stream))"
+        self.assertEqual(self.play(f"s.build(); {query}; s.replay(); {query}; {query}", HANG="sync:2"), [0, 600, 600])
+
+    def test_the_trace(self) -> None:
+        with tempfile.NamedTemporaryFile("r") as file:
+            self.play("s.build(); s.replay(); s.sync(); begin('all'); s.replay()", TRACE=file.name)
+            trace = re.sub(r" (stream|thread)=\d+", "", file.read())
+        first = int(re.findall(r"calls=(\d+)", trace)[0])
+        replay = "graph nodes=3 calls={0}\nupload bytes=512 graph=1\n"
+        replay += "launch first blocks=1 graph=1 calls={0}\nlaunch second blocks=1 graph=1 calls={0}\n"
+        expected = f"instantiate nodes=3\n{replay.format(first)}sync calls={first + 1}\n{replay.format(first + 5)}"
+        self.assertEqual(trace.split("pin bytes=512\n")[1], expected)
 
 
 class Checker(unittest.TestCase):
@@ -258,6 +462,8 @@ if __name__ == "__main__":
         launch(sys.argv[2])
     elif sys.argv[1:2] == ["--launch-checked"]:
         launch_checked(sys.argv[2])
+    elif sys.argv[1:2] == ["--play"]:
+        exec(sys.argv[2], globals() | {"s": Launcher(), "ThreadPoolExecutor": ThreadPoolExecutor})  # noqa: S102
     else:
         with tempfile.TemporaryDirectory() as folder:
             os.environ |= {f"MOCK_CUDA_{name}": f"{folder}/{name}" for name in ("REPLAY", "MARKS", "TRACE", "HOLD")}

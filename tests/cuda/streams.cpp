@@ -1,9 +1,13 @@
 // The mock driver's streams and events.
 #include "streams.h"
 
+#include <algorithm>
 #include <deque>
+#include <memory>
 #include <mutex>
 #include <utility>
+
+#include "graphs.h"
 
 namespace mock {
 namespace {
@@ -15,7 +19,9 @@ struct Stream {
     // Counts of work since the stream's creation: what has run, and what a query has found unfinished.
     size_t done = 0, polled = 0;
     Result error = SUCCESS;
-    bool has_kernels = false;
+    bool has_kernels = false, is_destroyed = false;
+    // Of the last piece of work, while that is a queued kernel.
+    std::weak_ptr<checker::Writes> last_writes = {};
 
     size_t end() const { return done + queued.size(); }
 };
@@ -72,13 +78,15 @@ bool is_held(Event event) {
 }
 
 Result synchronize(Event event) {
-    trace("sync" + stream_field(event.stream));
+    if (Result result = forbid_on_capturing_thread("a sync")) return result;
+    trace("sync" + stream_field(event.stream) + field("calls", calls));
     while (is_held(event)) usleep(10'000);
     return block([&] { return finish(event); });
 }
 
 // The first query finds queued work unfinished, and the next one runs it.
 Result poll(Event event) {
+    if (Result result = forbid_on_capturing_thread("a query")) return result;
     if (is_hung() || is_held(event)) return NOT_READY;
     std::lock_guard lock(mutex);
     if (event.position <= std::max(event.stream->done, event.stream->polled)) return finish(event);
@@ -90,13 +98,17 @@ Result poll(Event event) {
 
 void enqueue(void* stream, std::function<Result()> work) {
     std::lock_guard lock(mutex);
+    resolve(stream).last_writes.reset();
     resolve(stream).queued.push_back(std::move(work));
 }
 
-void enqueue_kernel(void* stream, std::function<Result()> work) {
+void enqueue_kernel(void* stream, std::function<Result(const checker::Writes&, checker::Writes&)> work) {
     std::lock_guard lock(mutex);
+    auto own = std::make_shared<checker::Writes>(), previous = resolve(stream).last_writes.lock();
+    if (!previous) previous = std::make_shared<checker::Writes>();
     resolve(stream).has_kernels = true;
-    resolve(stream).queued.push_back(std::move(work));
+    resolve(stream).last_writes = own;
+    resolve(stream).queued.push_back([=, work = std::move(work)] { return work(*previous, *own); });
 }
 
 Result await_stream(void* stream) {
@@ -114,22 +126,26 @@ std::string stream_field(void* stream) {
 
 Result check_stream(void* stream) {
     if (!stream) return has_context() ? SUCCESS : INVALID_CONTEXT;
+    if (static_cast<Stream*>(stream)->is_destroyed) return fault(INVALID_VALUE, "a destroyed stream is used");
     return check_device(static_cast<Stream*>(stream)->device, "a stream or event");
 }
 
 EXPORT Result cuCtxSynchronize() {
+    calls++;
     if (!has_context()) return INVALID_CONTEXT;
-    trace("sync" + stream_field(nullptr));
+    trace("sync" + stream_field(nullptr) + field("calls", calls));
     return block([] {
         Result worst = SUCCESS;
         for (Stream& stream : streams) {
-            if (stream.device == current_device()) worst = std::max(worst, finish(end_of(&stream)));
+            if (stream.device != current_device()) continue;
+            worst = std::max({worst, forbid_on_capturing_stream("a sync", &stream), finish(end_of(&stream))});
         }
         return worst;
     });
 }
 
 EXPORT Result cuStreamCreate(void** stream, unsigned) {
+    calls++;
     if (!has_context()) return INVALID_CONTEXT;
     std::lock_guard lock(mutex);
     streams.push_back({current_device(), streams.size()});
@@ -137,39 +153,62 @@ EXPORT Result cuStreamCreate(void** stream, unsigned) {
     return SUCCESS;
 }
 
-EXPORT Result cuStreamDestroy_v2(void*) { return SUCCESS; }
+EXPORT Result cuStreamDestroy_v2(Stream* stream) {
+    calls++;
+    if (!stream || std::exchange(stream->is_destroyed, true)) return fault(INVALID_VALUE, "a destroyed stream is used");
+    return forbid_on_capturing_stream("a stream's destruction", stream);
+}
 
 EXPORT Result cuStreamWaitEvent(void* stream, void* event, unsigned) {
+    calls++;
     if (Result result = check_stream(stream)) return result;
+    if (Result result = forbid_on_capturing_stream("a wait for an event", stream)) return result;
     enqueue(stream, [recorded = *static_cast<Event*>(event)] { return finish(recorded); });
     return SUCCESS;
 }
 
-EXPORT Result cuStreamQuery(void* stream) { return stream || has_context() ? poll(now(stream)) : INVALID_CONTEXT; }
+EXPORT Result cuStreamQuery(void* stream) {
+    calls++;
+    if (Result result = forbid_on_capturing_stream("a query", stream)) return result;
+    return stream || has_context() ? poll(now(stream)) : INVALID_CONTEXT;
+}
 
 EXPORT Result cuStreamSynchronize(void* stream) {
+    calls++;
+    if (Result result = forbid_on_capturing_stream("a sync", stream)) return result;
     return stream || has_context() ? synchronize(now(stream)) : INVALID_CONTEXT;
 }
 
 EXPORT Result cuEventCreate(void** event, unsigned) {
+    calls++;
     if (!has_context()) return INVALID_CONTEXT;
     *event = new Event{now(nullptr).stream, 0};
     return SUCCESS;
 }
 
 EXPORT Result cuEventDestroy_v2(void* event) {
+    calls++;
     delete static_cast<Event*>(event);
     return SUCCESS;
 }
 
 EXPORT Result cuEventRecord(void* event, void* stream) {
-    if (Result result = check_stream(static_cast<Event*>(event)->stream)) return result;
+    calls++;
+    if (Result result = check_device(static_cast<Event*>(event)->stream->device, "a stream or event")) return result;
+    if (Result result = forbid_on_capturing_stream("an event's record", stream)) return result;
     if (Result result = check_stream(stream)) return result;
     *static_cast<Event*>(event) = now(stream);
     return SUCCESS;
 }
 
-EXPORT Result cuEventQuery(void* event) { return poll(*static_cast<Event*>(event)); }
-EXPORT Result cuEventSynchronize(void* event) { return synchronize(*static_cast<Event*>(event)); }
+EXPORT Result cuEventQuery(void* event) {
+    calls++;
+    return poll(*static_cast<Event*>(event));
+}
+
+EXPORT Result cuEventSynchronize(void* event) {
+    calls++;
+    return synchronize(*static_cast<Event*>(event));
+}
 
 }  // namespace mock

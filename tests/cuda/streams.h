@@ -3,6 +3,7 @@
 
 #include <functional>
 
+#include "checker.h"
 #include "driver.h"
 
 namespace mock {
@@ -11,7 +12,9 @@ namespace mock {
 void enqueue(void* stream, std::function<Result()> work);
 
 // The same for a kernel. MOCK_CUDA_HOLD stalls only streams that never had one.
-void enqueue_kernel(void* stream, std::function<Result()> work);
+//
+// `work` adds its writes to `own`. `previous` has those of the kernel directly before it, unless that has been awaited.
+void enqueue_kernel(void* stream, std::function<Result(const checker::Writes& previous, checker::Writes& own)> work);
 
 // Runs the queued work of a stream, for a call that blocks.
 Result await_stream(void* stream);

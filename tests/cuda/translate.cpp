@@ -48,6 +48,11 @@ void replace_attention_instructions(std::string& text) {
     replace_instruction(text, "ldmatrix.sync.aligned.m8n8.x4.trans.shared.b16 ", "mock::load_matrices<true>");
     replace_instruction(text, "cp.async.cg.shared.global [%0], [%1], 16;", "mock::start_copy");
     replace_instruction(text, "cp.async.wait_all;", "mock::finish_copies");
+    replace_instruction(text, "cp.async.commit_group;", "mock::commit_copies");
+    replace_instruction(text, "cp.async.wait_group %0;", "mock::finish_groups");
+    for (std::string pending : {"0", "1", "2", "3", "4", "5", "6", "7"}) {
+        replace_instruction(text, "cp.async.wait_group " + pending + ";", "mock::finish_groups<" + pending + ">");
+    }
     replace_instruction(text, "cvt.rn.f16x2.f32 %0, %1, %2;", "mock::pack_halves");
     replace_instruction(text, "ex2.approx.ftz.f32 %0, %0;", "mock::exp2");
 }
@@ -117,12 +122,18 @@ Translation translate(std::string source, const std::string& kernel, int capabil
     replace_instruction(source, "{.reg .b16 low, high; mov.b32 {low, high}, %0; cvt.f32.f16 ", "mock::convert_half");
     replace_instruction(source, "dp4a.s32.s32 %0, %1, %2, %0;", "mock::dp4a<signed char>");
     replace_instruction(source, "prmt.b32 %0, %0, %1, %2;", "mock::permute");
+    replace_instruction(source, "prefetch.global.L2 [%0];", "mock::prefetch");
+    replace_instruction(source, "griddepcontrol.wait;", "mock::thread.await_previous");
+    replace_instruction(source, "griddepcontrol.launch_dependents;", "mock::thread.release_next");
     if (capability >= 80) {
         std::string instruction = "asm volatile(\"mma.sync.aligned.m16n8k32.row.col.s32.";
         std::string operands = "({reg_a_0, reg_a_1, reg_a_2, reg_a_3, reg_b_0, reg_b_1}, "
                                "{reg_c_0, reg_c_1, reg_c_2, reg_c_3}, {&reg_d_0, &reg_d_1, &reg_d_2, &reg_d_3});";
         replace(source, instruction + "u8.s8.s32\"", "));", "mock::mma<unsigned char>" + operands);
         replace(source, instruction + "s8.s8.s32\"", "));", "mock::mma<signed char>" + operands);
+        std::string in_place = "mma.sync.aligned.m16n8k32.row.col.s32.";
+        replace_instruction(source, in_place + "u8.s8.s32 ", "mock::mma_into<unsigned char>");
+        replace_instruction(source, in_place + "s8.s8.s32 ", "mock::mma_into<signed char>");
         replace_attention_instructions(source);
     }
     Lines lines = code_lines(source + "\nMOCK_EXPORT(" + kernel + ")\n");
