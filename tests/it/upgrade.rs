@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use coel_node::status::Status;
 use coel_store::Precision;
+use coel_testnet::ask::local_client;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
 use rand::rngs::StdRng;
@@ -141,8 +142,14 @@ async fn folders_of_ad11968_open_without_loss() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn folders_of_73a731f4_open_without_loss() {
     opens_without_loss("73a731f4").await;
+}
+
+#[tokio::test]
+async fn folders_of_aa6ffddd_open_without_loss() {
+    opens_without_loss("aa6ffddd").await;
 }
 
 async fn shown(data: &Path, command: &str) -> Value {
@@ -240,6 +247,12 @@ async fn stages_models_and_training_of_73a731f4_open_without_loss() {
     stages_models_and_training_open_without_loss("73a731f4").await;
 }
 
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn stages_models_and_training_of_aa6ffddd_open_without_loss() {
+    stages_models_and_training_open_without_loss("aa6ffddd").await;
+}
+
 async fn unregistered(data: &Path) -> Vec<Value> {
     let models = shown(data, "model ls").await;
     let listed = models.as_array().unwrap().iter();
@@ -309,6 +322,12 @@ async fn ladders_disk_replicas_updates_and_local_imports_of_73a731f4_open_withou
     ladders_disk_replicas_updates_and_local_imports_open_without_loss("73a731f4").await;
 }
 
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn ladders_disk_replicas_updates_and_local_imports_of_aa6ffddd_open_without_loss() {
+    ladders_disk_replicas_updates_and_local_imports_open_without_loss("aa6ffddd").await;
+}
+
 /// Repeats a recorded chat, checks its text, and returns the number of cached tokens.
 async fn repeat_chat(mesh: &Mesh, index: usize, chat: &Value) -> u64 {
     let reply = request(mesh, index, "chat/completions", &chat["request"]).await;
@@ -325,6 +344,12 @@ async fn encoders_and_cached_prompts_of_ad11968_open_without_loss() {
 #[ignore = "slow; run by .ci/full slow"]
 async fn encoders_and_cached_prompts_of_73a731f4_open_without_loss() {
     encoders_and_cached_prompts_open_without_loss("73a731f4").await;
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn encoders_and_cached_prompts_of_aa6ffddd_open_without_loss() {
+    encoders_and_cached_prompts_open_without_loss("aa6ffddd").await;
 }
 
 async fn encoders_and_cached_prompts_open_without_loss(release: &str) {
@@ -369,6 +394,30 @@ async fn encoders_and_cached_prompts_open_without_loss(release: &str) {
         assert_eq!(shown(&data, "status").await["own"]["bytes_fetched"], 0);
     }
     assert_same_digest(&mut mesh).await;
+}
+
+#[tokio::test]
+async fn named_keys_of_aa6ffddd_open_without_loss() {
+    let _turn = turn().await;
+    let closed = |name: &str| NodeSpec { flags: vec!["--require-key".into()], ..spec(name) };
+    let (mut mesh, expected) = unpack("aa6ffddd-keys", closed).await;
+    for index in 0..2 {
+        mesh.node(index).start(&Start::Again).await.unwrap();
+    }
+    for index in 0..2 {
+        assert_same_mesh(&until(&mut mesh, index, "a leader", |status| status.leader.is_some()).await, &expected);
+    }
+    assert_same_digest(&mut mesh).await;
+    let (client, api) = (local_client().build().unwrap(), mesh.nodes()[0].api().unwrap());
+    for (name, path, code) in [
+        ("full", "/metrics", 200),
+        ("limited", "/v1/models", 200),
+        ("limited", "/metrics", 403),
+        ("removed", "/v1/models", 401),
+    ] {
+        let request = client.get(format!("{api}{path}")).bearer_auth(expected["keys"][name].as_str().unwrap());
+        assert_eq!(crate::support::guarded(request.send()).await.unwrap().status().as_u16(), code, "{name} {path}");
+    }
 }
 
 fn contents(folder: &Path) -> BTreeMap<PathBuf, blake3::Hash> {

@@ -1,12 +1,13 @@
 #!/usr/bin/env python3
 """Writes archives beside this script, each with two data folders made by a release's binary, for tests/it/upgrade.rs.
 
-Usage: make_folders.py RELEASE BINARY [--only single|models|replicas|encoders]
+Usage: make_folders.py RELEASE BINARY [--only single|models|replicas|encoders|keys]
 
 RELEASE.tar.gz has one model on the default settings. RELEASE-models.tar.gz needs 8d6fda7 or later, and has a model in
 two stages with an adapter, a GGUF model, an interrupted training run and a predictor. RELEASE-replicas.tar.gz needs
 2090dfa or later, and has a ladder, an updated model that is only on the disks, and a model that was added in local mode.
 RELEASE-encoders.tar.gz needs ad11968 or later, and has a vision tower, an embedding model and cached prompts.
+RELEASE-keys.tar.gz needs aa6ffddd or later, and has named API keys and no model.
 
 Build BINARY in a checkout of RELEASE with `cargo build --release -p coel-node`.
 """
@@ -259,15 +260,40 @@ def encoders(folder: Path, binary: Path) -> Json:
             node.stop()
 
 
+def keys(folder: Path, binary: Path) -> Json:
+    b, c = nodes = [Node(folder, name, binary, "64MiB") for name in "bc"]
+
+    def add(*arguments: str) -> str:
+        return str(json.loads(b.run("key", "add", *arguments, "--json"))["key"])
+
+    try:
+        b.start("up", "--new", "--require-key")
+        b.until("a leader", lambda status: status["leader"])
+        c.start("join", b.run("invite").splitlines()[0], "--require-key")
+        c.until("a leader", lambda status: status["leader"])
+        secrets = {"full": add("full"), "removed": add("removed")}
+        pass_snapshot(b)
+        # These are in entries after the snapshot.
+        secrets["limited"] = add("limited", "--inference-only")
+        b.run("key", "rm", "removed")
+        c.until("the last entry", lambda status: status["state_hash"] == b.status()["state_hash"])
+        return identity(b.status()) | {"keys": secrets}
+    finally:
+        for node in nodes:
+            node.stop()
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("release")
     parser.add_argument("binary", type=Path)
-    parser.add_argument("--only", choices=["single", "models", "replicas", "encoders"])
+    makers = {make.__name__: make for make in (single, models, replicas, encoders, keys)}
+    parser.add_argument("--only", choices=makers)
     args = parser.parse_args()
-    for make, suffix in [(single, ""), (models, "-models"), (replicas, "-replicas"), (encoders, "-encoders")]:
-        if args.only not in (None, make.__name__):
+    for kind, make in makers.items():
+        if args.only not in (None, kind):
             continue
+        suffix = "" if make is single else f"-{kind}"
         archive = Path(__file__).with_name(f"{args.release}{suffix}.tar.gz")
         with tempfile.TemporaryDirectory() as temporary:
             folder = Path(temporary)
