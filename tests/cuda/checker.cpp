@@ -61,6 +61,7 @@ struct Check {
     Order order;
     // The threads of a block, and those that have not yet waited for the previous kernel although they must.
     std::bitset<MAX_THREADS> threads, early = {};
+    bool has_waited = false;
     std::vector<Region> arguments = {};
     // Whether the length of every argument is known.
     bool has_lengths = false;
@@ -158,11 +159,6 @@ void check_order(const char* at, size_t size, bool is_write) {
     }
 }
 
-void end_block() {
-    judge_overwrite();
-    if (check->early.any()) report("a thread ends without griddepcontrol.wait");
-}
-
 void check_access(const char* at, size_t size, bool is_write) {
     if (!check) return;
     const Region& shared = check->shared;
@@ -244,7 +240,7 @@ void begin_launch(const Launch& launch, Order order) {
 
 void begin_block() {
     if (!check) return;
-    end_block();
+    judge_overwrite();
     if (check->order.previous) check->early = check->threads;
     check->shared.begin = reinterpret_cast<const char*>(check->thread.shared);
     std::fill_n(check->warp_barriers, MAX_THREADS, 0);
@@ -259,7 +255,9 @@ void pass_warp_barrier() {
 }
 
 void await_previous() {
-    if (check) check->early.reset(running_thread());
+    if (!check) return;
+    check->early.reset(running_thread());
+    check->has_waited = true;
 }
 
 // The next kernel could then overlap the previous one too, against which it is not checked.
@@ -269,7 +267,9 @@ void release_next() {
 
 std::set<std::string> end_launch() {
     if (!check) return {};
-    end_block();
+    judge_overwrite();
+    // The next kernel waits only for this one, which must therefore outlast the previous.
+    if (check->order.previous && !check->has_waited) report("no thread reaches griddepcontrol.wait");
     for (const Region& argument : check->arguments) {
         if (argument.histories) munmap(argument.histories, argument.history_bytes());
     }

@@ -31,22 +31,24 @@ ARCHITECTURES = {
 TOOLKIT_WHEELS = {"12.0": "nvcc", "13.5": "crt"}
 KERNELS = Path(__file__).resolve().parents[2] / "model/gpu/src"
 TRIAL = KERNELS / "cuda/trial.cu"
-# Only wgpu launches these. CUDA reports aborted work itself.
-WGPU_ONLY = {"count_submission"}
-WIDE_LOAD = "ld.global.nc.v4.u32"
+# Only wgpu launches these. CUDA reports aborted work itself, and uploads without a kernel.
+WGPU_ONLY = {"count_submission", "copy"}
+# A load or an asynchronous copy of 16 bytes.
+WIDE_LOAD = r"ld.global(.nc)?.v4.u32|cp.async.cg"
 MMA = "mma.sync.aligned.m16n8k32.row.col.s32"
-# What the PTX of each kernel must contain.
+# Patterns that the PTX of each kernel must contain.
 INSTRUCTIONS = {
     "sliced": [WIDE_LOAD],
-    "packed": [WIDE_LOAD, "dp4a.s32.s32", "shfl.sync.bfly.b32"],
+    "packed": [WIDE_LOAD, "dp4a.s32.s32"],
     "mma": [WIDE_LOAD, f"{MMA}.u8.s8.s32"],
     "packed_mma": [WIDE_LOAD, f"{MMA}.s8.s8.s32"],
     "run_mma": ["mma.sync.aligned.m16n8k16.row.col.f32.f16.f16.f32"],
+    "run_split": [r"ld.global(.nc)?.v4.u32", "mma.sync.aligned.m16n8k16.row.col.f32.f16.f16.f32"],
     "wide_mma": [WIDE_LOAD, f"{MMA}.s8.s8.s32"],
     "tiled": ["ld.shared", "fma.rn.f32"],
 }
 # Tests also generate variants of these kernels that emulate an instruction. Their source lacks this text.
-NATIVE = {"packed": "__shfl_xor_sync", "mma": "mma.sync", "packed_mma": "mma.sync"}
+NATIVE = {"mma": "mma.sync", "packed_mma": "mma.sync"}
 
 
 class Job(NamedTuple):
@@ -84,7 +86,7 @@ def instruction_error(source: Path, ptx: str) -> str | None:
         return None
     # NVRTC 13 leaves loads untyped.
     ptx = ptx.replace(".v4.b32", ".v4.u32")
-    if missing := [instruction for instruction in INSTRUCTIONS[kernel] if instruction not in ptx]:
+    if missing := [instruction for instruction in INSTRUCTIONS[kernel] if not re.search(instruction, ptx)]:
         return f"its PTX lacks {', '.join(missing)}"
     return "it keeps an array in local memory" if "ld.local" in ptx else None
 
@@ -111,13 +113,13 @@ def constructs(source: Path) -> set[str]:
 
 
 def compile_kernel(wheels: Path, job: Job) -> Usage | str:
-    """Compiles to machine code with CubeCL's options, and returns ptxas's report or an error."""
+    """Compiles to machine code with coel's options, and returns ptxas's report or an error."""
     nvidia = wheels / job.nvrtc / "nvidia"
     ctypes.CDLL(str(next(nvidia.glob("*/lib/libnvrtc-builtins.so.*"))))
     nvrtc = ctypes.CDLL(str(next(nvidia.glob("*/lib/libnvrtc.so.*"))))
     target = job.architecture + "a" * (int(job.architecture.removeprefix("sm_")) >= 90)
     includes = [f"--include-path={folder}" for folder in sorted(nvidia.glob("*/include"))]
-    flags = [f"--gpu-architecture={target}", *includes, "-lineinfo", "--ptxas-options=-v"]
+    flags = [f"--gpu-architecture={target}", *includes, "--fmad=false", "--ptxas-options=-v"]
     # From 12.9 on NVRTC has a cache, whose results would have no report.
     flags += ["--no-cache"] * (tuple(map(int, job.nvrtc.split("."))) >= (12, 9))
     options = (ctypes.c_char_p * len(flags))(*(flag.encode() for flag in flags))
@@ -199,6 +201,8 @@ def main() -> None:
     if untried := needed - constructs(TRIAL) - {"#include <mma.h>"}:
         sys.exit(f"{TRIAL} lacks what coel's kernels use: {', '.join(sorted(untried))}")
 
+    early = {name for name, file in sources.items() if "griddepcontrol" in file.read_text()}
+    tuned = {name.split(".")[0] for name in early}
     targets = [(nvrtc, architecture) for nvrtc, each in ARCHITECTURES.items() for architecture in each]
     jobs = [
         Job(file, nvrtc, architecture)
@@ -206,6 +210,8 @@ def main() -> None:
         for nvrtc, architecture in targets
         # Turing lacks the instruction, so CubeCL does not offer it there.
         if architecture != "sm_75" or name not in tensor_cores
+        # Kernels that start early are generated only for sm_90 and newer, where they replace the others.
+        if file.name.split(".")[0] not in tuned or (name in early) == (int(architecture[3:]) >= 90)
     ]
     # Cards before sm_61 take a loop in place of dp4a.
     jobs += [Job(file, "12.9", "sm_60") for file in sorted(folder.glob("*.sm_60.cu"))]

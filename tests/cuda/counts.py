@@ -19,13 +19,13 @@ from pathlib import Path
 from devices import HERE, events, on_mock
 
 MODELS = HERE.parents[1] / "model/tests"
-# Uploads are bounded too, because CubeCL waits for the device after every 64.
-LIMITS = {"sync": 4, "download": 3, "upload": 7}
+# "calls" are all of the driver's, once a token's launches and uploads are replayed as graphs.
+LIMITS = {"sync": 1, "download": 3, "upload": 7, "calls": 40}
 # Side caches have page tables of their own, and pooled groups have angles. Hash routes and n-grams come from the host.
 MORE_UPLOADS = {"qwen4-exp.gguf": 8, "deepseek-v4-fp4.gguf": 13}
 # No model ends its text early after this prompt.
 PROMPT, TOKENS = "b", 5
-# Deeper than that interval.
+# Deeper than the models that the limits were set for.
 DEEP_LAYERS = 72
 # Block types, MXFP4 with biases, and FP8. Each of their quantized matrices is larger than a row's upload.
 BURN_MODELS = ["gguf/granite-moe.gguf", "gguf/gpt-oss-mxfp4.gguf", "quantized/deepseek-v3-fp8"]
@@ -51,10 +51,13 @@ def tokens(coel: str, model: Path, executor: str) -> list[list[str]]:
 
 
 def count(coel: str, model: Path) -> Counter[str]:
-    """The most calls of each kind in a token."""
+    """The most calls of each kind in a token, and all calls of the last."""
     most: Counter[str] = Counter()
+    totals: list[int] = []
     for calls in tokens(coel, model, "tuned"):
         most |= Counter(call.split()[0] for call in calls)
+        totals += [int(found[1]) for call in calls if (found := re.match(r"sync .*calls=(\d+)", call))]
+    most["calls"] = totals[-1] - totals[-2]
     return most
 
 

@@ -123,6 +123,12 @@ MOCK_INLINE int __popc(unsigned x) { return __builtin_popcount(x); }
 
 // 16-bit floats, for storage. Arithmetic converts them to float.
 
+struct __align__(16) uint4 {
+    unsigned x, y, z, w;
+};
+
+MOCK_INLINE uint4 __ldg(const uint4* from) { return *from; }
+
 struct __half {
     _Float16 value;
     __half() = default;

@@ -243,6 +243,27 @@ class Faults(Case):
             self.assert_refused("did not respond", MOCK_CUDA_HANG=when, COEL_GPU_TIMEOUT="1")
 
 
+class Graphs(Case):
+    def decode(self, **card: str) -> tuple[Run, int]:
+        """A reply of several tokens, and the number of graphs that were launched after the load."""
+        with tempfile.NamedTemporaryFile() as trace:
+            flags = ["--model", MODEL, "--max-tokens", "8", "--speculate", "off", "--json", PROMPT]
+            run = coel("generate", "--device", "cuda:0", *flags, MOCK_CUDA_TRACE=trace.name, **card)
+            last_tokens = Path(trace.name).read_text().split("launch shortlist")[-3:]
+        return run, "".join(last_tokens).count("\ngraph ")
+
+    def test_a_reply_is_the_same_with_graphs_with_overlap_and_with_neither(self) -> None:
+        replayed, graphs = self.decode()
+        self.assertGreater(graphs, 0)
+        overlapped, graphs = self.decode(MOCK_CUDA_CAPABILITY="90", MOCK_CUDA_CHECK="1")
+        self.assertGreater(graphs, 0)
+        self.assertEqual(overlapped.json()["text"], replayed.json()["text"])
+        for fault in ("fail", "wrong"):
+            plain, graphs = self.decode(MOCK_CUDA_GRAPHS=fault)
+            self.assertEqual((plain.json()["text"], graphs), (replayed.json()["text"], 0))
+            self.assertIn("kernels one by one", plain.stderr)
+
+
 class Memory(Case):
     def test_a_small_card_offloads_experts(self) -> None:
         run = generate("auto", **SMALL_CARD)
@@ -293,7 +314,7 @@ class Guest(Case):
             self.assertIn(device, status["device"])
             self.assertEqual(answer["choices"][0]["text"], expected_text())
 
-    def generate_on_small_disk(self, size: str, meanwhile: str) -> Run:
+    def generate_on_small_disk(self, size: str, meanwhile: str, executor: str = "tuned") -> Run:
         """Generates with the cache on a disk of `size`, while the shell command `meanwhile` runs there."""
         script = f"""mount -t tmpfs -o size={size} tmpfs "$MOCK_CUDA_CACHE" || exit
             (cd "$MOCK_CUDA_CACHE" && {meanwhile}) >&2 &
@@ -301,7 +322,9 @@ class Guest(Case):
         with tempfile.TemporaryDirectory() as cache:
             flags = ["--device", "cuda:0", "--model", MODEL, "--max-tokens", str(TOKENS), "--json", PROMPT]
             return run_on_mock(
-                ["unshare", "-rm", "bash", "-c", script, "-"], ["generate", *flags], {"MOCK_CUDA_CACHE": cache}
+                ["unshare", "-rm", "bash", "-c", script, "-"],
+                ["generate", "--executor", executor, *flags],
+                {"MOCK_CUDA_CACHE": cache},
             )
 
     def test_a_full_disk_under_the_kernel_cache(self) -> None:
@@ -309,12 +332,27 @@ class Guest(Case):
         self.assert_answers(run, on_gpu=True)
         self.assertNotRegex(run.stderr, "WARN|ERROR")
 
-    def test_a_disk_that_fills_between_two_kernels(self) -> None:
+    def test_a_disk_that_fills_between_two_tuned_kernels(self) -> None:
+        until = "for _ in $(seq 6000); do ls coel/kernels/*/*.cbor 2>/dev/null && break; sleep 0.01; done"
+        run = self.generate_on_small_disk("48m", f"{until} && ! cat /dev/zero >fill")
+        self.assert_answers(run, on_gpu=True)
+        self.assertNotRegex(run.stderr, "WARN|ERROR")
+
+    def test_a_damaged_kernel_in_the_cache_is_compiled_again(self) -> None:
+        with tempfile.TemporaryDirectory() as cache:
+            self.assert_answers(generate("cuda:0", MOCK_CUDA_CACHE=cache), on_gpu=True)
+            cut, *changed = sorted(Path(cache).glob("coel/kernels/*/*.cbor"))
+            cut.write_bytes(cut.read_bytes()[:100])
+            for file in changed:
+                file.write_bytes(file.read_bytes().replace(b"__global__", b"__broken__"))
+            self.assert_answers(generate("cuda:0", MOCK_CUDA_CACHE=cache), on_gpu=True)
+
+    def test_a_disk_that_fills_between_two_kernels_of_burn(self) -> None:
         # The disk fills after the first kernel, and further ones must still be cached.
         size = "$(cat coel/kernels/*/cuda/*/ptx/chunk0.cbor 2>/dev/null | wc -c)"
         until = f"for _ in $(seq 6000); do [ {size} -gt $seen ] && break; sleep 0.01; done; [ {size} -gt $seen ]"
         run = self.generate_on_small_disk(
-            "48m", f"seen=0 && {until} && ! cat /dev/zero >fill && seen={size} && {until}"
+            "48m", f"seen=0 && {until} && ! cat /dev/zero >fill && seen={size} && {until}", "burn"
         )
         self.assert_answers(run, on_gpu=True)
         self.assertNotRegex(run.stderr, "WARN|ERROR")

@@ -160,7 +160,7 @@ EXPORT Result cuDeviceGetAttribute(int* value, int attribute, int device) {
         case 6:
         case 7: return answer(device, value, 65535);
         case 10: return answer(device, value, 32);  // warp size
-        case 16: return answer(device, value, 8);   // multiprocessors
+        case 16: return answer(device, value, number("MOCK_CUDA_PROCESSORS", 8, device));
         case 18: return answer(device, value, card(device).integrated);
         case 36: return answer(device, value, 7'000'000);  // memory clock in kHz
         case 37: return answer(device, value, 192);        // width of the memory bus in bits

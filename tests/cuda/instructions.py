@@ -24,6 +24,9 @@ NVIDIA = Path(sysconfig.get_path("purelib")) / "nvidia"
 LIMITS = {("packed", "Q4_K"): 100, ("wide_mma", "Q4_K"): 32}
 # The `dp4a` of 32 weights and one row.
 GROUP_DOTS = 8
+THREAD_GROUPS_MAX = 8
+# The `mma` of a warp for one span of the largest tile. Q6_K takes twice as many.
+SPAN_MMAS = 128
 # The most instructions of prefill attention on tensor cores, as a share of the portable kernel's.
 ATTENTION_LIMIT = 0.1
 # A block of `run_mma` has two threads for each query, and takes a run of keys in steps.
@@ -48,12 +51,12 @@ class Loop(NamedTuple):
 
 
 def machine_code(source: Path) -> bytes:
-    """Compiles with CubeCL's options."""
+    """Compiles with coel's options."""
     libraries = NVIDIA / "cuda_nvrtc/lib"
     ctypes.CDLL(str(next(libraries.glob("libnvrtc-builtins.so.*"))))
     nvrtc = ctypes.CDLL(str(libraries / "libnvrtc.so.12"))
     includes = [f"--include-path={NVIDIA}/{wheel}/include" for wheel in ("cuda_runtime", "cuda_nvcc")]
-    flags = ["--gpu-architecture=sm_86", *includes, "-lineinfo"]
+    flags = ["--gpu-architecture=sm_86", *includes, "--fmad=false"]
     options = (ctypes.c_char_p * len(flags))(*(flag.encode() for flag in flags))
     program = ctypes.c_void_p()
     nvrtc.nvrtcCreateProgram(ctypes.byref(program), source.read_bytes(), None, 0, None, None)
@@ -141,18 +144,22 @@ def print_loops(source: Path) -> None:
         print(f"{indent}loop {loop.first} to {loop.last}: {loop.opcodes.total()} instructions ({opcodes})")
 
 
-def per_group(found: list[Loop]) -> float:
-    """The instructions of `packed` for 32 weights and one row, in the inner loop. The outer one loads the weights."""
-    [outer, inner] = [loop for loop in found if loop.opcodes["IDP"]]
-    assert outer.contains(inner) and inner.opcodes["IDP"] == GROUP_DOTS
-    return inner.opcodes.total()
+def per_group(code: list[Instruction]) -> float:
+    """The instructions of `packed` for 32 weights and one row, between the barriers around its terms."""
+    dots = [index for index, instruction in enumerate(code) if instruction.opcode == "IDP"]
+    barriers = [index for index, instruction in enumerate(code) if instruction.opcode == "BAR"]
+    first = max(index for index in barriers if index < dots[0])
+    last = min(index for index in barriers if index > dots[-1])
+    return (last - first) / (len(dots) / GROUP_DOTS)
 
 
-def per_mma(found: list[Loop]) -> float:
-    """The instructions of `wide_mma` for each `mma` of a full tile, with its loads and decoding."""
-    [loop] = [loop for loop in found if loop.opcodes["IMMA"]]
-    assert not any(loop.contains(other) for other in found)
-    return loop.opcodes.total() / loop.opcodes["IMMA"]
+def per_mma(found: list[Loop], encoding: str) -> float:
+    """The instructions of `wide_mma` for each `mma` of its largest tile, with its copies and decoding."""
+    [span, groups] = [loop for loop in found if loop.opcodes["IMMA"]]
+    assert span.contains(groups)
+    mmas = SPAN_MMAS * (2 if encoding == "Q6_K" else 1)
+    turns = mmas / groups.opcodes["IMMA"]
+    return (span.opcodes.total() + (turns - 1) * groups.opcodes.total()) / mmas
 
 
 def check_matmuls(folder: Path) -> bool:
@@ -165,11 +172,12 @@ def check_matmuls(folder: Path) -> bool:
         text = source.read_text()
         kernel = source.name.split(".")[0]
         encoding = re.search(r"specialized for (\w+)", text)
-        is_for_several_rows = text.count('"dp4a.') > GROUP_DOTS
-        if not encoding or is_for_several_rows:
+        is_for_several_rows = text.count('"dp4a.') > THREAD_GROUPS_MAX * GROUP_DOTS
+        # Only the largest tile has no copies in flight while it multiplies.
+        if not encoding or is_for_several_rows or "cp.async.wait_group 0" not in text:
             continue
-        found = loops(parse(disassemble(source)))
-        count = per_group(found) if kernel == "packed" else per_mma(found)
+        code = parse(disassemble(source))
+        count = per_group(code) if kernel == "packed" else per_mma(loops(code), encoding[1])
         counts[kernel, encoding[1]] = max(count, counts.get((kernel, encoding[1]), 0))
     for (kernel, name), count in sorted(counts.items()):
         print(f"{kernel:11} {name:7} {count:5.1f} instructions per {'32 weights' if kernel == 'packed' else 'mma'}")

@@ -219,9 +219,9 @@ class EarlyLaunches(Scripted):
         copy = 'asm volatile("cp.async.cg.shared.global [%0], [%1], 16;" :: "r"(16 * t), "l"(in));\n'
         self.follow(copy + WAIT + 'asm volatile("cp.async.wait_all;");', finding)
 
-    def test_every_thread_waits_first(self) -> None:
+    def test_threads_wait_first(self) -> None:
         self.follow(f"out[t] = 1;\n{WAIT}", "a write before griddepcontrol.wait")
-        self.follow(f"if (t == 127) return;\n{WAIT}", "a thread ends without griddepcontrol.wait")
+        self.follow(f"if (t < 128) return;\n{WAIT}", "no thread reaches griddepcontrol.wait")
         self.follow(RELEASE + WAIT, "launch_dependents before griddepcontrol.wait")
 
     def test_older_cards_and_drivers(self) -> None:

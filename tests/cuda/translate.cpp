@@ -135,6 +135,10 @@ Translation translate(std::string source, const std::string& kernel, int capabil
         replace_instruction(source, in_place + "u8.s8.s32 ", "mock::mma_into<unsigned char>");
         replace_instruction(source, in_place + "s8.s8.s32 ", "mock::mma_into<signed char>");
         replace_attention_instructions(source);
+    } else {
+        // The host's compiler does not define `__CUDA_ARCH__`.
+        const std::string before_ampere = "defined(__CUDA_ARCH__) && __CUDA_ARCH__ < 800";
+        replace(source, before_ampere, before_ampere, "1");
     }
     Lines lines = code_lines(source + "\nMOCK_EXPORT(" + kernel + ")\n");
     sort_declarations(lines);

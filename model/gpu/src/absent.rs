@@ -27,6 +27,21 @@ pub mod cuda {
         None
     }
 
+    #[cfg(feature = "gpu")]
+    pub(crate) fn can_overlap_kernels(_device: usize) -> bool {
+        false
+    }
+
+    #[cfg(feature = "gpu")]
+    pub(crate) fn compile(_device: usize, _source: &str) -> Result<Vec<u8>, String> {
+        Err(REASON.into())
+    }
+
+    #[cfg(feature = "gpu")]
+    pub(crate) fn cache_folder(_device: usize) -> Option<std::path::PathBuf> {
+        None
+    }
+
     pub fn with_kernel_cache<T>(_device: usize, start: impl FnOnce() -> T) -> T {
         start()
     }

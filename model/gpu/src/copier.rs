@@ -255,7 +255,7 @@ impl<R: Runtime> Copier<R> {
         let words: Vec<_> = matrix.parts.iter().map(|part| arena.words(&part.place)).collect();
         let sizes: Vec<usize> = words.iter().map(|words| 4 * words.len()).collect();
         // wgpu has a single queue, and only its reads notice a dropped submission.
-        let wgpu_read = self.is_wgpu().then(|| queue.start_read(words));
+        let wgpu_read = self.is_wgpu().then(|| queue.start_read(&words));
         self.follow_launches(queue);
         let matrix = matrix.share();
         let (finished, done) = channel();
@@ -267,7 +267,7 @@ impl<R: Runtime> Copier<R> {
                 }
                 Link::Wgpu(_) => {
                     let finish_read = wgpu_read.ok_or(CopyFailed)?;
-                    finish_read().iter().map(|bytes| bytes.to_vec()).collect()
+                    finish_read().iter().map(|words| bytemuck::cast_slice(&words[..]).to_vec()).collect()
                 }
             };
             let weight = matrix.rebuild(&parts);
@@ -317,9 +317,9 @@ impl<R: Runtime> Copier<R> {
         self.send(Box::new(move |_| fence().then_some(()).ok_or(CopyFailed)));
     }
 
-    /// Orders later jobs after all launches so far.
+    /// Orders later jobs after all launches and uploads so far.
     fn follow_launches(&mut self, queue: &Queue<R>) {
-        let launches = Some(queue.counts().launches);
+        let launches = Some(queue.counts().launches + queue.counts().uploads);
         if self.fenced != launches {
             self.send_fence(queue.fence());
             self.fenced = launches;
@@ -344,7 +344,7 @@ impl<R: Runtime> Copier<R> {
         if let Some(known) = self.targets.get(&slab) {
             return Some(known.clone());
         }
-        // CUDA allocates in stream order, so a new slab may not exist yet for another stream.
+        // Queued work may still use the slab's memory for a dropped buffer.
         self.send_fence(queue.fence());
         let target = (self.locate)(queue.client(), arena.slab(slab).0.clone())?;
         self.targets.insert(slab, target.clone());

@@ -3,8 +3,6 @@
 //! A [`PagedCache`] has a key buffer and a value buffer per layer, each `[pages, kv_heads, page_tokens]` stored rows
 //! and allocated up front. A latent cache has keys only.
 
-use std::{cell::RefCell, sync::Arc};
-
 use coel_kernels::{
     angles::Rotary,
     internal::completed,
@@ -24,7 +22,7 @@ use crate::{
     },
     launch::launch,
     matrix::GpuVector,
-    queue::{Memo, Queue, Words},
+    queue::{Queue, Words},
 };
 
 mod attend;
@@ -33,6 +31,8 @@ mod side;
 
 /// The most floats of intermediate results in attention or an indexer. Larger batches are processed in chunks of rows.
 const SCRATCH_FLOATS_MAX: usize = 16 << 20;
+/// The least length of a page table on the device.
+const TABLE_WORDS_MIN: usize = 256;
 /// A negative limit turns off clipping in the append kernel.
 const NO_CLIP: f32 = -1.0;
 
@@ -45,13 +45,7 @@ pub(crate) struct PagedCache {
     is_latent: bool,
     /// It is fixed for the life of the cache, since the stored rows of later layers depend on it.
     kernel: AttentionKernel,
-    /// The latest batch's [`table`] and [`tiles`], shared by all layers. The memo has two entries: one whose table
-    /// lists all of the batch's rows, and one whose table lists only the rows that complete a group.
-    spans: RefCell<Uploaded<2>>,
 }
-
-/// An LRU cache of `N` pairs of uploaded tables, keyed by their contents.
-pub(crate) type Uploaded<const N: usize> = Memo<[Vec<u32>; 2], [Words; 2], N>;
 
 fn rows(spans: &[Span<'_>]) -> usize {
     spans.iter().map(|span| span.rows).sum()
@@ -128,7 +122,7 @@ impl PagedCache {
             let values = if is_latent { keys.clone() } else { queue.reserve(words) };
             [keys, values]
         });
-        Self { shape, layers: layers.collect(), is_latent, kernel, spans: RefCell::default() }
+        Self { shape, layers: layers.collect(), is_latent, kernel }
     }
 
     /// Words per head of a stored row.
@@ -146,14 +140,16 @@ impl PagedCache {
     }
 
     /// The table and the tiles of `spans` on the device.
-    fn spans<R: Runtime>(&self, queue: &Queue<R>, spans: &[Span<'_>]) -> Arc<[Words; 2]> {
+    fn spans<R: Runtime>(&self, queue: &Queue<R>, spans: &[Span<'_>]) -> [Words; 2] {
         self.group_ends(queue, spans, 1)
     }
 
     /// Like [`Self::spans`], but the table has only the rows that end a group.
-    fn group_ends<R: Runtime>(&self, queue: &Queue<R>, spans: &[Span<'_>], ratio: usize) -> Arc<[Words; 2]> {
-        let tables = [table(spans, ratio), tiles(spans, self.kernel.tile_rows(self.shape, spans))];
-        self.spans.borrow_mut().get(tables, |[table, tiles]| queue.upload_all([table, tiles]))
+    fn group_ends<R: Runtime>(&self, queue: &Queue<R>, spans: &[Span<'_>], ratio: usize) -> [Words; 2] {
+        let mut table = table(spans, ratio);
+        // The table's length is an argument of its launches, which should repeat while a sequence grows.
+        table.resize(table.len().next_power_of_two().max(TABLE_WORDS_MIN), 0);
+        queue.tables([&table, &tiles(spans, self.kernel.tile_rows(self.shape, spans))])
     }
 
     fn pages<R: Runtime>(&self, table: &Words) -> PagesLaunch<R> {
@@ -191,7 +187,7 @@ impl PagedCache {
             launch!(
                 append::append::Append,
                 queue,
-                CubeCount::Static(heads as u32, n as u32, 1),
+                CubeCount::Static((heads + 2 * kv_heads) as u32, n as u32, 1),
                 append::THREADS,
                 [
                     projected(&q, q_norm, heads),
@@ -290,8 +286,7 @@ mod tests {
     #[track_caller]
     fn check_split(limits: [(usize, u64); 3], operation: impl Fn(&Queue<WgpuRuntime>, &PagedCache, Words) -> Words) {
         let Some(opened) = vulkan::or_skip(vulkan::open(0)) else { return };
-        let mut queue = Queue::new(WgpuRuntime::client(&opened.device), opened.lost, "vulkan:0".into());
-        queue.watch_submissions();
+        let mut queue = Queue::on_wgpu(WgpuRuntime::client(&opened.device), opened.lost, "vulkan:0".into());
         let values = |count: usize| Vec::from_iter((0..count).map(|index| (index as f32).sin()));
         let precision = KvPrecision::F32;
         let shape =

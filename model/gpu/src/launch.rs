@@ -1,19 +1,23 @@
 //! Kernel launches with low host overhead.
 //!
-//! The launch function that CubeCL generates first clones all device properties, including the trees of supported
-//! types, although none of our arguments needs them. [`launch!`] does the same work without that clone.
+//! [`launch!`] packs a kernel's arguments as CubeCL's generated launch function would, and hands them to the
+//! [`Queue`](crate::queue::Queue). That function sends them to CubeCL's thread, after cloning all device properties.
 
-use cubecl::prelude::*;
+use cubecl::{
+    InfoBuilder,
+    ir::AddressType,
+    prelude::*,
+    server::{Binding, KernelArguments},
+};
 
 use crate::device::{
-    append::{Projected, ProjectedLaunch},
-    attention::{Pages, PagesLaunch, View, ViewLaunch},
-    delta::{Rates, RatesLaunch},
-    memory::{Parts, PartsLaunch},
-    norm::{Norm, NormLaunch},
-    product::{Product, ProductLaunch},
+    append::{ProjectedCompilationArg, ProjectedLaunch},
+    attention::{PagesCompilationArg, PagesLaunch, ViewCompilationArg, ViewLaunch},
+    delta::{RatesCompilationArg, RatesLaunch},
+    memory::{PartsCompilationArg, PartsLaunch},
+    norm::{NormCompilationArg, NormLaunch},
+    product::{ProductCompilationArg, ProductLaunch},
 };
-use crate::planted::Corruption;
 
 /// The width of a launch grid. Larger launches wrap into the second axis.
 const CUBES_WIDE: usize = 32768;
@@ -23,57 +27,96 @@ pub(crate) fn cubes(n: usize) -> CubeCount {
     CubeCount::Static(n.clamp(1, CUBES_WIDE) as u32, n.div_ceil(CUBES_WIDE).max(1) as u32, 1)
 }
 
+/// The run-time arguments of one launch. It is reused, so that a launch allocates little.
+#[derive(Default)]
+pub(crate) struct Arguments {
+    buffers: Vec<Binding>,
+    info: InfoBuilder,
+}
+
+impl Arguments {
+    /// Takes the arguments in the layout of CubeCL's kernels: the buffers, then the scalars and lengths.
+    pub(crate) fn finish(&mut self) -> KernelArguments {
+        let capacity = self.buffers.len();
+        let buffers = std::mem::replace(&mut self.buffers, Vec::with_capacity(capacity));
+        KernelArguments { buffers, info: self.info.finish(AddressType::U32), tensor_maps: Vec::new() }
+    }
+}
+
 /// A run-time kernel argument.
-pub(crate) trait Argument<R: Runtime>: Sized {
-    /// The parameter type in the kernel's signature. All arrays of 32-bit values are passed the same way.
-    type Declared: LaunchArg<RuntimeArg<R> = Self>;
+pub(crate) trait Argument {
+    /// What the kernel's source depends on.
+    type Compiled;
 
-    /// Registers the argument with `launcher`. An array also becomes the target of a planted fault, if there is one.
-    fn pass(self, launcher: &mut KernelLauncher<R>, _: &mut Option<Corruption>) -> Compiled<Self::Declared> {
-        Self::Declared::register(self, launcher)
+    fn pass(self, arguments: &mut Arguments) -> Self::Compiled;
+}
+
+impl<R: Runtime> Argument for ArrayArg<R> {
+    type Compiled = ArrayCompilationArg;
+
+    fn pass(self, arguments: &mut Arguments) -> ArrayCompilationArg {
+        let length = self.size() as u64;
+        let Self::Handle { handle } = self else { unreachable!("no argument is an alias") };
+        arguments.info.metadata.register_array(length, length, AddressType::U32);
+        arguments.buffers.push(handle.handle);
+        ArrayCompilationArg { inplace: None }
     }
 }
 
-type Compiled<T> = <T as LaunchArg>::CompilationArg;
+impl<R: Runtime, T: LaunchArg> Argument for SequenceArg<R, T>
+where
+    T::RuntimeArg<R>: Argument<Compiled = T::CompilationArg>,
+{
+    type Compiled = SequenceCompilationArg<T>;
 
-impl<R: Runtime> Argument<R> for ArrayArg<R> {
-    type Declared = Array<u32>;
-
-    fn pass(self, launcher: &mut KernelLauncher<R>, planted: &mut Option<Corruption>) -> Compiled<Array<u32>> {
-        if let Some(corruption) = planted {
-            corruption.aim_at(&self);
-        }
-        <Array<u32> as LaunchArg>::register(self, launcher)
+    fn pass(self, arguments: &mut Arguments) -> Self::Compiled {
+        SequenceCompilationArg { values: self.values.into_iter().map(|value| value.pass(arguments)).collect() }
     }
 }
 
-macro_rules! arguments {
-    ($($passed:ty => $declared:ty,)*) => {
-        $(impl<R: Runtime> Argument<R> for $passed {
-            type Declared = $declared;
+macro_rules! scalars {
+    ($($scalar:ty),*) => {
+        $(impl Argument for $scalar {
+            type Compiled = ();
+
+            fn pass(self, arguments: &mut Arguments) {
+                arguments.info.scalars.push(self);
+            }
         })*
     };
 }
 
-arguments! {
-    u32 => u32,
-    i32 => i32,
-    f32 => f32,
-    NormLaunch<R> => Norm,
-    PagesLaunch<R> => Pages,
-    PartsLaunch<R> => Parts,
-    ProductLaunch<R> => Product,
-    ProjectedLaunch<R> => Projected,
-    RatesLaunch<R> => Rates,
-    SequenceArg<R, View> => Sequence<View>,
-    ViewLaunch<R> => View,
+scalars!(u32, i32, f32);
+
+/// Fields must be listed in the order of their declaration.
+macro_rules! structs {
+    ($($passed:ident => $compiled:ident { $($field:ident),* })*) => {
+        $(impl<R: Runtime> Argument for $passed<R> {
+            type Compiled = $compiled;
+
+            fn pass(self, arguments: &mut Arguments) -> $compiled {
+                $compiled { $($field: self.$field.pass(arguments)),* }
+            }
+        })*
+    };
+}
+
+structs! {
+    NormLaunch => NormCompilationArg { weight, weight_rows, width, eps, int8_at }
+    PagesLaunch => PagesCompilationArg { spans, kv_heads, page_tokens, row_words }
+    PartsLaunch => PartsCompilationArg { words, counts }
+    ProductLaunch => ProductCompilationArg {
+        slabs, table, plan, pairs, x, int8_at, stage, launch, unit_rows, stride, first_row
+    }
+    ProjectedLaunch => ProjectedCompilationArg { values, norm, run, heads }
+    RatesLaunch => RatesCompilationArg { a, b, decay, step_bias }
+    ViewLaunch => ViewCompilationArg { window, ratio, group_rows, groups_max, first_part }
 }
 
 /// `launch!(module::kernel::Kernel, queue, cubes, threads, [arguments], [constants])` on the runtime `R`. Unsafe:
 /// bounds are not checked.
 ///
-/// All arguments are evaluated before any is registered. An argument that uploads may launch a kernel of its own, and
-/// CubeCL collects the registered scalars and lengths per thread.
+/// All arguments are evaluated before any is packed, because an argument that uploads may launch a kernel of its own.
 macro_rules! launch {
     ($module:ident::$function:ident::$kernel:ident, $queue:expr, $cubes:expr, $threads:expr,
      [$($argument:expr),* $(,)?] $(, [$($constant:expr),* $(,)?])? $(,)?) => {
@@ -90,26 +133,20 @@ macro_rules! launch {
     // All arguments are evaluated, so the kernel is launched.
     (@evaluate [] [$($argument:ident)*] $module:ident::$function:ident::$kernel:ident, $queue:expr, $cubes:expr,
      $threads:expr, [$($constant:expr),*]) => {{
-        let client = $queue.launch();
+        let client = $queue.client();
         let dim = cubecl::CubeDim::new_1d($threads as u32);
         if false {
             // Never runs. It makes the compiler type-check the arguments against the kernel.
             $module::$function::launch_unchecked::<R>(client, $cubes, dim, $($argument,)* $($constant),*);
         } else {
-            let mut planted = $queue.planted_fault(stringify!($module), stringify!($function));
-            let settings = cubecl::KernelSettings::default().cube_dim(dim);
-            let mut launcher = cubecl::prelude::KernelLauncher::<R>::new(settings.clone());
-            let kernel = $module::$function::$kernel::<R>::new(
-                settings,
-                client.clone(),
-                $($crate::launch::Argument::<R>::pass($argument, &mut launcher, &mut planted),)*
-                $($constant),*
-            );
-            launcher.launch_unchecked($cubes, $crate::device::registers::Budgeted::on::<R>(kernel), client);
-            if let Some(corruption) = planted {
-                corruption.apply(client, $crate::launch::cubes);
-            }
-            $queue.launched();
+            $queue.launch([stringify!($module), stringify!($function)], $cubes, |arguments| {
+                $module::$function::$kernel::<R>::new(
+                    cubecl::KernelSettings::default().cube_dim(dim),
+                    client.clone(),
+                    $($crate::launch::Argument::pass($argument, arguments),)*
+                    $($constant),*
+                )
+            });
         }
     }};
 }

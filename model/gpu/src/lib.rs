@@ -13,6 +13,7 @@
 //! | `cache`, `kv_cache`, `state_pool` | Keys and values, latent rows, recurrent state |
 //! | `tables` | Matrix descriptors and work plans for the matmul kernels |
 //! | `queue`, `launch`, `submissions`, [`watch`] | Uploads, launches, downloads and failure detection |
+//! | `stream` | On CUDA: compiling kernels, listing their launches, and replaying the lists as graphs |
 //! | `compiler_log`, `idle` | The first error of a failed compilation; sleeping between requests |
 //! | `scratch`, [`pools`], [`reclaim`] | Memory use of temporary buffers; freeing the memory of ended threads |
 //! | `planted` | Faults for tests |
@@ -69,6 +70,8 @@ pub mod reclaim;
 mod scratch;
 #[cfg(feature = "gpu")]
 mod state_pool;
+#[cfg(feature = "gpu")]
+mod stream;
 #[cfg(feature = "gpu")]
 mod submissions;
 #[cfg(feature = "gpu")]

@@ -466,7 +466,7 @@ pub struct GpuVector {
 
 impl GpuVector {
     pub(crate) fn new<R: Runtime>(queue: &Queue<R>, values: Vec<f32>) -> Self {
-        let words = queue.upload(&values);
+        let words = queue.keep(&values);
         queue.flush();
         Self { id: Id::new(), words, values }
     }

@@ -11,9 +11,12 @@ use std::{
     sync::{LazyLock, PoisonError, RwLock},
 };
 
-use cubecl::{prelude::*, server::Binding};
+use cubecl::prelude::*;
 
-use crate::watch::{Lost, checked};
+use crate::{
+    launch::{Argument, Arguments, cubes},
+    watch::{Lost, checked},
+};
 
 const VARIABLE: &str = "COEL_TEST_GPU_FAULT";
 const THREADS: usize = 256;
@@ -101,7 +104,7 @@ impl Site {
     }
 
     /// Applies the active fault to a launch: fails it, loses the device, or returns the damage to its output.
-    pub(crate) fn strike(&self, module: &str, kernel: &str, lost: &Lost) -> Option<Corruption> {
+    pub(crate) fn strike(&self, [module, kernel]: [&str; 2], lost: &Lost) -> Option<Corruption> {
         let fault = self.fault()?;
         let is_named = ["*", module, kernel, &format!("{module}.{kernel}")].contains(&fault.kernel.as_str());
         let uses_shuffles = self.uses_subgroups && kernel == "packed";
@@ -109,7 +112,7 @@ impl Site {
         if !is_selected {
             return None;
         }
-        let wrong_floats = Corruption { keep: !WRONG_BIT, set: 0, floats_only: true, output: None };
+        let wrong_floats = Corruption { keep: !WRONG_BIT, set: 0, floats_only: true };
         match fault.kind {
             Kind::Lost => {
                 lost.get_or_init(|| "it was reset or removed: a planted fault".into());
@@ -122,9 +125,9 @@ impl Site {
                 Some(wrong_floats)
             }
             // A plan has no floats, so it is emptied.
-            Kind::Wrong if kernel == "plan" => Some(Corruption { keep: 0, set: 0, floats_only: false, output: None }),
+            Kind::Wrong if kernel == "plan" => Some(Corruption { keep: 0, set: 0, floats_only: false }),
             Kind::Wrong => Some(wrong_floats),
-            Kind::Nan => Some(Corruption { keep: 0, set: f32::NAN.to_bits(), floats_only: true, output: None }),
+            Kind::Nan => Some(Corruption { keep: 0, set: f32::NAN.to_bits(), floats_only: true }),
         }
     }
 }
@@ -134,34 +137,31 @@ pub(crate) struct Corruption {
     keep: u32,
     set: u32,
     floats_only: bool,
-    /// The output buffer and its length in words, once the launch's arguments are known.
-    output: Option<(Binding, usize)>,
 }
 
 impl Corruption {
-    /// Called for each array among a kernel's arguments. The last one is an output.
-    pub(crate) fn aim_at<R: Runtime>(&mut self, array: &ArrayArg<R>) {
-        if let ArrayArg::Handle { handle } = array {
-            self.output = Some((handle.handle.clone(), array.size()));
-        }
+    pub(crate) fn cubes<R: Runtime>(&self, output: &ArrayArg<R>) -> CubeCount {
+        cubes(output.size().div_ceil(THREADS))
     }
 
-    pub(crate) fn apply<R: Runtime>(self, client: &ComputeClient<R>, cubes: fn(usize) -> CubeCount) {
-        let Self { keep, set, floats_only, output: Some((binding, words)) } = self else { return };
-        let count = cubes(words.div_ceil(THREADS));
-        let dim = CubeDim::new_1d(THREADS as u32);
-        // SAFETY: the binding has `words` words.
-        unsafe {
-            let output = ArrayArg::from_raw_parts_binding(binding, words);
-            corrupt::launch_unchecked::<R>(client, count, dim, output, words as u32, keep, set, floats_only.into());
-        }
+    /// The kernel that damages `output`.
+    pub(crate) fn kernel<R: Runtime>(
+        &self,
+        client: &ComputeClient<R>,
+        output: ArrayArg<R>,
+        arguments: &mut Arguments,
+    ) -> corrupt::Corrupt<R> {
+        let scalars = [output.size() as u32, self.keep, self.set, self.floats_only.into()];
+        let [words, keep, set, floats_only] = scalars.map(|scalar| scalar.pass(arguments));
+        let settings = KernelSettings::default().cube_dim(CubeDim::new_1d(THREADS as u32));
+        corrupt::Corrupt::new(settings, client.clone(), output.pass(arguments), words, keep, set, floats_only)
     }
 }
 
 /// With `floats_only`, it changes only words that are normal floats. That spares small integers, which later kernels may
 /// use as indices.
 #[cube(launch_unchecked)]
-fn corrupt(output: &mut Array<u32>, words: u32, keep: u32, set: u32, floats_only: u32) {
+pub(crate) fn corrupt(output: &mut Array<u32>, words: u32, keep: u32, set: u32, floats_only: u32) {
     let index = ABSOLUTE_POS;
     if index < words as usize {
         let exponent = (output[index] >> 23) & 255;

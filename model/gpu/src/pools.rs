@@ -3,9 +3,17 @@
 //! A buffer goes to the first pool that accepts its size, and a pool grows by whole pages. Weights, KV caches and the
 //! scratch buffer are allocated outside the pools.
 
-/// The most words that a queue caches for reuse, per buffer and in total.
+/// The most words of a small buffer, and the words that are allowed for all of them. They are cut from slabs of the
+/// smallest pool.
 pub(crate) const KEPT_WORDS_MAX: usize = 1 << 17;
-pub(crate) const KEPT_TOTAL_MAX: usize = 1 << 21;
+const KEPT_TOTAL_MAX: usize = 1 << 21;
+#[cfg(feature = "gpu")]
+pub(crate) const SMALL_SLAB_BYTES: u64 = MIB;
+/// The pinned host memory of an engine on CUDA: for uploads, and at most for downloads.
+pub(crate) const UPLOAD_BYTES: usize = 8 << 20;
+pub(crate) const DOWNLOAD_BYTES_MAX: usize = 56 << 20;
+/// The most launches and uploads in all of an engine's graphs.
+pub(crate) const GRAPH_NODES_MAX: usize = 8192;
 /// Larger uploads are split into pieces of this size, so that they open no large page.
 pub(crate) const PIECE_BYTES: usize = 2 << 20;
 /// Alignment within the scratch buffer in bytes, which suits every device's bindings.
@@ -69,8 +77,8 @@ impl Pools {
         cubecl::MemoryConfiguration::Custom { pool_options }
     }
 
-    /// The bytes that the pools reserve for `buffers`, which are live at the same time, and for the small buffers that
-    /// the queue caches. Each size is a maximum. Smaller batches leave pages allocated in every smaller pool, so those
+    /// The bytes that the pools reserve for `buffers`, which are live at the same time, and for the slabs of small
+    /// buffers. Each size is a maximum. Smaller batches leave pages allocated in every smaller pool, so those
     /// pages are counted too.
     pub fn bytes_for(&self, buffers: &[u64]) -> u64 {
         let kept_bytes = 4 * KEPT_WORDS_MAX as u64;

@@ -16,7 +16,7 @@ use cubecl::{
     wgpu::WgpuRuntime,
 };
 
-use crate::{idle::Awake, vulkan, watch};
+use crate::{idle::Awake, stream::Stream, vulkan, watch};
 
 /// A device that has been opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +68,10 @@ pub fn reclaim(gpu: Gpu) {
     let retired: Vec<_> = lock(&RETIRED).extract_if(.., |(device, _)| *device == gpu).collect();
     for (_, stream) in retired {
         match gpu {
-            Gpu::Cuda(index) => clean(CudaRuntime::client(&CudaDevice::new(index)), stream),
+            Gpu::Cuda(index) => {
+                Stream::finish_retired(index);
+                clean(CudaRuntime::client(&CudaDevice::new(index)), stream);
+            }
             Gpu::Vulkan(number) => {
                 // Skip a lost device, because waiting for it would block forever.
                 if let Ok(opened) = vulkan::open(number)
@@ -106,7 +109,7 @@ mod tests {
         let client = WgpuRuntime::client(&opened.device);
         let reserved = || client.memory_usage().unwrap().bytes_reserved;
         let sizes = [40 * MIB, 20 * MIB, 20 * MIB, 3 * MIB, 5000];
-        let queue = Queue::new(client.clone(), opened.lost.clone(), "vulkan:0".into());
+        let queue = Queue::on_wgpu(client.clone(), opened.lost.clone(), "vulkan:0".into());
         let slab = queue.reserve(1 << 18);
         for divisor in [64, 8, 1] {
             let buffers = sizes.map(|bytes| queue.empty((bytes / divisor / 4) as usize));

@@ -1,9 +1,11 @@
-//! The scratch buffer, which holds the large temporary buffers of an engine.
+//! Slabs that hold the temporary buffers of an engine.
 //!
 //! CubeCL's pools would reserve pages several times their size. CubeCL counts references per allocation, so it cannot
 //! tell when a part of one is free. Each temporary therefore gets a *virtual* handle, which has its own reference
-//! count and no memory. Its offset is an address that names a slab and a position in it. [`resolve`] translates it
-//! whenever a buffer is bound or read, so only these kernels can use a tensor with such a handle.
+//! count and no memory, and whose offset is an address. Only these kernels can use a tensor with such a handle.
+//!
+//! On CUDA, every handle of a queue is virtual, and has its device address. On wgpu, an address names a slab and a
+//! position in it, and [`resolve`] translates it whenever a buffer is bound or read.
 
 use std::{
     collections::BTreeMap,
@@ -14,7 +16,10 @@ use std::{
 };
 
 use coel_os::sync::lock;
-use cubecl::{server::Handle, stream_id::StreamId};
+use cubecl::{
+    server::{Binding, Handle},
+    stream_id::StreamId,
+};
 
 use crate::{
     pools::SCRATCH_ALIGNMENT,
@@ -27,23 +32,47 @@ const SLAB_BYTES_MAX: u64 = 2 << 30;
 /// Slabs beyond the planned size are multiples of this.
 const OVERFLOW_STEP: u64 = 16 << 20;
 
-/// The slabs of all engines, by their first address.
+/// The slabs of all engines on wgpu, by their first address.
 static SLABS: Mutex<BTreeMap<u64, Handle>> = Mutex::new(BTreeMap::new());
 
-/// The handle that CubeCL knows for the memory of `handle`.
-pub(crate) fn resolve(handle: &Handle) -> Handle {
-    if handle.size() != ADDRESS_SPACE {
-        return handle.clone();
-    }
-    let address = handle.offset_start.unwrap_or(0);
+/// A virtual handle for `bytes` from `address` on. It keeps the memory of `owner` allocated.
+fn virtual_handle(owner: Handle, address: u64, bytes: u64) -> Handle {
+    let address_space = Handle::from_memory(owner.memory, owner.stream, ADDRESS_SPACE);
+    address_space.offset_start(address).offset_end(ADDRESS_SPACE - address - bytes)
+}
+
+/// The virtual handle of an allocation on CUDA.
+pub(crate) fn at_address(allocation: Handle, address: u64) -> Handle {
+    let bytes = allocation.size_in_used();
+    virtual_handle(allocation, address, bytes)
+}
+
+/// The part of a slab that has `bytes` from `address` on.
+fn in_slab(address: Option<u64>, bytes: u64) -> Handle {
+    let address = address.unwrap_or(0);
     // Slabs are `SLAB_BYTES_MAX` apart in the address space.
     let start = address % SLAB_BYTES_MAX;
     let slab = lock(&SLABS).get(&(address - start)).cloned().expect("rows do not outlive their kernels");
-    let bytes_after = slab.size_in_used() - start - handle.size_in_used();
+    let bytes_after = slab.size_in_used() - start - bytes;
     slab.offset_start(start).offset_end(bytes_after)
 }
 
+/// The handle that CubeCL knows for the memory of `handle`, on wgpu.
+pub(crate) fn resolve(handle: &Handle) -> Handle {
+    if handle.size() == ADDRESS_SPACE { in_slab(handle.offset_start, handle.size_in_used()) } else { handle.clone() }
+}
+
+/// Like [`resolve`], for a kernel's argument.
+pub(crate) fn resolve_binding(binding: Binding) -> Binding {
+    if binding.size == ADDRESS_SPACE {
+        in_slab(binding.offset_start, binding.size_in_used()).binding()
+    } else {
+        binding
+    }
+}
+
 struct Slab {
+    memory: Handle,
     address: u64,
     bytes: u64,
     /// Whether the slab is beyond the planned size. [`Scratch::trim`] drops such a slab once it is unused.
@@ -65,8 +94,7 @@ impl Slab {
         self.collect();
         let range = self.ranges.take((bytes.next_multiple_of(SCRATCH_ALIGNMENT) / 4) as u32)?;
         let start = self.address + 4 * u64::from(range.at);
-        let address_space = Handle::new(StreamId::current(), ADDRESS_SPACE);
-        let handle = address_space.offset_start(start).offset_end(ADDRESS_SPACE - start - bytes);
+        let handle = virtual_handle(Handle::new(StreamId::current(), 0), start, bytes);
         self.lent.push((range, [handle.clone(), handle.clone()]));
         Some(handle)
     }
@@ -74,7 +102,9 @@ impl Slab {
 
 impl Drop for Slab {
     fn drop(&mut self) {
-        lock(&SLABS).remove(&self.address);
+        if self.memory.size() != ADDRESS_SPACE {
+            lock(&SLABS).remove(&self.address);
+        }
     }
 }
 
@@ -108,16 +138,25 @@ impl Scratch {
 
     /// Adds a slab that holds at least `bytes`. `allocate` takes the slab's size in bytes.
     pub(crate) fn grow(&mut self, bytes: u64, allocate: impl FnOnce(u64) -> Handle) {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
         let is_overflow = bytes > self.missing_bytes();
         let wanted = if is_overflow { bytes.next_multiple_of(OVERFLOW_STEP) } else { self.missing_bytes() };
         let slab_bytes = wanted.min(self.slab_bytes_max).next_multiple_of(SCRATCH_ALIGNMENT);
-        let memory = allocate(slab_bytes);
-        let address = NEXT.fetch_add(SLAB_BYTES_MAX, Ordering::Relaxed);
-        lock(&SLABS).insert(address, memory);
+        self.add_slab(allocate(slab_bytes), is_overflow);
+    }
+
+    pub(crate) fn add_slab(&mut self, memory: Handle, is_overflow: bool) {
+        static NEXT: AtomicU64 = AtomicU64::new(0);
+        let address = if memory.size() == ADDRESS_SPACE {
+            memory.offset_start.unwrap_or(0)
+        } else {
+            let address = NEXT.fetch_add(SLAB_BYTES_MAX, Ordering::Relaxed);
+            lock(&SLABS).insert(address, memory.clone());
+            address
+        };
+        let bytes = memory.size_in_used();
         let mut ranges = Ranges::default();
-        ranges.add_slab((slab_bytes / 4) as u32);
-        self.slabs.push(Slab { address, bytes: slab_bytes, is_overflow, ranges, lent: Vec::new() });
+        ranges.add_slab((bytes / 4) as u32);
+        self.slabs.push(Slab { memory, address, bytes, is_overflow, ranges, lent: Vec::new() });
     }
 
     /// Drops the unused overflow slabs, and returns whether there were any.

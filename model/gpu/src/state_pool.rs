@@ -10,7 +10,7 @@ use crate::{
     },
     launch::launch,
     matrix::GpuVector,
-    queue::{Memo, Queue, Words},
+    queue::{Queue, Words},
 };
 
 /// One buffer of slots per layer, allocated up front.
@@ -18,8 +18,6 @@ use crate::{
 pub(crate) struct StatePool {
     shape: StateShape,
     layers: Vec<Words>,
-    /// The [`tables`] of the latest batch, shared by all layers.
-    tables: Memo<[Vec<u32>; 2], [Words; 2]>,
 }
 
 fn slot_values(shape: DeltaShape) -> usize {
@@ -119,7 +117,7 @@ impl StatePool {
     pub(crate) fn new<R: Runtime>(queue: &Queue<R>, shape: StateShape) -> Self {
         let words = shape.slots * slot_values(shape.delta);
         assert!(words < NONE as usize, "kernels count words in 32 bits");
-        Self { shape, layers: (0..shape.layers).map(|_| queue.reserve(words)).collect(), tables: Memo::default() }
+        Self { shape, layers: (0..shape.layers).map(|_| queue.reserve(words)).collect() }
     }
 
     pub(crate) fn shape(&self) -> DeltaShape {
@@ -133,7 +131,7 @@ impl StatePool {
 
     /// Advances the state of `spans` in `layer`, and returns the outputs before their gate and norm.
     pub(crate) fn advance<R: Runtime>(
-        &mut self,
+        &self,
         queue: &Queue<R>,
         layer: usize,
         spans: &[StateSpan],
@@ -151,12 +149,13 @@ impl StatePool {
         let decays = value_heads * decays_per_head;
         assert_eq!([a.len(), weights.step_bias.values.len()], [n * decays, decays]);
         let RuleInputs { rule, decay_factors, b, bias } = RuleInputs::new(queue, shape, &a, &b, weights);
-        let uploaded = self.tables.get(tables(spans, self.shape), |[rows, bounds]| queue.upload_all([rows, bounds]));
-        let [rows, bounds] = &*uploaded;
+        let [rows, bounds] = tables(spans, self.shape);
+        let [rows, bounds] = queue.tables([&rows, &bounds]);
         let pool = &self.layers[layer];
         let convolved = queue.empty(qkv.len());
         let outputs = queue.empty(n * value_heads * value_dim);
-        let head_cubes = (value_dim * delta::column_lanes(key_dim)).div_ceil(delta::THREADS);
+        let division = delta::Division::new(key_dim);
+        let head_cubes = value_dim.div_ceil(division.columns());
         // SAFETY: all lengths and slots were checked above. The placeholder for a missing bias is not read.
         unsafe {
             launch!(
@@ -171,10 +170,9 @@ impl StatePool {
                     rows.arg(),
                     pool.arg(),
                     convolved.arg(),
-                    channels as u32,
-                    taps as u32
+                    channels as u32
                 ],
-                [bias.is_some()]
+                [taps, bias.is_some()]
             );
             launch!(
                 delta::delta_rule::DeltaRule,
@@ -193,7 +191,7 @@ impl StatePool {
                     value_dim as u32,
                     u32::from(weights.tiled)
                 ],
-                [rule, key_dim, shuffles]
+                [rule, division, shuffles]
             );
         }
         outputs

@@ -83,6 +83,8 @@ pub(crate) struct Launch {
     pub(crate) slabs: Vec<usize>,
     /// The output count of its largest part.
     pub(crate) outputs: usize,
+    /// The most columns of its parts.
+    pub(crate) columns: usize,
 }
 
 /// The descriptors of one matmul's matrices. `W` is a host vector before upload and a device buffer after it.
@@ -122,6 +124,7 @@ impl Table<Vec<u32>> {
                     let (launch, slab) =
                         bind(&mut launches, matrix.form, decoder, part.place.slab(), division.slabs_max);
                     launches[launch].outputs = launches[launch].outputs.max(rows.len());
+                    launches[launch].columns = launches[launch].columns.max(matrix.cols);
                     let own_bias = if matches!(bias, Bias::Own) { matrix.bias_at(part) } else { None };
                     let blocks = matrix.blocks();
                     let fields = [
@@ -175,7 +178,7 @@ fn bind(launches: &mut Vec<Launch>, form: Form, decoder: Decoder, slab: usize, s
             return (index, place);
         }
     }
-    launches.push(Launch { form, decoder, slabs: vec![slab], outputs: 0 });
+    launches.push(Launch { form, decoder, slabs: vec![slab], outputs: 0, columns: 0 });
     (launches.len() - 1, 0)
 }
 

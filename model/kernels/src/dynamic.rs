@@ -5,7 +5,14 @@
 //! panics on a foreign handle before it touches the device. Erasure costs a virtual call and a few small allocations
 //! per operation, while a kernel takes microseconds or more.
 
-use std::{any::Any, sync::Arc};
+use std::{
+    any::Any,
+    num::NonZeroU64,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use coel_weights::{
     matrix::{DType, Matrix},
@@ -52,7 +59,7 @@ pub struct DeviceMatrix(Box<dyn Any + Send>, DeviceTag);
 pub struct DeviceVector(Box<dyn Any + Send>, DeviceTag);
 
 /// The three matrices of a gated block on a device.
-pub struct DeviceExpert(Box<dyn Any + Send>, DeviceTag);
+pub struct DeviceExpert(Box<dyn Any + Send>, DeviceTag, NonZeroU64);
 
 /// The KV cache on a device.
 pub struct DeviceCache(Box<dyn Any + Send>, DeviceTag);
@@ -107,6 +114,16 @@ impl DeviceVector {
 }
 
 impl DeviceExpert {
+    fn new<M: Any + Send>(matrices: Gated<M>, owner: DeviceTag) -> Self {
+        static CREATED: AtomicU64 = AtomicU64::new(0);
+        Self(Box::new(matrices), owner, NonZeroU64::MIN.saturating_add(CREATED.fetch_add(1, Ordering::Relaxed)))
+    }
+
+    /// A number that no other expert of the process has.
+    pub fn serial(&self) -> NonZeroU64 {
+        self.2
+    }
+
     /// Downcasts to the matrix type of `K`, the kernels that created the handle.
     pub fn get<K: Kernels>(&self) -> &Gated<K::Matrix> {
         self.0.downcast_ref().expect(OTHER_DEVICE)
@@ -245,7 +262,7 @@ impl<K: Kernels> DynKernels for K {
     }
 
     fn expert(&self, weights: Gated<Weight>) -> DeviceExpert {
-        DeviceExpert(Box::new(weights.map(|weight| Kernels::matrix(self, weight.clone()))), self.tag())
+        DeviceExpert::new(weights.map(|weight| Kernels::matrix(self, weight.clone())), self.tag())
     }
 
     fn expert_weights(&self, expert: &DeviceExpert) -> Gated<Weight> {
@@ -261,7 +278,7 @@ impl<K: Kernels> DynKernels for K {
         let gate = self.start_upload(&weights.gate, to)?;
         let up = self.start_upload(&weights.up, to)?;
         let down = self.start_upload(&weights.down, to)?;
-        Some(DeviceExpert(Box::new(Gated { gate, up, down }), self.tag()))
+        Some(DeviceExpert::new(Gated { gate, up, down }, self.tag()))
     }
 
     fn is_expert_uploaded(&self, expert: &DeviceExpert) -> bool {

@@ -26,9 +26,9 @@ use super::{
 
 pub use coel_common::CHUNK_ROWS;
 
-/// The rows of a *wide* batch, in which a GPU that holds all experts computes a lone prompt. A batch reads nearly every
-/// expert, so twice the rows halve those reads.
-pub(crate) const WIDE_ROWS: usize = 2 * CHUNK_ROWS;
+/// The most rows of a *wide* batch, in which a GPU that holds all experts computes a lone prompt. A batch reads nearly
+/// every expert, so twice the rows halve those reads.
+pub(crate) const WIDE_ROWS: usize = 8 * CHUNK_ROWS;
 
 /// The input rows for which logits are requested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

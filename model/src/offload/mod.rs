@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `cpu` | CPU offload: its driver, its policy `DeviceCache`, and measured transfer and compute costs |
 //! | `disk` | Disk offload: its driver, its policy `DiskCache`, read plans and reader threads |
+//! | `resident` | The experts in the memory of the device that computes them |
 //! | `cache` | Capacity, pins, predictions and eviction, for any kind of entry |
 //! | `score` | An entry's combined recency and frequency of use |
 //! | `forecast` | The eviction priority of an expert, from its predicted next use |
@@ -22,11 +23,9 @@
 //! an expert may differ from the GPU's in the last bits, so a reply's usage names the CPU's kernel class if it was
 //! used. This module knows nothing of sessions or peers.
 
-use std::collections::HashMap;
+use coel_weights::{layout::ExpertId, memory::ReadError};
 
-use coel_kernels::DeviceExpert;
-use coel_weights::{layout::ExpertId, memory::ReadError, slices::Precision};
-
+pub(crate) use self::resident::DeviceExperts;
 use crate::budget::size::{rounded_down, rounded_up};
 
 mod cache;
@@ -35,11 +34,9 @@ pub(crate) mod disk;
 mod forecast;
 pub mod meter;
 pub mod predict;
+mod resident;
 mod score;
 pub mod trained;
-
-/// Experts in the memory of the device that computes them, with their precisions.
-pub(crate) type DeviceExperts = HashMap<ExpertId, (DeviceExpert, Precision)>;
 
 /// A failure to add or read an expert on disk. Only requests that need the expert fail.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

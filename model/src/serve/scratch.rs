@@ -27,6 +27,8 @@ const SLAB_MAX: u64 = 256 << 20;
 /// GPU attention keeps one partial result per run of this many positions, in a buffer of bounded size.
 const ATTENTION_RUN: usize = 256;
 const ATTENTION_MAX: u64 = 64 << 20;
+/// Beyond this, the scratch buffer of a wide batch would cost a small card too many experts.
+const WIDE_SCRATCH_MAX: u64 = 512 << 20;
 /// Buffers of hidden rows that are live at once.
 const ROW_BUFFERS: usize = 6;
 /// Rows whose logits are on the device at once.
@@ -60,7 +62,13 @@ pub fn gpu_memory(device: Device, executor: ExecutorKind, model: Option<&ModelSp
 
 /// The size of the tuned GPU kernels' scratch buffer for batches of `rows`, which the layers use in turn.
 pub(super) fn scratch_buffer_bytes(spec: &ModelSpec, rows: usize) -> u64 {
-    (0..spec.layers().len()).map(|layer| scratch_bytes(&tuned_buffers(spec, layer, rows))).max().unwrap_or(0)
+    all_tuned_buffers(spec, rows).map(|buffers| scratch_bytes(&buffers)).max().unwrap_or(0)
+}
+
+/// The rows of the model's wide batches: as many as [`WIDE_SCRATCH_MAX`] allows, and at least twice an ordinary batch's.
+pub(super) fn wide_rows(spec: &ModelSpec) -> usize {
+    let fits = |rows: &usize| scratch_buffer_bytes(spec, *rows) <= WIDE_SCRATCH_MAX;
+    [WIDE_ROWS, WIDE_ROWS / 2].into_iter().find(fits).unwrap_or(2 * CHUNK_ROWS)
 }
 
 /// GPU memory needed beyond the ledger and [`executor_bytes`].
@@ -70,8 +78,7 @@ pub(crate) fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &Model
         ExecutorKind::Tuned => {
             let upload = (spec.vocab_size() * spec.hidden_size() * spec.dtype().size()) as u64;
             // Pool pages are reused, so one layer's pages serve the next.
-            let pooled = (0..spec.layers().len())
-                .map(|layer| pooled_bytes(pools, &tuned_buffers(spec, layer, CHUNK_ROWS), upload));
+            let pooled = all_tuned_buffers(spec, CHUNK_ROWS).map(|buffers| pooled_bytes(pools, &buffers, upload));
             let scratch = scratch_buffer_bytes(spec, CHUNK_ROWS);
             let temporary = scratch + pooled.max().unwrap_or(0);
             let experts = spec.experts().count() as u64 * footprint.expert_bytes;
@@ -83,7 +90,7 @@ pub(crate) fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &Model
             let offload =
                 if experts > 0 { reservation_slack_bytes(2 * experts) + stream_device_bytes(spec) } else { 0 };
             // Wide batches run only without offload.
-            let wide = if experts > 0 { scratch_buffer_bytes(spec, WIDE_ROWS) - scratch } else { 0 };
+            let wide = if experts > 0 { scratch_buffer_bytes(spec, wide_rows(spec)) - scratch } else { 0 };
             temporary.saturating_sub(footprint.buffer_bytes(CHUNK_ROWS)) + (slab + wide).max(offload)
         }
         ExecutorKind::Burn => {
@@ -94,13 +101,19 @@ pub(crate) fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &Model
     }
 }
 
-/// The temporary buffers of the tuned kernels for a batch of `rows` in `layer`, in bytes.
-fn tuned_buffers(spec: &ModelSpec, layer: usize, rows: usize) -> Vec<u64> {
+/// Each set of temporary buffers that the tuned kernels have at the same time, for a batch of `rows`.
+fn all_tuned_buffers(spec: &ModelSpec, rows: usize) -> impl Iterator<Item = Vec<u64>> {
+    (0..spec.layers().len()).flat_map(move |layer| tuned_buffers(spec, layer, rows))
+}
+
+/// The temporary buffers for a batch of `rows` in `layer`, in bytes: during its mixer, during its feed-forward block, and
+/// for the logits after it.
+fn tuned_buffers(spec: &ModelSpec, layer: usize, rows: usize) -> [Vec<u64>; 3] {
     let layer = &spec.layers()[layer];
     let floats = |values: usize| 4 * values as u64;
     let per_row = |values: usize| floats(rows * values);
     // The input of a matmul also has an int8 copy, with a scale for each group.
-    let input = |values: usize| per_row(values) / 16 * 21;
+    let input = |values: usize| per_row(values) / 16 * 22;
     let (ffn_width, ffn_outputs) = match &layer.feed_forward {
         FeedForward::Sparse(experts) => {
             let top_k = experts.router.top_k;
@@ -110,10 +123,14 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize, rows: usize) -> Vec<u64> {
         _ => (0, 0),
     };
     let mut buffers = vec![input(spec.hidden_size()); ROW_BUFFERS];
-    buffers.extend([per_row(2 * ffn_width), input(ffn_width), per_row(ffn_outputs * spec.hidden_size())]);
+    buffers.extend(vec![input(spec.residual_width()); stream_buffers(layer)]);
     let recurrent = spec.layers().iter().filter_map(|layer| layer.delta_net());
     let journal_widths = recurrent.map(|net| net.conv_width() + net.value_width() + net.decay_width());
     buffers.extend(journal_widths.map(|width| floats(JOURNAL_ROWS * width)));
+    // The outputs of the experts take the place of their gate and up values.
+    let feed_forward = [input(ffn_width), per_row((2 * ffn_width).max(ffn_outputs * spec.hidden_size()))];
+    let feed_forward = [&buffers[..], &feed_forward].concat();
+    let logits = [&buffers[..], &[floats(LOGIT_ROWS * spec.vocab_size())]].concat();
     let runs = spec.max_position_embeddings().div_ceil(ATTENTION_RUN) as u64;
     let partial_results = |heads: usize, kv_heads: usize, values: usize| {
         // The kernel always takes enough rows to fill groups of eight queries, even if that exceeds `ATTENTION_MAX`.
@@ -123,7 +140,6 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize, rows: usize) -> Vec<u64> {
         let rows_min = 8 >> heads_per_kv_head.trailing_zeros().min(3);
         row.saturating_mul(rows as u64).min(ATTENTION_MAX).max(row.saturating_mul(rows_min))
     };
-    buffers.extend(vec![input(spec.residual_width()); stream_buffers(layer)]);
     if layer.pools().next().is_some() {
         buffers.push(per_row(pooling_values(layer)));
     }
@@ -135,9 +151,8 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize, rows: usize) -> Vec<u64> {
         Mixer::Attention(attention) => {
             buffers.push(partial_results(attention.heads, attention.kv_heads, attention.head_dim));
             buffers.push(per_row((attention.heads + 2 * attention.kv_heads) * attention.head_dim));
-            if attention.output_gate {
-                buffers.extend([input(attention.q_width()); 2]);
-            }
+            // The rotated queries and the output, and with a gate its projection, both halves of that, and the result.
+            buffers.extend(vec![input(attention.q_width()); if attention.output_gate { 5 } else { 2 }]);
         }
         Mixer::Latent(latent) => {
             buffers.extend([partial_results(latent.heads, 1, latent.kv_rank), input(latent.value_width())]);
@@ -161,11 +176,7 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize, rows: usize) -> Vec<u64> {
         }
         _ => {}
     }
-    // Logits follow the last layer, so they take the place of its largest buffer.
-    if let Some(largest) = buffers.iter_mut().max() {
-        *largest = floats(LOGIT_ROWS * spec.vocab_size()).max(*largest);
-    }
-    buffers
+    [buffers, feed_forward, logits]
 }
 
 #[cfg(test)]

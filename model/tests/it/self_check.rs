@@ -213,7 +213,7 @@ fn f16_attention_is_a_class_of_its_own_and_falls_back() {
     assert_eq!(engine.class(), rounding.class());
 
     // A second load takes the verdict from the cache.
-    for fault in ["wrong:run_mma", "wrong:run_mma", "nan:run_mma", "fail:run_mma"] {
+    for fault in ["wrong:run_mma", "wrong:run_mma", "nan:run_mma", "fail:run_mma", "wrong:run_split"] {
         plant(Some(fault));
         let engine = load(device());
         let note = engine.simpler_kernels().unwrap();
@@ -286,7 +286,7 @@ fn a_fault_is_planted_in_every_kernel() {
     let declared = text.split("#[cube(launch").skip(1).flat_map(|rest| rest.split_once("fn ")?.1.split('(').next());
     // The kernels for tensor cores have a fallback, and are tested with it. burn's are tested in tests/cuda.
     let planted = KERNELS.iter().flat_map(|(_, kernels)| kernels.split(' ')).chain(["mma", "packed_mma", "tiled"]);
-    let planted = planted.chain(["run_mma", "wide_mma", "widen_blocks", "widen_floats"]);
+    let planted = planted.chain(["run_mma", "run_split", "wide_mma", "widen_blocks", "widen_floats"]);
     assert_eq!(BTreeSet::from_iter(planted), BTreeSet::from_iter(declared));
 }
 

@@ -9,7 +9,7 @@ use cudarc::driver::{
     sys::{CUevent, CUevent_flags, CUstream},
 };
 
-use crate::cuda;
+use crate::{cuda, queue::Words};
 
 /// The pieces of the pinned ring. The host fills one while the device reads the others.
 const PIECES: usize = 4;
@@ -47,8 +47,8 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    pub(crate) fn on_cuda(client: &ComputeClient<CudaRuntime>, slab: Handle) -> Option<Self> {
-        let address = client.get_resource(slab.clone()).ok()?.resource().ptr;
+    pub(crate) fn on_cuda(_: &ComputeClient<CudaRuntime>, slab: Handle) -> Option<Self> {
+        let address = Words(slab.clone()).address();
         Some(Self { _slab: slab, address, buffer: None })
     }
 

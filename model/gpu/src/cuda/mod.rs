@@ -37,7 +37,7 @@ mod system;
 mod toolchain;
 
 /// The compiler of this process. cudarc loads NVRTC only once, so the first choice is final.
-static TOOLCHAIN: Mutex<Option<Toolchain>> = Mutex::new(None);
+static TOOLCHAIN: Mutex<Option<Arc<Toolchain>>> = Mutex::new(None);
 
 #[derive(Debug, thiserror::Error)]
 enum ProbeError {
@@ -74,7 +74,8 @@ fn prepare(device: usize) -> Result<(), ProbeError> {
             None => {
                 let cards = (0..driver::device_count().unwrap_or(0)).map(Card::get);
                 let all: Vec<_> = cards.filter_map(|card| card.ok()?.target().ok()).collect();
-                *chosen = Some(Toolchain::choose(&Places::of_this_machine(), target, &all)?.activate(target.driver)?);
+                let toolchain = Toolchain::choose(&Places::of_this_machine(), target, &all)?;
+                *chosen = Some(Arc::new(toolchain.activate(target.driver)?));
             }
         }
     }
@@ -85,7 +86,7 @@ fn prepare(device: usize) -> Result<(), ProbeError> {
 /// The version and path of the NVRTC that a [`probe`] has selected, and its headers.
 pub fn compiler() -> Option<String> {
     // Do not block: only a probe holds the lock for long, and a probe may hang in the driver.
-    TOOLCHAIN.try_lock().ok()?.as_ref().map(Toolchain::to_string)
+    TOOLCHAIN.try_lock().ok()?.as_ref().map(ToString::to_string)
 }
 
 /// A device's current memory. This creates the device's context if the process has none, so `free` already accounts for
@@ -97,6 +98,19 @@ pub fn memory(device: usize) -> Option<DeviceMemory> {
 /// A device's compute capability: 89 is `sm_89`.
 pub(crate) fn architecture(device: usize) -> Option<u32> {
     Some(Card::get(device).ok()?.target().ok()?.architecture)
+}
+
+/// Whether a kernel on `device` can start while the previous one runs. Older drivers cannot put that into a graph.
+pub(crate) fn can_overlap_kernels(device: usize) -> bool {
+    let target = Card::get(device).and_then(Card::target);
+    target.is_ok_and(|target| target.architecture >= 90 && target.driver >= Version(12, 3))
+}
+
+/// The machine code of `source` for `device`, which must have passed a [`probe`]. The error is the compiler's first.
+pub(crate) fn compile(device: usize, source: &str) -> Result<Vec<u8>, String> {
+    let target = Card::get(device).and_then(Card::target).map_err(|error| error.to_string())?;
+    let toolchain = lock(&TOOLCHAIN).clone().expect("a probe has chosen the compiler");
+    toolchain.compile(target, source).map_err(|error| error.to_string())
 }
 
 /// Runs `start`, which opens `device` in CubeCL, so that the kernels that NVRTC compiles for it are cached on disk.
@@ -112,7 +126,7 @@ pub fn with_kernel_cache<T>(device: usize, start: impl FnOnce() -> T) -> T {
 
 /// A folder in the user's cache, with room for new kernels. CubeCL keys kernels by name alone, so the folder name is a
 /// hash of the device architecture, driver version, compiler and kernel sources.
-fn cache_folder(device: usize) -> Option<PathBuf> {
+pub(crate) fn cache_folder(device: usize) -> Option<PathBuf> {
     prepare(device).ok()?;
     let compiler = lock(&TOOLCHAIN).as_ref()?.to_string();
     let folder = cache::folder((Card::get(device).ok()?.target().ok()?, compiler, SOURCES))?;

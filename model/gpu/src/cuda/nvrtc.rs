@@ -14,10 +14,7 @@ use super::{
 };
 use crate::compiler_log::first_error;
 
-/// The source of the test kernel, as a C string.
-const TRIAL: &str = concat!(include_str!("trial.cu"), "\0");
-
-/// A failure to load an NVRTC, or to compile the test kernel with it.
+/// A failure to load an NVRTC, or to compile a kernel with it.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum NvrtcError {
     #[error(transparent)]
@@ -29,7 +26,7 @@ pub(super) enum NvrtcError {
     #[error("the path is not UTF-8")]
     PathNotUtf8,
     #[error("{0}")]
-    NulInOption(NulError),
+    Nul(NulError),
     /// The status of a call that failed without an error in the log.
     #[error("NVRTC error {0}")]
     Status(c_int),
@@ -86,50 +83,55 @@ impl Nvrtc {
         }
     }
 
-    /// Compiles the test kernel as CubeCL would, with the headers under `root`.
-    pub(super) fn try_compile(&self, target: Target, root: &Path) -> Result<(), NvrtcError> {
+    /// The machine code of `source`, with the headers under `root`. Only explicit multiply-adds are fused, so that results
+    /// do not depend on the compiler's version.
+    pub(super) fn compile(&self, target: Target, root: &Path, source: &str) -> Result<Vec<u8>, NvrtcError> {
         type Program = *mut c_void;
         type Text = *const c_char;
         type Create = unsafe extern "C" fn(*mut Program, Text, Text, c_int, *const Text, *const Text) -> c_int;
         type Compile = unsafe extern "C" fn(Program, c_int, *const Text) -> c_int;
-        type LogSize = unsafe extern "C" fn(Program, *mut usize) -> c_int;
-        type Log = unsafe extern "C" fn(Program, *mut u8) -> c_int;
+        type Size = unsafe extern "C" fn(Program, *mut usize) -> c_int;
+        type Read = unsafe extern "C" fn(Program, *mut u8) -> c_int;
         type Destroy = unsafe extern "C" fn(*mut Program) -> c_int;
 
         let root = root.to_str().ok_or(NvrtcError::PathNotUtf8)?;
         let folders = [format!("{root}/include"), format!("{root}/include/cccl")];
-        let mut options = vec![CString::new(target.option()).map_err(NvrtcError::NulInOption)?];
+        let mut options = vec![CString::new(target.option()).map_err(NvrtcError::Nul)?, c"--fmad=false".into()];
         for folder in folders.iter().filter(|folder| Path::new(folder).exists()) {
-            options.push(CString::new(format!("--include-path={folder}")).map_err(NvrtcError::NulInOption)?);
+            options.push(CString::new(format!("--include-path={folder}")).map_err(NvrtcError::Nul)?);
         }
+        let source = CString::new(source).map_err(NvrtcError::Nul)?;
         let option_pointers: Vec<Text> = options.iter().map(|option| option.as_ptr()).collect();
-        // SAFETY: these are the documented signatures, every string outlives the calls, and the log's buffer has the
+        // SAFETY: these are the documented signatures, every string outlives the calls, and the output's buffer has the
         // size that NVRTC asks for.
-        let (code, log) = unsafe {
+        let (code, output) = unsafe {
             let create: Create = self.library.function(c"nvrtcCreateProgram")?;
             let compile: Compile = self.library.function(c"nvrtcCompileProgram")?;
-            let log_size: LogSize = self.library.function(c"nvrtcGetProgramLogSize")?;
-            let read_log: Log = self.library.function(c"nvrtcGetProgramLog")?;
+            let machine_code: (Size, Read) =
+                (self.library.function(c"nvrtcGetCUBINSize")?, self.library.function(c"nvrtcGetCUBIN")?);
+            let log: (Size, Read) =
+                (self.library.function(c"nvrtcGetProgramLogSize")?, self.library.function(c"nvrtcGetProgramLog")?);
             let destroy: Destroy = self.library.function(c"nvrtcDestroyProgram")?;
             let mut program = null_mut();
-            match create(&mut program, TRIAL.as_ptr().cast(), null(), 0, null(), null()) {
+            match create(&mut program, source.as_ptr(), null(), 0, null(), null()) {
                 0 => {}
                 code => return Err(NvrtcError::Status(code)),
             }
             let code = compile(program, option_pointers.len() as c_int, option_pointers.as_ptr());
+            let (size_of, read) = if code == 0 { machine_code } else { log };
             let mut size = 0;
-            let mut log = Vec::new();
-            if log_size(program, &mut size) == 0 {
-                log.resize(size + 1, 0);
-                read_log(program, log.as_mut_ptr());
+            let mut output = Vec::new();
+            if size_of(program, &mut size) == 0 {
+                output.resize(size + 1, 0);
+                read(program, output.as_mut_ptr());
             }
             destroy(&mut program);
-            (code, log)
+            (code, output)
         };
         if code == 0 {
-            return Ok(());
+            return Ok(output);
         }
-        let log = String::from_utf8_lossy(&log);
+        let log = String::from_utf8_lossy(&output);
         Err(first_error(&log).map_or(NvrtcError::Status(code), NvrtcError::Logged))
     }
 }

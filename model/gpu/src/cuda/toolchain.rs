@@ -10,6 +10,9 @@ use super::{
     search::{NAMES, Places},
 };
 
+/// The kernel that an NVRTC must compile before it is chosen.
+const TRIAL: &str = include_str!("trial.cu");
+
 /// The reason that no kernel can be compiled for a device. Its message says what to do.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ToolchainError {
@@ -131,6 +134,10 @@ impl Toolchain {
         Ok(self)
     }
 
+    pub(super) fn compile(&self, target: Target, source: &str) -> Result<Vec<u8>, NvrtcError> {
+        self.nvrtc.compile(target, &cache::complete_headers(&self.headers), source)
+    }
+
     /// Checks that this toolchain, which is already in use, can also compile for `target`.
     pub(super) fn suits(&self, target: Target) -> Result<(), ToolchainError> {
         suits(&self.nvrtc, target).map_err(|cause| ToolchainError::InUse { cause, advice: target.advice() })
@@ -158,8 +165,8 @@ fn suits(nvrtc: &Nvrtc, target: Target) -> Result<(), Unsuited> {
 fn headers(places: &Places, nvrtc: &Nvrtc, target: Target) -> Result<PathBuf, Refusal> {
     let mut failure: Option<(PathBuf, NvrtcError)> = None;
     for root in places.headers(&nvrtc.path, nvrtc.version) {
-        match nvrtc.try_compile(target, &root) {
-            Ok(()) => return Ok(root),
+        match nvrtc.compile(target, &root, TRIAL) {
+            Ok(_) => return Ok(root),
             Err(cause) if failure.is_none() => failure = Some((root, cause)),
             Err(_) => {}
         }

@@ -13,9 +13,7 @@ struct Scalars {
 #define CONSTANT
 #endif
 
-extern "C" __global__ void __launch_bounds__(128) trial(unsigned* __restrict__ words, const CONSTANT Scalars scalars) {
-    constexpr int resident_blocks = 4;
-    extern __global__ __launch_bounds__(128, resident_blocks) decltype(trial) trial;
+extern "C" __global__ void __launch_bounds__(128, 4) trial(unsigned* __restrict__ words, const CONSTANT Scalars scalars) {
     extern __shared__ __align__(16) unsigned shared[];
     shared[threadIdx.x] = words[threadIdx.x];
     __syncthreads();
@@ -38,6 +36,8 @@ extern "C" __global__ void __launch_bounds__(128) trial(unsigned* __restrict__ w
     asm volatile("mma.sync.aligned.m16n8k32.row.col.s32.s8.s8.s32" OPERANDS : INTEGERS : "r"(a), "r"(b));
     unsigned address = unsigned(__cvta_generic_to_shared(shared));
     asm volatile("cp.async.cg.shared.global [%0], [%1], 16;" : : "r"(address), "l"(words));
+    asm volatile("cp.async.commit_group;");
+    asm volatile("cp.async.wait_group 1;");
     asm volatile("cp.async.wait_all;");
     asm volatile("ldmatrix.sync.aligned.m8n8.x4.shared.b16 {%0, %1, %2, %3}, [%4];" : INTEGERS : "r"(address));
     asm volatile("ldmatrix.sync.aligned.m8n8.x4.trans.shared.b16 {%0, %1, %2, %3}, [%4];" : INTEGERS : "r"(address));
@@ -45,6 +45,10 @@ extern "C" __global__ void __launch_bounds__(128) trial(unsigned* __restrict__ w
     float scores[3] = {};
 #define FLOATS "+f"(x), "+f"(scores[0]), "+f"(scores[1]), "+f"(scores[2])
     asm volatile("mma.sync.aligned.m16n8k16.row.col.f32.f16.f16.f32" OPERANDS : FLOATS : "r"(a), "r"(b));
+#endif
+#if __CUDA_ARCH__ >= 900
+    asm volatile("griddepcontrol.wait;" ::: "memory");
+    asm volatile("griddepcontrol.launch_dependents;");
 #endif
     words[threadIdx.x] = sum + __float_as_uint(x);
 }

@@ -4,12 +4,13 @@ use cubecl::prelude::*;
 
 use super::{
     attention::{F16, F32, Pages, place},
+    hints::await_inputs,
     norm::{inverse_rms, turns},
     numbers::{INFINITE, NAN, f32_to_half, magnitude},
 };
 
 /// Threads per cube. A cube handles one head of one row.
-pub const THREADS: usize = 64;
+pub const THREADS: usize = 128;
 
 /// Projected queries or keys, before the norm and rotation.
 #[derive(CubeLaunch, CubeType)]
@@ -70,10 +71,11 @@ fn clipped(x: f32, limit: f32) -> f32 {
     select(limit < 0.0f32 || magnitude(x) > INFINITE, x, clamp(x, -limit, limit))
 }
 
-/// Writes this cube's head of `x` to `head`, normed, clipped and rotated.
+/// Writes head `index` of this cube's row of `x` to `head`, normed, clipped and rotated.
 #[cube]
 fn rotate(
     x: &Projected,
+    index: usize,
     cos: &Array<f32>,
     sin: &Array<f32>,
     head: &mut SharedMemory<f32>,
@@ -84,20 +86,30 @@ fn rotate(
     #[comptime] dim: usize,
 ) {
     let row = CUBE_POS_Y as usize;
-    let from = (row * x.heads as usize + CUBE_POS_X as usize) * dim;
+    let from = (row * x.heads as usize + index) * dim;
     let within = from % x.run as usize;
-    let mut scale = 1.0f32;
-    if comptime!(normed) {
-        scale = inverse_rms(&x.values, from - within, x.run as usize, eps);
+    let count = comptime!(dim.div_ceil(THREADS));
+    let mut values = Array::<f32>::new(count);
+    let mut weights = Array::<f32>::new(count);
+    #[unroll]
+    for step in 0..count {
+        let column = min(UNIT_POS as usize + comptime!(step * THREADS), comptime!(dim - 1));
+        values[step] = x.values[from + column];
+        weights[step] = x.norm[within + column];
     }
-    let mut index = UNIT_POS as usize;
-    while index < dim {
-        let mut value = x.values[from + index];
-        if comptime!(normed) {
-            value = x.norm[within + index] * (value * scale);
+    if comptime!(normed) {
+        let scale = inverse_rms(&x.values, from - within, x.run as usize, eps);
+        #[unroll]
+        for step in 0..count {
+            values[step] = weights[step] * (values[step] * scale);
         }
-        head[index] = clipped(value, limit);
-        index += THREADS;
+    }
+    #[unroll]
+    for step in 0..count {
+        let column = UNIT_POS as usize + comptime!(step * THREADS);
+        if column < dim {
+            head[column] = clipped(values[step], limit);
+        }
     }
     turn(head, 0usize, half, cos, sin);
 }
@@ -119,8 +131,9 @@ fn turn(head: &mut SharedMemory<f32>, from: usize, half: usize, cos: &Array<f32>
     sync_cube();
 }
 
-/// For each head (`CUBE_POS_X`) and row (`CUBE_POS_Y`), writes the query to `queries` and stores the key and value at
-/// the row's position. `cos` and `sin` are `[n, half]`, and the first `2 * half` values of a head are rotated.
+/// For each row (`CUBE_POS_Y`), writes the queries to `queries` and stores the keys and values at the row's position.
+/// `CUBE_POS_X` counts the heads of the queries, then of the keys, then of the values.
+/// `cos` and `sin` are `[n, half]`, and the first `2 * half` values of a head are rotated.
 #[cube(launch_unchecked)]
 pub fn append(
     q: &Projected,
@@ -139,28 +152,37 @@ pub fn append(
     #[comptime] kind: u32,
     #[comptime] dim: usize,
 ) {
-    let head = CUBE_POS_X as usize;
     let row = CUBE_POS_Y as usize;
-    let mut query = SharedMemory::<f32>::new(dim);
-    let mut key = SharedMemory::<f32>::new(dim);
-    let mut value = SharedMemory::<f32>::new(dim);
-    rotate(q, cos, sin, &mut query, eps, limit, half as usize, normed, dim);
-    let mut index = UNIT_POS as usize;
-    while index < dim {
-        queries[(row * q.heads as usize + head) * dim + index] = query[index];
-        if head < k.heads as usize {
-            value[index] = clipped(v[(row * k.heads as usize + head) * dim + index], limit);
+    let mut held = SharedMemory::<f32>::new(dim);
+    if CUBE_POS_X < q.heads {
+        await_inputs();
+        rotate(q, CUBE_POS_X as usize, cos, sin, &mut held, eps, limit, half as usize, normed, dim);
+        for step in 0..turns(dim) {
+            let index = step * THREADS + UNIT_POS as usize;
+            queries[(CUBE_POS_Y * q.heads + CUBE_POS_X) as usize * dim + index] = held[index];
         }
-        index += THREADS;
-    }
-    if head < k.heads as usize {
-        rotate(k, cos, sin, &mut key, eps, limit, half as usize, normed, dim);
+    } else {
+        let head = ((CUBE_POS_X - q.heads) % k.heads) as usize;
         let to = place(pages, row, pages.spans[2usize * row] as usize - 1usize, head);
-        let mut word = UNIT_POS as usize;
-        while word < pages.row_words as usize {
-            keys[to + word] = packed(&key, word, kind, dim);
-            values[to + word] = packed(&value, word, kind, dim);
-            word += THREADS;
+        let is_key = CUBE_POS_X < q.heads + k.heads;
+        await_inputs();
+        if is_key {
+            rotate(k, head, cos, sin, &mut held, eps, limit, half as usize, normed, dim);
+        } else {
+            for step in 0..turns(dim) {
+                let index = step * THREADS + UNIT_POS as usize;
+                held[index] = clipped(v[(row * k.heads as usize + head) * dim + index], limit);
+            }
+            sync_cube();
+        }
+        for step in 0..turns(pages.row_words as usize) {
+            let word = step * THREADS + UNIT_POS as usize;
+            let bits = packed(&held, word, kind, dim);
+            if is_key {
+                keys[to + word] = bits;
+            } else {
+                values[to + word] = bits;
+            }
         }
     }
 }

@@ -15,6 +15,7 @@ use cubecl::prelude::*;
 
 use super::{
     dot::{Language, cuda_half_to_f32},
+    hints::unroll_next,
     numbers::{exp, half_to_f32, tree},
     quantize::{self, emit},
 };
@@ -139,7 +140,8 @@ pub struct Assignment {
     pub end: usize,
 }
 
-/// The work of this cube, in a launch whose cubes take up to `queries_max` queries. See [`run`] for the grid.
+/// The work of this cube, in a launch whose cubes take up to `queries_max` queries. `run` counts from the first run that
+/// the queries see. See [`run`] for the rest of the grid.
 #[cube]
 pub fn assign(
     pages: &Pages,
@@ -147,6 +149,7 @@ pub fn assign(
     view: &View,
     first_tile: u32,
     heads: u32,
+    run: usize,
     #[comptime] listed: bool,
     #[comptime] queries_max: usize,
 ) -> Assignment {
@@ -158,7 +161,7 @@ pub fn assign(
     let first_query = min(first_row(tiles, tile, listed) * heads_per_kv + earlier_queries, end_query);
     let count = min(end_query - first_query, queries_max);
     let last_query = first_query + count - 1usize;
-    let origin = (first_run(pages, min(first_query, last_query) / heads_per_kv, view) + CUBE_POS_X as usize) * RUN;
+    let origin = (first_run(pages, min(first_query, last_query) / heads_per_kv, view) + run) * RUN;
     let (start, _first_end) = visible(pages, min(first_query, last_query) / heads_per_kv, origin, view);
     let (_last_start, end) = visible(pages, last_query / heads_per_kv, origin, view);
     Assignment {
@@ -384,7 +387,7 @@ pub fn run(
     let piece = comptime!(dim.min(PIECE));
     let last_piece_at = comptime!((dim - 1) / piece * piece);
     let thread_outputs = comptime!(piece.div_ceil(SHARE));
-    let work = assign(pages, tiles, view, first_tile, heads, listed, QUERIES);
+    let work = assign(pages, tiles, view, first_tile, heads, CUBE_POS_X as usize, listed, QUERIES);
     let count = work.count;
     let start = work.start;
     let end = work.end;
@@ -546,6 +549,7 @@ pub fn combine(
     #[unroll]
     for index in 0..views.len() {
         let (from, until) = parts_of(views.index(index), seen);
+        unroll_next();
         for run in from..until {
             max_score = max(max_score, parts[head_at + run * part_words + dim]);
         }
@@ -560,6 +564,7 @@ pub fn combine(
     #[unroll]
     for index in 0..views.len() {
         let (from, until) = parts_of(views.index(index), seen);
+        unroll_next();
         for run in from..until {
             let part = head_at + run * part_words;
             let weight = exp(parts[part + dim] - max_score);

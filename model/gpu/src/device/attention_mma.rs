@@ -7,50 +7,60 @@
 //!
 //! Thread `4 g + t` of a warp works on queries `g` and `g + 8`, its two *halves*. Of every eight columns of a product,
 //! it holds `2 t` and `2 t + 1`, first for one half and then for the other. Two such blocks of scores, packed in this
-//! order, are the left factor of the next product.
+//! order, are the left factor of the next product. Of every 32 columns of a query or a key, it holds `8 t..8 t + 8`, which
+//! it loads at once, and supplies to two instructions.
 
 use cubecl::prelude::*;
 
 use super::{
-    attention::{F16, Pages, RUN, View, assign, entry_place, query_at},
+    attention::{Assignment, F16, Pages, RUN, View, assign, entry_place, query_at},
     attention_ptx::{exp2, finish_copies, load_matrices, multiply_add, pack, start_copy},
+    product::bounded_shared,
 };
+
+/// Values that a thread loads or stores at once.
+pub type Two = Vector<f32, Const<2>>;
+type Four = Vector<f32, Const<4>>;
 
 /// The supported head sizes. A larger head would not fit the registers.
 pub const DIMS: [usize; 3] = [64, 128, 256];
-const WARP: usize = 32;
+pub const WARP: usize = 32;
 const WARPS: usize = 4;
 /// Threads per cube.
 pub const THREADS: usize = WARPS * WARP;
 /// The rows and columns of the instruction's left factor.
-const SIDE: usize = 16;
+pub const SIDE: usize = 16;
 /// Queries per cube.
 pub const QUERIES: usize = WARPS * SIDE;
 /// Keys and values in shared memory at a time.
-const STEP: usize = 32;
+pub const STEP: usize = 32;
 /// The score of an entry that a query does not see, and the initial maximum. Their difference gives the weight zero.
 const UNSEEN: f32 = -3.0e38;
-const NO_MAXIMUM: f32 = -1.0e38;
+pub const NO_MAXIMUM: f32 = -1.0e38;
 /// Two f16 ones.
-const ONES: u32 = 0x3C00_3C00;
+pub const ONES: u32 = 0x3C00_3C00;
 /// The largest Q8 scale whose levels fit an f16. Larger values saturate, as they do in an F16 cache.
 const Q8_SCALE_MAX: f32 = 515.0;
 
 /// A table in shared memory has these fields of each [`Query`](super::attention::Query), which saves registers.
-const HEAD: usize = 0;
-const FROM: usize = 1;
-const UNTIL: usize = 2;
-const PART: usize = 3;
-const FIELDS: usize = 4;
+pub const HEAD: usize = 0;
+pub const FROM: usize = 1;
+pub const UNTIL: usize = 2;
+pub const PART: usize = 3;
+pub const FIELDS: usize = 4;
 
-/// The words between two rows in shared memory. The padding avoids bank conflicts.
-const fn row_words(dim: usize) -> usize {
+/// The words between two keys in shared memory, and between two values. The padding avoids bank conflicts.
+const fn key_words(dim: usize) -> usize {
+    dim / 2 + 16
+}
+
+const fn value_words(dim: usize) -> usize {
     dim / 2 + 4
 }
 
 /// `count` zeros.
 #[cube]
-fn zeros<T: Numeric>(#[comptime] count: usize) -> Array<T> {
+pub fn zeros<T: Numeric>(#[comptime] count: usize) -> Array<T> {
     let mut values = Array::<T>::new(count);
     #[unroll]
     for index in 0..count {
@@ -67,6 +77,7 @@ fn fetch(
     first: usize,
     held: &mut SharedMemory<u32>,
     to: usize,
+    #[comptime] row_words: usize,
     #[comptime] kind: u32,
     #[comptime] dim: usize,
 ) {
@@ -78,7 +89,7 @@ fn fetch(
         for turn in 0..STEP * 8 / THREADS {
             let row = thread / 8usize + comptime!(turn * THREADS / 8);
             let from = held[first + row] as usize + word;
-            let row_at = to + row * comptime!(row_words(dim)) + word;
+            let row_at = to + row * row_words + word;
             #[unroll]
             for line in 0..comptime!(dim / 64) {
                 start_copy(cache, from, held, row_at, comptime!(32 * line));
@@ -97,7 +108,7 @@ fn fetch(
             for pair in 0..2usize {
                 let low = i32::reinterpret(levels << comptime!(24 - 16 * pair as u32)) >> 24i32;
                 let high = i32::reinterpret(levels << comptime!(16 - 16 * pair as u32)) >> 24i32;
-                let at = to + row * comptime!(row_words(dim)) + 2usize * word + pair;
+                let at = to + row * row_words + 2usize * word + pair;
                 held[at] = pack(f32::cast_from(low) * scale, f32::cast_from(high) * scale);
             }
         }
@@ -108,34 +119,63 @@ fn fetch(
 #[cube]
 fn score(queries: &Array<u32>, held: &SharedMemory<u32>, at: usize, #[comptime] dim: usize) -> Array<f32> {
     let lane = UNIT_POS as usize % WARP;
-    let own_row =
-        at + (lane / 16usize * 8usize + lane % 8usize) * comptime!(row_words(dim)) + lane / 8usize % 2usize * 4usize;
+    let own_at = bounded_shared(at + lane / 4usize * comptime!(key_words(dim)) + lane % 4usize * 4usize);
     let mut scores = zeros::<f32>(STEP / 2);
-    let mut keys = zeros::<u32>(4usize);
+    let mut keys = zeros::<u32>(STEP / 2);
     #[unroll]
-    for columns in 0..comptime!(dim / SIDE) {
+    for chunk in 0..comptime!(dim / 32) {
         #[unroll]
-        for entries in 0..STEP / SIDE {
-            load_matrices(held, own_row + comptime!(entries * SIDE * row_words(dim) + 8 * columns), &mut keys, false);
-            multiply_add(queries, &keys, &mut scores, comptime!(4 * columns), 0usize, comptime!(8 * entries));
-            multiply_add(queries, &keys, &mut scores, comptime!(4 * columns), 2usize, comptime!(8 * entries + 4));
+        for index in 0..STEP / 2 {
+            keys[index] = held[own_at + comptime!(index / 4 * 8 * key_words(dim) + 16 * chunk + index % 4)];
+        }
+        #[unroll]
+        for index in 0..2 * STEP / 8 {
+            let part = comptime!(index / (STEP / 8));
+            let block = comptime!(index % (STEP / 8));
+            let keys_at = comptime!(4 * block + 2 * part);
+            multiply_add(queries, &keys, &mut scores, comptime!(8 * chunk + 4 * part), keys_at, comptime!(4 * block));
         }
     }
     scores
 }
 
-/// A field of this thread's query in `half`.
+/// Writes this thread's query to the `table`, if it is among the cube's `count`.
 #[cube]
-fn field(table: &SharedMemory<u32>, #[comptime] half: usize, #[comptime] index: usize) -> usize {
-    let query = UNIT_POS as usize / WARP * SIDE + UNIT_POS as usize % WARP / 4usize;
+pub fn describe_query(
+    work: &Assignment,
+    pages: &Pages,
+    view: &View,
+    runs: u32,
+    table: &mut SharedMemory<u32>,
+    #[comptime] count: usize,
+) {
+    let thread = UNIT_POS as usize;
+    if thread < count {
+        let query = query_at(work, pages, view, runs, thread);
+        table[thread * FIELDS + HEAD] = query.head as u32;
+        table[thread * FIELDS + FROM] = query.from as u32;
+        table[thread * FIELDS + UNTIL] = query.until as u32;
+        table[thread * FIELDS + PART] = query.part as u32;
+    }
+}
+
+/// This thread's first query among those of the cube.
+#[cube]
+fn own_query() -> usize {
+    UNIT_POS as usize / WARP * SIDE + UNIT_POS as usize % WARP / 4usize
+}
+
+/// A field of the query in `half`, for a thread whose first is `query`.
+#[cube]
+pub fn field(table: &SharedMemory<u32>, query: usize, #[comptime] half: usize, #[comptime] index: usize) -> usize {
     table[query * FIELDS + comptime!(8 * half * FIELDS + index)] as usize
 }
 
 /// Hides those `scores` of step `first` that the query in `half` does not see.
 #[cube]
-fn mask(scores: &mut Array<f32>, table: &SharedMemory<u32>, first: usize, #[comptime] half: usize) {
-    let from = field(table, half, FROM);
-    let until = field(table, half, UNTIL);
+pub fn mask(scores: &mut Array<f32>, table: &SharedMemory<u32>, query: usize, first: usize, #[comptime] half: usize) {
+    let from = field(table, query, half, FROM);
+    let until = field(table, query, half, UNTIL);
     if first < from || first + STEP > until {
         #[unroll]
         for index in 0..STEP / 4 {
@@ -143,6 +183,29 @@ fn mask(scores: &mut Array<f32>, table: &SharedMemory<u32>, first: usize, #[comp
             let at = comptime!(index / 2 * 4 + 2 * half + index % 2);
             scores[at] = select(entry >= from && entry < until, scores[at], UNSEEN);
         }
+    }
+}
+
+/// The highest of a step's `scores` for the query in `half`.
+#[cube]
+pub fn step_maximum(scores: &Array<f32>, #[comptime] half: usize) -> f32 {
+    let mut highest = f32::new(NO_MAXIMUM);
+    #[unroll]
+    for index in 0..STEP / 4 {
+        highest = max(highest, scores[comptime!(index / 2 * 4 + 2 * half + index % 2)]);
+    }
+    highest = max(highest, plane_shuffle_xor(highest, 1u32));
+    max(highest, plane_shuffle_xor(highest, 2u32))
+}
+
+/// Turns the `scores` of one `half` into its `weights`, relative to the `highest` score so far.
+#[cube]
+pub fn to_weights(scores: &Array<f32>, highest: f32, weights: &mut Array<u32>, #[comptime] half: usize) {
+    #[unroll]
+    for block in 0..STEP / 8 {
+        let at = comptime!(4 * block + 2 * half);
+        weights[comptime!(2 * block + half)] =
+            pack(exp2(scores[at] - highest), exp2(scores[comptime!(at + 1)] - highest));
     }
 }
 
@@ -157,25 +220,14 @@ fn weigh(
     #[comptime] half: usize,
     #[comptime] dim: usize,
 ) {
-    let mut highest = maxima[half];
-    #[unroll]
-    for index in 0..STEP / 4 {
-        highest = max(highest, scores[comptime!(index / 2 * 4 + 2 * half + index % 2)]);
-    }
-    highest = max(highest, plane_shuffle_xor(highest, 1u32));
-    highest = max(highest, plane_shuffle_xor(highest, 2u32));
+    let highest = max(maxima[half], step_maximum(scores, half));
     let correction = exp2(maxima[half] - highest);
     maxima[half] = highest;
     #[unroll]
     for index in 0..comptime!(dim / 4 + 2) {
         sums[comptime!(index / 2 * 4 + 2 * half + index % 2)] *= correction;
     }
-    #[unroll]
-    for block in 0..STEP / 8 {
-        let at = comptime!(4 * block + 2 * half);
-        weights[comptime!(2 * block + half)] =
-            pack(exp2(scores[at] - highest), exp2(scores[comptime!(at + 1)] - highest));
-    }
+    to_weights(scores, highest, weights, half);
 }
 
 /// Adds the step's weighted values, which are at word `at` of `held`, to `sums`. A further block of columns is all
@@ -189,13 +241,18 @@ fn add_values(
     #[comptime] dim: usize,
 ) {
     let lane = UNIT_POS as usize % WARP;
-    let own_row = at + lane % 16usize * comptime!(row_words(dim)) + lane / 16usize * 4usize;
+    let own_row = at + lane % 16usize * comptime!(value_words(dim)) + lane / 16usize * 4usize;
     let mut values = zeros::<u32>(4usize);
     #[unroll]
     for entries in 0..STEP / SIDE {
         #[unroll]
         for columns in 0..comptime!(dim / SIDE) {
-            load_matrices(held, own_row + comptime!(entries * SIDE * row_words(dim) + 8 * columns), &mut values, true);
+            load_matrices(
+                held,
+                own_row + comptime!(entries * SIDE * value_words(dim) + 8 * columns),
+                &mut values,
+                true,
+            );
             multiply_add(weights, &values, sums, comptime!(4 * entries), 0usize, comptime!(8 * columns));
             multiply_add(weights, &values, sums, comptime!(4 * entries), 2usize, comptime!(8 * columns + 4));
         }
@@ -207,19 +264,33 @@ fn add_values(
 
 /// Loads this thread's part of its warp's queries, scaled so that the softmax takes powers of two.
 #[cube]
-fn load_queries(q: &Array<f32>, table: &SharedMemory<u32>, scale: f32, #[comptime] dim: usize) -> Array<u32> {
+fn load_queries(q: &Array<Four>, table: &SharedMemory<u32>, scale: f32, #[comptime] dim: usize) -> Array<u32> {
     let factor = scale * 1.442_695f32;
     let mut queries = Array::<u32>::new(comptime!(dim / 4));
     #[unroll]
     for half in 0..2usize {
-        let own_column = field(table, half, HEAD) * dim + UNIT_POS as usize % 4usize * 2usize;
+        let own_at = field(table, own_query(), half, HEAD) * comptime!(dim / 4) + UNIT_POS as usize % 4usize * 2usize;
         #[unroll]
-        for block in 0..comptime!(dim / 8) {
-            let at = own_column + comptime!(8 * block);
-            queries[comptime!(2 * block + half)] = pack(q[at] * factor, q[at + 1usize] * factor);
+        for index in 0..comptime!(dim / 16) {
+            let four = q[own_at + comptime!(index / 2 * 8 + index % 2)];
+            queries[comptime!(4 * index + half)] = pack(four[0usize] * factor, four[1usize] * factor);
+            queries[comptime!(4 * index + 2 + half)] = pack(four[2usize] * factor, four[3usize] * factor);
         }
     }
     queries
+}
+
+/// The end of a partial result: its highest score, as a natural logarithm, and the sum of its weights.
+#[cube]
+pub fn softmax_state(highest: f32, sum: f32) -> Two {
+    two(highest * 0.693_147_2f32, sum)
+}
+
+#[cube]
+pub fn two(first: f32, second: f32) -> Two {
+    let mut both = Two::new(first);
+    both[1usize] = second;
+    both
 }
 
 /// Writes the partial result of the query in `half`, if it sees any of the run.
@@ -228,21 +299,20 @@ fn store_part(
     maxima: &Array<f32>,
     sums: &Array<f32>,
     table: &SharedMemory<u32>,
-    parts: &mut Array<f32>,
+    parts: &mut Array<Two>,
     #[comptime] half: usize,
     #[comptime] dim: usize,
 ) {
-    if field(table, half, FROM) < field(table, half, UNTIL) {
-        let part = field(table, half, PART) * comptime!(dim + 2);
-        let own_column = part + UNIT_POS as usize % 4usize * 2usize;
+    if field(table, own_query(), half, FROM) < field(table, own_query(), half, UNTIL) {
+        let part = field(table, own_query(), half, PART) * comptime!(dim / 2 + 1);
+        let own_at = part + UNIT_POS as usize % 4usize;
         #[unroll]
-        for index in 0..comptime!(dim / 4) {
-            let sum = sums[comptime!(index / 2 * 4 + 2 * half + index % 2)];
-            parts[own_column + comptime!(index / 2 * 8 + index % 2)] = sum;
+        for block in 0..comptime!(dim / 8) {
+            let at = comptime!(4 * block + 2 * half);
+            parts[own_at + comptime!(4 * block)] = two(sums[at], sums[comptime!(at + 1)]);
         }
-        if own_column == part {
-            parts[part + dim] = maxima[half] * 0.693_147_2f32;
-            parts[part + comptime!(dim + 1)] = sums[comptime!(dim / 2 + 2 * half)];
+        if own_at == part {
+            parts[part + comptime!(dim / 2)] = softmax_state(maxima[half], sums[comptime!(dim / 2 + 2 * half)]);
         }
     }
 }
@@ -250,12 +320,12 @@ fn store_part(
 /// Like [`run`](super::attention::run), with [`QUERIES`] queries in a cube, for an F16 or Q8 cache that has values.
 #[cube(launch_unchecked)]
 pub fn run_mma(
-    q: &Array<f32>,
+    q: &Array<Four>,
     keys: &Array<u32>,
     values: &Array<u32>,
     pages: &Pages,
     tiles: &Array<u32>,
-    parts: &mut Array<f32>,
+    parts: &mut Array<Two>,
     view: &View,
     first_tile: u32,
     runs: u32,
@@ -265,21 +335,15 @@ pub fn run_mma(
     #[comptime] kind: u32,
     #[comptime] dim: usize,
 ) {
-    let work = assign(pages, tiles, view, first_tile, heads, listed, QUERIES);
+    let work = assign(pages, tiles, view, first_tile, heads, CUBE_POS_X as usize, listed, QUERIES);
     if work.count > 0usize && work.start < work.end {
         // The offsets of the run's rows, then a step's keys, then its values.
         let keys_at = comptime!(RUN);
-        let values_at = comptime!(keys_at + STEP * row_words(dim));
-        let mut held = SharedMemory::<u32>::new_aligned(comptime!(values_at + STEP * row_words(dim)), 16usize);
+        let values_at = comptime!(keys_at + STEP * key_words(dim));
+        let mut held = SharedMemory::<u32>::new_aligned(comptime!(values_at + STEP * value_words(dim)), 16usize);
         let mut table = SharedMemory::<u32>::new_aligned(QUERIES * FIELDS, 16usize);
         let thread = UNIT_POS as usize;
-        if thread < QUERIES {
-            let query = query_at(&work, pages, view, runs, thread);
-            table[thread * FIELDS + HEAD] = query.head as u32;
-            table[thread * FIELDS + FROM] = query.from as u32;
-            table[thread * FIELDS + UNTIL] = query.until as u32;
-            table[thread * FIELDS + PART] = query.part as u32;
-        }
+        describe_query(&work, pages, view, runs, &mut table, QUERIES);
         // Outside `start..end`, a page may be missing or hold anything, so the nearest row takes its place.
         for turn in 0..RUN / THREADS {
             let entry = turn * THREADS + thread;
@@ -288,7 +352,7 @@ pub fn run_mma(
         }
         sync_cube();
         let mut first = work.start / STEP * STEP;
-        fetch(keys, first, &mut held, keys_at, kind, dim);
+        fetch(keys, first, &mut held, keys_at, comptime!(key_words(dim)), kind, dim);
         let queries = load_queries(q, &table, scale, dim);
         let mut maxima = Array::<f32>::new(2usize);
         maxima[0usize] = NO_MAXIMUM;
@@ -301,12 +365,12 @@ pub fn run_mma(
             let mut weights = zeros::<u32>(STEP / 4);
             finish_copies();
             sync_cube();
-            fetch(values, first, &mut held, values_at, kind, dim);
+            fetch(values, first, &mut held, values_at, comptime!(value_words(dim)), kind, dim);
             if has_queries {
                 let mut scores = score(&queries, &held, keys_at, dim);
                 #[unroll]
                 for half in 0..2usize {
-                    mask(&mut scores, &table, first, half);
+                    mask(&mut scores, &table, own_query(), first, half);
                     weigh(&scores, &mut maxima, &mut sums, &mut weights, half, dim);
                 }
             }
@@ -314,7 +378,7 @@ pub fn run_mma(
             sync_cube();
             first += STEP;
             if first < work.end {
-                fetch(keys, first, &mut held, keys_at, kind, dim);
+                fetch(keys, first, &mut held, keys_at, comptime!(key_words(dim)), kind, dim);
             }
             if has_queries {
                 add_values(&weights, &held, values_at, &mut sums, dim);

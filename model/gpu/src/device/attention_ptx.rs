@@ -13,7 +13,7 @@ use cubecl::{
 };
 
 /// The name of a mutable variable or an array in CubeCL's output.
-fn name(variable: Variable) -> String {
+pub fn name(variable: Variable) -> String {
     let prefix = match variable.kind {
         VariableKind::LocalMut { .. } => "l_mut",
         VariableKind::LocalArray { .. } => "l_arr",
@@ -31,7 +31,7 @@ fn elements(constraint: &str, array: Variable, first: usize, count: usize) -> St
 }
 
 /// The operand for the address of word `at + skip` of `shared`.
-fn shared_address(shared: Variable, at: Variable, skip: usize) -> String {
+pub fn shared_address(shared: Variable, at: Variable, skip: usize) -> String {
     format!("\"r\"(uint32(__cvta_generic_to_shared({} + {} + {skip})))", name(shared), name(at))
 }
 

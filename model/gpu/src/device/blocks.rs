@@ -1,16 +1,17 @@
 //! Decodes ggml's block types from their file layout into operands for integer instructions.
 //!
-//! A group of 32 columns becomes signed bytes, its *levels*, and constants for up to three *terms*. Each term is an
-//! exact dot product with the inputs, which [`accumulate`](super::sliced::accumulate) scales and adds:
+//! A group of 32 columns becomes signed bytes, its *levels*, and four constants. Its *term* is the sum of up to four exact
+//! dot products with the int8 inputs, each times its constant, which are added with fused multiply-adds in this order:
 //!
-//! | Term | Dot product of | Scale | Types |
-//! |---|---|---|---|
-//! | 0 | All levels | The second half's scale, with its offset | All |
-//! | 1 | The first half's levels | The difference of the halves' scales | Those with a scale for every 16 columns |
-//! | 2 | Ones in the first half | The difference of their offsets | Q2_K |
+//! | Dot product of | Constant | Types |
+//! |---|---|---|
+//! | All levels | The second half's scale | All |
+//! | The first half's levels | The difference of the halves' scales | Those with a scale for every 16 columns |
+//! | Ones in the first half | The difference of their offsets | Q2_K |
+//! | Ones | The second half's offset | Those with offsets |
 //!
-//! A *span* is eight groups. An output has one partial sum per position in a span, and [`total`] adds the eight. Every
-//! kernel keeps this order, so a row has the same bits in any batch.
+//! An output is one sum, to which each group adds its term times the step of its inputs, in ascending order. Every kernel
+//! keeps this order, so a row has the same bits in any batch. A *span* is eight groups.
 //!
 //! The portable [`Decoder`] reads the encoding from the descriptor table, so one launch serves matrices of different
 //! encodings. All threads of a cube still take the same branch.
@@ -23,8 +24,7 @@ use super::{
     low_bit::{self, NVFP4, Q1_0},
     numbers::{byte, half_to_f32, signed, spread_nibble, word},
     product::{
-        AT, BLOCK_BYTES, BLOCK_GROUPS, COLUMNS, ENCODING, OUTPUTS, Product, Quad, SKIPPED, Tile, bounded_shared, fetch,
-        field, load_quads, put_quads,
+        AT, BLOCK_BYTES, BLOCK_GROUPS, COLUMNS, ENCODING, OUTPUTS, Product, SKIPPED, Tile, bounded_shared, fetch, field,
     },
     quantize::GROUP,
     specialized::{Decoder, is, is_among, select_nibbles, set},
@@ -55,13 +55,13 @@ const SIX_BIT_SCALES: u32 = set(&[Q4_K, Q5_K]);
 const TWO_LOW_BITS: u32 = set(&[Q2_K, Q3_K]);
 const CODEBOOK: u32 = (1 << Q1_0) - (1 << IQ1_S);
 const LOW_BIT: u32 = u32::MAX << Q1_0;
-/// The encodings that have term 1, and term 2.
+/// The encodings whose halves have scales of their own, and offsets of their own.
 pub const HALF_SCALES: u32 = set(&[Q2_K, Q3_K, Q6_K, IQ1_M, IQ2_XS, IQ2_S, NVFP4]);
 pub const HALF_OFFSETS: u32 = set(&[Q2_K]);
 
 /// Groups per span. Eight adjacent threads decode a span, one group each.
 pub const SPAN: usize = 8;
-/// The index of the offset among a group's constants, after the scales of the terms.
+/// The index of the offset among a group's constants, after the three others.
 pub const OFFSET: usize = 3;
 /// Four packed levels, each equal to 1.
 pub const ONES: u32 = 0x0101_0101;
@@ -196,14 +196,7 @@ pub fn fetch_groups(
 ) -> usize {
     let (from, quads) = quad_range(product, tile, layout, first, count, decoder);
     let to = UNIT_POS as usize / SPAN * output_words;
-    if comptime!(decoder.is_specialized()) {
-        let quads_max = comptime!(output_words / 4);
-        let mut loaded = Array::<Quad>::new(comptime!(quads_max.div_ceil(SPAN)));
-        load_quads(product, tile, from, quads, &mut loaded, SPAN, quads_max);
-        put_quads(&loaded, words, to, SPAN, quads_max);
-    } else {
-        fetch(product, tile, from, quads, words, to, SPAN);
-    }
+    fetch(product, tile, from, quads, words, to, SPAN);
     4usize * to + quad_offset(layout, first, decoder)
 }
 
@@ -245,7 +238,9 @@ fn read_words(
         let origin = block + offset % 4usize;
         let exact = origin / 4usize + offset / 4usize;
         // The mask would cost more than it saves at short distances.
-        let first = if comptime!(skipped > 0) { bounded_shared(exact) } else { exact };
+        let first = if comptime!(skipped > 0 || count >= 4) { bounded_shared(exact) } else { exact };
+        // Four words of an aligned block are a quad, which is one load if the compiler knows that.
+        let first = if comptime!(count == 4 && decoder.alignment() == 16) { first & 0xFFFCusize } else { first };
         let mut found = Array::<u32>::new(count);
         #[unroll]
         for index in 0..count {
@@ -408,7 +403,7 @@ fn read_constants(
     }
 }
 
-/// Turns the constants of a group's halves into those of its terms. Both differences are exact: each is an f16 times an
+/// Turns the constants of a group's halves into those of its term. Both differences are exact: each is an f16 times an
 /// integer of at most nine bits or, for NVFP4, has 18 bits.
 #[cube]
 fn convert_to_terms(constants: &mut Array<f32>) {
@@ -455,17 +450,4 @@ pub fn decode_constants(
     read_constants(words, span + layout.block, layout.group, layout.encoding, &mut constants, decoder);
     convert_to_terms(&mut constants);
     constants
-}
-
-/// Adds the eight partial sums at `at`, which are `stride` words apart, in the same order as a butterfly reduction with
-/// shuffles by 4, 2 and 1.
-#[cube]
-pub fn total(sums: &SharedMemory<u32>, at: usize, #[comptime] stride: usize) -> f32 {
-    let mut twos = Array::<f32>::new(4usize);
-    #[unroll]
-    for index in 0..4usize {
-        let from = at + comptime!(index * stride);
-        twos[index] = f32::reinterpret(sums[from]) + f32::reinterpret(sums[from + comptime!(4 * stride)]);
-    }
-    (twos[0usize] + twos[2usize]) + (twos[1usize] + twos[3usize])
 }

@@ -7,13 +7,15 @@
 use cubecl::prelude::*;
 
 use super::{
-    numbers::{exp, sigmoid, silu, softplus},
-    product::NONE,
+    hints::await_inputs,
+    norm::turns,
+    numbers::{exp, sigmoid, silu, softplus, tree},
+    product::{NONE, bounded_shared},
     quantize::{self, emit},
 };
 
 /// Threads of a cube of [`convolve`] and of [`delta_rule`].
-pub const THREADS: usize = 64;
+pub const THREADS: usize = 128;
 /// Words per row entry: the row's position in its span, the offset of the slot to read, and the offset of the slot to
 /// write if it is the span's last row. [`NONE`] means no slot.
 pub const ROW_WORDS: usize = 3;
@@ -24,8 +26,13 @@ const L2_EPS: f32 = coel_kernels::recurrent::L2_EPS;
 /// The fewest values of a column that are worth a thread.
 const LANE_VALUES_MIN: usize = 16;
 
+/// The most values of queries, and as many of keys, in shared memory.
+const STAGED_MAX: usize = 2048;
+/// Partial sums of a head's squares in [`gated_norm`].
+const NORM_LANES: usize = 16;
+
 /// The number of adjacent threads that share a column of a head's matrix. Shuffles reach at least eight threads.
-pub fn column_lanes(key_dim: usize) -> usize {
+fn column_lanes(key_dim: usize) -> usize {
     [8usize, 4, 2].into_iter().find(|lanes| key_dim % lanes == 0 && key_dim / lanes >= LANE_VALUES_MIN).unwrap_or(1)
 }
 
@@ -58,43 +65,54 @@ pub fn convolve(
     pool: &mut Array<f32>,
     out: &mut Array<f32>,
     channels: u32,
-    taps: u32,
+    #[comptime] taps: usize,
     #[comptime] biased: bool,
 ) {
     let channels = channels as usize;
-    let taps = taps as usize;
     let row = CUBE_POS_Y as usize;
-    let channel = CUBE_POS_X as usize * THREADS + UNIT_POS as usize;
-    if channel < channels {
-        let entry = row * ROW_WORDS;
-        let position = rows[entry] as usize;
-        let read = rows[entry + 1usize];
-        let write = rows[entry + 2usize];
-        let is_last = write != NONE;
-        // An early row, which reads the old window, is left to the thread of the span's last row.
-        if is_last || position + 1usize >= taps {
-            let early_rows = select(is_last, min(position, taps - 1usize), 0usize);
-            for turn in 0..early_rows + 1usize {
-                let turn_position = select(turn < early_rows, turn, position);
-                let turn_row = row - position + turn_position;
-                let mut sum = 0.0f32;
-                for tap in 0..taps {
-                    let rows_back = taps - 1usize - tap;
-                    let mut value = 0.0f32;
-                    if rows_back <= turn_position {
-                        value = x[(turn_row - rows_back) * channels + channel];
-                    } else if read != NONE {
-                        value = pool[read as usize + (turn_position + tap) * channels + channel];
-                    }
-                    sum = fma(weights[tap * channels + channel], value, sum);
-                    if is_last && turn == early_rows && tap > 0usize {
-                        pool[write as usize + (tap - 1usize) * channels + channel] = value;
-                    }
+    let own_channel = CUBE_POS_X as usize * THREADS + UNIT_POS as usize;
+    let channel = min(own_channel, channels - 1usize);
+    let position = rows[row * ROW_WORDS] as usize;
+    let read = rows[row * ROW_WORDS + 1usize];
+    let write = rows[row * ROW_WORDS + 2usize];
+    let is_last = write != NONE;
+    let mut own_weights = Array::<f32>::new(taps);
+    #[unroll]
+    for tap in 0..taps {
+        own_weights[tap] = weights[tap * channels + channel];
+    }
+    await_inputs();
+    // An early row, which reads the old window, is left to the thread of the span's last row.
+    if own_channel < channels && (is_last || position + 1usize >= taps) {
+        let early_rows = select(is_last, min(position, comptime!(taps - 1)), 0usize);
+        for turn in 0..early_rows + 1usize {
+            let turn_position = select(turn < early_rows, turn, position);
+            let turn_row = row - position + turn_position;
+            let mut values = Array::<f32>::new(taps);
+            #[unroll]
+            for tap in 0..taps {
+                let rows_back = comptime!(taps - 1 - tap);
+                values[tap] = 0.0f32;
+                if turn_position >= rows_back {
+                    values[tap] = x[(turn_row - rows_back) * channels + channel];
+                } else if read != NONE {
+                    values[tap] = pool[read as usize + (turn_position + tap) * channels + channel];
                 }
-                if comptime!(biased) {
-                    sum += bias[channel];
+            }
+            let mut sum = 0.0f32;
+            #[unroll]
+            for tap in 0..taps {
+                sum = fma(own_weights[tap], values[tap], sum);
+            }
+            if comptime!(biased) {
+                sum += bias[channel];
+            }
+            out[turn_row * channels + channel] = silu(sum);
+            if is_last && turn == early_rows {
+                #[unroll]
+                for tap in 1..taps {
+                    pool[write as usize + comptime!(tap - 1) * channels + channel] = values[tap];
                 }
-                out[turn_row * channels + channel] = silu(sum);
             }
         }
     }
@@ -121,16 +139,72 @@ pub fn channel_decay(
     }
 }
 
-/// The inputs of one token for one column of a head's matrix.
+/// How a cube of [`delta_rule`] divides a head of `key_dim` rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Division {
+    key_dim: usize,
+    lanes: usize,
+}
+
+impl Division {
+    pub fn new(key_dim: usize) -> Self {
+        Self { key_dim, lanes: column_lanes(key_dim) }
+    }
+
+    pub fn columns(self) -> usize {
+        THREADS / self.lanes
+    }
+
+    /// A thread's values of a column.
+    fn values(self) -> usize {
+        self.key_dim / self.lanes
+    }
+
+    /// The tokens in shared memory at a time.
+    fn tokens(self) -> usize {
+        (STAGED_MAX / self.key_dim).clamp(1, self.columns().min(16))
+    }
+
+    /// The words between the values of two lanes. They are an odd number of quads, which avoids bank conflicts.
+    fn lane_words(self) -> usize {
+        4 * (self.values().div_ceil(4) | 1)
+    }
+
+    /// The words of a token's key, or of its query.
+    fn token_words(self) -> usize {
+        self.lanes * self.lane_words()
+    }
+}
+
+/// The inputs of some tokens in shared memory, with everything that does not depend on the column.
 #[derive(CubeType)]
-struct Token {
-    /// The offsets of this thread's first values of the query and the key in the convolution's output.
+struct Staged {
+    /// `[tokens, lanes, lane_words]`
+    keys: SharedMemory<f32>,
+    queries: SharedMemory<f32>,
+    /// `[tokens, columns]`
+    values: SharedMemory<f32>,
+    /// `[tokens, FACTORS]`
+    factors: SharedMemory<f32>,
+}
+
+/// A token's factors: of the old state, of the update, of its key, and of its output. Queries and keys are not
+/// L2-normalized in place: their dot products are scaled instead.
+const DECAY: usize = 0;
+const UPDATE: usize = 1;
+const KEY_SCALE: usize = 2;
+const OUTPUT_SCALE: usize = 3;
+const FACTORS: usize = 4;
+
+/// The offsets of a head's inputs within a row of the convolution's output.
+#[derive(CubeType)]
+struct Channels {
     query: usize,
     key: usize,
-    value: f32,
-    head: usize,
-    /// The index of the row and head in `[n, value_heads]`.
-    at: usize,
+    /// The cube's first value, and the head's last.
+    value: usize,
+    last_value: usize,
+    count: usize,
 }
 
 /// The sum of `part` over the `lanes` threads of a column. Shuffles and shared memory give the same bits.
@@ -153,73 +227,166 @@ fn column_sum(part: f32, #[comptime] lanes: usize, #[comptime] shuffles: bool) -
     sum
 }
 
-/// Advances a column by the delta rule, and returns its output. Queries and keys are not L2-normalized in place: their
-/// dot products are scaled instead.
+/// Stages the rows from `first` on, and repeats row `last` after it. The threads of a column take one token.
 #[cube]
-fn delta_step(
+fn stage(
     x: &Array<f32>,
     rates: &Rates,
-    token: &Token,
-    state: &mut Array<f32>,
+    channels: &Channels,
+    first: usize,
+    last: usize,
+    staged: &mut Staged,
     #[comptime] rule: u32,
-    #[comptime] key_dim: usize,
+    #[comptime] division: Division,
     #[comptime] shuffles: bool,
-) -> f32 {
-    let lanes = comptime!(column_lanes(key_dim));
-    let mut decay_factor = 1.0f32;
-    if comptime!(rule == DELTA) {
-        decay_factor = exp(rates.decay[token.head] * softplus(rates.a[token.at] + rates.step_bias[token.head]));
-    }
-    let mut recalled = 0.0f32;
+) {
+    let lanes = comptime!(division.lanes);
+    let count = comptime!(division.values());
+    let columns = comptime!(division.columns());
+    let head = CUBE_POS_Y as usize;
+    let token = UNIT_POS as usize / lanes;
+    let lane = UNIT_POS as usize % lanes;
+    let row = min(first + token, last);
+    let from = row * channels.count;
+    let rate_at = row * CUBE_COUNT_Y as usize + head;
+
+    let mut keys = Array::<f32>::new(count);
+    let mut queries = Array::<f32>::new(count);
     let mut key_squares = 0.0f32;
-    #[unroll]
-    for index in 0..comptime!(key_dim / lanes) {
-        let k = x[token.key + index * lanes];
-        if comptime!(rule == CHANNEL_DELTA) {
-            decay_factor = rates.a[token.at * key_dim + UNIT_POS as usize % lanes + index * lanes];
-        }
-        state[index] *= decay_factor;
-        recalled = fma(k, state[index], recalled);
-        key_squares = fma(k, k, key_squares);
-    }
-    let key_scale = 1.0f32 / f32::sqrt(column_sum(key_squares, lanes, shuffles) + L2_EPS);
-    recalled = column_sum(recalled, lanes, shuffles);
-    let delta = (token.value - recalled * key_scale) * sigmoid(rates.b[token.at]) * key_scale;
-    let mut output = 0.0f32;
     let mut query_squares = 0.0f32;
     #[unroll]
-    for index in 0..comptime!(key_dim / lanes) {
-        let q = x[token.query + index * lanes];
-        state[index] = fma(x[token.key + index * lanes], delta, state[index]);
-        output = fma(q, state[index], output);
-        query_squares = fma(q, q, query_squares);
+    for index in 0..count {
+        keys[index] = x[from + channels.key + lane + comptime!(index * lanes)];
+        queries[index] = x[from + channels.query + lane + comptime!(index * lanes)];
+        key_squares = fma(keys[index], keys[index], key_squares);
+        query_squares = fma(queries[index], queries[index], query_squares);
     }
+    let mut factors = Array::<f32>::new(FACTORS);
+    factors[DECAY] = 1.0f32;
+    if comptime!(rule != CHANNEL_DELTA) {
+        factors[UPDATE] = softplus(rates.a[rate_at] + rates.step_bias[head]);
+        factors[DECAY] = exp(rates.decay[head] * factors[UPDATE]);
+    }
+    if comptime!(rule != STATE_SPACE) {
+        factors[UPDATE] = sigmoid(rates.b[rate_at]);
+    }
+    // The cube has a value for each of its columns and staged tokens.
+    let value_turns = comptime!((division.tokens() * columns).div_ceil(THREADS));
+    let mut values = Array::<f32>::new(value_turns);
+    #[unroll]
+    for turn in 0..value_turns {
+        let index = UNIT_POS as usize + comptime!(turn * THREADS);
+        let channel = min(channels.value + index % columns, channels.last_value);
+        values[turn] = x[min(first + index / columns, last) * channels.count + channel];
+    }
+    factors[KEY_SCALE] = 1.0f32 / f32::sqrt(column_sum(key_squares, lanes, shuffles) + L2_EPS);
     query_squares = column_sum(query_squares, lanes, shuffles);
-    column_sum(output, lanes, shuffles) / f32::sqrt((query_squares + L2_EPS) * comptime!(key_dim as f32))
+    factors[OUTPUT_SCALE] = 1.0f32 / f32::sqrt((query_squares + L2_EPS) * comptime!(division.key_dim as f32));
+
+    // The previous tokens may still be in use.
+    sync_cube();
+    #[unroll]
+    for turn in 0..value_turns {
+        staged.values[UNIT_POS as usize + comptime!(turn * THREADS)] = values[turn];
+    }
+    if token < comptime!(division.tokens()) {
+        let to = UNIT_POS as usize * comptime!(division.lane_words());
+        #[unroll]
+        for index in 0..count {
+            staged.keys[to + index] = keys[index];
+            staged.queries[to + index] = queries[index];
+        }
+        if lane == 0usize {
+            #[unroll]
+            for index in 0..FACTORS {
+                staged.factors[token * FACTORS + index] = factors[index];
+            }
+        }
+    }
+    sync_cube();
 }
 
-/// Advances a column by Mamba-2's rule, and returns its output.
+/// Advances a column by a staged `token`, and returns its output. `at` is the index of its row and head in
+/// `[n, value_heads]`.
 #[cube]
-fn state_space_step(
-    x: &Array<f32>,
+fn advance(
+    staged: &Staged,
     rates: &Rates,
-    token: &Token,
+    token: usize,
+    at: usize,
     state: &mut Array<f32>,
-    #[comptime] key_dim: usize,
+    #[comptime] rule: u32,
+    #[comptime] division: Division,
     #[comptime] shuffles: bool,
 ) -> f32 {
-    let lanes = comptime!(column_lanes(key_dim));
-    let step = softplus(rates.a[token.at] + rates.step_bias[token.head]);
-    let decay_factor = exp(rates.decay[token.head] * step);
-    let input = step * token.value;
-    let mut output = 0.0f32;
+    let lanes = comptime!(division.lanes);
+    let count = comptime!(division.values());
+    let lane = UNIT_POS as usize % lanes;
+    let from = bounded_shared(token * comptime!(division.token_words()) + lane * comptime!(division.lane_words()));
+    let value = staged.values[token * comptime!(division.columns()) + UNIT_POS as usize / lanes];
+    let factors_at = bounded_shared(token * FACTORS);
+    let mut decay = staged.factors[factors_at + DECAY];
+    // Two partial sums halve the chain of dependent additions.
+    let mut recalled = Array::<f32>::new(2usize);
+    let mut output = Array::<f32>::new(2usize);
     #[unroll]
-    for index in 0..comptime!(key_dim / lanes) {
-        state[index] = fma(x[token.key + index * lanes], input, state[index] * decay_factor);
-        output = fma(x[token.query + index * lanes], state[index], output);
+    for half in 0..2usize {
+        recalled[half] = 0.0f32;
+        output[half] = 0.0f32;
     }
-    fma(rates.b[token.head], token.value, column_sum(output, lanes, shuffles))
+    #[unroll]
+    for index in 0..count {
+        if comptime!(rule == CHANNEL_DELTA) {
+            decay = rates.a[at * comptime!(division.key_dim) + lane + comptime!(index * lanes)];
+        }
+        state[index] *= decay;
+        let half = comptime!(index % 2);
+        recalled[half] = fma(staged.keys[from + index], state[index], recalled[half]);
+    }
+    let mut delta = value * staged.factors[factors_at + UPDATE];
+    if comptime!(rule != STATE_SPACE) {
+        let key_scale = staged.factors[factors_at + KEY_SCALE];
+        let known = column_sum(recalled[0usize] + recalled[1usize], lanes, shuffles) * key_scale;
+        delta = (value - known) * (staged.factors[factors_at + UPDATE] * key_scale);
+    }
+    #[unroll]
+    for index in 0..count {
+        state[index] = fma(staged.keys[from + index], delta, state[index]);
+        let half = comptime!(index % 2);
+        output[half] = fma(staged.queries[from + index], state[index], output[half]);
+    }
+    let sum = column_sum(output[0usize] + output[1usize], lanes, shuffles);
+    if comptime!(rule == STATE_SPACE) {
+        fma(rates.b[CUBE_POS_Y as usize], value, sum)
+    } else {
+        sum * staged.factors[factors_at + OUTPUT_SCALE]
+    }
 }
+
+/// Moves a thread's `state` between its own column and the one that it copies from or to device memory. There, adjacent
+/// threads have adjacent columns, so that a warp's accesses fill whole sectors.
+#[cube]
+fn exchange(state: &mut Array<f32>, buffer: &mut SharedMemory<f32>, from: usize, to: usize, #[comptime] count: usize) {
+    #[unroll]
+    for round in 0..comptime!(count.div_ceil(EXCHANGED)) {
+        let values = comptime!(EXCHANGED.min(count - round * EXCHANGED));
+        sync_cube();
+        #[unroll]
+        for index in 0..values {
+            buffer[from + comptime!(index * EXCHANGE_WORDS)] = state[comptime!(round * EXCHANGED + index)];
+        }
+        sync_cube();
+        #[unroll]
+        for index in 0..values {
+            state[comptime!(round * EXCHANGED + index)] = buffer[to + comptime!(index * EXCHANGE_WORDS)];
+        }
+    }
+}
+
+/// The values of each thread in one round of an [`exchange`], and the words between them. The padding avoids bank
+/// conflicts.
+const EXCHANGED: usize = 16;
+const EXCHANGE_WORDS: usize = THREADS + 32;
 
 /// The recurrence `rule` over span `CUBE_POS_Z` in value head `CUBE_POS_Y`. `x` is the output of [`convolve`].
 ///
@@ -238,57 +405,82 @@ pub fn delta_rule(
     value_dim: u32,
     tiled: u32,
     #[comptime] rule: u32,
-    #[comptime] key_dim: usize,
+    #[comptime] division: Division,
     #[comptime] shuffles: bool,
 ) {
-    let lanes = comptime!(column_lanes(key_dim));
+    let key_dim = comptime!(division.key_dim);
+    let lanes = comptime!(division.lanes);
+    let columns = comptime!(division.columns());
+    let count = comptime!(division.values());
+    let tokens = comptime!(division.tokens());
+    let key_words = comptime!((tokens * division.token_words()).max(EXCHANGED * EXCHANGE_WORDS));
+    let mut staged = Staged {
+        keys: SharedMemory::<f32>::new_aligned(key_words, 16usize),
+        queries: SharedMemory::<f32>::new_aligned(comptime!(tokens * division.token_words()), 16usize),
+        values: SharedMemory::<f32>::new(comptime!((tokens * columns).next_multiple_of(THREADS))),
+        factors: SharedMemory::<f32>::new_aligned(comptime!(tokens * FACTORS), 16usize),
+    };
     let heads = CUBE_COUNT_Y as usize;
     let key_heads = key_heads as usize;
     let value_dim = value_dim as usize;
     let head = CUBE_POS_Y as usize;
-    let thread = CUBE_POS_X as usize * THREADS + UNIT_POS as usize;
-    let lane = thread % lanes;
-    // All threads must reach the sums, so those beyond the matrix compute its last column without the state.
-    let is_inside = thread / lanes < value_dim;
-    let column = min(thread / lanes, value_dim - 1usize);
+    let thread = UNIT_POS as usize;
+    let first_column = CUBE_POS_X as usize * columns;
     let span = CUBE_POS_Z as usize * SPAN_WORDS;
-    let (first, last) = (spans[span] as usize, spans[span + 1usize] as usize);
+    let first = spans[span] as usize;
+    let last = spans[span + 1usize] as usize;
     let read = rows[last * ROW_WORDS + 1usize];
     let write = rows[last * ROW_WORDS + 2usize];
     // If `tiled`, value heads cycle through the key heads. Otherwise adjacent value heads share one.
-    let key_head = select(tiled != 0u32, head % key_heads, head / (heads / key_heads));
-    let key_width = key_heads * key_dim;
-    let channels = 2usize * key_width + heads * value_dim;
-    // The offset, within a slot, of this thread's first value of the column.
-    let within = window_values as usize + (head * key_dim + lane) * value_dim + column;
-    let mut state = Array::<f32>::new(comptime!(key_dim / lanes));
+    let query = select(tiled != 0u32, head % key_heads, head / (heads / key_heads)) * key_dim;
+    let head_values = 2usize * key_heads * key_dim + head * value_dim;
+    let channels = Channels {
+        query,
+        key: query + key_heads * key_dim,
+        value: head_values + first_column,
+        last_value: head_values + value_dim - 1usize,
+        count: 2usize * key_heads * key_dim + heads * value_dim,
+    };
+
+    // All threads must reach the barriers, so those beyond the matrix compute a column of zeros.
+    let copied_column = first_column + thread % columns;
+    let copied_at = window_values as usize + (head * key_dim + thread / columns) * value_dim + copied_column;
+    let copied_place = thread / columns * comptime!(columns + 4) + thread % columns;
+    let own_place = thread % lanes * comptime!(columns + 4) + thread / lanes;
+    let mut state = Array::<f32>::new(count);
     #[unroll]
-    for index in 0..comptime!(key_dim / lanes) {
+    for index in 0..count {
         state[index] = 0.0f32;
     }
-    if read != NONE && is_inside {
+    // The previous kernel is the convolution, which writes only the window.
+    if read != NONE && copied_column < value_dim {
         #[unroll]
-        for index in 0..comptime!(key_dim / lanes) {
-            state[index] = pool[read as usize + within + index * lanes * value_dim];
+        for index in 0..count {
+            state[index] = pool[read as usize + copied_at + comptime!(index * lanes) * value_dim];
         }
     }
-    for row in first..last + 1usize {
-        let query = row * channels + key_head * key_dim + lane;
-        let value = x[row * channels + 2usize * key_width + head * value_dim + column];
-        let token = Token { query, key: query + key_width, value, head, at: row * heads + head };
-        let output = if comptime!(rule == STATE_SPACE) {
-            state_space_step(x, rates, &token, &mut state, key_dim, shuffles)
-        } else {
-            delta_step(x, rates, &token, &mut state, rule, key_dim, shuffles)
-        };
-        if is_inside && lane == 0usize {
-            out[token.at * value_dim + column] = output;
+    exchange(&mut state, &mut staged.keys, copied_place, own_place, count);
+    await_inputs();
+
+    let column = first_column + thread / lanes;
+    let mut first_staged = first;
+    while first_staged <= last {
+        stage(x, rates, &channels, first_staged, last, &mut staged, rule, division, shuffles);
+        for token in 0..min(last + 1usize - first_staged, tokens) {
+            let at = (first_staged + token) * heads + head;
+            let output = advance(&staged, rates, token, at, &mut state, rule, division, shuffles);
+            if column < value_dim && thread % lanes == 0usize {
+                out[at * value_dim + column] = output;
+            }
         }
+        first_staged += tokens;
     }
-    if is_inside {
+
+    exchange(&mut state, &mut staged.keys, own_place, copied_place, count);
+    if copied_column < value_dim {
         #[unroll]
-        for index in 0..comptime!(key_dim / lanes) {
-            pool[write as usize + within + index * lanes * value_dim] = state[index];
+        for index in 0..count {
+            pool[write as usize + copied_at + comptime!(index * lanes) * value_dim] = state[index];
         }
     }
 }
@@ -302,20 +494,34 @@ pub fn gated_norm(
     out: &mut Array<u32>,
     int8_at: u32,
     values: u32,
-    dim: u32,
     eps: f32,
+    #[comptime] dim: usize,
     #[comptime] sigmoid_gate: bool,
 ) {
-    let at = CUBE_POS * quantize::THREADS + UNIT_POS as usize;
+    let mut squares = SharedMemory::<f32>::new(comptime!((quantize::THREADS / dim + 2) * NORM_LANES));
     let end = values as usize;
+    let first = min(CUBE_POS * quantize::THREADS, end - 1usize);
+    let at = CUBE_POS * quantize::THREADS + UNIT_POS as usize;
     let clamped_at = min(at, end - 1usize);
-    let column = clamped_at % dim as usize;
-    let mut squares = 0.0f32;
-    for index in 0..dim as usize {
-        let other = x[clamped_at - column + index];
-        squares = fma(other, other, squares);
-    }
-    let scale = 1.0f32 / f32::sqrt(squares / f32::cast_from(dim) + eps);
+    let own_weight = weight[clamped_at % dim];
+    await_inputs();
+    let value = x[clamped_at];
     let gate = if comptime!(sigmoid_gate) { sigmoid(z[clamped_at]) } else { silu(z[clamped_at]) };
-    emit(weight[column] * (x[clamped_at] * scale) * gate, at, end, out, int8_at);
+    // The partial sums of each head that this cube's values belong to.
+    let first_head = first / dim;
+    let heads = min(first + (quantize::THREADS - 1), end - 1usize) / dim + 1usize - first_head;
+    for turn in 0..turns(heads * NORM_LANES) {
+        let index = turn * quantize::THREADS + UNIT_POS as usize;
+        let mut sum = 0.0f32;
+        #[unroll]
+        for step in 0..comptime!(dim.div_ceil(NORM_LANES)) {
+            let column = index % NORM_LANES + comptime!(step * NORM_LANES);
+            let other = x[(first_head + index / NORM_LANES) * dim + min(column, comptime!(dim - 1))];
+            sum = select(column < dim, fma(other, other, sum), sum);
+        }
+        squares[index] = sum;
+    }
+    sync_cube();
+    let mean = tree(&squares, (clamped_at / dim - first_head) * NORM_LANES) / comptime!(dim as f32);
+    emit(own_weight * (value * (1.0f32 / f32::sqrt(mean + eps))) * gate, at, end, out, int8_at);
 }

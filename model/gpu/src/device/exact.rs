@@ -1,6 +1,7 @@
 //! Matmul of float and FP8 matrices with f32 rows, with the arithmetic of `coel_kernels::cpu::exact`.
 //!
-//! A cube computes one block of sixteen outputs for a tile of rows. Eight threads share an output, each with two of its
+//! A cube computes a block of sixteen outputs for a tile of rows. A small matrix such as a router would have few such
+//! cubes, so there a cube takes [`NARROW`] outputs of one row. Eight threads share an output, each with two of its
 //! sixteen partial sums. A partial sum is a long dependency chain, so weights are first staged in shared memory in
 //! bulk, and the chain never waits for device memory. Matrix rows are padded to a multiple of sixteen columns, and
 //! padding is multiplied by zero.
@@ -8,10 +9,11 @@
 use cubecl::prelude::*;
 
 use super::{
+    hints::{await_inputs, unroll_next},
     numbers::{NAN, byte, half_to_f32, tree},
     product::{
-        AT, BLOCK, COLUMNS, FIRST, OUTPUTS, Product, SCALE_COLUMNS, SCALE_ROWS, SCALES_AT, SKIPPED, Tile, bias, fetch,
-        field, input, locate, slab_word, store,
+        AT, BLOCK, COLUMNS, FIRST, OUTPUTS, Product, Quad, SCALE_COLUMNS, SCALE_ROWS, SCALES_AT, SKIPPED, Tile, bias,
+        bounded_shared, field, input, load_quads, locate_early, put_quads, slab_word, store,
     },
     quantize::GROUP,
 };
@@ -24,6 +26,10 @@ const STRIDE: usize = LANES + 1;
 const SHARE: usize = LANES / 2;
 /// Threads per cube.
 pub const THREADS: usize = BLOCK * SHARE;
+
+/// The outputs of a narrow cube, and the columns that it loads at once. FP8 has no such cubes.
+pub const NARROW: usize = 2;
+const NARROW_COLUMNS: usize = 2048;
 
 /// Element types. A word holds two BF16, two F16, one F32 or four FP8 weights.
 pub const BF16: u32 = 0;
@@ -72,9 +78,42 @@ fn weight(words: &SharedMemory<u32>, from: usize, column: usize, #[comptime] whi
     }
 }
 
-/// The matmul kernel, with tiles of `rows` rows.
+/// Copies `count` columns of the input row at `source`, from column `first` on, padded with zeros. The threads of
+/// the cube are divided among the rows.
+#[cube]
+fn load_inputs(
+    product: &Product,
+    source: usize,
+    columns: usize,
+    first: usize,
+    x: &mut SharedMemory<f32>,
+    #[comptime] rows: usize,
+    #[comptime] count: usize,
+) {
+    let copiers = comptime!(THREADS / rows);
+    let lane = UNIT_POS as usize % copiers;
+    let mut values = Array::<u32>::new(comptime!(count / copiers));
+    #[unroll]
+    for step in 0..comptime!(count / copiers) {
+        let column = first + lane + comptime!(step * copiers);
+        values[step] = select(column < columns, product.x[source + min(column, columns - 1usize)], 0u32);
+    }
+    let to = UNIT_POS as usize / copiers * count + lane;
+    #[unroll]
+    for step in 0..comptime!(count / copiers) {
+        x[to + comptime!(step * copiers)] = f32::reinterpret(values[step]);
+    }
+}
+
+/// The matmul kernel, with tiles of `rows` rows and `outputs` outputs.
 #[cube(launch_unchecked)]
-pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[comptime] rows: usize) {
+pub fn exact(
+    product: &Product,
+    out: &mut Array<f32>,
+    #[comptime] kind: u32,
+    #[comptime] rows: usize,
+    #[comptime] outputs: usize,
+) {
     let per_quad = comptime!(match kind {
         F32 => 4usize,
         FP8 => 16usize,
@@ -82,31 +121,38 @@ pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[c
     });
     let codes = comptime!(if kind == FP8 { CODES } else { 0 });
     let scales = comptime!(if kind == FP8 { SCALES } else { 0 });
-    // Per output and round: the columns, and the words of shared memory.
-    let round_columns = comptime!(per_quad.min(8) * if rows == 1 { 64 } else { 32 });
-    let output_words = comptime!(scales + 4 * round_columns / per_quad + SHARE);
-    let tile = locate(product, rows, BLOCK);
+    // Per output and round: the columns, their quads, and the words of shared memory.
+    let round_columns = comptime!(match (outputs, rows) {
+        (NARROW, _) => NARROW_COLUMNS,
+        (_, 1) => 64 * per_quad.min(8),
+        _ => 32 * per_quad.min(8),
+    });
+    let round_quads = comptime!(round_columns / per_quad);
+    let output_words = comptime!(scales + 4 * round_quads + LANES);
+    let loaders = comptime!(THREADS / outputs);
+    let tile = locate_early(product, rows, outputs);
     if tile.rows > 0usize {
-        let mut words = SharedMemory::<u32>::new_aligned(comptime!(codes + BLOCK * output_words), 16usize);
-        let mut x = SharedMemory::<f32>::new(comptime!(rows * round_columns));
-        let mut lanes = SharedMemory::<f32>::new(comptime!(rows * BLOCK * STRIDE));
+        let mut words = SharedMemory::<u32>::new_aligned(comptime!(codes + outputs * output_words), 16usize);
+        let mut x = SharedMemory::<f32>::new_aligned(comptime!(rows * round_columns), 16usize);
+        let mut lanes = SharedMemory::<f32>::new(comptime!(rows * outputs * STRIDE));
         let columns = field(product, &tile, COLUMNS);
         let padded = (columns + (LANES - 1)) / LANES * LANES;
         let thread = UNIT_POS as usize;
-        let block_output = thread / SHARE;
         let share = thread % SHARE;
-        let output = min(CUBE_POS_X as usize * BLOCK + block_output, field(product, &tile, OUTPUTS) - 1usize);
-        let from = field(product, &tile, AT) + (field(product, &tile, SKIPPED) + output) * (padded / per_quad);
-        // Threads are regrouped by row to copy the inputs.
-        let copiers = comptime!(THREADS / rows);
-        let copied_row = thread / copiers;
-        let source = input(product, &tile, min(copied_row, tile.rows - 1usize));
-        let weights_at = block_output * output_words + comptime!(codes + scales);
+        let is_multiplying = thread < comptime!(outputs * SHARE);
+        let loaded_output =
+            min(CUBE_POS_X as usize * outputs + thread / loaders, field(product, &tile, OUTPUTS) - 1usize);
+        let from = field(product, &tile, AT) + (field(product, &tile, SKIPPED) + loaded_output) * (padded / per_quad);
+        let source = input(product, &tile, min(thread / comptime!(THREADS / rows), tile.rows - 1usize));
+        let loaded_at = thread / loaders * output_words + comptime!(codes + scales);
+        let weights_at = bounded_shared(thread / SHARE * output_words + comptime!(codes + scales));
         #[unroll]
         for step in 0..comptime!(codes / THREADS) {
             let code = step * THREADS + thread;
             words[code] = u32::reinterpret(fp8_value(code as u32));
         }
+        let own_output = CUBE_POS_X as usize * outputs + thread % outputs;
+        let own_bias = bias(product, &tile, own_output);
 
         let mut sums = Array::<f32>::new(comptime!(2 * rows));
         #[unroll]
@@ -116,47 +162,46 @@ pub fn exact(product: &Product, out: &mut Array<f32>, #[comptime] kind: u32, #[c
         let mut first = 0usize;
         while first < padded {
             let count = min(padded - first, round_columns);
-            fetch(product, &tile, from + first / per_quad, count / per_quad, &mut words, weights_at, SHARE);
+            let mut quads = Array::<Quad>::new(comptime!(round_quads / loaders));
+            load_quads(product, &tile, from + first / per_quad, count / per_quad, &mut quads, loaders, round_quads);
+            await_inputs();
+            load_inputs(product, source, columns, first, &mut x, rows, round_columns);
+            put_quads(&quads, &mut words, loaded_at, loaders, round_quads);
             if comptime!(kind == FP8) {
                 for step in 0..(count / GROUP + (SHARE - 1) - share) / SHARE {
                     let group = step * SHARE + share;
-                    words[weights_at - SCALES + group] = fp8_scale(product, &tile, output, first + group * GROUP);
+                    words[loaded_at - SCALES + group] = fp8_scale(product, &tile, loaded_output, first + group * GROUP);
                 }
             }
-            for step in 0..(count + copiers - 1usize) / copiers {
-                let column = step * copiers + thread % copiers;
-                let value = product.x[source + min(first + column, columns - 1usize)];
-                x[copied_row * round_columns + column] =
-                    f32::reinterpret(select(first + column < columns, value, 0u32));
-            }
             sync_cube();
-            for step in 0..count / LANES {
+            // Rows beyond the tile repeat its last one, and are not stored.
+            let steps = bounded_shared(select(is_multiplying, count / LANES, 0usize));
+            unroll_next();
+            for step in 0..steps {
                 let column = step * LANES + 2usize * share;
                 let even = weight(&words, weights_at, column, 0u32, kind);
                 let odd = weight(&words, weights_at, column, 1u32, kind);
                 #[unroll]
                 for row in 0..rows {
-                    if row < tile.rows {
-                        let at = row * round_columns + column;
-                        sums[2usize * row] = fma(x[at], even, sums[2usize * row]);
-                        sums[2usize * row + 1usize] = fma(x[at + 1usize], odd, sums[2usize * row + 1usize]);
-                    }
+                    let at = row * round_columns + column;
+                    sums[2usize * row] = fma(x[at], even, sums[2usize * row]);
+                    sums[2usize * row + 1usize] = fma(x[at + 1usize], odd, sums[2usize * row + 1usize]);
                 }
             }
             sync_cube();
             first += round_columns;
         }
-        #[unroll]
-        for row in 0..rows {
-            let at = (row * BLOCK + block_output) * STRIDE + 2usize * share;
-            lanes[at] = sums[2usize * row];
-            lanes[at + 1usize] = sums[2usize * row + 1usize];
+        if is_multiplying {
+            #[unroll]
+            for row in 0..rows {
+                let at = (row * outputs + thread / SHARE) * STRIDE + 2usize * share;
+                lanes[at] = sums[2usize * row];
+                lanes[at + 1usize] = sums[2usize * row + 1usize];
+            }
         }
         sync_cube();
-        if thread < tile.rows * BLOCK {
-            let output = CUBE_POS_X as usize * BLOCK + thread % BLOCK;
-            let sum = tree(&lanes, thread * STRIDE);
-            store(product, &tile, thread / BLOCK, output, sum, bias(product, &tile, output), out);
+        if thread < tile.rows * outputs {
+            store(product, &tile, thread / outputs, own_output, tree(&lanes, thread * STRIDE), own_bias, out);
         }
     }
 }

@@ -7,7 +7,8 @@
 use cubecl::prelude::*;
 
 use super::{
-    norm::{Norm, THREADS, norm_row, turns},
+    hints::await_inputs,
+    norm::{Norm, THREADS, column, load_row, load_weights, norm_row, store_row, turns},
     numbers::{INFINITE, NAN, magnitude, power_of_two},
     product::{LAUNCH, NONE, entries},
 };
@@ -76,7 +77,7 @@ pub fn add_terms(table: &Array<u32>, outputs: &Array<f32>, sums: &mut Array<i32>
 }
 
 /// For each row (`CUBE_POS_X`), writes the sum of its experts to `sum`, plus `residual` if `has_residual`. If `normed`,
-/// also writes the norm of that to `out`.
+/// also writes the norm of that to `out`. A thread has `count` [values](super::norm::thread_values).
 ///
 /// `outputs` is `[n, top_k + 1, width]`: each row has a slot for each routed expert, and a last one for the shared
 /// expert. If `has_others`, the sums start from `others [n, width, 2]`, where a negative low word means NaN.
@@ -106,7 +107,10 @@ pub fn mix(
     has_residual: u32,
     #[comptime] top_k: usize,
     #[comptime] normed: bool,
+    #[comptime] count: usize,
 ) {
+    let norm_weights = if comptime!(normed) { load_weights(norm, count) } else { Array::<f32>::new(1usize) };
+    await_inputs();
     let slots = comptime!(top_k + 1);
     let row = CUBE_POS_X as usize;
     let width = norm.width as usize;
@@ -120,35 +124,33 @@ pub fn mix(
             table[entries(table, routes[row * slots + slot] as usize, expert_words as usize) + LAUNCH] != NONE;
         weights[slot] = select(is_on_device[slot], f32::reinterpret(routes[pairs + row * slots + slot]), 0.0f32);
     }
-    for turn in 0..turns(width) {
-        let column = turn * THREADS + UNIT_POS as usize;
-        let at = row * width + column;
-        let mut high = 0i32;
-        let mut low = 0i32;
-        if has_others != 0u32 {
-            high = others[2usize * at];
-            low = others[2usize * at + 1usize];
-        }
-        let mut is_number = low >= 0i32;
+    // Without a residual or other sums, their placeholders are read at offset 0, so that no load waits for a branch.
+    let mut values = load_row(residual, row * width * has_residual as usize, norm, count);
+    #[unroll]
+    for turn in 0..count {
+        let column = column(norm, turn);
+        let others_at = 2usize * (row * width + column) * has_others as usize;
+        let mut high = select(has_others != 0u32, others[others_at], 0i32);
+        let mut low = select(has_others != 0u32, others[others_at + 1usize], 0i32);
+        let mut largest = 0u32;
         #[unroll]
         for slot in 0..top_k {
             let output = select(is_on_device[slot], outputs[(row * slots + slot) * width + column], 0.0f32);
-            is_number = is_number && max(magnitude(output), magnitude(weights[slot])) < INFINITE;
+            largest = max(largest, max(magnitude(output), magnitude(weights[slot])));
             let term = f32::round(clamp(weights[slot] * output * power_of_two(-step_exponent), -TERM_MAX, TERM_MAX));
             let term_high = f32::floor(term * (1.0 / HIGH));
             high += i32::cast_from(term_high);
             low += i32::cast_from(term - term_high * HIGH);
         }
+        let is_number = largest < INFINITE && (has_others == 0u32 || others[others_at + 1usize] >= 0i32);
         let total = u32::reinterpret(rounded(high, low) * power_of_two(step_exponent));
         let routed = f32::reinterpret(select(is_number, total, NAN));
         let shared = outputs[(row * slots + top_k) * width + column];
-        let mut value = select(is_on_device[top_k], routed + shared * weights[top_k], routed);
-        if has_residual != 0u32 {
-            value += residual[at];
-        }
-        sum[at] = value;
+        let value = select(is_on_device[top_k], routed + shared * weights[top_k], routed);
+        values[turn] = select(has_residual != 0u32, value + values[turn], value);
     }
+    store_row(&values, norm, sum, count);
     if comptime!(normed) {
-        norm_row(sum, norm, out);
+        norm_row(&values, &norm_weights, norm, out, count);
     }
 }

@@ -3,8 +3,7 @@
 //!
 //! One `mma.m16n8k32` exactly multiplies a cell (16 outputs by 32 columns) by one group of eight rows. A warp adds its
 //! groups in ascending order, in registers. For sliced matrices, a warp handles all groups of one block of outputs. For
-//! ggml's block types, which are first decoded to cells, it computes one of the eight partial sums for two blocks of
-//! outputs. The common block types take the [`wide`] tile instead.
+//! ggml's block types, which are first decoded to cells, it handles one block of outputs and eight rows. The common block types take the [`wide`] tile instead.
 //!
 //! Thread `4 g + t` of a warp supplies word `t` of outputs `g` and `g + 8`, and the same eight columns of row `g`. It
 //! receives those two outputs for rows `2 t` and `2 t + 1`. The instruction permutes the columns, but equally in both
@@ -13,9 +12,9 @@
 use cubecl::prelude::*;
 
 use super::{
-    blocks::{HALF_OFFSETS, HALF_SCALES, OFFSET, ONES, SPAN, decode, fetch_groups, layout, total},
+    blocks::{HALF_OFFSETS, HALF_SCALES, OFFSET, ONES, SPAN, decode, fetch_groups, layout},
     product::{AT, BLOCK, COLUMNS, OUTPUTS, Product, REFINE_AT, Tile, bias, fetch, field, locate, store},
-    quantize::{GROUP, GROUP_WORDS, STEP, SUM},
+    quantize::{GROUP, GROUP_WORDS, STEP, TOTAL},
     sliced::{BASE, REFINE, accumulate, constants, int8_input},
     specialized::{Decoder, is_among},
     wide,
@@ -32,18 +31,19 @@ pub const PACKED_THREADS: usize = SPAN * WARP;
 pub const ROWS: usize = 32;
 /// Groups in shared memory at a time, and the row stride there. Padding here and below avoids bank conflicts.
 const ROUND: usize = SPAN;
-pub const ROW_WORDS: usize = ROUND * GROUP_WORDS + 4;
+const ROW_WORDS: usize = ROUND * HELD_WORDS + 4;
+/// The words of a group of inputs, without its padding.
+const HELD_WORDS: usize = TOTAL + 1;
 /// Words of shared memory for an output's undecoded span. This fits Q8_0, the largest type, at any byte offset within a
 /// 16-byte quad.
 const SPAN_WORDS: usize = 73;
-/// Words per decoded group (even level words, odd level words, constants), and words for a warp's two cells.
+/// Words per decoded group (even level words, odd level words, constants), and words for a group's two cells.
 const DECODED: usize = 12;
-const WARP_WORDS: usize = WARP * DECODED + 4;
-/// Words of a row of a warp's partial sums.
-const SUM_WORDS: usize = WARP + 4;
+const CELLS_WORDS: usize = WARP * DECODED + 4;
 /// The bits of 1.5 * 2^23. An integer accumulator that starts at this value can be reinterpreted as a float, which
 /// saves a slow conversion.
-const FLOAT: i32 = 0x4B40_0000;
+pub const FLOAT: i32 = 0x4B40_0000;
+pub const FLOAT_VALUE: f32 = 12_582_912.0;
 
 /// The format of the cells in shared memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -60,16 +60,17 @@ struct Cells {
     refine: SharedMemory<u32>,
 }
 
-/// The levels of columns `8 t..8 t + 8` for one `term` and `output` of a cell, as two words of four bytes.
+/// The levels of columns `8 t..8 t + 8` for one `output` of a cell, as two words of four bytes. `product` counts the
+/// [dot products](super::blocks) of a decoded group.
 #[cube]
-fn levels(cells: &Cells, cell: usize, term: usize, output: usize, t: usize, #[comptime] kind: Kind) -> Array<u32> {
+fn levels(cells: &Cells, cell: usize, product: usize, output: usize, t: usize, #[comptime] kind: Kind) -> Array<u32> {
     let mut both = Array::<u32>::new(2usize);
     if comptime!(kind == Kind::Decoded) {
         #[unroll]
         for half in 0..2usize {
-            // Term 2 has ones for levels. Terms 1 and 2 cover only the first 16 columns, which is where `t < 2`.
-            let four = select(term == 2usize, ONES, cells.base[cell + output * DECODED + t + comptime!(4 * half)]);
-            both[half] = select(term == 0usize || t < 2usize, four, 0u32);
+            // Product 2 has ones for levels. Products 1 and 2 cover only the first 16 columns, which is where `t < 2`.
+            let four = select(product == 2usize, ONES, cells.base[cell + output * DECODED + t + comptime!(4 * half)]);
+            both[half] = select(product == 0usize || t < 2usize, four, 0u32);
         }
     } else {
         let high = cells.base[cell * (4 * BASE) + BLOCK * t + output];
@@ -112,7 +113,7 @@ pub fn instruction<A: Scalar>(weights: &Array<u32>, inputs: &Array<u32>, #[compt
 fn emulation(
     cells: &Cells,
     cell: usize,
-    term: usize,
+    product: usize,
     x: &SharedMemory<u32>,
     at: usize,
     #[comptime] kind: Kind,
@@ -123,7 +124,7 @@ fn emulation(
     for index in 0..4usize {
         let mut sum = 0i32;
         for word in 0..8usize {
-            let both = levels(cells, cell, term, g + index / 2usize * 8usize, word / 2usize, kind);
+            let both = levels(cells, cell, product, g + index / 2usize * 8usize, word / 2usize, kind);
             let weights = select(word % 2usize == 0usize, both[0usize], both[1usize]);
             let values = x[at + (2usize * t + index % 2usize) * ROW_WORDS + word];
             #[unroll]
@@ -138,70 +139,131 @@ fn emulation(
     sums
 }
 
-/// Multiplies one `term` of a cell with input group `group`, and adds the result to this thread's `sums` for `block`.
+/// This thread's four words of a cell's levels, in the instruction's order.
 #[cube]
-fn add_cell(
+fn weights(cells: &Cells, cell: usize, product: usize, #[comptime] kind: Kind) -> Array<u32> {
+    let g = UNIT_POS as usize % WARP / 4usize;
+    let mut weights = Array::<u32>::new(4usize);
+    #[unroll]
+    for half in 0..2usize {
+        let both = levels(cells, cell, product, g + comptime!(8 * half), UNIT_POS as usize % 4usize, kind);
+        weights[half] = both[0usize];
+        weights[half + 2usize] = both[1usize];
+    }
+    weights
+}
+
+/// This thread's four dot products of a cell, whose [`weights`] it has, with the group of eight rows at word `at`.
+#[cube]
+fn dots(
     cells: &Cells,
     cell: usize,
-    term: usize,
+    product: usize,
+    weights: &Array<u32>,
+    x: &SharedMemory<u32>,
+    at: usize,
+    #[comptime] kind: Kind,
+    #[comptime] emulated: bool,
+) -> Array<f32> {
+    let own_at = at + UNIT_POS as usize % WARP / 4usize * ROW_WORDS + 2usize * (UNIT_POS as usize % 4usize);
+    let mut inputs = Array::<u32>::new(2usize);
+    #[unroll]
+    for half in 0..2usize {
+        inputs[half] = x[own_at + half];
+    }
+    let sums = if comptime!(emulated) {
+        emulation(cells, cell, product, x, at, kind)
+    } else if comptime!(kind == Kind::Decoded) {
+        instruction::<i8>(weights, &inputs, FLOAT)
+    } else {
+        instruction::<u8>(weights, &inputs, FLOAT)
+    };
+    let mut dots = Array::<f32>::new(4usize);
+    #[unroll]
+    for index in 0..4usize {
+        dots[index] = f32::reinterpret(sums[index]) - FLOAT_VALUE;
+    }
+    dots
+}
+
+/// Word `word` of the input group at `at`, in the row of this thread's result `index`.
+#[cube]
+fn row_constant(x: &SharedMemory<u32>, at: usize, #[comptime] index: usize, #[comptime] word: usize) -> f32 {
+    f32::reinterpret(x[at + (2usize * (UNIT_POS as usize % 4usize) + comptime!(index % 2)) * ROW_WORDS + word])
+}
+
+/// Multiplies a sliced cell with input group `group` of all rows, and adds the result to this thread's `sums`.
+#[cube]
+fn add_sliced(
+    cells: &Cells,
+    cell: usize,
     x: &SharedMemory<u32>,
     group: usize,
     tile: &Tile,
     sums: &mut Array<f32>,
-    #[comptime] block: usize,
     #[comptime] kind: Kind,
     #[comptime] emulated: bool,
 ) {
     let g = UNIT_POS as usize % WARP / 4usize;
-    let t = UNIT_POS as usize % 4usize;
-    let mut weights = Array::<u32>::new(4usize);
+    let weights = weights(cells, cell, 0usize, kind);
     let mut scales = Array::<f32>::new(2usize);
     let mut offsets = Array::<f32>::new(2usize);
     #[unroll]
     for half in 0..2usize {
-        let output = g + comptime!(8 * half);
-        let both = levels(cells, cell, term, output, t, kind);
-        weights[half] = both[0usize];
-        weights[half + 2usize] = both[1usize];
-        if comptime!(kind == Kind::Decoded) {
-            let at = cell + output * DECODED + 8usize;
-            scales[half] = f32::reinterpret(cells.base[at + term]);
-            offsets[half] = f32::reinterpret(select(term == 0usize, cells.base[at + OFFSET], 0u32));
-        } else {
-            let two_constants = cells.base[cell * (4 * BASE) + 4 * REFINE + output / 2usize];
-            let (scale, offset) =
-                constants(two_constants >> (16u32 * (g as u32 % 2u32)), comptime!(kind == Kind::Refined));
-            scales[half] = scale;
-            offsets[half] = offset;
-        }
+        let two_constants = cells.base[cell * (4 * BASE) + 4 * REFINE + (g + comptime!(8 * half)) / 2usize];
+        let (scale, offset) = constants(two_constants >> (16u32 * (g as u32 % 2u32)), comptime!(kind == Kind::Refined));
+        scales[half] = scale;
+        offsets[half] = offset;
     }
     #[unroll]
     for row_block in 0..ROWS / 8 {
         if 8usize * row_block < tile.rows {
-            let at = 8usize * row_block * ROW_WORDS + group * GROUP_WORDS;
-            let mut inputs = Array::<u32>::new(2usize);
-            #[unroll]
-            for half in 0..2usize {
-                inputs[half] = x[at + g * ROW_WORDS + 2usize * t + half];
-            }
-            let dots = if comptime!(emulated) {
-                emulation(cells, cell, term, x, at, kind)
-            } else if comptime!(kind == Kind::Decoded) {
-                instruction::<i8>(&weights, &inputs, FLOAT)
-            } else {
-                instruction::<u8>(&weights, &inputs, FLOAT)
-            };
+            let at = 8usize * row_block * ROW_WORDS + group * HELD_WORDS;
+            let dots = dots(cells, cell, 0usize, &weights, x, at, kind, emulated);
             #[unroll]
             for index in 0..4usize {
-                let row = at + (2usize * t + index % 2usize) * ROW_WORDS;
-                let step = f32::reinterpret(x[row + STEP]);
-                let input_sum = f32::reinterpret(x[row + SUM]);
-                // Subtract the value of `FLOAT`, at which the sum started.
-                let dot = f32::reinterpret(dots[index]) - 12_582_912.0f32;
-                let to = comptime!(block * ROWS / 2 + 4 * row_block + index);
-                sums[to] = accumulate(sums[to], dot, scales[index / 2usize], offsets[index / 2usize], step, input_sum);
+                let step = row_constant(x, at, index, STEP);
+                let input_sum = step * row_constant(x, at, index, TOTAL);
+                let to = comptime!(4 * row_block + index);
+                let half = comptime!(index / 2);
+                sums[to] = accumulate(sums[to], dots[index], scales[half], offsets[half], step, input_sum);
             }
         }
+    }
+}
+
+/// Multiplies a decoded cell, which has this many `products` besides its offset's, with the group of eight rows at word
+/// `at`. Adds the result to this thread's four `sums`.
+#[cube]
+fn add_decoded(
+    cells: &Cells,
+    cell: usize,
+    products: usize,
+    x: &SharedMemory<u32>,
+    at: usize,
+    sums: &mut Array<f32>,
+    #[comptime] emulated: bool,
+) {
+    let kind = comptime!(Kind::Decoded);
+    let constants_at = cell + UNIT_POS as usize % WARP / 4usize * DECODED + 8usize;
+    let mut terms = Array::<f32>::new(4usize);
+    #[unroll]
+    for index in 0..4usize {
+        terms[index] = 0.0f32;
+    }
+    for product in 0..products {
+        let dots = dots(cells, cell, product, &weights(cells, cell, product, kind), x, at, kind, emulated);
+        #[unroll]
+        for index in 0..4usize {
+            let constant = f32::reinterpret(cells.base[constants_at + comptime!(index / 2 * 8 * DECODED) + product]);
+            terms[index] = fma(dots[index], constant, terms[index]);
+        }
+    }
+    #[unroll]
+    for index in 0..4usize {
+        let offset = f32::reinterpret(cells.base[constants_at + comptime!(index / 2 * 8 * DECODED + OFFSET)]);
+        let term = fma(offset, row_constant(x, at, index, TOTAL), terms[index]);
+        sums[index] = fma(term, row_constant(x, at, index, STEP), sums[index]);
     }
 }
 
@@ -219,9 +281,9 @@ fn copy_row(
     let row = UNIT_POS as usize / threads;
     let lane = UNIT_POS as usize % threads;
     if row < tile.rows {
-        for step in 0..(count * GROUP_WORDS + threads - 1usize - lane) / threads {
+        for step in 0..(count * HELD_WORDS + threads - 1usize - lane) / threads {
             let word = step * threads + lane;
-            x[row * ROW_WORDS + word] = product.x[from + word];
+            x[row * ROW_WORDS + word] = product.x[from + word / HELD_WORDS * GROUP_WORDS + word % HELD_WORDS];
         }
     }
 }
@@ -267,7 +329,7 @@ pub fn mma(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #
             copy_row(product, &tile, source + first * GROUP_WORDS, count, &mut x, 4usize);
             sync_cube();
             for group in 0..count {
-                add_cell(&cells, warp * ROUND + group, 0usize, &x, group, &tile, &mut sums, 0usize, kind, emulated);
+                add_sliced(&cells, warp * ROUND + group, &x, group, &tile, &mut sums, kind, emulated);
             }
             sync_cube();
             first += ROUND;
@@ -286,42 +348,6 @@ pub fn mma(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool, #
     }
 }
 
-/// Adds up the warps' partial `sums` for 32 outputs from `first_output` on, and stores the results. A thread's sums
-/// start at index `first_sum`. Overwrites `x`.
-#[cube]
-pub fn store_totals(
-    product: &Product,
-    tile: &Tile,
-    sums: &Array<f32>,
-    first_output: usize,
-    x: &mut SharedMemory<u32>,
-    out: &mut Array<f32>,
-    #[comptime] first_sum: usize,
-) {
-    let warp = UNIT_POS as usize / WARP;
-    let lane = UNIT_POS as usize % WARP;
-    let g = lane / 4usize;
-    let t = lane % 4usize;
-    let output = first_output + lane;
-    let bias = bias(product, tile, output);
-    // Each warp reduces and stores one of every eight rows.
-    #[unroll]
-    for row_block in 0..ROWS / 8 {
-        if 8usize * row_block < tile.rows {
-            let to = (8usize * warp + 2usize * t) * SUM_WORDS + g;
-            sync_cube();
-            #[unroll]
-            for index in 0..8usize {
-                let sum = sums[comptime!(first_sum + index / 4 * ROWS / 2 + 4 * row_block + index % 4)];
-                x[to + comptime!(index % 2 * SUM_WORDS + index / 2 * 8)] = u32::reinterpret(sum);
-            }
-            sync_cube();
-            let sum = total(x, warp * SUM_WORDS + lane, 8 * SUM_WORDS);
-            store(product, tile, 8usize * row_block + warp, output, sum, bias, out);
-        }
-    }
-}
-
 /// The tensor core matmul kernel for any of ggml's block types.
 #[cube(launch_unchecked)]
 pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32>, #[comptime] emulated: bool) {
@@ -330,24 +356,24 @@ pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32
     if tile.rows > 0usize {
         let mut words = SharedMemory::<u32>::new(WARP * SPAN_WORDS);
         let mut cells = Cells {
-            base: SharedMemory::<u32>::new_aligned(SPAN * WARP_WORDS, 16usize),
+            base: SharedMemory::<u32>::new_aligned(SPAN * CELLS_WORDS, 16usize),
             refine: SharedMemory::<u32>::new(1usize),
         };
-        // The inputs, and at the end the partial sums.
         let mut x = SharedMemory::<u32>::new_aligned(ROWS * ROW_WORDS, 16usize);
         let groups = field(product, &tile, COLUMNS) / GROUP;
         let thread = UNIT_POS as usize;
-        let warp = thread / WARP;
+        let block = thread / WARP % PACKED_BLOCKS;
+        let first_row = thread / WARP / PACKED_BLOCKS * 8usize;
         let layout = layout(product, &tile, CUBE_POS_X as usize * WARP + thread / SPAN, thread % SPAN, decoder);
-        let mut terms = 1usize;
+        let mut products = 1usize;
         if is_among(layout.encoding, HALF_SCALES, decoder) {
-            terms = select(is_among(layout.encoding, HALF_OFFSETS, decoder), 3usize, 2usize);
+            products = select(is_among(layout.encoding, HALF_OFFSETS, decoder), 3usize, 2usize);
         }
         let source = int8_input(product, &tile, min(thread / SPAN, tile.rows - 1usize));
 
-        let mut sums = Array::<f32>::new(ROWS);
+        let mut sums = Array::<f32>::new(4usize);
         #[unroll]
-        for index in 0..ROWS {
+        for index in 0..4usize {
             sums[index] = 0.0f32;
         }
         let mut first = 0usize;
@@ -359,7 +385,7 @@ pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32
             copy_row(product, &tile, source + first * GROUP_WORDS, count, &mut x, SPAN);
             if thread % SPAN < count {
                 let (levels, constants) = decode(&words, codebooks, &layout, span, decoder);
-                let to = thread % SPAN * WARP_WORDS + thread / SPAN * DECODED;
+                let to = thread % SPAN * CELLS_WORDS + thread / SPAN * DECODED;
                 #[unroll]
                 for index in 0..4usize {
                     cells.base[to + index] = levels[comptime!(2 * index)];
@@ -368,21 +394,37 @@ pub fn packed_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32
                 }
             }
             sync_cube();
-            for term in 0..select(warp < count, terms, 0usize) {
-                #[unroll]
-                for block in 0..PACKED_BLOCKS {
-                    let cell = warp * WARP_WORDS + comptime!(block * BLOCK * DECODED);
-                    add_cell(&cells, cell, term, &x, warp, &tile, &mut sums, block, comptime!(Kind::Decoded), emulated);
-                }
+            for group in 0..select(first_row < tile.rows, count, 0usize) {
+                let cell = group * CELLS_WORDS + block * (BLOCK * DECODED);
+                add_decoded(
+                    &cells,
+                    cell,
+                    products,
+                    &x,
+                    first_row * ROW_WORDS + group * HELD_WORDS,
+                    &mut sums,
+                    emulated,
+                );
             }
             first += SPAN;
         }
-        store_totals(product, &tile, &sums, CUBE_POS_X as usize * WARP, &mut x, out, 0usize);
+        #[unroll]
+        for index in 0..4usize {
+            let row = first_row + 2usize * (thread % 4usize) + comptime!(index % 2);
+            let output = CUBE_POS_X as usize * WARP + block * BLOCK + thread % WARP / 4usize + comptime!(index / 2 * 8);
+            store(product, &tile, row, output, sums[index], bias(product, &tile, output), out);
+        }
     }
 }
 
 /// The tensor core matmul kernel for the block type of a specialized `decoder`.
 #[cube(launch_unchecked)]
-pub fn wide_mma(product: &Product, codebooks: &Array<u32>, out: &mut Array<f32>, #[comptime] decoder: Decoder) {
-    wide::multiply(product, codebooks, out, decoder);
+pub fn wide_mma(
+    product: &Product,
+    codebooks: &Array<u32>,
+    out: &mut Array<f32>,
+    #[comptime] shape: wide::Shape,
+    #[comptime] decoder: Decoder,
+) {
+    wide::multiply(product, codebooks, out, shape, decoder);
 }

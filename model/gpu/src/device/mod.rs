@@ -7,10 +7,10 @@
 //! the batch or by scheduling.
 //!
 //! Kernels use only 32-bit integers and floats, without atomics, so every Vulkan device can run them. Tensor cores in
-//! [`mma`] and shuffles in [`packed`] are optional and do not affect results. [`tiled`] serves the burn executor and is
+//! [`mma`] and shuffles in [`delta`] are optional and do not affect results. [`tiled`] serves the burn executor and is
 //! the one exception to the rules above: its arguments are tensors, and its summation order depends on the batch.
 //!
-//! [`attention_mma`] runs only on CUDA. It rounds to f16, and so makes a kernel class of its own.
+//! [`attention_mma`] and [`attention_split`] run only on CUDA. They round to f16, and so make a kernel class of their own.
 //!
 //! In CubeCL's terms, a *cube* is a CUDA thread block or a Vulkan workgroup.
 
@@ -22,12 +22,15 @@ pub(crate) mod append;
 pub(crate) mod attention;
 pub(crate) mod attention_mma;
 pub(crate) mod attention_ptx;
+pub(crate) mod attention_split;
 pub(crate) mod blocks;
 pub(crate) mod codebook;
+pub(crate) mod copies;
 pub(crate) mod delta;
 pub(crate) mod dot;
 pub(crate) mod elementwise;
 pub(crate) mod exact;
+pub(crate) mod hints;
 pub(crate) mod indexer;
 pub(crate) mod low_bit;
 pub(crate) mod low_rank;
@@ -57,12 +60,15 @@ pub(crate) const SOURCES: &[&str] = &[
     include_str!("attention.rs"),
     include_str!("attention_mma.rs"),
     include_str!("attention_ptx.rs"),
+    include_str!("attention_split.rs"),
     include_str!("blocks.rs"),
     include_str!("codebook.rs"),
+    include_str!("copies.rs"),
     include_str!("delta.rs"),
     include_str!("dot.rs"),
     include_str!("elementwise.rs"),
     include_str!("exact.rs"),
+    include_str!("hints.rs"),
     include_str!("indexer.rs"),
     include_str!("low_bit.rs"),
     include_str!("low_rank.rs"),

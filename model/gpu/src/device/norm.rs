@@ -1,19 +1,22 @@
 //! RMS norm with the arithmetic of the CPU kernels. A cube handles one row, and also [quantizes](super::quantize) it.
 //!
-//! Thread `t` reads the values `t`, `t + CUBE_DIM`, and so on. A kernel that writes a row in the same pattern can
-//! normalize it without a barrier.
+//! Thread `t` has the values `t`, `t + CUBE_DIM`, and so on. The kernels keep them in registers, so that all loads of a
+//! row are in flight at once.
 
 use cubecl::prelude::*;
 
 use super::{
+    hints::{await_inputs, unroll_next},
     numbers::{silu, tree},
-    quantize::{GROUP, put, spread},
+    product::bounded_shared,
+    quantize::{GROUP, PUT_MAX, put, spread},
 };
 
 /// Threads per cube.
 pub const THREADS: usize = 256;
-/// Values of a row in shared memory at a time.
-const HELD: usize = 2048;
+/// Values of a row in shared memory at a time, and a thread's share of them.
+const HELD: usize = PUT_MAX;
+const HELD_TURNS: usize = HELD / THREADS;
 const LANES: usize = 16;
 
 /// A norm over rows of `width` values, and the offset of its output's int8 form.
@@ -27,6 +30,11 @@ pub struct Norm {
     pub int8_at: u32,
 }
 
+/// The values of a thread in rows of `width`. The number is rounded up, since each compiles a kernel.
+pub fn thread_values(width: usize) -> usize {
+    if width <= THREADS { 1 } else { width.div_ceil(THREADS).next_multiple_of(4) }
+}
+
 /// This thread's iteration count in a loop over `count` values with stride `CUBE_DIM`. A loop with a known trip count
 /// keeps several loads in flight.
 #[cube]
@@ -34,29 +42,76 @@ pub fn turns(count: usize) -> usize {
     (count + CUBE_DIM as usize - 1usize - UNIT_POS as usize) / CUBE_DIM as usize
 }
 
-/// `mean(x^2)` of `width` values. Every thread of the cube gets the result.
+/// The column of this thread's value `turn`, or the row's last column if that is beyond it.
+#[cube]
+pub fn column(norm: &Norm, #[comptime] turn: usize) -> usize {
+    min(UNIT_POS as usize + comptime!(turn * THREADS), norm.width as usize - 1usize)
+}
+
+/// This thread's `count` values of the row at `from`.
+#[cube]
+pub fn load_row(x: &Array<f32>, from: usize, norm: &Norm, #[comptime] count: usize) -> Array<f32> {
+    let mut values = Array::<f32>::new(count);
+    #[unroll]
+    for turn in 0..count {
+        values[turn] = x[from + column(norm, turn)];
+    }
+    values
+}
+
+/// Writes this thread's `count` values to row `CUBE_POS_X`.
+#[cube]
+pub fn store_row(values: &Array<f32>, norm: &Norm, x: &mut Array<f32>, #[comptime] count: usize) {
+    #[unroll]
+    for turn in 0..count {
+        let column = UNIT_POS as usize + comptime!(turn * THREADS);
+        if column < norm.width as usize {
+            x[(CUBE_POS_X * norm.width) as usize + column] = values[turn];
+        }
+    }
+}
+
+/// This thread's `count` weights for row `CUBE_POS_X`.
+#[cube]
+pub fn load_weights(norm: &Norm, #[comptime] count: usize) -> Array<f32> {
+    load_row(&norm.weight, (CUBE_POS_X % norm.weight_rows * norm.width) as usize, norm, count)
+}
+
+/// Adds the squares of `count` values to the partial sums in `lanes`, which start at zero if `is_first`. It has a barrier
+/// before and after.
+#[cube]
+fn add_squares(held: &SharedMemory<f32>, count: usize, is_first: bool, lanes: &mut SharedMemory<f32>) {
+    let lane = UNIT_POS as usize;
+    sync_cube();
+    if lane < LANES {
+        let mut sum = 0.0f32;
+        if !is_first {
+            sum = lanes[lane];
+        }
+        let turns = bounded_shared((count + (LANES - 1) - lane) / LANES);
+        unroll_next();
+        for turn in 0..turns {
+            let value = held[turn * LANES + lane];
+            sum = fma(value, value, sum);
+        }
+        lanes[lane] = sum;
+    }
+    sync_cube();
+}
+
+/// `mean(x^2)` of `width` values, in a cube of any size. Every thread gets the result.
 #[cube]
 pub fn mean_square(x: &Array<f32>, from: usize, width: usize) -> f32 {
     let mut held = SharedMemory::<f32>::new(HELD);
     let mut lanes = SharedMemory::<f32>::new(LANES);
-    let thread = UNIT_POS as usize;
-    let mut sum = 0.0f32;
     let mut first = 0usize;
     while first < width {
         let count = min(HELD, width - first);
         for turn in 0..turns(count) {
-            let index = turn * CUBE_DIM as usize + thread;
+            let index = turn * CUBE_DIM as usize + UNIT_POS as usize;
             held[index] = x[from + first + index];
         }
-        sync_cube();
-        if thread < LANES {
-            for turn in 0..(count + (LANES - 1) - thread) / LANES {
-                let value = held[turn * LANES + thread];
-                sum = fma(value, value, sum);
-            }
-            lanes[thread] = sum;
-        }
-        sync_cube();
+        add_squares(&held, count, first == 0usize, &mut lanes);
         first += HELD;
     }
     tree(&lanes, 0usize) / f32::cast_from(width as u32)
@@ -68,53 +123,89 @@ pub fn inverse_rms(x: &Array<f32>, from: usize, width: usize, eps: f32) -> f32 {
     1.0f32 / f32::sqrt(mean_square(x, from, width) + eps)
 }
 
-/// Writes `weight * x / sqrt(mean(x^2) + eps)` of row `CUBE_POS_X` as f32 and int8.
+/// Writes `weights * values / sqrt(mean(values^2) + eps)` to row `CUBE_POS_X`, as f32 and int8. A thread has `count` of
+/// each.
 #[cube]
-pub fn norm_row(x: &Array<f32>, norm: &Norm, out: &mut Array<u32>) {
+pub fn norm_row(
+    values: &Array<f32>,
+    weights: &Array<f32>,
+    norm: &Norm,
+    out: &mut Array<u32>,
+    #[comptime] count: usize,
+) {
     let mut held = SharedMemory::<f32>::new(HELD + HELD / GROUP);
+    let mut lanes = SharedMemory::<f32>::new(LANES);
+    let thread = UNIT_POS as usize;
     let width = norm.width as usize;
     let from = CUBE_POS_X as usize * width;
-    let weights = (CUBE_POS_X % norm.weight_rows) as usize * width;
-    let scale = inverse_rms(x, from, width, norm.eps);
-    let mut first = 0usize;
-    while first < width {
-        let count = min(HELD, width - first);
-        for turn in 0..turns(count) {
-            let index = turn * THREADS + UNIT_POS as usize;
-            let value = norm.weight[weights + first + index] * (x[from + first + index] * scale);
-            held[spread(index)] = value;
-            out[from + first + index] = u32::reinterpret(value);
+    let pieces = comptime!(count.div_ceil(HELD_TURNS));
+    #[unroll]
+    for piece in 0..pieces {
+        #[unroll]
+        for turn in 0..comptime!(HELD_TURNS.min(count - piece * HELD_TURNS)) {
+            held[thread + comptime!(turn * THREADS)] = values[comptime!(piece * HELD_TURNS + turn)];
         }
-        sync_cube();
-        put(&held, from + first, count, out, norm.int8_at);
-        sync_cube();
-        first += HELD;
+        add_squares(&held, min(width - comptime!(piece * HELD), HELD), comptime!(piece == 0).runtime(), &mut lanes);
+    }
+    let scale = 1.0f32 / f32::sqrt(tree(&lanes, 0usize) / f32::cast_from(norm.width) + norm.eps);
+    #[unroll]
+    for piece in 0..pieces {
+        let first = comptime!(piece * HELD);
+        #[unroll]
+        for turn in 0..comptime!(HELD_TURNS.min(count - piece * HELD_TURNS)) {
+            let index = thread + comptime!(turn * THREADS);
+            let own = comptime!(piece * HELD_TURNS + turn);
+            let value = weights[own] * (values[own] * scale);
+            held[spread(index)] = value;
+            if first + index < width {
+                out[from + first + index] = u32::reinterpret(value);
+            }
+        }
+        put(&held, from + first, min(width - first, HELD), out, norm.int8_at);
     }
 }
 
-/// The norm of each row of `x`.
+/// The norm of each row of `x`. `count` is its [`thread_values`], as in the kernels below.
 #[cube(launch_unchecked)]
-pub fn rms_norm(x: &Array<f32>, norm: &Norm, out: &mut Array<u32>) {
-    norm_row(x, norm, out);
+pub fn rms_norm(x: &Array<f32>, norm: &Norm, out: &mut Array<u32>, #[comptime] count: usize) {
+    let weights = load_weights(norm, count);
+    await_inputs();
+    let values = load_row(x, (CUBE_POS_X * norm.width) as usize, norm, count);
+    norm_row(&values, &weights, norm, out, count);
 }
 
 /// Writes `a + b` to `sum`, and its norm to `out`.
 #[cube(launch_unchecked)]
-pub fn add_norm(a: &Array<f32>, b: &Array<f32>, norm: &Norm, sum: &mut Array<f32>, out: &mut Array<u32>) {
-    for turn in 0..turns(norm.width as usize) {
-        let at = CUBE_POS_X as usize * norm.width as usize + turn * THREADS + UNIT_POS as usize;
-        sum[at] = a[at] + b[at];
+pub fn add_norm(
+    a: &Array<f32>,
+    b: &Array<f32>,
+    norm: &Norm,
+    sum: &mut Array<f32>,
+    out: &mut Array<u32>,
+    #[comptime] count: usize,
+) {
+    let weights = load_weights(norm, count);
+    await_inputs();
+    let from = (CUBE_POS_X * norm.width) as usize;
+    let mut values = load_row(a, from, norm, count);
+    #[unroll]
+    for turn in 0..count {
+        values[turn] += b[from + column(norm, turn)];
     }
-    norm_row(sum, norm, out);
+    store_row(&values, norm, sum, count);
+    norm_row(&values, &weights, norm, out, count);
 }
 
-/// Multiplies `x` by `silu(z)` in place, and writes its norm to `out`.
+/// Writes the norm of `x * silu(z)` to `out`.
 #[cube(launch_unchecked)]
-pub fn gate_then_norm(z: &Array<f32>, norm: &Norm, x: &mut Array<f32>, out: &mut Array<u32>) {
-    for turn in 0..turns(norm.width as usize) {
-        let at = CUBE_POS_X as usize * norm.width as usize + turn * THREADS + UNIT_POS as usize;
-        let value = x[at];
-        x[at] = value * silu(z[at]);
+pub fn gate_then_norm(z: &Array<f32>, norm: &Norm, x: &Array<f32>, out: &mut Array<u32>, #[comptime] count: usize) {
+    let weights = load_weights(norm, count);
+    await_inputs();
+    let from = (CUBE_POS_X * norm.width) as usize;
+    let mut values = load_row(x, from, norm, count);
+    #[unroll]
+    for turn in 0..count {
+        values[turn] *= silu(z[from + column(norm, turn)]);
     }
-    norm_row(x, norm, out);
+    norm_row(&values, &weights, norm, out, count);
 }

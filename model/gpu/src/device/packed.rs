@@ -1,47 +1,165 @@
 //! Matmul of ggml's block types with a few int8 rows, using integer dot products.
 //!
-//! A cube computes one block of sixteen outputs over a tile of rows. Eight neighbouring threads share an output: they
-//! load its bytes together, each multiplies every eighth group, and shuffles add their sums. [`blocks`](super::blocks)
-//! defines the order. The kernel is portable, or [specialized](super::specialized) for one type.
+//! A cube takes its outputs' matrix rows in *rounds*, and loads a whole round at once. Neighbouring threads share an
+//! output, and compute the [terms](super::blocks) of its groups in parallel. One thread for each output and row then adds
+//! them in order. The kernel is portable, or [specialized](super::specialized) for one type.
 
 use cubecl::prelude::*;
 
 use super::{
-    blocks::{HALF_OFFSETS, HALF_SCALES, OFFSET, ONES, SPAN, decode, fetch_groups, layout, total},
+    blocks::{HALF_OFFSETS, HALF_SCALES, Layout, OFFSET, ONES, SPAN, decode, layout, quad_offset, quad_range},
+    copies,
     dot::{Language, dot4},
-    product::{BLOCK, COLUMNS, Product, bias, bounded, field, locate, store},
-    quantize::{GROUP, GROUP_WORDS, STEP, SUM},
-    sliced::{accumulate, int8_input},
+    hints::await_inputs,
+    product::{
+        AT, COLUMNS, OUTPUTS, Product, Tile, bias, bounded_shared, destination, fetch, field, locate_early, scaled,
+    },
+    quantize::{GROUP, GROUP_WORDS, STEP, TOTAL},
+    sliced::int8_input,
     specialized::{Decoder, announce, is_among},
 };
 
-pub const THREADS: usize = BLOCK * SPAN;
-/// The most bytes per output in shared memory at a time: three spans of Q6_K.
-const ROUND_BYTES: usize = 640;
-/// Words that hold [`ROUND_BYTES`] at any byte offset within a 16-byte quad. The number is odd to avoid bank conflicts.
-const HELD: usize = ROUND_BYTES / 4 + 5;
+pub const THREADS: usize = 128;
+/// The rows of a cube that takes more than one.
+pub const ROWS: usize = 8;
+/// The most groups of a round for each thread, with one row. A warp's loads then take 8 to 17 kB.
+const THREAD_GROUPS_MAX: usize = 8;
+/// The spans of a round with several rows, whose inputs and terms also take shared memory.
+const BATCH_SPANS: usize = 2;
+/// The portable kernel's most spans of a round with one row, and its most bytes per output: three spans of Q6_K.
+const PORTABLE_SPANS: usize = 4;
+const PORTABLE_BYTES: usize = 640;
 
-/// The spans of a specialized kernel's round. Four divide the common row lengths.
-const ROUND_SPANS: usize = 4;
+/// How a cube divides its work. It changes no result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Shape {
+    pub rows: usize,
+    /// The threads of an output.
+    lanes: usize,
+    /// The most spans of a round.
+    spans: usize,
+}
 
-/// The words of shared memory for each output.
-fn held_words(decoder: Decoder) -> usize {
-    match decoder {
-        Decoder::Portable => HELD,
-        // Quads are read and written whole, which avoids conflicts at any stride.
-        Decoder::Specialized(common) if decoder.alignment() == 16 => 4 * common.quads(ROUND_SPANS),
-        Decoder::Specialized(common) => 4 * common.quads(ROUND_SPANS) + 1,
+impl Shape {
+    /// With one row, a specialized kernel takes matrix rows of up to 8,192 `columns` in one round.
+    pub fn new(rows: usize, columns: usize, decoder: Decoder) -> Self {
+        if rows > 1 {
+            return Self { rows: ROWS, lanes: SPAN, spans: BATCH_SPANS };
+        }
+        if !decoder.is_specialized() {
+            return Self { rows, lanes: SPAN, spans: PORTABLE_SPANS };
+        }
+        let groups = columns / GROUP;
+        let lanes = groups.div_ceil(THREAD_GROUPS_MAX).next_power_of_two().clamp(SPAN, 32);
+        let thread_groups = groups.div_ceil(lanes).next_multiple_of(2).min(THREAD_GROUPS_MAX);
+        Self { rows, lanes, spans: thread_groups * lanes / SPAN }
+    }
+
+    pub fn outputs(self) -> usize {
+        THREADS / self.lanes
+    }
+
+    fn groups(self) -> usize {
+        self.spans * SPAN
+    }
+
+    /// The words between the terms of two outputs. The padding avoids bank conflicts.
+    fn term_words(self) -> usize {
+        self.groups() + 4
+    }
+
+    /// The words of shared memory for an output's blocks, which may start at any byte of a quad.
+    fn block_words(self, decoder: Decoder) -> usize {
+        match decoder {
+            Decoder::Portable => PORTABLE_BYTES / 4 + 5,
+            Decoder::Specialized(common) => common.held_words(self.spans),
+        }
     }
 }
 
-/// `sum` plus the terms of a decoded group times the inputs at word `at`.
+/// A round in shared memory.
+#[derive(CubeType)]
+struct Round {
+    /// `[outputs, block_words]`
+    blocks: SharedMemory<u32>,
+    /// `[rows, groups, GROUP_WORDS]`
+    x: SharedMemory<u32>,
+    /// `[rows, outputs, term_words]`
+    terms: SharedMemory<f32>,
+}
+
+/// Starts to load `count` groups of this thread's output, from group `first` on.
 #[cube]
-fn add_group(
-    sum: f32,
+fn load_blocks(
+    product: &Product,
+    tile: &Tile,
+    layout: &Layout,
+    first: usize,
+    count: usize,
+    round: &mut Round,
+    #[comptime] shape: Shape,
+    #[comptime] decoder: Decoder,
+) {
+    let lanes = comptime!(shape.lanes);
+    let (from, quads) = quad_range(product, tile, layout, first, count, decoder);
+    let to = UNIT_POS as usize / lanes * comptime!(shape.block_words(decoder));
+    if comptime!(decoder.is_specialized()) {
+        let lane = UNIT_POS as usize % lanes;
+        let own = from - field(product, tile, AT) + lane;
+        let source = copies::part_address(product, tile) + 16u64 * u64::cast_from(own);
+        let target = bounded_shared(to + 4usize * lane);
+        #[unroll]
+        for step in 0..comptime!(decoder.common().quads(shape.spans).div_ceil(lanes)) {
+            if lane + comptime!(step * lanes) < quads {
+                let address = source + comptime!((16 * step * lanes) as u64);
+                copies::start(address, &mut round.blocks, target + comptime!(4 * step * lanes));
+            }
+        }
+    } else {
+        fetch(product, tile, from, quads, &mut round.blocks, to, lanes);
+    }
+}
+
+/// Loads `count` groups of inputs from word `from` on, and waits for the round's blocks. The threads of the cube are
+/// divided among the rows.
+#[cube]
+fn load_inputs(
+    product: &Product,
+    from: usize,
+    count: usize,
+    round: &mut Round,
+    #[comptime] shape: Shape,
+    #[comptime] decoder: Decoder,
+) {
+    let threads = comptime!(THREADS / shape.rows);
+    let row_words = comptime!(shape.groups() * GROUP_WORDS);
+    let lane = UNIT_POS as usize % threads;
+    let to = UNIT_POS as usize / threads * row_words;
+    if comptime!(decoder.is_specialized()) {
+        let source = copies::address(&product.x) + 4u64 * u64::cast_from(from);
+        #[unroll]
+        for step in 0..comptime!(row_words.div_ceil(4 * threads)) {
+            let word = 4usize * lane + comptime!(4 * step * threads);
+            if word < count * GROUP_WORDS {
+                copies::start(source + 4u64 * u64::cast_from(word), &mut round.x, to + word);
+            }
+        }
+        copies::commit();
+        copies::finish(0usize);
+    } else {
+        for step in 0..(count * GROUP_WORDS + threads - 1usize - lane) / threads {
+            round.x[to + step * threads + lane] = product.x[from + step * threads + lane];
+        }
+    }
+}
+
+/// The term of a decoded group with the inputs at word `at`.
+#[cube]
+fn term(
     levels: &Array<u32>,
     constants: &Array<f32>,
     encoding: usize,
-    x: &Array<u32>,
+    x: &SharedMemory<u32>,
     at: usize,
     #[comptime] language: Language,
     #[comptime] decoder: Decoder,
@@ -53,12 +171,9 @@ fn add_group(
         first = dot4(levels[word], x[at + word], first, language);
         second = dot4(levels[word + 4usize], x[at + word + 4usize], second, language);
     }
-    let step = f32::reinterpret(x[at + STEP]);
-    let inputs = f32::reinterpret(x[at + SUM]);
-    let mut result =
-        accumulate(sum, f32::cast_from(first + second), constants[0usize], constants[OFFSET], step, inputs);
+    let mut term = f32::cast_from(first + second) * constants[0usize];
     if is_among(encoding, HALF_SCALES, decoder) {
-        result = accumulate(result, f32::cast_from(first), constants[1usize], 0.0f32, step, inputs);
+        term = fma(f32::cast_from(first), constants[1usize], term);
     }
     if is_among(encoding, HALF_OFFSETS, decoder) {
         let mut half = 0i32;
@@ -66,91 +181,133 @@ fn add_group(
         for word in 0..4usize {
             half = dot4(ONES, x[at + word], half, language);
         }
-        result = accumulate(result, f32::cast_from(half), constants[2usize], 0.0f32, step, inputs);
+        term = fma(f32::cast_from(half), constants[2usize], term);
     }
-    result
+    if comptime!(decoder.may_have_offset()) {
+        term = fma(constants[OFFSET], f32::reinterpret(x[at + TOTAL]), term);
+    }
+    term
 }
 
-/// The matmul kernel. A tile has `rows` rows, at most [`SPAN`]. Without `shuffles`, sums are reduced through shared
-/// memory.
+/// Computes this thread's terms among the round's `count` groups. Its output's blocks start at byte `start` of a quad.
+#[cube]
+fn compute_terms(
+    tile: &Tile,
+    layout: &Layout,
+    codebooks: &Array<u32>,
+    start: usize,
+    count: usize,
+    round: &mut Round,
+    #[comptime] shape: Shape,
+    #[comptime] language: Language,
+    #[comptime] decoder: Decoder,
+) {
+    let lanes = comptime!(shape.lanes);
+    let output = UNIT_POS as usize / lanes;
+    let lane = UNIT_POS as usize % lanes;
+    let first_span = output * comptime!(4 * shape.block_words(decoder)) + start + lane / SPAN * layout.span_bytes;
+    let lane_x = lane * GROUP_WORDS;
+    let lane_terms = bounded_shared(output * comptime!(shape.term_words()) + lane);
+    // For WGSL, unrolling is left to the driver, since compile time is quadratic in the source length.
+    let unrolled = comptime!(language == Language::Cuda);
+    #[unroll(decoder.is_specialized())]
+    for turn in 0..comptime!(shape.groups() / lanes) {
+        if turn * lanes + lane < count {
+            let span = first_span + turn * comptime!(lanes / SPAN) * layout.span_bytes;
+            let (levels, constants) = decode(&round.blocks, codebooks, layout, span, decoder);
+            #[unroll(unrolled)]
+            for row in 0..comptime!(shape.rows) {
+                if row < tile.rows {
+                    let at = lane_x + (row * comptime!(shape.groups()) + turn * lanes) * GROUP_WORDS;
+                    let to = lane_terms + row * comptime!(shape.outputs() * shape.term_words()) + turn * lanes;
+                    round.terms[to] = term(&levels, &constants, layout.encoding, &round.x, at, language, decoder);
+                }
+            }
+        }
+    }
+}
+
+/// `sum` plus the first `count` terms of this thread's output and row.
+#[cube]
+fn add_terms(sum: f32, round: &Round, count: usize, #[comptime] shape: Shape) -> f32 {
+    let terms_at = bounded_shared(UNIT_POS as usize * comptime!(shape.term_words()));
+    let row = UNIT_POS as usize / comptime!(shape.outputs());
+    let x_at = bounded_shared(row * comptime!(shape.groups() * GROUP_WORDS) + STEP);
+    let mut total = 0.0f32;
+    total += sum;
+    let spans = count / SPAN;
+    // Without branches, all reads can precede the chain of additions.
+    #[unroll]
+    for group in 0..comptime!(shape.groups()) {
+        let step = f32::reinterpret(round.x[x_at + comptime!(group * GROUP_WORDS)]);
+        total = select(spans > comptime!(group / SPAN), fma(round.terms[terms_at + group], step, total), total);
+    }
+    for group in spans * SPAN..count {
+        total = fma(round.terms[terms_at + group], f32::reinterpret(round.x[x_at + group * GROUP_WORDS]), total);
+    }
+    total
+}
+
+/// The matmul kernel.
 #[cube(launch_unchecked)]
 pub fn packed(
     product: &Product,
     codebooks: &Array<u32>,
     out: &mut Array<f32>,
-    #[comptime] rows: usize,
+    #[comptime] shape: Shape,
     #[comptime] language: Language,
-    #[comptime] shuffles: bool,
     #[comptime] decoder: Decoder,
 ) {
-    let tile = locate(product, rows, BLOCK);
+    let rows = comptime!(shape.rows);
+    let outputs = comptime!(shape.outputs());
+    let tile = locate_early(product, rows, outputs);
     if tile.rows > 0usize {
-        let held = comptime!(held_words(decoder));
-        let mut words = SharedMemory::<u32>::new_aligned(comptime!(BLOCK * held), 16usize);
+        let mut round = Round {
+            blocks: SharedMemory::<u32>::new_aligned(comptime!(outputs * shape.block_words(decoder)), 16usize),
+            x: SharedMemory::<u32>::new_aligned(comptime!(rows * shape.groups() * GROUP_WORDS), 16usize),
+            terms: SharedMemory::<f32>::new_aligned(comptime!(rows * outputs * shape.term_words()), 16usize),
+        };
         let thread = UNIT_POS as usize;
-        let output = CUBE_POS_X as usize * BLOCK + thread / SPAN;
-        let lane = thread % SPAN;
-        let layout = layout(product, &tile, output, lane, decoder);
+        let first_output = CUBE_POS_X as usize * outputs;
+        let layout = layout(product, &tile, first_output + thread / comptime!(shape.lanes), thread % SPAN, decoder);
         let groups = field(product, &tile, COLUMNS) / GROUP;
-        let mut round = ROUND_BYTES / layout.span_bytes * SPAN;
+        let mut round_groups = min(PORTABLE_BYTES / layout.span_bytes, comptime!(shape.spans)) * SPAN;
         if comptime!(decoder.is_specialized()) {
             announce(comptime!(decoder.common()));
-            round = ROUND_SPANS * SPAN;
+            round_groups = comptime!(shape.groups());
         }
-        // Unrolling keeps these arrays in registers. For WGSL it is left to the driver, since compile time is quadratic
-        // in the source length.
-        let unrolled = comptime!(language == Language::Cuda);
-        let mut sums = Array::<f32>::new(rows);
-        let mut sources = Array::<usize>::new(rows);
-        #[unroll(unrolled)]
-        for row in 0..rows {
-            sums[row] = 0.0f32;
-            sources[row] = int8_input(product, &tile, min(row, tile.rows - 1usize));
+        let source = int8_input(product, &tile, min(thread / comptime!(THREADS / rows), tile.rows - 1usize));
+        // The first threads each add up one output of one row.
+        let is_adding = thread / outputs < tile.rows;
+        let own_output = first_output + thread % outputs;
+        let mut place = 0usize;
+        let mut own_bias = 0.0f32;
+        if is_adding {
+            place = destination(product, &tile, thread / outputs) + own_output;
+            own_bias = bias(product, &tile, own_output);
         }
+
+        let mut sum = 0.0f32;
         let mut first = 0usize;
         while first < groups {
-            let count = min(groups - first, round);
-            let start = fetch_groups(product, &tile, &layout, first, count, &mut words, held, decoder);
+            let count = min(groups - first, round_groups);
+            load_blocks(product, &tile, &layout, first, count, &mut round, shape, decoder);
+            await_inputs();
+            load_inputs(product, source + first * GROUP_WORDS, count, &mut round, shape, decoder);
             sync_cube();
-            for span in 0..(count + (SPAN - 1) - lane) / SPAN {
-                let (levels, constants) = decode(&words, codebooks, &layout, start + span * layout.span_bytes, decoder);
-                let group = first + span * SPAN + lane;
-                #[unroll(unrolled)]
-                for row in 0..rows {
-                    if row < tile.rows {
-                        let at = bounded(sources[row] + group * GROUP_WORDS);
-                        sums[row] = add_group(
-                            sums[row],
-                            &levels,
-                            &constants,
-                            layout.encoding,
-                            &product.x,
-                            at,
-                            language,
-                            decoder,
-                        );
-                    }
-                }
+            let start = quad_offset(&layout, first, decoder);
+            compute_terms(&tile, &layout, codebooks, start, count, &mut round, shape, language, decoder);
+            sync_cube();
+            if is_adding {
+                sum = add_terms(sum, &round, count, shape);
             }
-            sync_cube();
-            first += round;
+            first += round_groups;
+            if first < groups {
+                sync_cube();
+            }
         }
-        // Among the eight threads of an output, thread `lane` stores the result of row `lane`.
-        let mut result = 0.0f32;
-        if comptime!(shuffles) {
-            #[unroll]
-            for row in 0..rows {
-                let two = sums[row] + plane_shuffle_xor(sums[row], 4u32);
-                let four = two + plane_shuffle_xor(two, 2u32);
-                result = select(lane == row, four + plane_shuffle_xor(four, 1u32), result);
-            }
-        } else {
-            for row in 0..rows {
-                words[row * THREADS + thread] = u32::reinterpret(sums[row]);
-            }
-            sync_cube();
-            result = total(&words, lane * THREADS + thread - lane, 1usize);
+        if is_adding && own_output < field(product, &tile, OUTPUTS) {
+            out[place] = scaled(product, &tile, sum, own_bias);
         }
-        store(product, &tile, lane, output, result, bias(product, &tile, output), out);
     }
 }

@@ -6,6 +6,8 @@
 
 use cubecl::prelude::*;
 
+use super::hints::await_inputs;
+
 /// Four words, which a thread loads at once.
 pub type Quad = Vector<u32, Const<4>>;
 
@@ -101,6 +103,18 @@ pub fn entries(table: &Array<u32>, expert: usize, words: usize) -> usize {
 /// Finds this cube's tile, in a kernel that takes `rows` rows and `outputs` outputs per cube.
 #[cube]
 pub fn locate(product: &Product, #[comptime] rows: usize, #[comptime] outputs: usize) -> Tile {
+    await_inputs();
+    locate_early(product, rows, outputs)
+}
+
+/// Like [`locate`], but a cube that has rows must [await its inputs](await_inputs) itself. Until then it may read the
+/// table, the plan, the pairs and the weights.
+#[cube]
+pub fn locate_early(product: &Product, #[comptime] rows: usize, #[comptime] outputs: usize) -> Tile {
+    // The plan is new for gate and up. Before down, at least the activation has run.
+    if product.stage == GATE_UP {
+        await_inputs();
+    }
     let index = product.first_row as usize / rows + CUBE_POS_Y as usize;
     let mut expert = 0usize;
     let mut first = index * rows;
@@ -122,7 +136,12 @@ pub fn locate(product: &Product, #[comptime] rows: usize, #[comptime] outputs: u
     let entry = entries(&product.table, expert, CUBE_COUNT_Z as usize * ENTRY) + CUBE_POS_Z as usize * ENTRY;
     let has_outputs = CUBE_POS_X as usize * outputs < product.table[entry + OUTPUTS] as usize;
     let has_work = has_outputs && product.table[entry + LAUNCH] == product.launch;
-    Tile { entry, rows: select(has_work, min(count, rows), 0usize), first, listed }
+    let tile_rows = select(has_work, min(count, rows), 0usize);
+    // Idle cubes end at once, but one waits, in case that no cube has rows.
+    if tile_rows == 0usize && CUBE_POS == 0usize {
+        await_inputs();
+    }
+    Tile { entry, rows: tile_rows, first, listed }
 }
 
 /// A word of the tile's entry.
@@ -189,18 +208,28 @@ pub fn bias(product: &Product, tile: &Tile, output: usize) -> f32 {
     f32::reinterpret(bits)
 }
 
-/// Writes `sum` times the [`GLOBAL_SCALE`] plus its [`bias`], unless `row` or `output` is outside the tile.
+/// The offset of the first output of one of the tile's rows, in the result.
+#[cube]
+pub fn destination(product: &Product, tile: &Tile, row: usize) -> usize {
+    let pair = pair(product, tile, row);
+    let mut at = pair * field(product, tile, WIDTH);
+    if product.stage == GATE_UP {
+        at = product.pairs[2usize * pair + 1usize] as usize;
+    }
+    field(product, tile, OFFSET) * product.stride as usize + at + field(product, tile, FIRST)
+}
+
+/// The result for a `sum`: that times the [`GLOBAL_SCALE`], plus its [`bias`].
+#[cube]
+pub fn scaled(product: &Product, tile: &Tile, sum: f32, bias: f32) -> f32 {
+    fma(sum, f32::reinterpret(product.table[tile.entry + GLOBAL_SCALE]), bias)
+}
+
+/// Writes the result for `sum`, unless `row` or `output` is outside the tile.
 #[cube]
 pub fn store(product: &Product, tile: &Tile, row: usize, output: usize, sum: f32, bias: f32, out: &mut Array<f32>) {
     if row < tile.rows && output < field(product, tile, OUTPUTS) {
-        let pair = pair(product, tile, row);
-        let mut at = pair * field(product, tile, WIDTH);
-        if product.stage == GATE_UP {
-            at = product.pairs[2usize * pair + 1usize] as usize;
-        }
-        let output = field(product, tile, FIRST) + output;
-        let scale = f32::reinterpret(product.table[tile.entry + GLOBAL_SCALE]);
-        out[field(product, tile, OFFSET) * product.stride as usize + at + output] = fma(sum, scale, bias);
+        out[destination(product, tile, row) + output] = scaled(product, tile, sum, bias);
     }
 }
 

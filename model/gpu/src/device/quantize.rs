@@ -6,16 +6,22 @@
 
 use cubecl::prelude::*;
 
-use super::numbers::{INFINITE, NAN, magnitude, sigmoid, silu};
+use super::{
+    numbers::{INFINITE, NAN, magnitude, sigmoid, silu},
+    product::bounded_shared,
+};
 
 /// Values of a group.
 pub const GROUP: usize = 32;
-/// Words of a group: its 32 bytes, its step, and its step times the sum of its bytes.
-pub const GROUP_WORDS: usize = 10;
+/// Words of a group: its 32 bytes, its step, the total of its bytes as an f32, and padding to a multiple of 16 bytes.
+pub const GROUP_WORDS: usize = 12;
 pub const STEP: usize = 8;
-pub const SUM: usize = 9;
+pub const TOTAL: usize = 9;
 /// Threads of a cube that calls [`emit`].
 pub const THREADS: usize = 256;
+/// The threads that quantize a group together, and the most values that a cube quantizes at once.
+const GROUP_THREADS: usize = 4;
+pub const PUT_MAX: usize = THREADS / GROUP_THREADS * GROUP;
 /// The bits of `TINY` in `coel_kernels::cpu::activations`. A group with a smaller maximum is flushed to zero.
 const TINY: u32 = 0x0554_AD2E;
 
@@ -25,36 +31,55 @@ pub fn spread(index: usize) -> usize {
     index + index / GROUP
 }
 
-/// Quantizes `count` values in shared memory, laid out by [`spread`], into the int8 form of `out` from value `first`
-/// on. Each thread takes one group.
+/// Quantizes up to [`PUT_MAX`] values in shared memory, laid out by [`spread`], into the int8 form of `out` from value
+/// `first` on. It has a barrier before it reads them, and one after.
 #[cube]
 pub fn put(held: &SharedMemory<f32>, first: usize, count: usize, out: &mut Array<u32>, int8_at: u32) {
-    let group = UNIT_POS as usize;
-    if int8_at != 0u32 && group < count / GROUP {
-        let from = spread(group * GROUP);
-        let to = int8_at as usize + (first / GROUP + group) * GROUP_WORDS;
+    let mut totals = SharedMemory::<i32>::new(THREADS);
+    let thread = UNIT_POS as usize;
+    let group = thread / GROUP_THREADS;
+    let part = thread % GROUP_THREADS;
+    let has_group = int8_at != 0u32 && group < count / GROUP;
+    let to = int8_at as usize + (first / GROUP + group) * GROUP_WORDS;
+    sync_cube();
+    if has_group {
+        let from = bounded_shared(spread(group * GROUP));
         let mut most = 0u32;
+        #[unroll]
         for index in 0..GROUP {
             most = max(most, magnitude(held[from + index]));
         }
         let finite = most < INFINITE;
         let usual = finite && most >= TINY;
         let scale = 127.0f32 / select(usual, f32::reinterpret(most), 1.0f32);
-        let mut sum = 0i32;
-        for word in 0..GROUP / 4 {
+        let mut total = 0i32;
+        #[unroll]
+        for index in 0..GROUP / 4 / GROUP_THREADS {
+            let word = part * (GROUP / 4 / GROUP_THREADS) + index;
             let mut bytes = 0u32;
             #[unroll]
             for byte in 0..4usize {
                 let value = select(usual, held[from + 4usize * word + byte], 0.0f32);
                 let whole = max(min(i32::cast_from(f32::round(value * scale)), 127i32), -127i32);
-                sum += whole;
+                total += whole;
                 bytes |= (u32::reinterpret(whole) & 0xFFu32) << comptime!(8 * byte as u32);
             }
             out[to + word] = bytes;
         }
-        let step = select(most < TINY, 0.0f32, f32::reinterpret(most) / 127.0f32);
-        out[to + STEP] = select(finite, u32::reinterpret(step), NAN);
-        out[to + SUM] = select(finite, u32::reinterpret(step * f32::cast_from(sum)), NAN);
+        totals[thread] = total;
+        if part == 0usize {
+            let step = select(most < TINY, 0.0f32, f32::reinterpret(most) / 127.0f32);
+            out[to + STEP] = select(finite, u32::reinterpret(step), NAN);
+        }
+    }
+    sync_cube();
+    if has_group && part == 0usize {
+        let mut total = 0i32;
+        #[unroll]
+        for other in 0..GROUP_THREADS {
+            total += totals[thread + other];
+        }
+        out[to + TOTAL] = u32::reinterpret(f32::cast_from(total));
     }
 }
 
@@ -67,7 +92,6 @@ pub fn emit(value: f32, at: usize, end: usize, out: &mut Array<u32>, int8_at: u3
     if at < end {
         out[at] = u32::reinterpret(value);
     }
-    sync_cube();
     let first = min(at - UNIT_POS as usize, end);
     put(&held, first, min(end - first, THREADS), out, int8_at);
 }

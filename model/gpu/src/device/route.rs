@@ -6,14 +6,17 @@
 use cubecl::prelude::*;
 
 use super::{
+    hints::unroll_next,
     norm::{mean_square, turns},
     numbers::{exp, magnitude, sigmoid, softplus},
-    product::UNIT_HEAD,
+    product::{UNIT_HEAD, bounded_shared},
 };
 
 /// Threads of a cube of [`route`], and of [`plan`].
 pub const THREADS: usize = 256;
-pub const PLAN_THREADS: usize = 64;
+pub const PLAN_THREADS: usize = 128;
+/// The experts that compete for the first round of a selection.
+const HEAT: usize = 32;
 
 /// Scoring functions, which turn logits into scores.
 pub const SOFTMAX: u32 = 0;
@@ -28,10 +31,16 @@ fn mean_exponent(rows: &Array<f32>, width: usize) -> i32 {
     let thread = UNIT_POS as usize;
     let mut sum = 0u32;
     let mut count = 0u32;
-    for turn in 0..turns(width) {
-        let exponent = magnitude(rows[CUBE_POS_X as usize * width + turn * THREADS + thread]) >> 23u32;
-        sum += exponent;
-        count += min(exponent, 1u32);
+    // Eight loads are in flight at a time.
+    for round in 0..(width + (8 * THREADS - 1)) / (8 * THREADS) {
+        #[unroll]
+        for turn in 0..8usize {
+            let column = round * (8 * THREADS) + thread + comptime!(turn * THREADS);
+            let value = rows[CUBE_POS_X as usize * width + min(column, width - 1usize)];
+            let exponent = select(column < width, magnitude(value) >> 23u32, 0u32);
+            sum += exponent;
+            count += min(exponent, 1u32);
+        }
     }
     // Two levels of 16-to-1 reduction.
     #[unroll]
@@ -59,16 +68,91 @@ pub fn key(x: f32) -> u32 {
     max(bits ^ select(bits < 0x8000_0000u32, 0x8000_0000u32, 0xFFFF_FFFFu32), 1u32)
 }
 
-/// The rank of `index` among the first `count` of `keys`, highest first. Ties go to the lower index.
+/// The rank of `index` among `count` of `keys` from `first` on, highest first. Ties go to the lower index.
 #[cube]
-fn rank(keys: &SharedMemory<u32>, index: usize, count: usize) -> usize {
+fn rank(keys: &SharedMemory<u32>, index: usize, first: usize, count: usize) -> usize {
     let mine = keys[index];
     let mut rank = 0usize;
-    for other in 0..count {
+    let steps = bounded_shared(count);
+    let from = bounded_shared(first);
+    unroll_next();
+    for step in 0..steps {
+        let other = from + step;
         let theirs = keys[other];
         rank += select(theirs > mine || (theirs == mine && other < index), 1usize, 0usize);
     }
     rank
+}
+
+/// Writes the indices of the `top_k` highest `keys` to `best`, by rank. The best of each [`HEAT`] reach a final round, in
+/// an order that preserves how ties are broken. It has a barrier between the rounds.
+#[cube]
+fn select_best(
+    keys: &SharedMemory<u32>,
+    best: &mut SharedMemory<u32>,
+    #[comptime] experts: usize,
+    #[comptime] top_k: usize,
+) {
+    let kept = comptime!(top_k.min(HEAT));
+    let finalists = comptime!(experts / HEAT * kept + kept.min(experts % HEAT));
+    let mut final_keys = SharedMemory::<u32>::new(finalists);
+    let mut final_experts = SharedMemory::<u32>::new(finalists);
+    for turn in 0..turns(experts) {
+        let expert = turn * THREADS + UNIT_POS as usize;
+        let first = expert / HEAT * HEAT;
+        let rank = rank(keys, expert, first, min(experts - first, HEAT));
+        if rank < kept {
+            final_keys[expert / HEAT * kept + rank] = keys[expert];
+            final_experts[expert / HEAT * kept + rank] = expert as u32;
+        }
+    }
+    sync_cube();
+    for turn in 0..turns(finalists) {
+        let finalist = turn * THREADS + UNIT_POS as usize;
+        let rank = rank(&final_keys, finalist, 0usize, finalists);
+        if rank < top_k {
+            best[rank] = final_experts[finalist];
+        }
+    }
+}
+
+/// Replaces the logits in `scores` by their softmax. `powers` is overwritten. It has a barrier before it reads.
+#[cube]
+fn softmax(scores: &mut SharedMemory<f32>, powers: &mut SharedMemory<f32>, #[comptime] experts: usize) {
+    let columns = comptime!(experts.min(16));
+    // The highest logit of each column, and then the sum of the powers.
+    let mut reduced = SharedMemory::<f32>::new(comptime!(columns + 1));
+    let thread = UNIT_POS as usize;
+    sync_cube();
+    if thread < columns {
+        let mut highest = scores[thread];
+        unroll_next();
+        for row in 0..comptime!(experts.div_ceil(columns)) {
+            highest = max(highest, scores[min(row * columns + thread, comptime!(experts - 1))]);
+        }
+        reduced[thread] = highest;
+    }
+    sync_cube();
+    let mut highest = reduced[0usize];
+    for column in 1..columns {
+        highest = max(highest, reduced[column]);
+    }
+    for turn in 0..turns(experts) {
+        powers[turn * THREADS + thread] = exp(scores[turn * THREADS + thread] - highest);
+    }
+    sync_cube();
+    if thread == 0usize {
+        let mut sum = 0.0f32;
+        unroll_next();
+        for expert in 0..experts {
+            sum += powers[expert];
+        }
+        reduced[columns] = sum;
+    }
+    sync_cube();
+    for turn in 0..turns(experts) {
+        scores[turn * THREADS + thread] = powers[turn * THREADS + thread] / reduced[columns];
+    }
 }
 
 /// Keeps the `kept` best groups, ranked by the sum of their two highest `choices`, and clears the `keys` of all other
@@ -97,7 +181,7 @@ fn keep_groups(
     sync_cube();
     for turn in 0..turns(experts) {
         let expert = turn * THREADS + UNIT_POS as usize;
-        if rank(&sums, expert / size, groups) >= kept as usize {
+        if rank(&sums, expert / size, 0usize, groups) >= kept as usize {
             keys[expert] = 0u32;
         }
     }
@@ -146,6 +230,7 @@ pub fn route(
     let thread = UNIT_POS as usize;
     let first_pair = row * comptime!(top_k + 1);
     let pairs = CUBE_COUNT_X as usize * comptime!(top_k + 1);
+    let shared_gate = gate[row];
     for turn in 0..turns(experts) {
         scores[turn * THREADS + thread] = logits[row * experts + turn * THREADS + thread];
     }
@@ -159,7 +244,7 @@ pub fn route(
     // Thread 0 writes the shared expert's id and weight, and the exponent of the row's step.
     if thread == 0usize {
         routes[first_pair + top_k] = comptime!(experts as u32);
-        routes[pairs + first_pair + top_k] = u32::reinterpret(select(ungated == 0u32, sigmoid(gate[row]), 1.0f32));
+        routes[pairs + first_pair + top_k] = u32::reinterpret(select(ungated == 0u32, sigmoid(shared_gate), 1.0f32));
         routes[2usize * pairs + row] = u32::reinterpret(max(min(residual_exponent - finer, 120i32), step_min));
     }
     if comptime!(scoring != SOFTMAX) {
@@ -169,22 +254,7 @@ pub fn route(
                 if comptime!(scoring == SIGMOID) { sigmoid(logit) } else { f32::sqrt(softplus(logit)) };
         }
     } else {
-        for turn in 0..turns(experts) {
-            let mut max_logit = scores[0usize];
-            for other in 0..experts {
-                max_logit = max(max_logit, scores[other]);
-            }
-            powers[turn * THREADS + thread] = exp(scores[turn * THREADS + thread] - max_logit);
-        }
-        sync_cube();
-        for turn in 0..turns(experts) {
-            let mut sum = 0.0f32;
-            for other in 0..experts {
-                sum += powers[other];
-            }
-            scores[turn * THREADS + thread] = powers[turn * THREADS + thread] / sum;
-        }
-        sync_cube();
+        softmax(&mut scores, &mut powers, experts);
     }
     for turn in 0..turns(experts) {
         let expert = turn * THREADS + thread;
@@ -204,13 +274,7 @@ pub fn route(
             best[thread] = selection[row * top_k + thread];
         }
     } else {
-        for turn in 0..turns(experts) {
-            let expert = turn * THREADS + thread;
-            let rank = rank(&keys, expert, experts);
-            if rank < top_k {
-                best[rank] = expert as u32;
-            }
-        }
+        select_best(&keys, &mut best, experts, top_k);
     }
     sync_cube();
     if thread < top_k {
@@ -266,7 +330,9 @@ pub fn plan(
     sync_cube();
     let mut own_pairs = 0u32;
     let mut earlier = 0u32;
-    for turn in 0..turns(pairs as usize) {
+    let pair_turns = turns(pairs as usize);
+    unroll_next();
+    for turn in 0..pair_turns {
         let pair_expert = routes[turn * PLAN_THREADS + thread];
         own_pairs += select(pair_expert == expert, 1u32, 0u32);
         if pair_expert < expert {
@@ -299,11 +365,21 @@ pub fn plan(
         plan[(first + unit) * unit_words] = expert;
         plan[(first + unit) * unit_words + 1usize] = min(count - min(count, unit * unit_rows), unit_rows) as u32;
     }
-    for turn in 0..turns(pairs as usize) {
-        let pair = turn * PLAN_THREADS + thread;
-        if routes[pair] == expert {
-            plan[(first + place / unit_rows) * unit_words + UNIT_HEAD + place % unit_rows] = pair as u32;
-            place += 1usize;
+    // Eight loads precede their stores, which the compiler could not move them past.
+    for round in 0..select(own_pairs == 0u32, 0usize, (pair_turns + 7usize) / 8usize) {
+        let first_pair = 8usize * round * PLAN_THREADS + thread;
+        let mut pair_experts = Array::<u32>::new(8usize);
+        #[unroll]
+        for turn in 0..8usize {
+            pair_experts[turn] = routes[min(first_pair + comptime!(turn * PLAN_THREADS), pairs as usize - 1usize)];
+        }
+        #[unroll]
+        for turn in 0..8usize {
+            let pair = first_pair + comptime!(turn * PLAN_THREADS);
+            if pair < pairs as usize && pair_experts[turn] == expert {
+                plan[(first + place / unit_rows) * unit_words + UNIT_HEAD + place % unit_rows] = pair as u32;
+                place += 1usize;
+            }
         }
     }
 }

@@ -14,7 +14,7 @@ use cubecl::prelude::*;
 
 use super::{
     product::{AT, BLOCK, COLUMNS, Product, Quad, REFINE_AT, SLAB, Tile, bias, field, input, locate, store},
-    quantize::{GROUP, GROUP_WORDS, STEP, SUM},
+    quantize::{GROUP, GROUP_WORDS, STEP, TOTAL},
 };
 
 /// The size of a base cell and of a refine cell, in quads. In a base cell, the constants follow the nibbles.
@@ -36,8 +36,8 @@ pub fn constants(word: u32, #[comptime] refined: bool) -> (f32, f32) {
     (scale, scale * (zero - 2.25f32 * f32::cast_from(word & 127u32)))
 }
 
-/// `sum` plus a group with this integer `dot` product, `scale` and `offset`. `step` and `inputs` are the row's [`STEP`]
-/// and [`SUM`].
+/// `sum` plus a group with this integer `dot` product, `scale` and `offset`. `step` and `inputs` are the row's [`STEP`],
+/// and that times its [`TOTAL`].
 #[cube]
 pub fn accumulate(sum: f32, dot: f32, scale: f32, offset: f32, step: f32, inputs: f32) -> f32 {
     fma(offset, inputs, fma(dot, scale * step, sum))
@@ -129,8 +129,10 @@ pub fn sliced(product: &Product, out: &mut Array<f32>, #[comptime] refined: bool
                     let at = int8_input(product, &tile, row) + group * GROUP_WORDS;
                     let pairs = multiplicands(&product.x, at);
                     if quarter == 0usize {
-                        steps[row * round_groups + thread / 4usize] = f32::reinterpret(product.x[at + STEP]);
-                        input_sums[row * round_groups + thread / 4usize] = f32::reinterpret(product.x[at + SUM]);
+                        let step = f32::reinterpret(product.x[at + STEP]);
+                        steps[row * round_groups + thread / 4usize] = step;
+                        input_sums[row * round_groups + thread / 4usize] =
+                            step * f32::reinterpret(product.x[at + TOTAL]);
                     }
                     #[unroll]
                     for output in 0..4usize {

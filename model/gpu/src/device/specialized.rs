@@ -48,9 +48,16 @@ impl Common {
         (16 - self.alignment() + spans * self.span_bytes()).div_ceil(16)
     }
 
-    /// The number of [terms](super::blocks) of a group.
-    pub fn terms(self) -> usize {
-        1 + ((HALF_SCALES >> self.encoding) & 1) as usize
+    /// The words of shared memory for `spans` consecutive spans, and for the word after them, which an unaligned read
+    /// touches. An odd number of quads avoids bank conflicts.
+    pub fn held_words(self, spans: usize) -> usize {
+        let spare_quads = usize::from(self.alignment() < 4);
+        4 * ((self.quads(spans) + spare_quads) | 1)
+    }
+
+    /// Whether each half of a group has its own scale.
+    pub fn has_half_scales(self) -> bool {
+        (HALF_SCALES >> self.encoding) & 1 != 0
     }
 
     /// The sixteen levels of MXFP4 or IQ4_XS, four in a word.
@@ -78,6 +85,10 @@ pub enum Decoder {
 impl Decoder {
     pub fn is_specialized(self) -> bool {
         self != Self::Portable
+    }
+
+    pub fn may_have_offset(self) -> bool {
+        !self.is_specialized() || self.common().has_offset()
     }
 
     /// The type of a specialized decoder.

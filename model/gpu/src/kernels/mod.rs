@@ -7,7 +7,7 @@
 //! A row's bits are the same alone and in any batch. Float and sliced matmuls add in the same order as on the CPU, so
 //! they are bit-identical to it on devices that really fuse `fma`.
 
-use std::{cell::RefCell, collections::HashMap};
+use std::{cell::RefCell, collections::HashMap, num::NonZeroU64};
 
 use burn::tensor::{DType, Tensor, TensorPrimitive};
 use burn_cubecl::{CubeBackend, CubeRuntime, tensor::CubeTensor};
@@ -24,14 +24,14 @@ use coel_kernels::{
 };
 use coel_weights::slices::{GROUP, Weight};
 use cubecl::{
-    CubeCount,
+    CubeCount, Runtime,
     cuda::{CudaDevice, CudaRuntime},
     wgpu::WgpuRuntime,
 };
 
 pub use self::tensor_cores::TensorCores;
 use self::{
-    products::{ExpertTables, Instructions, Pairs},
+    products::{Instructions, Pairs},
     terms::{Factors, Operands, Strided},
 };
 use crate::{
@@ -46,14 +46,13 @@ use crate::{
         quantize::{self, GROUP_WORDS},
     },
     internal::WGPU_API,
-    kv_cache::{self, AttentionKernel, IndexQueries, LatentTransform, PagedCache, Source, Uploaded},
+    kv_cache::{self, AttentionKernel, IndexQueries, LatentTransform, PagedCache, Source},
     launch::launch,
     matrix::{self, GpuMatrix, GpuVector, Id},
     queue::{MatmulInput, Memo, Queue, Words, cubes},
     state_pool::StatePool,
     tables::Table,
     vulkan::Opened,
-    watch::Lost,
 };
 
 #[doc(hidden)]
@@ -89,20 +88,22 @@ pub struct GpuKernels<R: CubeRuntime> {
     tensor_cores: TensorCores,
     /// See [`Routing::offered_variant`].
     offered: Variant,
+    /// The multiprocessors that the tiles of a matmul should fill.
+    processors: usize,
+    /// Whether graphs failed their test.
+    has_faulty_replays: bool,
     arena: RefCell<Arena>,
     copier: RefCell<Copier<R>>,
     /// See [`matrix::codebooks()`].
     codebooks: Words,
     /// Tables of projections, keyed by the slab and offset of the first matrix, and the head count.
     projections: HashMap<(usize, u32, usize), TableMemo<Table<Words>>>,
-    /// Tables of the experts on the device, by layer.
-    layers: HashMap<usize, TableMemo<ExpertTables>>,
+    /// Tables of the experts on the device, by layer, for the serial numbers of those experts.
+    layers: HashMap<usize, Memo<Vec<Option<NonZeroU64>>, routing::LayerExperts>>,
     /// The (row, expert) pairs of the latest routed batch, keyed by its row count, its top k, and the hidden widths of
     /// the routed and shared experts.
     pairs: Memo<[usize; 4], Pairs>,
     factors: RefCell<Factors>,
-    /// Cosines and sines of the latest batch. DeepSeek-V4 needs four sets: two RoPE bases and two group sizes.
-    angles: Uploaded<4>,
 }
 
 /// Creates the kernels for CUDA device `index`, which must exist. All CUDA devices round alike, so they form one kernel
@@ -125,7 +126,8 @@ impl GpuKernels<CudaRuntime> {
         let tag = DeviceTag::unique("cuda", index);
         let copier = Copier::new(Api::Cuda(index), Target::on_cuda);
         let kernels = cuda::with_kernel_cache(index, || {
-            Self::new(device, tag, Lost::default(), "cuda".into(), Instructions::CUDA, tensor_cores, copier)
+            let queue = Queue::on_cuda(CudaRuntime::client(&device), index, tag.to_string());
+            Self::new(device, tag, queue, "cuda".into(), Instructions::CUDA, tensor_cores, copier)
         });
         // The order and the rounding of a tensor core's f32 additions depend on the architecture.
         let f16_class = cuda::architecture(index).map(|architecture| format!("cuda-sm{architecture}"));
@@ -137,10 +139,12 @@ impl GpuKernels<WgpuRuntime> {
     fn vulkan(opened: Opened, tensor_cores: TensorCores) -> Self {
         let instructions = Instructions::wgsl(&opened);
         let Opened { device, name, number, lost, queue, .. } = opened;
+        let tag = DeviceTag::unique(WGPU_API, number);
+        let client = WgpuRuntime::client(&device);
         Self::new(
             device,
-            DeviceTag::unique(WGPU_API, number),
-            lost,
+            tag,
+            Queue::on_wgpu(client, lost, tag.to_string()),
             format!("{WGPU_API}-{name}"),
             instructions,
             tensor_cores,
@@ -167,22 +171,19 @@ impl<R: CubeRuntime> GpuKernels<R> {
     fn new(
         device: R::Device,
         tag: DeviceTag,
-        lost: Lost,
+        queue: Queue<R>,
         class: String,
         instructions: Instructions,
         tensor_cores: TensorCores,
         copier: Copier<R>,
     ) -> Self {
-        let mut queue = Queue::new(R::client(&device), lost, tag.to_string());
-        if copier.is_wgpu() {
-            queue.watch_submissions();
-        }
         let arena = RefCell::new(Arena::new(queue.client().properties().memory.max_page_size));
-        let codebooks = queue.upload(&matrix::codebooks());
+        let codebooks = queue.keep(&matrix::codebooks());
         queue.flush();
         let mut kernels = Self {
             device,
             tag,
+            processors: queue.processors(),
             queue,
             class,
             f16_class: None,
@@ -190,6 +191,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             instructions,
             tensor_cores,
             offered: Variant::default(),
+            has_faulty_replays: false,
             arena,
             copier: RefCell::new(copier),
             codebooks,
@@ -197,7 +199,6 @@ impl<R: CubeRuntime> GpuKernels<R> {
             layers: HashMap::new(),
             pairs: Default::default(),
             factors: RefCell::default(),
-            angles: Default::default(),
         };
         kernels.choose_variant();
         kernels
@@ -343,7 +344,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         }
         assert!(selected.iter().all(|row| (*row as usize) < n));
         let out = self.queue.empty(selected.len() * width);
-        let [selection] = self.queue.upload_recurring([&selected]);
+        let [selection] = self.queue.tables([&selected]);
         // SAFETY: every row selected is one of `rows`.
         unsafe {
             launch!(
@@ -392,7 +393,14 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         let count = CubeCount::new_1d(runs as u32);
         // SAFETY: the lengths of the rows and of the weight are multiples of `run`.
         unsafe {
-            launch!(norm::rms_norm::RmsNorm, self.queue, count, norm::THREADS, [words(x).arg(), norm, out.arg()])
+            launch!(
+                norm::rms_norm::RmsNorm,
+                self.queue,
+                count,
+                norm::THREADS,
+                [words(x).arg(), norm, out.arg()],
+                [norm::thread_values(run)]
+            )
         };
         self.rows(out, x.dims())
     }
@@ -409,7 +417,8 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
                 self.queue,
                 CubeCount::new_1d(n as u32),
                 norm::THREADS,
-                [words(a).arg(), words(&b).arg(), norm, sum.arg(), out.arg()]
+                [words(a).arg(), words(&b).arg(), norm, sum.arg(), out.arg()],
+                [norm::thread_values(width)]
             );
         }
         [sum, out].map(|words| self.rows(words, [n, width]))

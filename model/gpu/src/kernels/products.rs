@@ -18,7 +18,6 @@ use super::{
 };
 use crate::{
     device::{
-        blocks::SPAN,
         dot::Language,
         exact, mma, packed,
         product::{BLOCK, DOWN, GATE_UP, LINEAR, ProductLaunch},
@@ -34,7 +33,14 @@ use crate::{
 };
 
 /// Rows per tile without tensor cores.
-const TILE_ROWS: usize = SPAN;
+const TILE_ROWS: usize = packed::ROWS;
+/// Up to this many rows are multiplied one by one, where the alternative is a tile on tensor cores.
+const SINGLE_ROWS_MAX: usize = 2;
+const WIDE_ROWS_MAX: usize = wide::SHAPES[wide::SHAPES.len() - 1].rows;
+/// A float matmul has narrow cubes if it has at most this many outputs in all of its rows.
+const NARROW_OUTPUTS_MAX: usize = 4096;
+/// The most threads that exchange values by shuffles.
+const SHUFFLED_THREADS: usize = 8;
 /// The two slab counts that a launch can bind. There are only two, because each count compiles a separate kernel.
 const SLABS_FEW: usize = 2;
 const SLABS_MANY: usize = 8;
@@ -53,7 +59,7 @@ impl Instructions {
 
     pub(super) fn wgsl(opened: &Opened) -> Self {
         let threads = WgpuRuntime::client(&opened.device).properties().hardware.plane_size_min as usize;
-        Self { language: Language::Wgsl, shuffles: opened.has_shuffles && threads >= SPAN }
+        Self { language: Language::Wgsl, shuffles: opened.has_shuffles && threads >= SHUFFLED_THREADS }
     }
 }
 
@@ -119,14 +125,40 @@ impl<R: CubeRuntime> GpuKernels<R> {
         Division { slabs_max, specializes: self.instructions.language == Language::Cuda }
     }
 
-    /// Rows per unit, when a matrix of `table` gets up to `rows` rows. Tensor cores are used only above [`TILE_ROWS`]
-    /// rows, because with fewer their kernels would launch too few cubes to pay off.
-    pub(super) fn unit_rows<W>(&self, rows: usize, table: &Table<W>) -> usize {
-        match rows {
-            0..=1 => 1,
-            _ if rows > TILE_ROWS && self.tensor_cores != TensorCores::Off && table.reads_int8() => mma::ROWS,
-            _ => TILE_ROWS,
+    /// Whether `launch` has [`wide`] tiles.
+    fn is_wide(&self, launch: &Launch) -> bool {
+        launch.decoder.is_specialized() && self.tensor_cores == TensorCores::Auto
+    }
+
+    /// Rows per unit, when a matrix of `table` gets up to `rows` rows, and `usual_rows` on average. A unit should hold all
+    /// of a matrix's rows, since each reads it again.
+    pub(super) fn unit_rows<W>(&self, rows: usize, usual_rows: usize, table: &Table<W>) -> usize {
+        let is_wide = table.launches.iter().any(|launch| self.is_wide(launch));
+        if rows <= 1 || (is_wide && rows <= SINGLE_ROWS_MAX) {
+            return 1;
         }
+        if is_wide {
+            // Routes are uneven, so there is room for half as many rows again.
+            let wanted = rows.min(usual_rows + usual_rows / 2);
+            return wide::SHAPES.iter().map(|shape| shape.rows).find(|rows| *rows >= wanted).unwrap_or(WIDE_ROWS_MAX);
+        }
+        // With few rows, these tensor core kernels would launch too few cubes to pay off.
+        if rows > TILE_ROWS && self.tensor_cores != TensorCores::Off && table.reads_int8() {
+            mma::ROWS
+        } else {
+            TILE_ROWS
+        }
+    }
+
+    /// The largest tile within a unit that gives each multiprocessor a few cubes, or else the smallest.
+    fn wide_shape(&self, unit_rows: usize, rows: usize, outputs: usize) -> wide::Shape {
+        let processors = self.processors;
+        let fills_device = |shape: &wide::Shape| {
+            // A tile with fewer stages needs more neighbours to cover its copies.
+            let wanted = if shape.rows == WIDE_ROWS_MAX { 2 * processors } else { processors * 3 / 4 };
+            shape.rows <= unit_rows && rows.div_ceil(shape.rows) * outputs.div_ceil(shape.outputs()) >= wanted
+        };
+        wide::SHAPES.into_iter().rfind(fills_device).unwrap_or(wide::SHAPES[0])
     }
 
     /// For each matrix, with its bias, `x [n, heads * in] -> [n, out]`. Each head has an equal share of a matrix's
@@ -154,7 +186,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let ids = matrices.iter().flat_map(|(matrix, bias)| [Some(matrix.id), bias.map(|bias| bias.id)]).collect();
         let table = self.projections.entry((place.slab(), place.at(), heads)).or_default().get(ids, |_| {
             let table = Table::new(&[entries], division);
-            let words = self.queue.upload(&table.words);
+            let words = self.queue.keep(&table.words);
             table.at(words)
         });
         let multiply_adds = rows * out_width * width / heads;
@@ -175,13 +207,14 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let experts: Vec<_> = work.iter().map(|work| Some(work.expert)).collect();
         let [gate_up, down] = expert_tables(&experts, d, self.division());
         let counts = work.iter().map(|work| work.rows.len());
-        let unit_rows = self.unit_rows(counts.clone().max().unwrap_or(0), &gate_up);
+        let usual_rows = counts.clone().sum::<usize>().div_ceil(work.len().max(1));
+        let unit_rows = self.unit_rows(counts.clone().max().unwrap_or(0), usual_rows, &gate_up);
         let host_plan = tables::plan(counts, unit_rows);
         let pairs = work.iter().flat_map(|work| work.rows.iter().map(|row| (*row, work.expert.up.rows)));
         let (host_pairs, hidden) = tables::pairs(pairs);
         let units = host_plan.len() / tables::unit_words(unit_rows);
         let [gate_up_words, down_words, plan_words, pair_words] =
-            self.queue.upload_recurring([&gate_up.words, &down.words, &host_plan, &host_pairs]);
+            self.queue.tables([&gate_up.words, &down.words, &host_plan, &host_pairs]);
         let plan = RowAssignment { words: plan_words, units, unit_rows, pairs: Pairs { words: pair_words, hidden } };
         let mut terms = Vec::new();
         let mut first = 0;
@@ -212,8 +245,9 @@ impl<R: CubeRuntime> GpuKernels<R> {
         terms: &[ExpertTerms<'_>],
     ) -> Words {
         let values = plan.pairs.hidden;
-        let gates_ups = self.queue.empty(2 * values);
+        // In this order, the outputs can later take the place of the gate and up values, and the memory after them.
         let hidden = self.operand([1, values]);
+        let gates_ups = self.queue.empty(2 * values);
         // `matrix` is 0 for the gate, 1 for up and 2 for down.
         let add_terms = |matrix: usize, stage, x: &MatmulInput, out: &Words, offset| {
             for ExpertTerms { expert, pairs, at } in terms {
@@ -233,6 +267,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             self.activate(*activation, &gates_ups, &hidden.words, first..first + count);
             first += count;
         }
+        drop(gates_ups);
         let outputs = self.queue.empty(plan.pairs.pair_count() * x.dims()[1]);
         self.multiply(down, Stage::Down(plan), &hidden, &outputs, values * x.dims()[1]);
         add_terms(2, DOWN, &hidden, &outputs, 0);
@@ -298,7 +333,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         self.copier.borrow_mut().finish_staged(&self.queue, &self.arena.borrow());
         // An expert's units may be partly empty, so a launch covers more `rows` than the `used_rows` that cost work.
         let (rows, used_rows, unit_rows) = match stage {
-            Stage::Linear { rows } => (rows, rows, self.unit_rows(rows, table)),
+            Stage::Linear { rows } => (rows, rows, self.unit_rows(rows, rows, table)),
             Stage::GateUp(plan) | Stage::Down(plan) => {
                 (plan.units * plan.unit_rows, plan.pairs.pair_count(), plan.unit_rows)
             }
@@ -332,12 +367,13 @@ impl<R: CubeRuntime> GpuKernels<R> {
         };
         let arena = self.arena.borrow();
         let emulated = self.tensor_cores == TensorCores::Emulated;
-        for (Launch { form, decoder, slabs, outputs }, launch) in table.launches.iter().zip(0..) {
+        for (launch, index) in table.launches.iter().zip(0..) {
+            let Launch { form, decoder, slabs, outputs, columns } = launch;
             let slab_count = if slabs.len() <= SLABS_FEW { SLABS_FEW } else { SLABS_MANY };
             let bindings = self.division().slabs_max.min(slab_count);
             let product = ProductLaunch::new(
                 // Slabs are repeated to fill the spare bindings.
-                slabs.iter().cycle().take(bindings).map(|slab| arena.slab(*slab).arg()).collect(),
+                slabs.iter().cycle().take(bindings).map(|slab| arena.slab(*slab).vectors(4)).collect(),
                 table.words.arg(),
                 // Projections read neither the plan nor the pairs, so the table is bound as a placeholder.
                 plan.map_or(&table.words, |plan| &plan.words).arg(),
@@ -345,13 +381,13 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 x.words.arg(),
                 if form.reads_int8() { x.int8_at } else { 0 },
                 code,
-                launch,
+                index,
                 unit_rows as u32,
                 stride as u32,
                 rows.start as u32,
             );
-            let grid = |blocks: usize, tile: usize| {
-                let x = outputs.div_ceil(blocks * BLOCK);
+            let grid = |cube_outputs: usize, tile: usize| {
+                let x = outputs.div_ceil(cube_outputs);
                 let y = rows.len().div_ceil(tile);
                 CubeCount::Static(x as u32, y as u32, table.parts as u32)
             };
@@ -361,30 +397,34 @@ impl<R: CubeRuntime> GpuKernels<R> {
             unsafe {
                 match *form {
                     Form::Exact(kind) => {
+                        let is_narrow =
+                            kind != exact::FP8 && code == LINEAR && rows.len() * outputs <= NARROW_OUTPUTS_MAX;
+                        let [tile, cube_outputs] = if is_narrow { [1, exact::NARROW] } else { [tile, BLOCK] };
                         launch!(
                             exact::exact::Exact,
                             self.queue,
-                            grid(1, tile),
+                            grid(cube_outputs, tile),
                             exact::THREADS,
                             [product, out],
-                            [kind, tile]
+                            [kind, tile, cube_outputs]
                         );
                     }
-                    Form::Packed if unit_rows == mma::ROWS && decoder.is_specialized() && !emulated => {
+                    Form::Packed if unit_rows > 1 && self.is_wide(launch) => {
+                        let shape = self.wide_shape(unit_rows, rows.len(), *outputs);
                         launch!(
                             mma::wide_mma::WideMma,
                             self.queue,
-                            grid(wide::OUTPUTS / BLOCK, mma::ROWS),
-                            mma::PACKED_THREADS,
+                            grid(shape.outputs(), shape.rows),
+                            wide::THREADS,
                             [product, self.codebooks.arg(), out],
-                            [*decoder]
+                            [shape, *decoder]
                         );
                     }
-                    Form::Packed if unit_rows == mma::ROWS => {
+                    Form::Packed if unit_rows >= mma::ROWS => {
                         launch!(
                             mma::packed_mma::PackedMma,
                             self.queue,
-                            grid(mma::PACKED_BLOCKS, mma::ROWS),
+                            grid(mma::PACKED_BLOCKS * BLOCK, mma::ROWS),
                             mma::PACKED_THREADS,
                             [product, self.codebooks.arg(), out],
                             [emulated]
@@ -392,22 +432,23 @@ impl<R: CubeRuntime> GpuKernels<R> {
                     }
                     Form::Packed => {
                         // Turning subgroups off is how the self-check falls back to the portable kernel.
-                        let shuffles = self.instructions.shuffles && !emulated;
-                        let decoder = if shuffles { *decoder } else { Decoder::Portable };
+                        let is_portable = !self.instructions.shuffles || emulated;
+                        let decoder = if is_portable { Decoder::Portable } else { *decoder };
+                        let shape = packed::Shape::new(tile, *columns, decoder);
                         launch!(
                             packed::packed::Packed,
                             self.queue,
-                            grid(1, tile),
+                            grid(shape.outputs(), shape.rows),
                             packed::THREADS,
                             [product, self.codebooks.arg(), out],
-                            [tile, self.instructions.language, shuffles, decoder]
+                            [shape, self.instructions.language, decoder]
                         );
                     }
-                    Form::Sliced { refined } if unit_rows == mma::ROWS => {
+                    Form::Sliced { refined } if unit_rows >= mma::ROWS => {
                         launch!(
                             mma::mma::Mma,
                             self.queue,
-                            grid(mma::BLOCKS, mma::ROWS),
+                            grid(mma::BLOCKS * BLOCK, mma::ROWS),
                             mma::THREADS,
                             [product, out],
                             [refined, emulated]
@@ -417,7 +458,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
                         launch!(
                             sliced::sliced::Sliced,
                             self.queue,
-                            grid(1, tile),
+                            grid(BLOCK, tile),
                             sliced::threads(tile),
                             [product, out],
                             [refined, tile]

@@ -64,7 +64,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
                     self.queue,
                     CubeCount::new_1d(runs as u32),
                     norm::THREADS,
-                    [words(z).arg(), norm, y.arg(), out.arg()]
+                    [words(z).arg(), norm, y.arg(), out.arg()],
+                    [norm::thread_values(width / shape.key_heads)]
                 );
             }
             return self.rows(out, [n, width]);
@@ -79,17 +80,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 self.queue,
                 cubes(y.len().div_ceil(quantize::THREADS)),
                 quantize::THREADS,
-                [
-                    y.arg(),
-                    words(z).arg(),
-                    weights.norm.words.arg(),
-                    out.arg(),
-                    int8_at,
-                    y.len() as u32,
-                    shape.value_dim as u32,
-                    weights.eps
-                ],
-                [weights.sigmoid_gate]
+                [y.arg(), words(z).arg(), weights.norm.words.arg(), out.arg(), int8_at, y.len() as u32, weights.eps],
+                [shape.value_dim, weights.sigmoid_gate]
             );
         }
         self.rows(out, [n, width])

@@ -1,7 +1,5 @@
 //! Uploads a batch's RoPE angles, and rotates heads without caching them.
 
-use std::sync::Arc;
-
 use burn_cubecl::CubeRuntime;
 use coel_kernels::{angles::Angles, internal::Rotation};
 use cubecl::CubeCount;
@@ -11,10 +9,9 @@ use crate::{device::append, launch::launch, matrix::GpuVector, queue::Words};
 
 impl<R: CubeRuntime> GpuKernels<R> {
     /// The cosines and sines of `n` rows on the device. Recent uploads are reused.
-    pub(super) fn angles(&mut self, angles: &Angles, n: usize) -> Arc<[Words; 2]> {
+    pub(super) fn angles(&self, angles: &Angles, n: usize) -> [Words; 2] {
         assert_eq!(angles.cos().len(), n * angles.half());
-        let tables = [angles.cos(), angles.sin()].map(|values| bytemuck::cast_slice(values).to_vec());
-        self.angles.get(tables, |[cos, sin]| self.queue.upload_all([cos, sin]))
+        self.queue.tables([angles.cos(), angles.sin()].map(bytemuck::cast_slice))
     }
 
     pub(super) fn rotated(&mut self, x: &Rows<R>, how: Rotation<'_, GpuVector>) -> Rows<R> {
@@ -23,7 +20,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let half = angles.half();
         assert!(width.is_multiple_of(head_dim) && first + 2 * half <= head_dim);
         assert!(norm.is_none_or(|norm| norm.values.len() == head_dim));
-        let [cos, sin] = &*self.angles(angles, n);
+        let [cos, sin] = &self.angles(angles, n);
         let direction = if inverse { -1.0f32 } else { 1.0 };
         // The distance between the two values that are rotated together.
         let pair_distance = if interleaved { 1 } else { half as u32 };

@@ -15,7 +15,7 @@ use cubecl::CubeCount;
 
 use super::{
     GpuKernels, floats, joined,
-    products::{Pairs, RowAssignment, expert_tables},
+    products::{ExpertTables, Pairs, RowAssignment, expert_tables},
     terms::{ExpertTerms, Strided},
     words,
 };
@@ -23,8 +23,8 @@ use crate::{
     device::{mix, norm, product::ENTRY, route, shortlist},
     launch::launch,
     matrix::GpuMatrix,
-    queue::Words,
-    tables,
+    queue::{Queue, Words},
+    tables::{self, Division},
 };
 
 mod sums;
@@ -62,12 +62,32 @@ fn split_fixed_point(sum: f64) -> [i32; 2] {
     [high as i32, low as i32]
 }
 
-/// The activation that all of a layer's experts on the device have.
-fn common_activation(experts: &[Option<&Gated<GpuMatrix>>]) -> Activation {
-    let mut activations = experts.iter().flatten().map(|expert| expert.gate.activation);
-    let activation = activations.next().unwrap_or_default();
-    assert!(activations.all(|other| other == activation), "the experts of a layer have one activation");
-    activation
+/// What the launches need to know about the experts of a layer that are on the device.
+pub(super) struct LayerExperts {
+    tables: ExpertTables,
+    activation: Activation,
+    /// The hidden values of the widest routed expert, and of the shared one.
+    widths: [usize; 2],
+}
+
+impl LayerExperts {
+    /// The last of `experts` is the shared one.
+    fn new<R: CubeRuntime>(
+        queue: &Queue<R>,
+        experts: &[Option<&Gated<GpuMatrix>>],
+        d: usize,
+        division: Division,
+    ) -> Self {
+        let mut activations = experts.iter().flatten().map(|expert| expert.gate.activation);
+        let activation = activations.next().unwrap_or_default();
+        assert!(activations.all(|other| other == activation), "the experts of a layer have one activation");
+        let mut widths = experts.iter().map(|expert| expert.map_or(0, |expert| expert.up.rows));
+        let shared_width = widths.next_back().unwrap_or(0);
+        let widths = [widths.max().unwrap_or(0), shared_width];
+        let [gate_up, down] = expert_tables(experts, d, division);
+        let [gate_up_words, down_words] = queue.keep_all([&gate_up.words, &down.words]);
+        Self { tables: [gate_up.at(gate_up_words), down.at(down_words)], activation, widths }
+    }
 }
 
 impl<R: CubeRuntime> GpuKernels<R> {
@@ -130,23 +150,19 @@ impl<R: CubeRuntime> GpuKernels<R> {
                     u32::from(partial_sums.is_some()),
                     u32::from(residual.is_some())
                 ],
-                [routes.top_k, norm_weight.is_some()]
+                [routes.top_k, norm_weight.is_some(), norm::thread_values(d)]
             );
         }
         let normed = if norm_weight.is_some() { out } else { sum.clone() };
         [self.handle(sum, [n, d]), self.handle(normed, [n, d])]
     }
 
-    /// The (row, expert) pairs of `n` rows: for each row, `top_k` routed experts and then the shared one, which is the
-    /// last of `experts`. Every routed pair has room for the hidden values of the widest routed expert.
-    fn routed_pairs(&mut self, n: usize, top_k: usize, experts: &[Option<&Gated<GpuMatrix>>]) -> Arc<Pairs> {
-        let mut widths = experts.iter().map(|expert| expert.map_or(0, |expert| expert.up.rows));
-        let shared_width = widths.next_back().unwrap_or(0);
-        let routed_width = widths.max().unwrap_or(0);
+    /// The (row, expert) pairs of `n` rows: for each row, `top_k` routed experts and then the shared one.
+    fn routed_pairs(&mut self, n: usize, top_k: usize, [routed_width, shared_width]: [usize; 2]) -> Arc<Pairs> {
         self.pairs.get([n, top_k, routed_width, shared_width], |_| {
             let row_pairs = |row| std::iter::repeat_n((row, routed_width), top_k).chain([(row, shared_width)]);
             let (words, hidden) = tables::pairs((0..n as u32).flat_map(row_pairs));
-            Pairs { words: self.queue.upload(&words), hidden }
+            Pairs { words: self.queue.keep(&words), hidden }
         })
     }
 
@@ -286,22 +302,21 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         let top_k = routes.top_k;
         let division = self.division();
         assert_eq!(n, routes.rows());
-        let experts: Vec<_> = experts.iter().map(|expert| expert.map(DeviceExpert::get::<Self>)).collect();
-        // The id of its gate matrix identifies an expert.
-        let ids = experts.iter().map(|expert| expert.map(|expert| expert.gate.id)).collect();
-        let tables = self.layers.entry(layer).or_default().get(ids, |_| {
-            let [gate_up, down] = expert_tables(&experts, d, division);
-            let [gate_up_words, down_words] = self.queue.upload_all([&gate_up.words, &down.words]);
-            [gate_up.at(gate_up_words), down.at(down_words)]
+        let serials = experts.iter().map(|expert| expert.map(DeviceExpert::serial)).collect();
+        let known = self.layers.entry(layer).or_default().get(serials, |_| {
+            let experts = Vec::from_iter(experts.iter().map(|expert| expert.map(DeviceExpert::get::<Self>)));
+            LayerExperts::new(&self.queue, &experts, d, division)
         });
+        let LayerExperts { tables, activation, widths } = &*known;
         let gate_up_table = &tables[0];
         let down_table = &tables[1];
-        let pairs = self.routed_pairs(n, top_k, &experts);
-        let plan = self.plan(routes, experts.len(), self.unit_rows(n, gate_up_table), Pairs::clone(&pairs));
-        let activations = [(common_activation(&experts), plan.pairs.hidden)];
+        let pairs = self.routed_pairs(n, top_k, *widths);
+        let unit_rows = self.unit_rows(n, (n * top_k).div_ceil(experts.len()), gate_up_table);
+        let plan = self.plan(routes, experts.len(), unit_rows, Pairs::clone(&pairs));
+        let activations = [(*activation, plan.pairs.hidden)];
 
         // LoRA terms apply to the shared expert, which is the last expert and each row's last pair.
-        let shared_expert = experts.last().copied().flatten();
+        let shared_expert = experts.last().copied().flatten().map(DeviceExpert::get::<Self>);
         let mut terms = Vec::new();
         for (rows, adapter) in adapted {
             assert!(rows.end <= n);
@@ -313,7 +328,7 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
                 terms.push(ExpertTerms { expert, pairs: lora_pairs, at });
             }
         }
-        let values = self.feed_forward(x.as_tensor::<Self>(), &tables, &plan, &activations, &terms);
+        let values = self.feed_forward(x.as_tensor::<Self>(), tables, &plan, &activations, &terms);
         let table = down_table.words.clone();
         let expert_words = down_table.parts * ENTRY;
         Some(RoutedOutputs(Box::new(Outputs { values, routes: routes.clone(), table, expert_words, sums: None })))

@@ -4,7 +4,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use burn_cubecl::CubeRuntime;
-use coel_kernels::{Kernels, internal::Variant, kv::KvPrecision};
+use coel_kernels::{Kernels, elementwise::Elementwise, internal::Variant, kv::KvPrecision};
 use coel_weights::{
     matrix::Matrix,
     packed::Encoding,
@@ -38,12 +38,21 @@ impl<R: CubeRuntime> GpuKernels<R> {
         if !is_exact {
             self.use_variant(Variant { tensor_cores: false, ..self.offered });
         }
+        if self.queue.can_replay() && !catch_unwind(AssertUnwindSafe(|| self.replays_are_exact())).unwrap_or(false) {
+            tracing::warn!("{} launches its kernels one by one, because a graph of them failed its test", self.tag);
+            self.has_faulty_replays = true;
+            self.queue.set_plain(true);
+        }
     }
 
     /// Switches to `variant`, and tests it. A panic counts as a failure.
     fn passes_self_test(&mut self, variant: Variant) -> bool {
         self.use_variant(variant);
-        catch_unwind(AssertUnwindSafe(|| self.batches_are_exact())).unwrap_or(false)
+        // Without a device to fill, the small matrices of the test get every size of tile.
+        let processors = std::mem::take(&mut self.processors);
+        let is_exact = catch_unwind(AssertUnwindSafe(|| self.batches_are_exact())).unwrap_or(false);
+        self.processors = processors;
+        is_exact
     }
 
     pub(super) fn used_variant(&self) -> Variant {
@@ -74,6 +83,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
         };
         self.instructions.shuffles = subgroups && self.offered.subgroups;
         self.queue.site.uses_subgroups = self.instructions.shuffles;
+        // The simplest variant also gives up graphs and the overlap of kernels.
+        self.queue.set_plain(self.has_faulty_replays || !(tensor_cores || subgroups));
     }
 
     fn has_tensor_cores(&self) -> bool {
@@ -83,9 +94,20 @@ impl<R: CubeRuntime> GpuKernels<R> {
         needed.iter().all(|instruction| self.queue.client().features().matmul.mma.contains(instruction))
     }
 
-    /// Whether a batch on tensor cores is bit-identical to its rows computed one by one, on the regular ALUs.
+    /// Whether a chain of launches gives the right result when it runs directly, when its graph is made, and when that is
+    /// replayed. Each run has another input, so that none passes with an earlier one's values.
+    fn replays_are_exact(&mut self) -> bool {
+        const DOUBLINGS: i32 = 20;
+        [1.0, 3.0, 5.0].into_iter().all(|input: f32| {
+            let x = self.upload(vec![input; GROUP], GROUP);
+            let doubled = (0..DOUBLINGS).fold(x, |x, _| self.elementwise(x, Elementwise::Scale(2.0)));
+            self.download(doubled) == [input * 2f32.powi(DOUBLINGS); GROUP]
+        })
+    }
+
+    /// Whether batches on tensor cores are bit-identical to their rows computed one by one, on the regular ALUs.
     fn batches_are_exact(&mut self) -> bool {
-        const BATCH_ROWS: usize = 11;
+        const BATCH_ROWS: [usize; 3] = [5, 11, 35];
         let noise = |index: usize| ((index as u32).wrapping_mul(0x9E37_79B9) >> 24) as u8;
         // A sliced matrix of one cell, with arbitrary levels and a different scale in each row.
         let constants = |row| Constants::new(Constants::scale_code(1.0 + row as f32), 7).0.to_le_bytes();
@@ -97,15 +119,14 @@ impl<R: CubeRuntime> GpuKernels<R> {
             Matrix::random(Encoding::Q6_K, 2 * BLOCK_ROWS, Encoding::Q6_K.block_cols(), 0).expect("whole blocks");
         [Weight::Sliced(sliced), packed.into()].into_iter().all(|weight| {
             let matrix = self.matrix(weight);
-            let x: Vec<f32> =
-                (0..BATCH_ROWS * matrix.cols).map(|index| f32::from(noise(index * index) as i8)).collect();
+            let [.., rows_max] = BATCH_ROWS;
+            let x: Vec<f32> = (0..rows_max * matrix.cols).map(|index| f32::from(noise(index * index) as i8)).collect();
             let mut multiply = |x: &[f32]| {
                 let product = self.linear(&self.upload(x.to_vec(), matrix.cols), &matrix, None);
                 self.download(product)
             };
-            let batched = multiply(&x);
-            let row_by_row: Vec<f32> = x.chunks(matrix.cols).flat_map(multiply).collect();
-            batched == row_by_row
+            let row_by_row: Vec<f32> = x.chunks(matrix.cols).flat_map(&mut multiply).collect();
+            BATCH_ROWS.into_iter().all(|rows| multiply(&x[..rows * matrix.cols]) == row_by_row[..rows * matrix.rows])
         })
     }
 }

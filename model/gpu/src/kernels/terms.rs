@@ -99,6 +99,6 @@ impl<R: CubeRuntime> GpuKernels<R> {
             factors.retain(|_, (factor, _)| factor.strong_count() > 0);
         }
         let (_, copy) = factors.entry(address).or_insert_with(|| (Arc::downgrade(factor), Memo::default()));
-        copy.get((), |()| self.queue.upload(factor.bytes()))
+        copy.get((), |()| self.queue.keep(factor.bytes()))
     }
 }

@@ -1,6 +1,6 @@
 //! Launches split-KV attention over one or two caches: one launch for the runs of each cache, and one to combine them.
 
-use std::{ops::Range, sync::Arc};
+use std::ops::Range;
 
 use coel_kernels::{
     attention::Attend,
@@ -12,7 +12,7 @@ use super::{AttentionKernel, PagedCache, fitting_rows, rows, tiles};
 use crate::{
     device::{
         attention::{self, ViewLaunch},
-        attention_mma,
+        attention_mma, attention_split,
         dot::Language,
         quantize,
     },
@@ -20,6 +20,11 @@ use crate::{
     matrix::GpuVector,
     queue::{MatmulInput, Queue, Words, cubes},
 };
+
+/// Limits of [`attention_split`]: its cubes for each multiprocessor, and the rows of a sequence. The self-check's prompt
+/// is longer, so it compares both kernels on any device.
+const SPLIT_CUBES_MAX: usize = 3;
+const SPLIT_ROWS_MAX: usize = 16;
 
 /// The stored rows that queries attend to in one layer of a cache. See [`attention::View`] for the fields of [`Reach`].
 pub(crate) struct Source<'a> {
@@ -135,7 +140,7 @@ pub(crate) fn attend<R: Runtime>(
 struct Call<'a> {
     sources: &'a [Source<'a>],
     /// Each source's page table and tiles, on the device.
-    tables: &'a [Arc<[Words; 2]>],
+    tables: &'a [[Words; 2]],
     /// Each source's number of runs, and their sum.
     runs: &'a [usize],
     all_runs: usize,
@@ -174,28 +179,39 @@ impl Call<'_> {
         let first_tile = if is_listed { tiles[chunk.start] } else { chunk.start as u32 };
         let tile_count = if is_listed { chunk_rows } else { chunk.len() };
         let rows_per_tile = if is_listed { 1 } else { sources[0].cache.kernel.tile_rows(shape, sources[0].spans) };
-        let cubes_per_kv_head = (rows_per_tile * heads / kv_heads).div_ceil(cache.kernel.queries());
-        let count = CubeCount::Static(runs[index] as u32, (kv_heads * cubes_per_kv_head) as u32, tile_count as u32);
+        let span_rows = sources[0].spans.iter().map(|span| span.rows).fold(1, usize::max);
+        let rows_per_tile = rows_per_tile.min(span_rows);
+        let grid = |cubes_per_run: usize, queries: usize| {
+            [runs[index] * cubes_per_run, kv_heads * (rows_per_tile * heads / kv_heads).div_ceil(queries), tile_count]
+        };
         let [keys, values] = &cache.layers[*layer];
-        let [table, _] = &*tables[index];
-        let [_, device_tiles] = &*tables[0];
+        let [table, _] = &tables[index];
+        let [_, device_tiles] = &tables[0];
         let tiles_or_chosen = chosen.as_ref().unwrap_or(device_tiles);
         let kind = PagedCache::kind(cache.shape);
-        // Both kernels take the same arguments.
+        // Runs are split if that leaves each multiprocessor only a few cubes, and narrowly if it leaves each only one.
+        let split_cubes = |columns: usize| grid(head_dim / columns, attention_split::QUERIES).iter().product::<usize>();
+        let mut splits = attention_split::COLUMNS.into_iter().zip([1, SPLIT_CUBES_MAX]);
+        let split = splits.find(|(columns, most)| split_cubes(*columns) <= most * queue.processors());
+        let split_columns =
+            split.filter(|_| kind == attention::F16 && span_rows <= SPLIT_ROWS_MAX).map(|(columns, _)| columns);
+        // The kernels take the same arguments, but read queries and keys, and write parts, in vectors of their own widths.
         macro_rules! launch_with {
-            ($module:ident::$function:ident::$kernel:ident, $threads:expr, [$($constant:expr),*]) => {
+            ($module:ident::$function:ident::$kernel:ident, $grid:expr, $threads:expr, $widths:expr, [$($constant:expr),*]) => {{
+                let [q_words, key_words, part_words] = $widths;
+                let [x, y, z] = $grid.map(|count| count as u32);
                 launch!(
                     $module::$function::$kernel,
                     queue,
-                    count,
+                    CubeCount::Static(x, y, z),
                     $threads,
                     [
-                        q.arg(),
-                        keys.arg(),
+                        q.vectors(q_words),
+                        keys.vectors(key_words),
                         values.arg(),
                         cache.pages(table),
                         tiles_or_chosen.arg(),
-                        parts.arg(),
+                        parts.vectors(part_words),
                         self.view::<R>(index),
                         first_tile,
                         all_runs as u32,
@@ -204,18 +220,33 @@ impl Call<'_> {
                     ],
                     [$($constant),*]
                 )
-            };
+            }};
         }
         // SAFETY: the caller has checked that the spans' pages are within their cache, and `parts` is large enough for
         // these rows.
         unsafe {
-            match cache.kernel {
-                AttentionKernel::Portable => {
-                    launch_with!(attention::run::Run, attention::RUN, [is_listed, language, kind, head_dim, value_dim]);
-                }
-                AttentionKernel::TensorCores => {
-                    launch_with!(attention_mma::run_mma::RunMma, attention_mma::THREADS, [is_listed, kind, head_dim]);
-                }
+            match (cache.kernel, split_columns) {
+                (AttentionKernel::Portable, _) => launch_with!(
+                    attention::run::Run,
+                    grid(1, attention::QUERIES),
+                    attention::RUN,
+                    [1, 1, 1],
+                    [is_listed, language, kind, head_dim, value_dim]
+                ),
+                (AttentionKernel::TensorCores, None) => launch_with!(
+                    attention_mma::run_mma::RunMma,
+                    grid(1, attention_mma::QUERIES),
+                    attention_mma::THREADS,
+                    [4, 1, 2],
+                    [is_listed, kind, head_dim]
+                ),
+                (AttentionKernel::TensorCores, Some(columns)) => launch_with!(
+                    attention_split::run_split::RunSplit,
+                    grid(head_dim / columns, attention_split::QUERIES),
+                    attention_split::THREADS,
+                    [1, 4, 2],
+                    [is_listed, columns, head_dim]
+                ),
             }
         }
     }
@@ -225,7 +256,7 @@ impl Call<'_> {
         let Self { sources, tables, all_runs, tiles, parts, value_dim, .. } = *self;
         let heads = sources[0].cache.shape.heads;
         let chunk_rows = (tiles[chunk.end] - tiles[chunk.start]) as usize;
-        let [table, _] = &*tables[0];
+        let [table, _] = &tables[0];
         let views: SequenceArg<R, attention::View> = (0..sources.len()).map(|index| self.view::<R>(index)).collect();
         // SAFETY: `launch_runs` has written every part that these rows see.
         unsafe {

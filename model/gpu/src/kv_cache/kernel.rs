@@ -23,14 +23,6 @@ impl AttentionKernel {
         }
     }
 
-    /// Queries per cube.
-    pub(super) fn queries(self) -> usize {
-        match self {
-            Self::Portable => attention::QUERIES,
-            Self::TensorCores => attention_mma::QUERIES,
-        }
-    }
-
     /// The most rows in a tile of the batch `spans`. It changes no result.
     pub(super) fn tile_rows(self, shape: CacheShape, spans: &[Span<'_>]) -> usize {
         let row_queries = shape.heads / shape.kv_heads;

@@ -78,7 +78,7 @@ impl PagedCache {
         let n = spans.iter().map(|span| completed(span, ratio).rows).sum::<usize>();
         let halves: usize = if overlap { 2 } else { 1 };
         assert!(n > 0 && bias.is_none_or(|bias| bias.values.len() == ratio * halves * dim));
-        let [table, _] = &*self.group_ends(queue, spans, ratio);
+        let [table, _] = &self.group_ends(queue, spans, ratio);
         let out = queue.empty(n * dim);
         // SAFETY: as in `store`. The table is a placeholder for a missing bias, and is not read as one.
         unsafe {
@@ -125,7 +125,7 @@ impl PagedCache {
         let stride = groups_max.next_multiple_of(indexer::THREADS);
         let row_work = stride * heads * dim;
         let chunk_rows = fitting_rows(queue, stride, row_work).clamp(1, n);
-        let [table, _] = &*self.spans(queue, spans);
+        let [table, _] = &self.spans(queue, spans);
         let scores = queue.empty(chunk_rows * stride);
         let chosen = queue.empty(n * count);
         for first in (0..n).step_by(chunk_rows) {

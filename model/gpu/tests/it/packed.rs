@@ -140,6 +140,22 @@ fn specialized_kernels_have_the_bits_of_the_portable_one() {
 }
 
 #[test]
+fn every_tile_and_round_of_a_specialized_kernel_has_the_same_bits() {
+    let Some([mut portable, mut specialized]) = portable_and_specialized() else { return };
+    let mut rng = rng(36);
+    for encoding in COMMON {
+        // On the mock, these rows take the middle and the largest tile. Long matrix rows take more threads, and then more
+        // than one round.
+        for (n, outputs, spans) in [(83, 173, 3), (131, 685, 2), (2, 21, 11), (1, 7, 35)] {
+            let cols = 256 * spans - if encoding.block_cols() == 256 { 0 } else { 96 };
+            let (weight, x) = (packed(encoding, outputs, cols), rows(n, cols, &mut rng));
+            let expected = linear(&mut *portable, &x, &weight);
+            check(&linear(&mut *specialized, &x, &weight), &expected, &format!("{encoding}, {n} rows"));
+        }
+    }
+}
+
+#[test]
 fn specialized_kernels_find_experts_in_many_slabs() {
     let matrix = |encoding, seed| Weight::from(Matrix::random(encoding, 256, 256, seed).unwrap());
     let x = rows(9, 256, &mut rng(35));

@@ -262,7 +262,7 @@ impl CpuOffload {
         kernels: &dyn DynKernels,
         on_device: &mut DeviceExperts,
     ) {
-        let hits = needs.iter().filter(|need| on_device.contains_key(&need.id)).count();
+        let hits = needs.iter().filter(|need| on_device.contains(&need.id)).count();
         self.uses.hits += hits as u64;
         if phase == Phase::Prefill {
             self.cache.touch(needs);

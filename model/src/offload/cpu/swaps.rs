@@ -51,7 +51,7 @@ impl CpuOffload {
             match step {
                 Move::Promote(id) => self.swaps.queued.push_back(Queued::Upload(id)),
                 Move::Demote(id) if self.experts[&id].origin == Origin::Memory => {
-                    let (expert, _) = &on_device[&id];
+                    let (expert, _) = on_device.get(&id).expect("only an expert on the device is demoted");
                     let download = kernels.start_expert_download(expert);
                     self.swaps.queued.push_back(Queued::Download(id, download));
                 }
@@ -100,7 +100,7 @@ impl CpuOffload {
                 Queued::Download(id, mut poll) => {
                     // After a fault, fall back to a blocking copy, which fails too if the device itself has failed.
                     let downloaded = unless_fault(|_| true, &mut poll).unwrap_or_else(|| {
-                        let (expert, _) = &on_device[&id];
+                        let (expert, _) = on_device.get(&id).expect("only an expert on the device is demoted");
                         Some(kernels.expert_weights(expert))
                     });
                     let Some(weights) = downloaded else {

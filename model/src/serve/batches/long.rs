@@ -8,7 +8,7 @@
 //! [tallied](crate::nn::tiles::Tiles::tally_host_rows), so the cache lends only what the chunk needs beside them.
 //!
 //! A GPU that holds all experts takes no long chunks, which need a round trip in each layer. It computes a lone prompt in
-//! [wide](WIDE_ROWS) batches instead.
+//! [wide](wide_rows) batches instead.
 
 use std::time::Instant;
 
@@ -22,13 +22,13 @@ use coel_kernels::fault::DeviceFault;
 use super::{Batches, OpenRequest, row_limit::RowLimit};
 use crate::{
     budget::streaming,
-    nn::batch::WIDE_ROWS,
     serve::{
         batch::{BatchEntry, InFlightBatch},
         error::EngineError,
         executor::Executor,
         ids::RequestId,
         scheduler::ScheduledChunk,
+        scratch::wide_rows,
         state::EngineState,
     },
 };
@@ -55,6 +55,7 @@ pub(super) struct LongChunks {
     lendable_bytes: Option<u64>,
     /// Whether experts are streamed to a GPU.
     to_device: bool,
+    wide_rows: usize,
     /// The row limit of wide batches, and if experts are streamed to a GPU.
     pub(super) device_limit: RowLimit,
     /// A request whose long chunk was given up. Its next batch is an ordinary one.
@@ -74,6 +75,7 @@ impl LongChunks {
             spare_bytes: footprint.buffer_bytes(CHUNK_ROWS) - footprint.buffer_bytes(TILE_ROWS),
             lendable_bytes: None,
             to_device: false,
+            wide_rows: wide_rows(&state.spec),
             device_limit: RowLimit::new(streaming::rows_max(&state.spec)),
             retried: None,
             runs_until: None,
@@ -164,7 +166,8 @@ impl Batches {
             LongChunk::default()
         } else {
             if executor.can_widen()
-                && let Some(rows) = self.cover_longer(&chunks[0], WIDE_ROWS.min(self.long.device_limit.rows()))
+                && let Some(rows) =
+                    self.cover_longer(&chunks[0], self.long.wide_rows.min(self.long.device_limit.rows()))
             {
                 self.scheduler.widen(&mut chunks[0], rows);
             }

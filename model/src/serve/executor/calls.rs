@@ -225,7 +225,7 @@ impl Executor {
         let mut device_rest = device_outputs.as_slice();
         let mut outputs = Vec::with_capacity(cpu_rest.len() + device_rest.len());
         for (index, rows) in experts {
-            let is_on_device = self.experts.contains_key(&ExpertId { layer, index: *index });
+            let is_on_device = self.experts.contains(&ExpertId { layer, index: *index });
             let source = if is_on_device { &mut device_rest } else { &mut cpu_rest };
             let (own, rest) = source.split_at(rows.len() * hidden);
             outputs.extend_from_slice(own);

@@ -28,11 +28,11 @@ impl Executor {
     /// only in host memory. `needs` has the number of rows routed to each expert, out of the layer's `rows`.
     pub(super) fn promote(&mut self, needs: &[(ExpertId, usize)], rows: usize, phase: Phase) -> Vec<ExpertId> {
         let Some((cpu, kernels, experts)) = self.cpu() else { return Vec::new() };
-        let in_memory = |id: &ExpertId| experts.contains_key(id) || cpu.weights(*id).is_some();
+        let in_memory = |id: &ExpertId| experts.contains(id) || cpu.weights(*id).is_some();
         let needs = needs.iter().filter(|(id, _)| in_memory(id));
         let needs = Vec::from_iter(needs.map(|&(id, needed)| Need { id, share: needed as f64 / rows.max(1) as f64 }));
         cpu.need(&needs, phase, kernels, experts);
-        let on_host = needs.iter().map(|need| need.id).filter(|id| !experts.contains_key(id)).collect();
+        let on_host = needs.iter().map(|need| need.id).filter(|id| !experts.contains(id)).collect();
         self.note_device();
         on_host
     }
@@ -85,7 +85,7 @@ impl Executor {
         let mut streamed = Vec::new();
         let mut on_cpu = BTreeSet::new();
         for (index, rows) in tiles.queued() {
-            if experts.contains_key(&id(index)) || cpu.weights(id(index)).is_none() {
+            if experts.contains(&id(index)) || cpu.weights(id(index)).is_none() {
                 continue;
             }
             if cpu.streams(id(index), rows) {

@@ -12,7 +12,7 @@ use super::{Executor, cpu_offload::phase_of_rows, on_device::FEW_ROWS};
 use crate::{
     lossy::ReducedCall,
     nn::{
-        batch::{Batch, BatchInput, CHUNK_ROWS, DecodeError, Step, WIDE_ROWS},
+        batch::{Batch, BatchInput, CHUNK_ROWS, DecodeError, Step},
         expert_call::{by_expert, row_counts},
         forward::ForwardContext,
         journal::{Journal, Journaled},
@@ -25,7 +25,7 @@ use crate::{
         },
         error::EngineError,
         expert_source::{ExpertOutputs, ExpertRequest, SourceError},
-        scratch::scratch_buffer_bytes,
+        scratch::{scratch_buffer_bytes, wide_rows},
     },
 };
 
@@ -67,7 +67,8 @@ impl Executor {
         if std::mem::replace(&mut self.is_scratch_wide, is_wide) != is_wide
             && let Some(routing) = self.kernels.routing()
         {
-            routing.plan_scratch(scratch_buffer_bytes(&self.state.spec, if is_wide { WIDE_ROWS } else { CHUNK_ROWS }));
+            let spec = &self.state.spec;
+            routing.plan_scratch(scratch_buffer_bytes(spec, if is_wide { wide_rows(spec) } else { CHUNK_ROWS }));
         }
     }
 

@@ -106,7 +106,7 @@ impl CacheSink for Sink<'_> {
         let weights = expert_weights_with_spec(self.spec, id, tensors)?;
         match &mut self.cpu {
             Some(cpu) => cpu.set_weights(id, Some(weights)),
-            None => _ = self.experts.insert(id, (self.kernels.expert(weights), precision)),
+            None => self.experts.insert(id, (self.kernels.expert(weights), precision)),
         }
         Ok(())
     }
@@ -143,7 +143,7 @@ impl Executor {
             state,
             trunk: None,
             mtp: None,
-            experts: HashMap::new(),
+            experts: DeviceExperts::default(),
             needs_floats: HashMap::new(),
             cpu,
             disk: None,
@@ -224,7 +224,7 @@ impl Executor {
 
     /// The experts in the memory of the device.
     pub(crate) fn on_device(&self) -> BTreeSet<ExpertId> {
-        self.experts.keys().copied().collect()
+        self.experts.ids().collect()
     }
 
     /// Loads the trunk. With `embedding_on_disk`, the embedding table stays on disk.
@@ -408,7 +408,7 @@ impl Executor {
 
     /// Whether CPU offload has put a copy of an expert on the GPU.
     fn has_gpu_copy(&self, id: ExpertId) -> bool {
-        self.cpu.is_some() && self.experts.contains_key(&id)
+        self.cpu.is_some() && self.experts.contains(&id)
     }
 
     fn has_cpu_offload(&self) -> bool {
@@ -554,7 +554,7 @@ impl Executor {
 
     /// Whether an expert can be computed now.
     fn is_in_memory(&self, id: ExpertId) -> bool {
-        self.experts.contains_key(&id) || self.host_weights(id).is_some()
+        self.experts.contains(&id) || self.host_weights(id).is_some()
     }
 
     fn host_weights(&self, id: ExpertId) -> Option<&Gated<Weight>> {
@@ -586,7 +586,7 @@ impl Executor {
         if self.cpu.is_some() {
             for group in batch.adapters.groups(layer, batch.routes()) {
                 let id = ExpertId { layer, index: group.expert };
-                let runs_on_cpu = wanted(id) && !self.experts.contains_key(&id) && self.host_weights(id).is_some();
+                let runs_on_cpu = wanted(id) && !self.experts.contains(&id) && self.host_weights(id).is_some();
                 if runs_on_cpu {
                     weighted.extend(group.pairs.iter().map(|pair| Weighted { row: pair.row, weight: pair.weight }));
                     on_cpu.push((id, group.rows(), group.terms));

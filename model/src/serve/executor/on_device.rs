@@ -5,7 +5,6 @@
 //! cannot change in between.
 
 use coel_kernels::DeviceExpert;
-use coel_weights::layout::ExpertId;
 
 use super::Executor;
 use crate::{
@@ -61,12 +60,10 @@ impl Executor {
     ) -> Result<T, EngineError> {
         self.compute(|Self { kernels, trunk, experts, gate_bias, state, .. }| {
             let (trunk, cache) = trunk.as_mut().ok_or(EngineError::NoTrunk)?;
-            let ids = (0..state.spec.num_experts() as u16).map(|index| ExpertId { layer, index });
-            let unadapted = |id: ExpertId| {
-                let (expert, _) = experts.get(&id)?;
-                (!adapters.adapt_expert(layer, id.index)).then_some(expert)
-            };
-            let held: Vec<_> = ids.map(unadapted).collect();
+            let mut held = vec![None; state.spec.num_experts()];
+            for ((place, resident), index) in held.iter_mut().zip(experts.of_layer(layer)).zip(0..) {
+                *place = resident.as_ref().map(|(expert, _)| expert).filter(|_| !adapters.adapt_expert(layer, index));
+            }
             let mut context = ForwardContext { kernels: &mut **kernels, trunk, cache, gate_bias: gate_bias.as_deref() };
             Ok(compute(&mut context, &held))
         })

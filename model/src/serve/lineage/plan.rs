@@ -23,9 +23,10 @@ use super::{
 };
 use crate::{nn::router::GateBias, serve::options::EngineSettings};
 
-/// Raise this with any change to the bits of a layer's rows or to the layout of its pages, on any device. Pages that
-/// earlier revisions stored are then misses.
+/// Raise these with any change to the bits of a layer's rows or to the layout of its pages: the second for the tuned GPU
+/// kernels, and the first for all others. Pages that earlier revisions stored are then misses.
 const ARITHMETIC_REVISION: u32 = 1;
+const GPU_ARITHMETIC_REVISION: u32 = 2;
 
 /// The maximum ratio of the predicted loss of reused pages to that of the current plan.
 const LOSS_RATIO_MAX: f64 = 1.25;
@@ -34,7 +35,9 @@ const LOSS_RATIO_MAX: f64 = 1.25;
 pub fn kernels_name(class: &str) -> String {
     // The tuned CPU kernels give the same bits with every instruction set.
     let class = if class.starts_with("cpu-") { "cpu" } else { class };
-    format!("{class}#{ARITHMETIC_REVISION}")
+    let is_gpu = ["cuda", "vulkan", "metal"].iter().any(|api| class.starts_with(api));
+    let revision = if is_gpu { GPU_ARITHMETIC_REVISION } else { ARITHMETIC_REVISION };
+    format!("{class}#{revision}")
 }
 
 /// How other nodes compute an expert.

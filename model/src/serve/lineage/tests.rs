@@ -124,6 +124,12 @@ fn hosts_of_one_class_do_not_matter_even_when_frozen() {
 }
 
 #[test]
+fn only_the_tuned_gpu_kernels_have_left_the_first_revision() {
+    let names = ["cpu-avx2", "burn-cuda", "cuda", "cuda-sm86", "vulkan-llvmpipe", "metal-M4"].map(kernels_name);
+    assert_eq!(names, ["cpu#1", "burn-cuda#1", "cuda#2", "cuda-sm86#2", "vulkan-llvmpipe#2", "metal-M4#2"]);
+}
+
+#[test]
 fn f16_attention_has_its_own_pages_but_shares_expert_hosts() {
     let on_cuda = |class: &str| {
         Setting::new(8).with(|it| {

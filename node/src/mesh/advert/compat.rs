@@ -14,7 +14,6 @@ use crate::placement::Allowance;
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Facts {
-    /// Do not rename this field: `.ci/compat-known/4994005.txt` lists it by name as an accepted API change.
     pub(crate) about: Advert,
 }
 
