@@ -59,7 +59,7 @@ pub fn pooled_bytes(pools: &Pools, buffers: &[u64], upload_bytes: u64) -> u64 {
     const PIECES_IN_FLIGHT: usize = 4;
     let small = buffers.iter().map(|bytes| (*bytes).min(4 * KEPT_WORDS_MAX as u64));
     let pieces = [upload_bytes.min(PIECE_BYTES as u64); PIECES_IN_FLIGHT];
-    let sizes: Vec<u64> = small.chain(pieces).collect();
+    let sizes: Vec<u64> = small.chain(pieces.into_iter().filter(|_| pools.hold_uploads)).collect();
     pools.bytes_for(&sizes)
 }
 

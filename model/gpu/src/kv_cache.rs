@@ -31,8 +31,8 @@ mod side;
 
 /// The most floats of intermediate results in attention or an indexer. Larger batches are processed in chunks of rows.
 const SCRATCH_FLOATS_MAX: usize = 16 << 20;
-/// The least length of a page table on the device.
-const TABLE_WORDS_MIN: usize = 256;
+/// A page table on the device grows by at least this many words.
+const TABLE_STEP_MIN: usize = 256;
 /// A negative limit turns off clipping in the append kernel.
 const NO_CLIP: f32 = -1.0;
 
@@ -148,7 +148,8 @@ impl PagedCache {
     fn group_ends<R: Runtime>(&self, queue: &Queue<R>, spans: &[Span<'_>], ratio: usize) -> [Words; 2] {
         let mut table = table(spans, ratio);
         // The table's length is an argument of its launches, which should repeat while a sequence grows.
-        table.resize(table.len().next_power_of_two().max(TABLE_WORDS_MIN), 0);
+        let step = (table.len().next_power_of_two() / 8).max(TABLE_STEP_MIN);
+        table.resize(table.len().max(1).next_multiple_of(step), 0);
         queue.tables([&table, &tiles(spans, self.kernel.tile_rows(self.shape, spans))])
     }
 

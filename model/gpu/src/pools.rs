@@ -3,18 +3,13 @@
 //! A buffer goes to the first pool that accepts its size, and a pool grows by whole pages. Weights, KV caches and the
 //! scratch buffer are allocated outside the pools.
 
-/// The most words of a small buffer, and the words that are allowed for all of them. They are cut from slabs of the
-/// smallest pool.
+/// The most words of a small buffer, and the words that are allowed for all of them. They are cut from slabs of that
+/// size in the pools.
 pub(crate) const KEPT_WORDS_MAX: usize = 1 << 17;
 const KEPT_TOTAL_MAX: usize = 1 << 21;
 #[cfg(feature = "gpu")]
-pub(crate) const SMALL_SLAB_BYTES: u64 = MIB;
-/// The pinned host memory of an engine on CUDA: for uploads, and at most for downloads.
-pub(crate) const UPLOAD_BYTES: usize = 8 << 20;
-pub(crate) const DOWNLOAD_BYTES_MAX: usize = 56 << 20;
-/// The most launches and uploads in all of an engine's graphs.
-pub(crate) const GRAPH_NODES_MAX: usize = 8192;
-/// Larger uploads are split into pieces of this size, so that they open no large page.
+pub(crate) const SMALL_SLAB_BYTES: u64 = 4 * KEPT_WORDS_MAX as u64;
+/// On wgpu, larger uploads are split into pieces of this size, so that they open no large page.
 pub(crate) const PIECE_BYTES: usize = 2 << 20;
 /// Alignment within the scratch buffer in bytes, which suits every device's bindings.
 pub(crate) const SCRATCH_ALIGNMENT: u64 = 512;
@@ -38,9 +33,14 @@ impl Pool {
     }
 }
 
-/// The pools of one device, from the smallest page size to the largest.
+/// The pools of one device.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Pools(Vec<Pool>);
+pub struct Pools {
+    /// From the smallest page size to the largest.
+    by_size: Vec<Pool>,
+    /// Whether the tuned kernels' uploads pass through the pools, in pieces of [`PIECE_BYTES`].
+    pub(crate) hold_uploads: bool,
+}
 
 impl Pools {
     /// The pools of a CUDA device with `total` bytes. CubeCL 0.10 has no setting for them: the largest page is a
@@ -52,13 +52,14 @@ impl Pools {
             // Each smaller pool takes buffers of half as large a fraction of its page.
             pools.insert(0, Pool { page, buffer_max: page >> pools.len() });
         }
-        Self(pools)
+        Self { by_size: pools, hold_uploads: false }
     }
 
     /// The pools that coel configures on Vulkan. CubeCL's default pools would reserve 512 MiB for a buffer of 33 MiB.
     pub fn vulkan() -> Self {
         let large = [32, 128, 256, 512, 1024, 2048].map(|mib| Pool { page: mib * MIB, buffer_max: mib * MIB });
-        Self([Pool { page: 8 * MIB, buffer_max: MIB }].into_iter().chain(large).collect())
+        let by_size = [Pool { page: 8 * MIB, buffer_max: MIB }].into_iter().chain(large).collect();
+        Self { by_size, hold_uploads: true }
     }
 
     /// CubeCL's configuration for these pools, on a device that binds at most `binding_max` bytes.
@@ -67,7 +68,7 @@ impl Pools {
         use cubecl_runtime::memory_management::{MemoryPoolOptions, PoolType};
 
         let page = binding_max / PAGE_ALIGNMENT * PAGE_ALIGNMENT;
-        let smaller = self.0.iter().copied().filter(|pool| pool.page < page);
+        let smaller = self.by_size.iter().copied().filter(|pool| pool.page < page);
         let sliced = smaller
             .chain([Pool { page, buffer_max: page }])
             .map(|pool| PoolType::SlicedPages { page_size: pool.page, max_slice_size: pool.buffer_max });
@@ -87,7 +88,7 @@ impl Pools {
         buffers.sort_unstable_by(|a, b| b.cmp(a));
         let mut reserved = 0;
         let mut previous_buffer_max = 0;
-        for pool in &self.0 {
+        for pool in &self.by_size {
             // The free bytes of each page, filled first fit.
             let mut pages: Vec<u64> = Vec::new();
             for &bytes in buffers.iter().filter(|bytes| **bytes > previous_buffer_max) {
@@ -114,7 +115,7 @@ mod tests {
     #[test]
     fn cuda_pages_are_fractions_of_the_card() {
         let pools = Pools::cuda(6 << 30);
-        let sizes: Vec<_> = pools.0.iter().map(|pool| (pool.page / MIB, pool.buffer_max / MIB)).collect();
+        let sizes: Vec<_> = pools.by_size.iter().map(|pool| (pool.page / MIB, pool.buffer_max / MIB)).collect();
         assert_eq!(sizes, [(24, 3), (96, 24), (384, 192), (1536, 1536)]);
         assert_eq!(pools.bytes_for(&[]), 24 * MIB);
         assert_eq!(pools.bytes_for(&[64 * MIB]), (24 + 96 + 384) * MIB);

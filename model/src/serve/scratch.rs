@@ -27,7 +27,9 @@ const SLAB_MAX: u64 = 256 << 20;
 /// GPU attention keeps one partial result per run of this many positions, in a buffer of bounded size.
 const ATTENTION_RUN: usize = 256;
 const ATTENTION_MAX: u64 = 64 << 20;
-/// Beyond this, the scratch buffer of a wide batch would cost a small card too many experts.
+/// The scratch buffer of a wide batch may take this fraction of the experts' size, and this many bytes. More would cost a
+/// small card too many experts.
+const WIDE_SCRATCH_SHARE: u64 = 16;
 const WIDE_SCRATCH_MAX: u64 = 512 << 20;
 /// Buffers of hidden rows that are live at once.
 const ROW_BUFFERS: usize = 6;
@@ -65,9 +67,11 @@ pub(super) fn scratch_buffer_bytes(spec: &ModelSpec, rows: usize) -> u64 {
     all_tuned_buffers(spec, rows).map(|buffers| scratch_bytes(&buffers)).max().unwrap_or(0)
 }
 
-/// The rows of the model's wide batches: as many as [`WIDE_SCRATCH_MAX`] allows, and at least twice an ordinary batch's.
+/// The rows of the model's wide batches: as many as its scratch buffer allows, and at least twice an ordinary batch's.
 pub(super) fn wide_rows(spec: &ModelSpec) -> usize {
-    let fits = |rows: &usize| scratch_buffer_bytes(spec, *rows) <= WIDE_SCRATCH_MAX;
+    let expert_bytes = spec.experts().count() as u64 * Footprint::of_spec(spec).expert_bytes;
+    let bytes_max = (expert_bytes / WIDE_SCRATCH_SHARE).min(WIDE_SCRATCH_MAX);
+    let fits = |rows: &usize| scratch_buffer_bytes(spec, *rows) <= bytes_max;
     [WIDE_ROWS, WIDE_ROWS / 2].into_iter().find(fits).unwrap_or(2 * CHUNK_ROWS)
 }
 
@@ -197,6 +201,14 @@ mod tests {
             assert!(mib(large, card_gib) < 800, "{}", mib(large, card_gib));
             assert!(mib(large, card_gib).abs_diff(mib(large, 6)) < 128);
         }
+    }
+
+    #[test]
+    fn only_a_large_model_with_narrow_rows_has_the_widest_batches() {
+        let rows = |config| wide_rows(&ModelSpec::parse(config).unwrap());
+        assert_eq!(rows(include_str!("../../fixture/config.json")), 512);
+        assert_eq!(rows(r#"{"model_type": "qwen2_moe"}"#), 2048);
+        assert_eq!(rows(r#"{"model_type": "qwen2_moe", "hidden_size": 4096}"#), 1024);
     }
 
     #[test]

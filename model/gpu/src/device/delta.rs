@@ -452,7 +452,7 @@ pub fn delta_rule(
     for index in 0..count {
         state[index] = 0.0f32;
     }
-    // The previous kernel is the convolution, which writes only the window.
+    await_inputs();
     if read != NONE && copied_column < value_dim {
         #[unroll]
         for index in 0..count {
@@ -460,7 +460,6 @@ pub fn delta_rule(
         }
     }
     exchange(&mut state, &mut staged.keys, copied_place, own_place, count);
-    await_inputs();
 
     let column = first_column + thread / lanes;
     let mut first_staged = first;

@@ -17,9 +17,9 @@ fn emit(scope: &mut Scope, hint: &str) {
     cube_comment::expand(scope, &format!("*/\n{hint}\n/*"));
 }
 
-/// From `sm_90` on, a kernel starts while the previous one runs, and waits for it here. Before that it may read what
-/// earlier kernels or copies have written, such as tables and weights, and must write nothing but shared memory. At
-/// least one cube has to get here. A kernel without this call waits at its start.
+/// From `sm_90` on, a kernel starts while the previous one runs, and waits for it here. Before that it may read only what
+/// was uploaded, such as tables and weights, and must write nothing but shared memory. At least one cube has to get here.
+/// A kernel without this call waits at its start.
 #[cube]
 pub fn await_inputs() {
     intrinsic!(|scope| emit(scope, AWAIT_INPUTS))

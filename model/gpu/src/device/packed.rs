@@ -24,6 +24,8 @@ pub const THREADS: usize = 128;
 pub const ROWS: usize = 8;
 /// The most groups of a round for each thread, with one row. A warp's loads then take 8 to 17 kB.
 const THREAD_GROUPS_MAX: usize = 8;
+/// The most groups of a round, with which a cube stays within the 48 KiB of shared memory that every card has.
+const ROUND_GROUPS_MAX: usize = 192;
 /// The spans of a round with several rows, whose inputs and terms also take shared memory.
 const BATCH_SPANS: usize = 2;
 /// The portable kernel's most spans of a round with one row, and its most bytes per output: three spans of Q6_K.
@@ -41,7 +43,7 @@ pub struct Shape {
 }
 
 impl Shape {
-    /// With one row, a specialized kernel takes matrix rows of up to 8,192 `columns` in one round.
+    /// With one row, a specialized kernel takes matrix rows of up to 6,144 `columns` in one round.
     pub fn new(rows: usize, columns: usize, decoder: Decoder) -> Self {
         if rows > 1 {
             return Self { rows: ROWS, lanes: SPAN, spans: BATCH_SPANS };
@@ -51,7 +53,7 @@ impl Shape {
         }
         let groups = columns / GROUP;
         let lanes = groups.div_ceil(THREAD_GROUPS_MAX).next_power_of_two().clamp(SPAN, 32);
-        let thread_groups = groups.div_ceil(lanes).next_multiple_of(2).min(THREAD_GROUPS_MAX);
+        let thread_groups = groups.div_ceil(lanes).next_multiple_of(2).min(ROUND_GROUPS_MAX / lanes);
         Self { rows, lanes, spans: thread_groups * lanes / SPAN }
     }
 
@@ -238,9 +240,16 @@ fn add_terms(sum: f32, round: &Round, count: usize, #[comptime] shape: Shape) ->
     let spans = count / SPAN;
     // Without branches, all reads can precede the chain of additions.
     #[unroll]
-    for group in 0..comptime!(shape.groups()) {
-        let step = f32::reinterpret(round.x[x_at + comptime!(group * GROUP_WORDS)]);
-        total = select(spans > comptime!(group / SPAN), fma(round.terms[terms_at + group], step, total), total);
+    for span in 0..comptime!(shape.spans) {
+        let mut with_span = 0.0f32;
+        #[unroll]
+        for position in 0..SPAN {
+            let group = comptime!(span * SPAN + position);
+            let step = f32::reinterpret(round.x[x_at + comptime!(group * GROUP_WORDS)]);
+            let before = if comptime!(position == 0) { total } else { with_span };
+            with_span = fma(round.terms[terms_at + group], step, before);
+        }
+        total = select(spans > span, with_span, total);
     }
     for group in spans * SPAN..count {
         total = fma(round.terms[terms_at + group], f32::reinterpret(round.x[x_at + group * GROUP_WORDS]), total);
@@ -308,6 +317,25 @@ pub fn packed(
         }
         if is_adding && own_output < field(product, &tile, OUTPUTS) {
             out[place] = scaled(product, &tile, sum, own_bias);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::device::specialized::Common;
+
+    #[test]
+    fn every_shape_fits_the_shared_memory_of_its_devices() {
+        let specialized = (0..32).filter_map(Common::of).map(|common| (Decoder::Specialized(common), 48 << 10));
+        for (decoder, bytes_max) in specialized.chain([(Decoder::Portable, 32 << 10)]) {
+            for (rows, groups) in [1, ROWS].into_iter().flat_map(|rows| (1..600).map(move |groups| (rows, groups))) {
+                let shape = Shape::new(rows, groups * GROUP, decoder);
+                let output_words = shape.block_words(decoder) + rows * shape.term_words();
+                let words = shape.outputs() * output_words + rows * shape.groups() * GROUP_WORDS;
+                assert!(4 * words <= bytes_max, "{shape:?} for {decoder:?}");
+            }
         }
     }
 }

@@ -108,11 +108,11 @@ pub fn locate(product: &Product, #[comptime] rows: usize, #[comptime] outputs: u
 }
 
 /// Like [`locate`], but a cube that has rows must [await its inputs](await_inputs) itself. Until then it may read the
-/// table, the plan, the pairs and the weights.
+/// table and the weights.
 #[cube]
 pub fn locate_early(product: &Product, #[comptime] rows: usize, #[comptime] outputs: usize) -> Tile {
-    // The plan is new for gate and up. Before down, at least the activation has run.
-    if product.stage == GATE_UP {
+    // A kernel may have written the experts' plan.
+    if product.stage != LINEAR {
         await_inputs();
     }
     let index = product.first_row as usize / rows + CUBE_POS_Y as usize;

@@ -51,6 +51,16 @@ impl Shape {
         WARPS * self.blocks * BLOCK
     }
 
+    pub fn shared_bytes(self, common: Common) -> usize {
+        let stage_words = self.outputs() * common.held_words(1) + self.rows * ROW_WORDS;
+        4 * (self.stages * stage_words + SPAN * self.constant_words() + 2 * self.rows)
+    }
+
+    /// Whether a cube multiplies nothing while it copies, and so needs others on its multiprocessor.
+    pub fn needs_neighbours(self) -> bool {
+        self.stages == 1
+    }
+
     /// The words of one group's constants. An output has its scale, then its offset or the scale of its first half. The
     /// padding avoids bank conflicts.
     fn constant_words(self) -> usize {

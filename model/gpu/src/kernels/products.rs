@@ -150,15 +150,18 @@ impl<R: CubeRuntime> GpuKernels<R> {
         }
     }
 
-    /// The largest tile within a unit that gives each multiprocessor a few cubes, or else the smallest.
-    fn wide_shape(&self, unit_rows: usize, rows: usize, outputs: usize) -> wide::Shape {
-        let processors = self.processors;
+    /// The largest tile within a unit that keeps the multiprocessors busy, or else the smallest.
+    fn wide_shape(&self, launch: &Launch, unit_rows: usize, rows: usize) -> wide::Shape {
+        let shared_bytes = self.queue.client().properties().hardware.max_shared_memory_size;
         let fills_device = |shape: &wide::Shape| {
-            // A tile with fewer stages needs more neighbours to cover its copies.
-            let wanted = if shape.rows == WIDE_ROWS_MAX { 2 * processors } else { processors * 3 / 4 };
-            shape.rows <= unit_rows && rows.div_ceil(shape.rows) * outputs.div_ceil(shape.outputs()) >= wanted
+            let cubes = rows.div_ceil(shape.rows) * launch.outputs.div_ceil(shape.outputs());
+            if shape.needs_neighbours() {
+                cubes >= 2 * self.processors && 2 * shape.shared_bytes(launch.decoder.common()) < shared_bytes
+            } else {
+                cubes >= self.processors * 3 / 4
+            }
         };
-        wide::SHAPES.into_iter().rfind(fills_device).unwrap_or(wide::SHAPES[0])
+        wide::SHAPES.into_iter().filter(|shape| shape.rows <= unit_rows).rfind(fills_device).unwrap_or(wide::SHAPES[0])
     }
 
     /// For each matrix, with its bias, `x [n, heads * in] -> [n, out]`. Each head has an equal share of a matrix's
@@ -410,7 +413,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
                         );
                     }
                     Form::Packed if unit_rows > 1 && self.is_wide(launch) => {
-                        let shape = self.wide_shape(unit_rows, rows.len(), *outputs);
+                        let shape = self.wide_shape(launch, unit_rows, rows.len());
                         launch!(
                             mma::wide_mma::WideMma,
                             self.queue,

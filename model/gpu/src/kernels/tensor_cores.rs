@@ -98,6 +98,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
     /// replayed. Each run has another input, so that none passes with an earlier one's values.
     fn replays_are_exact(&mut self) -> bool {
         const DOUBLINGS: i32 = 20;
+        // Earlier uploads would give the first run other addresses than the rest.
+        self.queue.wait();
         [1.0, 3.0, 5.0].into_iter().all(|input: f32| {
             let x = self.upload(vec![input; GROUP], GROUP);
             let doubled = (0..DOUBLINGS).fold(x, |x, _| self.elementwise(x, Elementwise::Scale(2.0)));

@@ -50,6 +50,7 @@ impl<R: Runtime> Queue<R> {
     fn clean_up(&self) {
         let Driver::Cuda(_) = self.driver else { return self.client.memory_cleanup() };
         self.on_stream(|stream| {
+            Stream::finish_retired(stream.device());
             stream.forget_graphs();
             Ok(())
         });
@@ -76,6 +77,9 @@ impl<R: Runtime> Queue<R> {
                 scratch.add_slab(self.pooled(SMALL_SLAB_BYTES), true);
                 scratch.take(bytes).expect("a buffer fits in a new slab")
             }));
+        }
+        if bytes > self.client.properties().memory.max_page_size {
+            DeviceFault::Full { bytes }.raise();
         }
         let is_planned = self.buffers.large.borrow().accepts(bytes);
         Words(if is_planned { self.in_scratch(bytes) } else { self.pooled(bytes) })

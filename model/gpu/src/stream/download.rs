@@ -17,8 +17,9 @@ use super::{
     Context, Pending, StreamError,
     pinned::{ALIGNMENT, Pinned},
 };
-use crate::pools::DOWNLOAD_BYTES_MAX;
 
+/// The size of the pool.
+const DOWNLOAD_BYTES_MAX: usize = 56 << 20;
 /// Buffers have this size times a power of four, so that the smaller ones together take little of the pool.
 const BUFFER_BYTES_MIN: usize = 160 << 10;
 

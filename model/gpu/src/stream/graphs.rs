@@ -13,8 +13,9 @@ use cudarc::driver::{
 };
 
 use super::list::List;
-use crate::pools::GRAPH_NODES_MAX;
 
+/// The most launches and uploads in all graphs together.
+const GRAPH_NODES_MAX: usize = 8192;
 /// How many lists without a graph are remembered.
 const SIGHTINGS_MAX: usize = 256;
 

@@ -60,6 +60,7 @@ impl List {
     }
 
     /// Queues each command on `stream`. With `overlaps`, a kernel [starts early](crate::device::hints::await_inputs).
+    /// Uploads are queued even after a launch has failed, because they may hold weights that outlast the failure.
     pub(super) fn run(&self, stream: CUstream, overlaps: bool) -> Result<(), DriverError> {
         let mut early_start = CUlaunchAttribute {
             id: CUlaunchAttributeID::CU_LAUNCH_ATTRIBUTE_PROGRAMMATIC_STREAM_SERIALIZATION,
@@ -68,8 +69,10 @@ impl List {
         };
         let mut remaining = &self.parameters[..];
         let mut pointers: Vec<*mut c_void> = Vec::new();
+        let mut launched = Ok(());
         for command in &self.commands {
             match *command {
+                Command::Launch { .. } if launched.is_err() => {}
                 Command::Upload { from, to, bytes } => {
                     // SAFETY: the stream keeps both ranges allocated until the copy has run.
                     unsafe { sys::cuMemcpyHtoDAsync_v2(to, from.cast(), bytes, stream) }.result()?;
@@ -91,11 +94,12 @@ impl List {
                         numAttrs: overlaps.into(),
                     };
                     // SAFETY: the parameters were packed for this function, and the driver copies them.
-                    unsafe { sys::cuLaunchKernelEx(&config, function.raw, pointers.as_mut_ptr(), ptr::null_mut()) }
-                        .result()?;
+                    launched =
+                        unsafe { sys::cuLaunchKernelEx(&config, function.raw, pointers.as_mut_ptr(), ptr::null_mut()) }
+                            .result();
                 }
             }
         }
-        Ok(())
+        launched
     }
 }

@@ -6,6 +6,7 @@
 
 use std::{
     any::Any,
+    collections::BTreeMap,
     sync::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
@@ -33,7 +34,7 @@ use self::{
     list::List,
     pinned::Pinned,
 };
-use crate::{cuda, pools::UPLOAD_BYTES};
+use crate::cuda;
 
 mod download;
 mod functions;
@@ -44,11 +45,17 @@ mod pinned;
 /// Bounds on the commands of a piece. The first pieces of a step are short, so that the device starts early.
 const PIECE_MIN: usize = 16;
 const PIECE_MAX: usize = 96;
+/// The pinned memory for uploads.
+const UPLOAD_BYTES: usize = 8 << 20;
 /// A shorter piece is not worth a graph.
 const GRAPH_MIN: usize = 6;
 
-/// The streams of dropped queues. They are reused instead of destroyed, because the process may already be exiting.
-static RETIRED: Mutex<Vec<Stream>> = Mutex::new(Vec::new());
+/// The streams of a device's dropped queues. They are reused instead of destroyed, because the process may already be
+/// exiting. The lock is held while their work is awaited, so each device has its own.
+fn retired(device: usize) -> Arc<Mutex<Vec<Stream>>> {
+    static ALL: Mutex<BTreeMap<usize, Arc<Mutex<Vec<Stream>>>>> = Mutex::new(BTreeMap::new());
+    lock(&ALL).entry(device).or_default().clone()
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StreamError {
@@ -111,8 +118,10 @@ unsafe impl Send for Stream {}
 impl Stream {
     pub(crate) fn open(device: usize) -> Result<Self, StreamError> {
         cuda::probe(device).map_err(StreamError::Unavailable)?;
-        let retired = lock(&RETIRED).extract_if(.., |stream| stream.device == device).next();
-        if let Some(stream) = retired {
+        let retired = retired(device);
+        let mut retired = lock(&retired);
+        if let Some(mut stream) = retired.pop() {
+            stream.finish_abandoned_work();
             return Ok(Self { is_plain: false, graphs: Graphs::default(), ..stream });
         }
         // SAFETY: the device came from the driver.
@@ -138,18 +147,18 @@ impl Stream {
     /// Drops the work that was not submitted, and leaves the stream to a later queue. It does not call the driver.
     pub(crate) fn retire(mut self) {
         self.list = List::default();
-        lock(&RETIRED).push(self);
+        lock(&retired(self.device)).push(self);
     }
 
     /// Waits for the work of `device`'s retired streams, whose buffers CubeCL considers unused.
     pub(crate) fn finish_retired(device: usize) {
-        let mut streams = Vec::from_iter(lock(&RETIRED).extract_if(.., |stream| stream.device == device));
-        for stream in &mut streams {
-            // An error belongs to abandoned work.
-            _ = stream.wait();
-            stream.forget_graphs();
-        }
-        lock(&RETIRED).append(&mut streams);
+        lock(&retired(device)).iter_mut().for_each(Self::finish_abandoned_work);
+    }
+
+    fn finish_abandoned_work(&mut self) {
+        // Nobody is left to hear of an error.
+        _ = self.wait();
+        self.forget_graphs();
     }
 
     /// The device address of an allocation of `client`, which must be a CUDA client.
@@ -245,7 +254,8 @@ impl Stream {
         if is_full { self.submit() } else { Ok(()) }
     }
 
-    /// Hands the listed work to the device, and leaves its context current. After an error, the rest of it is dropped.
+    /// Hands the listed work to the device, and leaves its context current. After an error, its remaining launches are
+    /// dropped.
     pub(crate) fn submit(&mut self) -> Result<(), StreamError> {
         let submitted = self.context.bind().and_then(|()| {
             let overlaps = !self.is_plain && self.functions.can_overlap();

@@ -98,6 +98,12 @@ fn check_attention(heads: [usize; 3], precision: KvPrecision, windows: &[Option<
         // The portable kernel is within 2e-6.
         assert!(2e-6 < off && off < TOLERANCE, "{case}: off by {off}");
         check(&repaged.attend(kernels, *window, &decoded), &found, &case);
+        // A batch this small splits its runs.
+        let width = heads[0] * heads[2];
+        for (first_row, chunk) in [(0, (0, 3)), (9, (33, 1)), (22, (256, 1)), (34, (599, 2))] {
+            let alone = repaged.attend(kernels, *window, &[chunk]);
+            check(&alone, &found[first_row * width..][..chunk.1 * width], &format!("{case}, {chunk:?} alone"));
+        }
     }
 }
 
