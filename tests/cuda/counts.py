@@ -21,8 +21,8 @@ from devices import HERE, events, on_mock
 MODELS = HERE.parents[1] / "model/tests"
 # "calls" are all of the driver's, once a token's launches and uploads are replayed as graphs.
 LIMITS = {"sync": 1, "download": 3, "upload": 7, "calls": 40}
-# Side caches have page tables of their own, and pooled groups have angles. Hash routes and n-grams come from the host.
-MORE_UPLOADS = {"qwen4-exp.gguf": 8, "deepseek-v4-fp4.gguf": 13}
+# The last token completes a pooled group in these models, and such a token has launches that are new.
+MORE_CALLS = {"qwen4-exp.gguf": 70, "glm5-next.gguf": 80, "deepseek-v4-fp4.gguf": 95}
 # No model ends its text early after this prompt.
 PROMPT, TOKENS = "b", 5
 # Deeper than the models that the limits were set for.
@@ -89,14 +89,14 @@ def main() -> None:
             models += [deepened(arguments.coel, family, folder) for family in ("llama", "qwen3-moe")]
         for model, counts in zip(models, pool.map(count, itertools.repeat(arguments.coel), models), strict=True):
             print(f"{model.name:24}", *(f"{kind} {counts[kind]:<4}" for kind in ("launch", *LIMITS)), flush=True)
-            limits = LIMITS | {"upload": MORE_UPLOADS.get(model.name, LIMITS["upload"])}
+            limits = LIMITS | {"calls": MORE_CALLS.get(model.name, LIMITS["calls"])}
             failed |= not all(0 < counts[kind] <= limit for kind, limit in limits.items())
     for name in BURN_MODELS:
         uploads = burn_weight_uploads(arguments.coel, MODELS / name)
         print(f"{name:32} weight uploads with --executor burn: {uploads}", flush=True)
         failed |= uploads > 0
     if failed:
-        sys.exit(f"a token may take at most {LIMITS}, or these uploads: {MORE_UPLOADS}. burn may upload no weights.")
+        sys.exit(f"a token may take at most {LIMITS}, or these calls: {MORE_CALLS}. burn may upload no weights.")
 
 
 if __name__ == "__main__":

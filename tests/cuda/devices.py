@@ -25,7 +25,7 @@ EXPERTS = 144
 PROMPT, TOKENS = "Once upon a time", 4
 NETWORK = ["--listen", "/ip4/127.0.0.1/tcp/0", "--api", "127.0.0.1:0", "--mdns", "false"]
 # Room for the bundled model's trunk and KV cache, and for some of its experts.
-SMALL_CARD = {"MOCK_CUDA_TOTAL_MIB": "8192", "MOCK_CUDA_FREE_MIB": "350"}
+SMALL_CARD = {"MOCK_CUDA_TOTAL_MIB": "8192", "MOCK_CUDA_FREE_MIB": "324"}
 
 
 @dataclass
@@ -286,12 +286,13 @@ class Memory(Case):
         status, answer = run.json()
         self.assertEqual(answer["choices"][0]["text"], expected_text())
         self.assertGreater(status["own"]["ledger"]["cpu_offload_bytes"], 0)
+        self.assertGreaterEqual(status["own"]["memory_by_use"]["scratch"], 8 << 20, "pinned memory is not charged")
         self.assertIn('device="cuda"', run.stderr)
         self.assertEqual(run.logged("oom"), [])
 
     def test_a_node_recovers_when_another_program_takes_the_memory(self) -> None:
         # Enough for the self-check, but not for the trunk and a full KV cache.
-        run = self.serve({"MOCK_CUDA_FREE_MIB": "70", "MOCK_CUDA_REPORTED_MIB": "362"})
+        run = self.serve({"MOCK_CUDA_FREE_MIB": "60", "MOCK_CUDA_REPORTED_MIB": "362"})
         self.assertTrue(run.logged("oom"), "the card is too large for this test")
         self.assertEqual(run.json()[1]["usage"]["completion_tokens"], TOKENS)
         self.assertIn("ran out of memory", run.stderr)

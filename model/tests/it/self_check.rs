@@ -297,7 +297,8 @@ fn finite_but_wrong_values_are_found_in_every_kernel() {
     let mut missed = Vec::new();
     for (name, kernels) in KERNELS {
         let model = Checkpoint::open(&path(name)).unwrap();
-        for kernel in kernels.split(' ') {
+        // CUDA uploads without a kernel.
+        for kernel in kernels.split(' ').filter(|kernel| *kernel != "copy" || !matches!(device(), Device::Cuda(_))) {
             plant(None);
             let options = EngineOptions { kv_tokens: 64, threads: 1, ..EngineOptions::default() };
             let engine = Engine::start_with_spec(device(), model.spec().clone(), options).unwrap();

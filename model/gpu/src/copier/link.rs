@@ -1,6 +1,6 @@
 //! Copies between host and device memory that bypass CubeCL, so that another thread can run them.
 
-use std::{slice, sync::Mutex};
+use std::sync::Mutex;
 
 use coel_os::sync::lock;
 use cubecl::{client::ComputeClient, cuda::CudaRuntime, server::Handle, wgpu::WgpuRuntime};
@@ -9,7 +9,7 @@ use cudarc::driver::{
     sys::{CUevent, CUevent_flags, CUstream},
 };
 
-use crate::{cuda, queue::Words};
+use crate::{cuda, queue::Words, stream::pinned::Pinned};
 
 /// The pieces of the pinned ring. The host fills one while the device reads the others.
 const PIECES: usize = 4;
@@ -62,7 +62,7 @@ impl Target {
 pub(super) struct Ring {
     device: usize,
     stream: CUstream,
-    memory: *mut u8,
+    memory: Pinned,
     /// Each passes when the copies from its piece have ended.
     events: [CUevent; PIECES],
     /// The pieces that have been filled since the stream was last idle.
@@ -71,7 +71,7 @@ pub(super) struct Ring {
     used_bytes: usize,
 }
 
-// SAFETY: the driver's handles work on any thread, and the ring is the only owner of its memory.
+// SAFETY: the driver's handles work on any thread.
 unsafe impl Send for Ring {}
 
 impl Ring {
@@ -80,12 +80,7 @@ impl Ring {
             return Ok(spare);
         }
         bind_context(device)?;
-        // SAFETY: the memory is initialized before it is read.
-        let memory = unsafe {
-            let memory = result::malloc_host(RING_BYTES, 0)?.cast::<u8>();
-            memory.write_bytes(0, RING_BYTES);
-            memory
-        };
+        let memory = Pinned::new(RING_BYTES)?;
         let mut events = [std::ptr::null_mut(); PIECES];
         for event in &mut events {
             // The device has three more pieces to read meanwhile, so the thread can afford to sleep.
@@ -122,8 +117,8 @@ impl Ring {
         }
         let at = self.filled % PIECES * PIECE_BYTES + self.used_bytes;
         self.used_bytes += bytes;
-        // SAFETY: the bytes are within one piece, and no copy is using them.
-        Ok(unsafe { slice::from_raw_parts_mut(self.memory.add(at), bytes) })
+        // SAFETY: no copy is using these bytes.
+        Ok(unsafe { self.memory.bytes_mut(at, bytes) })
     }
 
     fn write(&mut self, address: u64, bytes: &[u8]) -> Result<(), CopyFailed> {
@@ -143,10 +138,9 @@ impl Ring {
             // SAFETY: the job keeps the source allocated. The stream finishes its copies from the ring before it
             // writes there, and the host reads the ring only after the wait.
             unsafe {
-                let pinned = slice::from_raw_parts_mut(self.memory, chunk.len());
-                result::memcpy_dtoh_async(pinned, from, self.stream)?;
+                result::memcpy_dtoh_async(self.memory.bytes_mut(0, chunk.len()), from, self.stream)?;
                 self.wait()?;
-                chunk.copy_from_slice(slice::from_raw_parts(self.memory, chunk.len()));
+                chunk.copy_from_slice(self.memory.bytes(0, chunk.len()));
             }
         }
         Ok(bytes)

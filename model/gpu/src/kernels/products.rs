@@ -216,8 +216,14 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let pairs = work.iter().flat_map(|work| work.rows.iter().map(|row| (*row, work.expert.up.rows)));
         let (host_pairs, hidden) = tables::pairs(pairs);
         let units = host_plan.len() / tables::unit_words(unit_rows);
-        let [gate_up_words, down_words, plan_words, pair_words] =
-            self.queue.tables([&gate_up.words, &down.words, &host_plan, &host_pairs]);
+        // A dense layer has the same matrices in every step, and shares its plan with the other layers.
+        let [gate_up_words, down_words, plan_words, pair_words] = if work.len() == 1 {
+            let [gate_up_words, down_words] = self.queue.lasting_tables([&gate_up.words, &down.words]);
+            let [plan_words, pair_words] = self.queue.tables([&host_plan, &host_pairs]);
+            [gate_up_words, down_words, plan_words, pair_words]
+        } else {
+            self.queue.tables([&gate_up.words, &down.words, &host_plan, &host_pairs])
+        };
         let plan = RowAssignment { words: plan_words, units, unit_rows, pairs: Pairs { words: pair_words, hidden } };
         let mut terms = Vec::new();
         let mut first = 0;

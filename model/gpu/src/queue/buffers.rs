@@ -39,6 +39,7 @@ impl<R: Runtime> Queue<R> {
     /// Returns the memory of dropped buffers to the driver.
     pub(crate) fn release_memory(&self) {
         self.wait();
+        self.recurring.take();
         let Buffers { large, small, lasting } = &self.buffers;
         for scratch in [large, small, lasting] {
             scratch.borrow_mut().trim();

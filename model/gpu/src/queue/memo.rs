@@ -5,9 +5,6 @@ use std::sync::{Arc, atomic::Ordering};
 use super::Words;
 use crate::watch::FAULTS;
 
-/// The most uploads that [`RecentTables`] keeps. A batch of DeepSeek-V4 has four sets of angles and several page tables.
-const RECENT_MAX: usize = 16;
-
 /// The latest value, with the key that it was made for.
 #[derive(Debug)]
 pub(crate) struct Memo<K, V>(Option<Entry<K, Arc<V>>>);
@@ -34,18 +31,18 @@ impl<K: PartialEq, V> Memo<K, V> {
     }
 }
 
-/// Sets of tables that were uploaded together, by their contents. The oldest comes first.
+/// Sets of tables that were uploaded together, by their contents, up to `MAX` of them. The oldest comes first.
 #[derive(Default)]
-pub(super) struct RecentTables(Vec<Entry<Vec<Vec<u32>>, Vec<Words>>>);
+pub(super) struct RecentTables<const MAX: usize>(Vec<Entry<Vec<Vec<u32>>, Vec<Words>>>);
 
-impl RecentTables {
+impl<const MAX: usize> RecentTables<MAX> {
     pub(super) fn find(&self, tables: &[&[u32]]) -> Option<&[Words]> {
         let faults = FAULTS.load(Ordering::Relaxed);
         self.0.iter().find(|entry| entry.faults == faults && entry.key == tables).map(|entry| &entry.value[..])
     }
 
     pub(super) fn add(&mut self, tables: &[&[u32]], uploaded: &[Words]) {
-        if self.0.len() == RECENT_MAX {
+        if self.0.len() == MAX {
             self.0.remove(0);
         }
         let key = tables.iter().map(|table| table.to_vec()).collect();

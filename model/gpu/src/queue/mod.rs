@@ -37,6 +37,10 @@ mod wgpu;
 
 /// The reason that a fault gives when submitted work never ran.
 const DROPPED: &str = "its driver dropped submitted work";
+/// A batch of DeepSeek-V4 has four sets of angles and several page tables.
+const STEP_TABLES_MAX: usize = 16;
+/// More than any model has layers.
+const LASTING_TABLES_MAX: usize = 256;
 
 /// A buffer with the floats of a matmul's input, which their int8 form may follow.
 pub(crate) struct MatmulInput {
@@ -101,7 +105,9 @@ pub(crate) struct Queue<R: Runtime> {
     pub(crate) site: Site,
     buffers: Buffers,
     /// The tables that were uploaded since the last round trip.
-    recent: RefCell<RecentTables>,
+    recent: RefCell<RecentTables<STEP_TABLES_MAX>>,
+    /// The tables that are kept across steps.
+    recurring: RefCell<RecentTables<LASTING_TABLES_MAX>>,
     arguments: RefCell<Arguments>,
     counts: Cell<QueueCounts>,
     _awake: Awake,
@@ -133,6 +139,7 @@ impl<R: Runtime> Queue<R> {
             site: Site { device, uses_subgroups: false, has_dropped: Cell::new(false) },
             buffers: Buffers::default(),
             recent: RefCell::default(),
+            recurring: RefCell::default(),
             arguments: RefCell::default(),
             counts: Cell::default(),
             _awake: awake,
@@ -317,11 +324,25 @@ impl<R: Runtime> Queue<R> {
 
     /// Uploads several tables in one transfer, unless the step has already uploaded them. No kernel may write to them.
     pub(crate) fn tables<const N: usize>(&self, tables: [&[u32]; N]) -> [Words; N] {
-        if let Some(found) = self.recent.borrow().find(&tables) {
+        self.cached(&self.recent, tables, |all| self.upload(all))
+    }
+
+    /// Like [`Self::tables`], for those that the next step needs again.
+    pub(crate) fn lasting_tables<const N: usize>(&self, tables: [&[u32]; N]) -> [Words; N] {
+        self.cached(&self.recurring, tables, |all| self.keep(all))
+    }
+
+    fn cached<const N: usize, const MAX: usize>(
+        &self,
+        cache: &RefCell<RecentTables<MAX>>,
+        tables: [&[u32]; N],
+        upload: impl FnOnce(&[u32]) -> Words,
+    ) -> [Words; N] {
+        if let Some(found) = cache.borrow().find(&tables) {
             return std::array::from_fn(|index| found[index].clone());
         }
-        let uploaded = self.aligned(tables, |all| self.upload(all));
-        self.recent.borrow_mut().add(&tables, &uploaded);
+        let uploaded = self.aligned(tables, upload);
+        cache.borrow_mut().add(&tables, &uploaded);
         uploaded
     }
 

@@ -7,6 +7,7 @@ use std::{
     ptr::null_mut,
 };
 
+use coel_kernels::internal::{Tallied, Tally};
 use cudarc::driver::{
     result::DriverError,
     sys::{self, CUgraphExec, CUstream, CUstreamCaptureMode},
@@ -16,6 +17,8 @@ use super::list::List;
 
 /// The most launches and uploads in all graphs together.
 const GRAPH_NODES_MAX: usize = 8192;
+/// An estimate of the host memory that the driver keeps for each of them.
+const NODE_BYTES: usize = 4 << 10;
 /// How many lists without a graph are remembered.
 const SIGHTINGS_MAX: usize = 256;
 
@@ -51,6 +54,7 @@ pub(super) struct Graphs {
     graphs: Vec<(List, Graph)>,
     /// The hashes of recent lists that ran without a graph.
     sightings: VecDeque<u64>,
+    memory: Tally,
     /// Set once the driver has refused to make a graph.
     is_refused: bool,
 }
@@ -71,6 +75,7 @@ impl Graphs {
     pub(super) fn clear(&mut self) {
         self.graphs.clear();
         self.sightings.clear();
+        self.memory = Tally::default();
     }
 
     /// Records a sighting of `list`, and returns whether it is the second.
@@ -92,7 +97,10 @@ impl Graphs {
             nodes -= self.graphs.remove(0).0.len();
         }
         match Graph::capture(list, stream, overlaps) {
-            Ok(graph) => self.graphs.push((list.clone(), graph)),
+            Ok(graph) => {
+                self.graphs.push((list.clone(), graph));
+                self.memory = Tally::new(Tallied::Scratch, nodes * NODE_BYTES);
+            }
             Err(DriverError(code)) => {
                 tracing::warn!("launching kernels one by one, because the NVIDIA driver makes no graph: {code:?}");
                 self.is_refused = true;

@@ -40,7 +40,7 @@ mod download;
 mod functions;
 mod graphs;
 mod list;
-mod pinned;
+pub(crate) mod pinned;
 
 /// Bounds on the commands of a piece. The first pieces of a step are short, so that the device starts early.
 const PIECE_MIN: usize = 16;

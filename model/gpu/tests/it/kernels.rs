@@ -224,11 +224,9 @@ fn out_of_memory_raises_a_fault_and_the_device_recovers() {
         CacheShape { layers: 1, pages: 1 << 20, page_tokens: 32, heads: 1, kv_heads: 1, head_dim: 64, precision };
     assert_eq!(fault(|| kernels.cache(shape)), DeviceFault::Full { bytes: 8 << 30 });
     assert!(kernels.works());
-    // The intermediate buffer does not fit, but the result does.
+    // A temporary buffer is refused before anything is launched.
     let row = kernels.upload(vec![1.0; 1 << 16], 1 << 16);
-    let huge = kernels.select(&row, &vec![(0, 1); 1 << 15]);
-    let failed = fault(|| kernels.download(kernels.select(&huge, &[(0, 1)])));
-    assert!(matches!(failed, DeviceFault::Failed(_)), "{failed}");
+    assert_eq!(fault(|| kernels.select(&row, &vec![(0, 1); 1 << 15])), DeviceFault::Full { bytes: 8 << 30 });
     assert!(kernels.works());
 }
 
