@@ -45,7 +45,7 @@ impl Arguments {
 
 /// A run-time kernel argument.
 pub(crate) trait Argument {
-    /// What the kernel's source depends on.
+    /// The compile-time parameters of the kernel.
     type Compiled;
 
     fn pass(self, arguments: &mut Arguments) -> Self::Compiled;

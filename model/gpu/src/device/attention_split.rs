@@ -118,7 +118,7 @@ fn score(queries: &SharedMemory<u32>, keys: &Array<u32>, #[comptime] dim: usize)
     scores
 }
 
-/// What the warps exchange about their steps.
+/// The per-step values that warps exchange.
 #[derive(CubeType)]
 struct Steps {
     /// `[STEPS, QUERIES]`: the highest score of a step, and the factor by which it rescales the earlier sums.

@@ -62,7 +62,7 @@ fn split_fixed_point(sum: f64) -> [i32; 2] {
     [high as i32, low as i32]
 }
 
-/// What the launches need to know about the experts of a layer that are on the device.
+/// Launch parameters of the experts of a layer that are on the device.
 pub(super) struct LayerExperts {
     tables: ExpertTables,
     activation: Activation,
