@@ -96,7 +96,10 @@ pub(super) async fn fetch(
     }
     let mut parts = stream::iter(fetches).buffer_unordered(FETCHES_MAX);
     let mut faults = Vec::new();
+    // Even a timer's first tick can come after the last part, so the first report does not wait for it.
+    meter.show();
     let mut tick = interval(TICK);
+    tick.reset();
     loop {
         tokio::select! {
             part = parts.next() => match part {
