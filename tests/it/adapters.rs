@@ -16,7 +16,7 @@ use coel_testnet::progress::Progress;
 use coel_testnet::shares::Shares;
 use coel_testnet::stages::{self, Goal, MODEL, spec};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::support::{QUESTION, coel_at, fixture, get, guarded, launcher, post, turn, until};

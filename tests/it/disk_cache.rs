@@ -13,7 +13,7 @@ use coel_testnet::node::{NodeSpec, Start};
 use coel_testnet::stages::{self, Goal, MODEL, spec};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::stages::{ATTEMPTS, client, mesh, shares};

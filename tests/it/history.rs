@@ -6,7 +6,7 @@ use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::support::{Copy, MODEL, guarded, lone_node, post, seed, sse, turn, until};

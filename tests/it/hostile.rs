@@ -28,7 +28,7 @@ use coel_testnet::mesh::Mesh;
 use coel_testnet::process::{Process, through};
 use futures::FutureExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use crate::strangers::{GOSSIP, connect, stranger};

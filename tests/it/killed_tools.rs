@@ -17,7 +17,7 @@ use coel_testnet::node::Start;
 use coel_testnet::process::Process;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::precision::all_serve;
 use crate::support::{Copy, MODEL, coel_at, guarded, launcher, lone_node, setting, spec, turn, until};
@@ -147,7 +147,7 @@ impl Rig {
     /// Flips a bit in some files, and deletes or truncates others.
     fn damage(&mut self, files: &[&PathBuf]) {
         let damaged = self.rng.random_range(1..=DAMAGED_MAX);
-        for path in files.choose_multiple(&mut self.rng, damaged) {
+        for path in files.sample(&mut self.rng, damaged) {
             let mut bytes = fs::read(path).unwrap();
             match self.rng.random_range(0..4) {
                 0 => fs::remove_file(path).unwrap(),

@@ -19,7 +19,7 @@ use coel_testnet::progress::Progress;
 use coel_testnet::stages::{self, Goal};
 use futures::future::join_all;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::support::{coel, fixture, launcher, seed, sized, turn};

@@ -22,7 +22,7 @@ use coel_testnet::node::Start;
 use coel_testnet::power_cut::{Disk, compile};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 

@@ -11,7 +11,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use coel_store::{Log, NodeId, majority, voters_among};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::checker::trace;
 use crate::network::Link;

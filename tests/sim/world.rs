@@ -18,7 +18,7 @@ use coel_store::simulation::{DiskImage, Process, SimulatedDisk, Simulation};
 use coel_store::{Command, MeshId, NodeId, Outcome, TokenHash};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::answers::Home;
 use crate::checker::{Checker, Disturbance, trace};

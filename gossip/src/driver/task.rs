@@ -23,7 +23,7 @@ use libp2p::core::ConnectedPoint;
 use libp2p::swarm::{ConnectionError, ConnectionId, SwarmEvent};
 use libp2p::{Multiaddr, PeerId, Swarm, identify, mdns, ping};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::connections::Connections;
@@ -139,7 +139,7 @@ impl Driver {
         let now = Instant::now();
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let started_ms = u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX / 2);
-        let mut rng = StdRng::from_os_rng();
+        let mut rng = rand::make_rng::<StdRng>();
         let process = Process { started_ms, nonce: rng.random() };
         let mut book = AddressBook::default();
         let mut paths = Paths::new(endpoint.me, !config.announced.is_empty());

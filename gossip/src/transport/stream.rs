@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures::future::Either;
 use futures::{AsyncReadExt, AsyncWriteExt};
 use libp2p::PeerId;
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coel_gossip::Status;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::load::{Load, STEP};
 use crate::measures::{Measures, p99};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use coel_gossip::Status;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 /// Sampling interval.

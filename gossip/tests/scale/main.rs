@@ -26,7 +26,7 @@ use std::time::Duration;
 use coel_gossip::membership::overlay::FULL_MAX;
 use load::Load;
 use measures::p99;
-use rand::Rng;
+use rand::RngExt;
 use world::{Health, World};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -13,7 +13,7 @@ use coel_gossip::membership::overlay::{FULL_MAX, Overlay, Stance};
 use coel_gossip::membership::process::Process;
 use coel_gossip::{Identity, PeerId, Status};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::measures::Measures;
 use crate::member::{Effect, Event, Member, Packet};

@@ -1,6 +1,6 @@
 //! The low-rank update of one matrix: `W + scale * B A`.
 
-use rand::RngCore;
+use rand::Rng;
 
 use crate::{AdapterError, error::invalid};
 
@@ -34,7 +34,7 @@ impl Lora {
         [outputs, inputs]: [usize; 2],
         rank: usize,
         scale: f32,
-        rng: &mut impl RngCore,
+        rng: &mut impl Rng,
     ) -> Result<Self, AdapterError> {
         check_rank(rank)?;
         let bound = 1.0 / (inputs as f32).sqrt();

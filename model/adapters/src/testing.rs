@@ -1,7 +1,7 @@
 //! Small models and random adapters for this crate's tests.
 
 use coel_weights::config::ModelSpec;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 

@@ -18,7 +18,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use rand_chacha::ChaCha8Rng;
-use rand_chacha::rand_core::{RngCore, SeedableRng};
+use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use crate::text::grammar::Allowed;
 use scores::{BLOCK, Candidate, Scores, blocks, by_score};
@@ -388,7 +388,7 @@ fn weigh(scores: &Scores<'_>, params: &SamplingParams) -> Vec<Candidate> {
 }
 
 /// A uniform value in [0, 1) with 53 bits. The formula is spelled out so that it cannot change with a dependency.
-fn uniform(random: &mut impl RngCore) -> f64 {
+fn uniform(random: &mut impl Rng) -> f64 {
     (random.next_u64() >> 11) as f64 * (1.0 / (1u64 << 53) as f64)
 }
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use coel_kernels::internal::Profile;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::{

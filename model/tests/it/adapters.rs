@@ -37,7 +37,7 @@ use coel_model::{
         tensors::Tensors,
     },
 };
-use rand::Rng;
+use rand::RngExt;
 use safetensors::{Dtype, tensor::TensorView};
 
 use crate::{

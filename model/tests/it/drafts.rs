@@ -15,7 +15,7 @@ use coel_model::{
     },
     weights::{checkpoint::Checkpoint, layout},
 };
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::{

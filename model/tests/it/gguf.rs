@@ -22,7 +22,7 @@ use coel_model::{
         packed::Encoding,
     },
 };
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::families::{compare, family};

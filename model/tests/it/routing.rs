@@ -16,7 +16,7 @@ use coel_model::{
         slices::{Precision, Weight},
     },
 };
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::{

@@ -25,7 +25,7 @@ use coel_model::{
     },
     weights::{checkpoint::Checkpoint, layout::ExpertId, slices::Precision, tensors::Tensors},
 };
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::{families::family, hybrid::checkpoints, stages::tokens};

@@ -24,7 +24,7 @@ use coel_model::{
 };
 use half::{bf16, f16};
 use proptest::{collection::vec, prelude::*};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use safetensors::SafeTensors;
 

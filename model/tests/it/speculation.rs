@@ -37,7 +37,7 @@ use coel_model::{
     tools::local::{LocalModel, LocalOptions},
     weights::{checkpoint::Checkpoint, config::ModelSpec},
 };
-use rand::Rng;
+use rand::{Rng, RngExt};
 use serde_json::json;
 
 use crate::{families::family, mtp::indexed_models, stages::Chain, support::rng};

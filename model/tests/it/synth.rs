@@ -8,7 +8,7 @@ use coel_model::weights::{
     matrix::DType,
 };
 use half::{bf16, f16};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use safetensors::{Dtype, tensor::TensorView};
 use serde_json::{Value, json};

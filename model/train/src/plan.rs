@@ -140,6 +140,14 @@ pub(crate) fn covering_experts(mass: &[f64], percent: u8) -> BTreeSet<usize> {
 mod tests {
     use super::*;
 
+    /// A resumed run must see its examples in the order that the release which started it would have used.
+    #[test]
+    fn shuffles_are_pinned() {
+        assert_eq!(shuffled(10, 7, Purpose::Split, 0), [0, 7, 5, 2, 9, 1, 6, 8, 3, 4]);
+        assert_eq!(shuffled(10, 7, Purpose::Training, 3), [7, 3, 4, 6, 1, 2, 9, 8, 0, 5]);
+        assert_eq!(shuffled(100_000, 7, Purpose::Replay, 0)[..4], [45920, 44407, 41320, 49996]);
+    }
+
     #[test]
     fn duplicate_records_stay_in_one_split() {
         let records = |count: u32| (0..60).map(|index| vec![Example::text(vec![0, index % count])]).collect();

@@ -334,7 +334,7 @@ pub fn assign(
 fn soonest(nodes: &[NodeId], estimate: impl Fn(&NodeId) -> f64, rng: &mut impl Rng) -> Option<NodeId> {
     let limit = nodes.iter().map(&estimate).reduce(f64::min)? * SPEEDUP_MIN;
     let alike: Vec<NodeId> = nodes.iter().copied().filter(|node| estimate(node) <= limit).collect();
-    alike.choose_multiple(rng, 2).copied().min_by(|a, b| estimate(a).total_cmp(&estimate(b)))
+    alike.sample(rng, 2).copied().min_by(|a, b| estimate(a).total_cmp(&estimate(b)))
 }
 
 #[cfg(test)]

@@ -229,7 +229,7 @@ fn median<'a>(samples: impl Iterator<Item = &'a u8>) -> u8 {
 #[cfg(test)]
 mod tests {
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::super::readings::Cpu;
     use super::*;

@@ -38,7 +38,7 @@ use coel_os::sync::lock;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::Raft;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};

@@ -6,7 +6,7 @@
 pub(crate) mod simulation;
 
 use futures::FutureExt;
-use rand::RngCore;
+use rand::Rng;
 use simulation::Simulation;
 use std::fmt;
 use std::future::Future;
@@ -22,7 +22,7 @@ pub(crate) fn now() -> Instant {
 }
 
 /// The current thread's random number generator.
-pub(crate) fn rng() -> impl RngCore {
+pub(crate) fn rng() -> impl Rng {
     match Simulation::current() {
         Some(simulation) => Generator::Simulated(simulation),
         None => Generator::System(rand::rng()),
@@ -97,7 +97,7 @@ enum Generator {
     Simulated(Simulation),
 }
 
-impl RngCore for Generator {
+impl Rng for Generator {
     fn next_u32(&mut self) -> u32 {
         self.next_u64() as u32
     }

@@ -11,7 +11,7 @@ use coel_node::cli::console::note;
 use coel_store::Split;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::Mutex;

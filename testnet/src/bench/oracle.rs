@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use coel_store::{Precision, Split};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use serde_json::{Value, json};
 

@@ -19,7 +19,7 @@ use coel_node::config::Size;
 use coel_store::Split;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;

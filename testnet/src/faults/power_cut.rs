@@ -14,7 +14,7 @@ use std::process::Command;
 use std::time::UNIX_EPOCH;
 
 use coel_os::file::Stamp;
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 /// The unit in which unsynced writes are kept or lost.
 const PAGE: usize = 4096;

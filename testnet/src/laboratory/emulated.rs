@@ -11,7 +11,7 @@ use coel_node::control::Request;
 use coel_node::status::Status;
 use coel_store::{Assignment, NodeId};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::scenario::{LinkTable, NodeTable, Scenario, Workload};
 use super::timeline::Stage;

@@ -17,7 +17,7 @@ use coel_store::{Assignment, ExpertId, NodeId, Precision};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::emulated::{Texts, ask, between, far_apart, notice_links, place, reshape};

@@ -14,7 +14,7 @@ use coel_node::placement::{Proposal, Share as Prediction};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::emulated::{self, Texts, ask, between, far_apart, notice_links, reshape};
 use super::machines;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use rand::Rng;
+use rand::{Rng, RngExt};
 use rand::seq::IndexedRandom;
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 /// Link parameters. The default has unlimited bandwidth, and no delay or loss.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use coel_store::{Precision, Split, Update};
-use rand::Rng;
+use rand::RngExt;
 
 use super::catalog::{self, LADDER, MESH_BYTES, MODELS};
 use super::{Hardware, MACHINES_MAX, Run, play};

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 use coel_node::placement::Allowance;
 use coel_store::simulation::Simulation;
 use coel_store::{Command, ModelId, Split, Update, Wish};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
 use crate::checker::trace;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coel_store::{Command, ModelId, Outcome, Precision, Split, Update, Wish};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::catalog::{self, MODELS, name};

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use coel_pipeline::Advance;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::engine::{VOCABULARY, WRONG_DRAFT, reference};

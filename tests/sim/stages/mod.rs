@@ -11,7 +11,7 @@ mod world;
 use std::time::Duration;
 
 use coel_store::{NodeId, Slot};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 

@@ -10,7 +10,7 @@ use coel_pipeline::{
 };
 use coel_store::{NodeId, Slot};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::Bug;
 use super::caller::{Caller, Style};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use coel_gossip::membership::liveness::Liveness;
 use coel_node::ids::peer_key;
 use coel_store::{Command, NodeId, Outcome, Precision, Standing, majority, simulation};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::{Image, WRITE_DEADLINE, World};

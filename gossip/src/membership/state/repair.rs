@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use libp2p::PeerId;
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 use super::{State, is_ahead};
 use crate::membership::message::{

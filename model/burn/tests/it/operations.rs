@@ -13,7 +13,7 @@ use coel_weights::{
     slices::{Precision, Weight, encode::slice_matrix},
 };
 use half::{bf16, f16};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::support::{assert_close, executors};

@@ -25,7 +25,7 @@ use coel_weights::{
     slices::{BASE_CELL, GROUP, NIBBLES, Precision, REFINE_CELL, Sliced, Weight, constants::Constants},
 };
 use half::f16;
-use rand::Rng;
+use rand::RngExt;
 
 use crate::{
     device::{gpu, gpu_with},

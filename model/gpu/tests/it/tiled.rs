@@ -4,7 +4,7 @@ use burn::tensor::DType;
 use burn_cubecl::{CubeRuntime, tensor::CubeTensor};
 use coel_gpu::{cuda, internal::matmul};
 use cubecl::{cuda::CudaRuntime, wgpu::WgpuRuntime};
-use rand::Rng;
+use rand::RngExt;
 
 use crate::{device::vulkan_device, support::rng};
 

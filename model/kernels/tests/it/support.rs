@@ -16,7 +16,7 @@ use coel_weights::{
     },
 };
 use half::bf16;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 /// A matrix of random levels, scales and zero points, or of random BF16 values.

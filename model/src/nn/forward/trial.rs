@@ -19,7 +19,7 @@ use coel_weights::{
     slices::{GROUP, Precision, Weight},
     tensors::Tensors,
 };
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 pub(crate) use self::score::{Comparison, Findings};

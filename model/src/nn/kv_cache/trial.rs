@@ -9,7 +9,7 @@ use coel_kernels::{
 };
 use coel_weights::config::ModelSpec;
 use half::f16;
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use super::{CachePlan, Group, KvCache};

@@ -13,7 +13,7 @@ use std::{
 };
 
 use coel_common::internal::{Allotted, IdleHelper, ReplyArrival, ShareTuner, SharedTimes};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tracing::trace;
 
 use super::call::{CopyDigests, HelperLost, HelperPeer, PartCall, PartOutcome, PartOutputs, WeightSet};

@@ -1,6 +1,6 @@
 //! Tests the predictor on synthetic routing with a known structure, its file format, and the choice of mode.
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::*;

@@ -12,7 +12,7 @@ use coel_weights::{
     tensors::Tensors,
 };
 use half::bf16;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
 

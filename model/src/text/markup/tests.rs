@@ -7,7 +7,7 @@ mod slips;
 
 use std::sync::LazyLock;
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Map, Value, json};
 
 use super::*;

@@ -1,6 +1,6 @@
 //! Compares queries with local sampling, and tests their decoding on corrupt bytes.
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::*;

@@ -10,7 +10,7 @@ use coel_weights::{
     matrix::Activation,
     slices::{GROUP, Weight},
 };
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::nn::batch::CHUNK_ROWS;

@@ -8,7 +8,7 @@ use coel_store::{
     Assignment, Bounds, Epoch, ExpertId, Extensions, Model, NodeId, Placement, Precision, Replica, Update,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::tracker::Inputs;
 use super::*;

@@ -152,7 +152,7 @@ mod tests {
 
     use rand::rngs::StdRng;
     use rand::seq::{IndexedRandom, SliceRandom};
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 
@@ -171,7 +171,7 @@ mod tests {
             for (routes, layer) in routes.iter_mut().zip(&groups) {
                 let own = &layer[token % GROUPS * (EXPERTS / GROUPS)..][..EXPERTS / GROUPS];
                 let among = if random.random_bool(0.9) { own } else { layer };
-                routes.extend(among.choose_multiple(&mut random, 2));
+                routes.extend(among.sample(&mut random, 2));
             }
         }
         (groups, Traffic::seen(2, (0..).zip(routes).collect()))

@@ -5,7 +5,7 @@
 //! slow nodes time, but they are needed for fault tolerance.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

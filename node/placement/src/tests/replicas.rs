@@ -1,7 +1,7 @@
 //! Tests of the replication setting, from the initial covering plan to the plan optimized for speed.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use coel_common::trace::RouteTrace;
 use coel_store::ExpertId;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 
 use super::popularity::Popularity;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use coel_store::{Bounds, ExpertId, Loss, Precision};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::budget::ExpertSizes;
 use crate::placement::{ExpectedLoss, Popularity, assign_precisions};

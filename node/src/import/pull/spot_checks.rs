@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use coel_store::CHUNK_BYTES;
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 /// One in this many parts is checked. It also bounds the checked fraction of the bytes.
 const SAMPLED: u32 = 32;

@@ -65,7 +65,7 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
         let state = view.mesh();
         let own = view.node();
         let others = state.members.iter().filter(|(node, _)| **node != own && Some(**node) != reported_by);
-        let mut asked: Vec<(&NodeId, &Member)> = others.choose_multiple(&mut rand::rng(), QUERIES_PER_ROUND);
+        let mut asked: Vec<(&NodeId, &Member)> = others.sample(&mut rand::rng(), QUERIES_PER_ROUND);
         // Keep querying the member that reported the exclusion until it stops doing so.
         asked.extend(reported_by.and_then(|node| state.members.get_key_value(&node)));
         let mut found = None;

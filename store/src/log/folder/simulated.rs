@@ -10,7 +10,7 @@ use crate::log::raft::sled_log::{Identity, SledLog};
 use crate::log::timing::Timing;
 use crate::runtime;
 use crate::state::MemberInfo;
-use rand::Rng;
+use rand::RngExt;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

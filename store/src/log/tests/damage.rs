@@ -5,7 +5,7 @@ use crate::disk::{Disk, OpenError};
 use crate::log::raft::sled_log::SledLog;
 use openraft::storage::RaftLogStorageExt;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corruption_never_silently_loses_acknowledged_writes() {

@@ -15,7 +15,7 @@
 //! Time and randomness are arguments, and the driver does all I/O.
 
 use crate::ids::NodeId;
-use rand::Rng;
+use rand::{Rng, RngExt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use coel_model::text::chat::{Conversation, Message, ToolCall};
 use coel_model::text::model::TextModel;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::checkpoint::prompts::Prompts;

@@ -21,7 +21,7 @@ use coel_node::mesh::identity::load_or_create;
 use coel_store::{ModelId, NodeId, Precision};
 use comfy_table::{CellAlignment, Table, presets};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const HIDDEN: usize = 2048;
 const ROWS: usize = 8;

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use coel_node::config::Size;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use serde_json::Value;
 use tokio::sync::{mpsc, watch};

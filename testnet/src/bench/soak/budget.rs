@@ -16,7 +16,7 @@ use coel_node::control::Request;
 use coel_os::process::{data_bytes, memory};
 use data_encoding::BASE64;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::time::sleep;

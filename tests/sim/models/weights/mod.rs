@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use coel_store::internal::FileStamp;
 use coel_store::{Split, Update, Wish};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 
 use super::catalog::{Source, VERSIONS, name};
@@ -160,7 +160,7 @@ impl Run {
 
     fn any_homes(&mut self, machines: usize, count: usize) -> Vec<Home> {
         let rng = &mut self.world.rng;
-        let sources = Source::ALL.choose_multiple(rng, count);
+        let sources = Source::ALL.sample(rng, count);
         sources.map(|&source| Home { source, machine: rng.random_range(0..machines) }).collect()
     }
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use coel_store::{ModelId, Update, Wish};
-use rand::Rng;
+use rand::RngExt;
 
 use super::importing::Import;
 use super::invariants::staying;

@@ -1,7 +1,7 @@
 //! Compares attention bit for bit with a scalar definition of its order of operations, on which cached prompts depend.
 
 use half::f16;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::*;

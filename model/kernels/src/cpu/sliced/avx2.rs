@@ -247,7 +247,7 @@ mod tests {
     use std::mem::transmute;
 
     use coel_weights::slices::{BASE_CELL, GROUP, REFINE_CELL};
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use crate::cpu::{

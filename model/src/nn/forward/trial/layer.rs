@@ -11,7 +11,7 @@ use coel_weights::{
     layout::{Role, layer_tensors},
     slices::{GROUP, Precision, Weight, encode::slice_matrix},
 };
-use rand::Rng;
+use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use super::{

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use coel_kernels::internal::{Side, SideShape};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::*;

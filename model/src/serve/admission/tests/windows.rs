@@ -1,7 +1,7 @@
 //! Admission with sliding windows and recurrent layers. Each pool has simulated memory, in which a hash of the token
 //! prefix replaces keys, values and state.
 
-use rand::{Rng, SeedableRng, seq::IteratorRandom};
+use rand::{RngExt, SeedableRng, seq::IteratorRandom};
 use rand_chacha::ChaCha8Rng;
 
 use super::*;

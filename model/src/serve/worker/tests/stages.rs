@@ -3,7 +3,7 @@
 use std::assert_matches;
 use std::{cell::RefCell, pin::pin, time::Duration};
 
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::*;

@@ -7,7 +7,7 @@ mod clients;
 mod odd_input;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use clients::Api;

@@ -1,7 +1,7 @@
 //! A conversation that only grows keeps its prefix: in every API, with every kind of template, and when it is truncated.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

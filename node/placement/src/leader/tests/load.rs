@@ -2,7 +2,7 @@
 
 use coel_store::Cause;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::Allowance;

@@ -1,7 +1,7 @@
 //! The invariants of residency and shares over seeded random meshes.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::experts::loss::ExpectedLoss;

@@ -1,7 +1,7 @@
 //! Replicas follow the sites of users and the requests that queue.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::monotonic::{Service, service};
 use super::worlds::random_node;

@@ -1,7 +1,7 @@
 //! Adding a node or memory never makes a mesh worse. `COEL_MESHES` sets the number of random meshes.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::worlds::random_node;
 use super::*;

@@ -3,7 +3,7 @@
 use coel_common::internal::{BatchTimes, EngineTimes};
 use coel_store::Precision::Exact;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::cost::timed::RecentTimes;

@@ -1,7 +1,7 @@
 //! The invariants of layouts over seeded random meshes, including while nodes join and leave.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

@@ -5,7 +5,7 @@ use crate::state::apply::residency::REMOVED_MAX;
 use crate::state::apply::{MODELS_MAX, NAME_BYTES_MAX};
 use crate::*;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use std::assert_matches;
 use std::collections::BTreeSet;
 

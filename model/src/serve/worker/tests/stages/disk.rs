@@ -328,7 +328,7 @@ fn crashes_and_damaged_files_change_no_reply() {
                 damage(&host.files(), &mut rng);
             }
             thread::scope(|scope| {
-                for chat in chats.choose_multiple(&mut rng, 2) {
+                for chat in chats.sample(&mut rng, 2) {
                     scope.spawn(|| host.ask(chat));
                 }
             });
