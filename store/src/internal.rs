@@ -5,7 +5,6 @@ pub use crate::blobs::draft::{import_note, keep_drafts, keep_written};
 pub use crate::blobs::preload::{Preload, PreloadGuard, PreloadHasher};
 pub use crate::blobs::promises::Promises;
 pub use crate::blobs::stamps::{FileStamp, Hashed, Standing, standing};
-pub use crate::compat::convert::{gather, state_hash, views};
 pub use crate::disk::reclaim::{Reclaimable, cache_room_bytes, reclaim_space, register_cache};
 pub use crate::disk::space::{TEST_DISK_READING, TEST_DISK_VARIABLE};
 pub use crate::ladder::{Ladder, LadderError, REFERENCE_ERROR, Ranges, Rung, RungSummary, Rungs};
@@ -23,29 +22,3 @@ pub use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSett
 pub use crate::state::mirrors::Mirror;
 pub use crate::state::model_snapshot::ModelSnapshot;
 pub use crate::state::tombstones::Tombstone;
-
-use crate::ids::ModelId;
-use crate::log::{Log, Shown};
-use std::sync::Arc;
-use tokio::sync::watch;
-
-/// The replicated state.
-pub fn mesh_state(log: &Log) -> watch::Receiver<Arc<MeshState>> {
-    log.published().watch()
-}
-
-/// Like [`mesh_state`], but yields the local fork instead while one is set with [`show_fork`].
-pub fn shown_state(log: &Log) -> watch::Receiver<Arc<MeshState>> {
-    log.published().view::<Shown>(None).subscribe().watch()
-}
-
-/// Like [`shown_state`], but the reader is woken only by changes to `model`, the members or the mesh's settings.
-pub fn shown_state_for(log: &Log, model: ModelId) -> watch::Receiver<Arc<MeshState>> {
-    log.published().view::<Shown>(None).subscribe().watch_model(model)
-}
-
-/// Makes [`shown_state`] yield `fork`, a local copy of the state, or the replicated state again if `fork` is `None`.
-/// The log is not affected.
-pub fn show_fork(log: &Log, fork: Option<MeshState>) {
-    log.published().view::<Shown>(None).set(fork);
-}

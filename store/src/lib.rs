@@ -2,9 +2,9 @@
 //!
 //! The crate has two halves:
 //!
-//! - **The placement log.** Members, invites, models and expert placements form one replicated value, which
-//!   [`Command`]s and [`Update`]s change through a pure transition function. [`State`] and [`Extensions`] are views of
-//!   it. [`Log`] runs Raft, with sled for storage and a [`Transport`] that the node crate implements.
+//! - **The placement log.** Members, invites, models and expert placements form one replicated value,
+//!   [`MeshState`](state::mesh::MeshState), which [`Command`]s and [`Update`]s change through a pure transition
+//!   function. [`Log`] runs Raft, with sled for storage and a [`Transport`] that the node crate implements.
 //! - **The weights.** A [`Manifest`] lists every blob of a model with its hashes. [`Blobs`] stores them as
 //!   content-addressed files or as references into a local checkpoint, and hashes the data on every verified read.
 //!
@@ -22,7 +22,7 @@
 //!
 //! Three rules hold throughout:
 //!
-//! - Decisions are pure: [`apply()`], [`voters`] and manifest validation use no clock and no disk.
+//! - Decisions are pure: [`state::apply`], [`voters`] and manifest validation use no clock and no disk.
 //! - Acknowledged writes are durable: each database's writer thread flushes and calls `fdatasync` first.
 //! - External input is checked for length, structure and content, in that order, before it is used.
 //!
@@ -31,11 +31,9 @@
 
 pub mod blobs;
 pub mod cbor;
-mod compat;
 mod disk;
 mod holdings;
 pub mod ids;
-#[doc(hidden)]
 pub mod internal;
 mod ladder;
 pub mod log;
@@ -48,7 +46,6 @@ pub mod state;
 
 pub use blobs::{BlobError, BlobReader, Blobs, Draft, NewPart, NewSlices, PartKey, Partial, Segment, Usage};
 pub use cbor::CborError;
-pub use compat::*;
 pub use disk::{
     DiskError, FullDisk, OpenError, drop_ballast, free_disk_bytes, replace_file, replace_secret_file, take_ballast,
 };
@@ -60,15 +57,11 @@ pub use log::{
 };
 pub use manifest::{BlobEntry, BlobHasher, CHUNK_BYTES, FileEntry, Manifest, ManifestError, PartEntry, Slice, Slices};
 pub use precision::{Bounds, Precision, Preference};
-pub use state::apply::apply;
 pub use state::attachments::{AttachedManifest, Attachment, Preparation};
 pub use state::command::{Assignment, Command, Origin, Outcome, Refusal};
-pub use state::extensions::apply::{apply_command, apply_update};
 pub use state::extensions::{
-    AdapterVersion, Cause, Deployment, Drain, Extensions, Layout, Move, Pending, Removed, ResidencyChange, Resident,
-    RunningStage, Shares, Slot, Split, Stage, Stages, UnknownSplit, Update, UpdateRefusal, Wish,
+    AdapterVersion, Cause, Deployment, Drain, Layout, Move, Pending, Removed, ResidencyChange, Resident, RunningStage,
+    Shares, Slot, Split, Stage, Stages, UnknownSplit, Update, UpdateRefusal, Wish,
 };
 pub use state::labels::NodeLabels;
-pub use state::{
-    Applied, FormerMesh, Invite, Loss, Member, MemberInfo, Model, ModelDetails, Placement, Replica, Replicated, State,
-};
+pub use state::{Applied, FormerMesh, Invite, Loss, Member, MemberInfo, Model, ModelDetails, Placement, Replica};

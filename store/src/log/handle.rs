@@ -17,7 +17,6 @@ use super::local::LocalMember;
 use super::raft::heartbeats::Heartbeats;
 use super::raft::links::Links;
 use super::raft::network::{RaftNetwork, Transport};
-use super::raft::published::Subscription;
 use super::raft::sled_log::{Identity, SledLog};
 use super::raft::state_machine::StateMachine;
 use super::raft::types::{Metrics, Operation, RaftNode};
@@ -34,6 +33,7 @@ use crate::runtime;
 use crate::state::MemberInfo;
 use crate::state::command::{Command, Outcome};
 use crate::state::extensions::{Update, UpdateRefusal};
+use crate::state::mesh::MeshState;
 use coel_os::sync::lock;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -50,9 +50,9 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time to wait at shutdown for the database's last reader to drop its handle.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A handle on this node's log, optionally [limited to one model](Self::for_model). Cloning it is cheap.
+/// A handle on this node's log. Cloning it is cheap.
 #[derive(Clone)]
-pub struct Log(pub(super) Arc<LocalMember>, Option<ModelId>);
+pub struct Log(pub(super) Arc<LocalMember>);
 
 impl Log {
     /// Whether the data folder `dir` belongs to a mesh.
@@ -283,7 +283,7 @@ impl Log {
             runtime::spawn(recall::drive(Arc::downgrade(&local)));
         }
         runtime::spawn(elections::drive(Arc::downgrade(&local), elections));
-        Ok(Self(local, None))
+        Ok(Self(local))
     }
 
     /// This node's id in the log.
@@ -296,22 +296,32 @@ impl Log {
         self.0.identity.mesh
     }
 
-    pub(crate) fn with_model(&self, model: Option<ModelId>) -> Self {
-        Self(Arc::clone(&self.0), model)
+    /// The state up to the last entry that this node has applied, which may lag behind the leader's. The current value
+    /// is marked as unseen.
+    pub fn state(&self) -> watch::Receiver<Arc<MeshState>> {
+        self.0.published.watch()
     }
 
-    /// The model that this handle is [limited to](Self::for_model).
-    pub fn model(&self) -> Option<ModelId> {
-        self.1
+    /// Like [`Self::state`], but yields the local fork instead while one is set with [`Self::show_fork`].
+    pub fn shown_state(&self) -> watch::Receiver<Arc<MeshState>> {
+        self.0.published.watch_shown(None)
     }
 
-    pub(crate) fn published(&self) -> &Subscription {
-        &self.0.published
+    /// Like [`Self::shown_state`], but the reader is woken only by changes to `model`, the members or the mesh's
+    /// settings.
+    pub fn shown_state_for(&self, model: ModelId) -> watch::Receiver<Arc<MeshState>> {
+        self.0.published.watch_shown(Some(model))
     }
 
-    /// The model for proposals that name none. It is `None` only while no model is registered.
-    fn model_to_name(&self) -> Option<ModelId> {
-        self.model().or_else(|| self.0.state.borrow().default)
+    /// Makes [`Self::shown_state`] yield `fork`, a local copy of the state, or the replicated state again if `fork` is
+    /// `None`. The log is not affected.
+    pub fn show_fork(&self, fork: Option<MeshState>) {
+        self.0.published.show_fork(fork);
+    }
+
+    /// The model for proposals that name none. It is `None` only while no chat model is registered.
+    fn default_model(&self) -> Option<ModelId> {
+        self.0.state.borrow().default
     }
 
     /// The leader, if one is known. This node counts itself as the leader only while a majority has responded to it
@@ -414,11 +424,10 @@ impl Log {
     /// [`ProposeError`]. A refusal is an outcome, not an error. After an error the command may still be committed, and
     /// repeating it is safe.
     pub fn propose(&self, command: Command, deadline: Duration) -> BoxFuture<'_, Result<Outcome, ProposeError>> {
-        self.propose_naming(self.model(), command, deadline)
+        self.propose_naming(None, command, deadline)
     }
 
     /// Like [`Self::propose`], but a command that names no model applies to `model` instead of the default one.
-    #[doc(hidden)]
     pub fn propose_for(
         &self,
         model: ModelId,
@@ -449,7 +458,7 @@ impl Log {
             // `Place` names its model itself. Unless a model is asked for, it stays a plain command.
             Command::Place { model, .. } if asked.is_some() => Some(model),
             Command::Place { .. } => None,
-            _ if command.is_per_model() => asked.or_else(|| self.model_to_name()),
+            _ if command.is_per_model() => asked.or_else(|| self.default_model()),
             _ => None,
         };
         match model {
@@ -458,8 +467,8 @@ impl Log {
         }
     }
 
-    /// Like [`Self::propose`], for an update of the extensions. The inner result is the log's decision. On a follower,
-    /// [`Self::extensions`] may show the update only a moment later.
+    /// Like [`Self::propose`], for an update. The inner result is the log's decision. On a follower, [`Self::state`]
+    /// may show the update only a moment later.
     ///
     /// # Errors
     /// [`ProposeError`]. The update may still take effect; it is harmless when repeated.
@@ -469,7 +478,7 @@ impl Log {
         deadline: Duration,
     ) -> BoxFuture<'_, Result<Result<(), UpdateRefusal>, ProposeError>> {
         async move {
-            let update = match self.model_to_name() {
+            let update = match self.default_model() {
                 Some(model) => update.naming(model),
                 None => update,
             };
@@ -519,13 +528,11 @@ impl Log {
 
     /// Prepares a clean shutdown: if the quorum depends on this node, moves the votes to the remaining members. The log
     /// must still be served meanwhile. Takes at most 10 s, and this process is given no vote afterwards.
-    #[doc(hidden)]
     pub fn hand_over(&self) -> BoxFuture<'_, ()> {
         futures::future::join(recall::save_acknowledged(&self.0), handover::hand_over(&self.0)).map(drop).boxed()
     }
 
     /// Tells the log which members are down now, so that it can track their availability.
-    #[doc(hidden)]
     pub fn set_down(&self, down: &BTreeSet<NodeId>) {
         self.0.attendance.down.send_if_modified(|known| {
             let is_changed = *known != *down;

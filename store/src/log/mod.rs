@@ -28,7 +28,6 @@ mod calls;
 mod error;
 pub(crate) mod folder;
 mod follow;
-#[doc(hidden)]
 pub mod fuzzing;
 mod handle;
 mod lag;
@@ -39,16 +38,13 @@ mod rollback;
 mod timing;
 mod voting;
 
-pub use crate::compat::recovery::Recovery;
 pub(crate) use calls::admission;
 pub use calls::propose::ProposeError;
 pub use error::{DamagedLog, LogError};
-pub use folder::recover::LogEnd;
+pub use folder::recover::{LogEnd, Recovery};
 pub use handle::Log;
 pub use raft::network::{Transport, Unreachable};
-pub(crate) use raft::published::{Subscription, View};
 pub use raft::rpc::{RPC_BYTES_MAX, RPC_VERSION, RpcRefusal};
-pub(crate) use raft::shown::Shown;
 pub use raft::state_machine::SNAPSHOT_FORMAT;
 pub use raft::types::ENTRY_FORMAT;
 pub use rollback::standing::{Durable, Progress, Standing};

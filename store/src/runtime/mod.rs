@@ -6,8 +6,9 @@
 pub(crate) mod simulation;
 
 use futures::FutureExt;
-use rand::Rng;
+use rand::{Rng, TryRng};
 use simulation::Simulation;
+use std::convert::Infallible;
 use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
@@ -97,22 +98,25 @@ enum Generator {
     Simulated(Simulation),
 }
 
-impl Rng for Generator {
-    fn next_u32(&mut self) -> u32 {
-        self.next_u64() as u32
+impl TryRng for Generator {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok(self.next_u64() as u32)
     }
 
-    fn next_u64(&mut self) -> u64 {
-        match self {
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        Ok(match self {
             Self::System(rng) => rng.next_u64(),
             Self::Simulated(simulation) => simulation.random(),
-        }
+        })
     }
 
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
         for chunk in bytes.chunks_mut(8) {
             chunk.copy_from_slice(&self.next_u64().to_le_bytes()[..chunk.len()]);
         }
+        Ok(())
     }
 }
 

@@ -27,10 +27,6 @@ pub struct Access {
 }
 
 impl Access {
-    pub(crate) fn is_empty(&self) -> bool {
-        *self == Self::default()
-    }
-
     /// The name and the record of the key that has this hash.
     pub fn key_with(&self, hash: &TokenHash) -> Option<(&str, &ApiKey)> {
         self.keys.iter().find(|(_, key)| key.hash == *hash).map(|(name, key)| (name.as_str(), key))

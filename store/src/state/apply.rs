@@ -28,8 +28,6 @@ mod registration;
 mod replacement;
 mod residency;
 
-pub use crate::compat::steps::apply;
-
 use super::change::{Change, ModelChange};
 use super::command::{Command, Origin, Outcome, Refusal};
 use super::extensions::UpdateRefusal;
@@ -145,8 +143,7 @@ fn dispatch(state: &mut MeshState, change: Change, origin: Option<Origin>) -> St
         Change::Replicas(count @ (None | Some(1..=REPLICAS_MAX))) => state.settings.replicas = count,
         Change::Replicas(Some(count)) => return Err(UpdateRefusal::Replicas(count)),
         Change::Split(split) => state.settings.split = split,
-        // `Outcome` is released API and cannot get a new variant, so the previous entry's index is returned as an
-        // epoch.
+        // The log protocol has no outcome for a sync, so the previous entry's index travels as an epoch.
         Change::Sync => return Ok(Outcome::Epoch(Epoch(state.applied.index))),
         Change::Register { id, model, details, announces } => {
             registration::register(state, id, model, details.unwrap_or(&Default::default()), announces, origin)?;

@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 /// A manifest that lists a model's source weights and further precisions of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct AttachedManifest {
     /// The manifest's hash. It can be used in place of the model's id to select the model.
     pub id: ModelId,
@@ -28,7 +27,6 @@ impl AttachedManifest {
 
 /// The slicing and calibration that an import has deferred.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Preparation {
     /// The node that does the work, unless that node is down.
     pub importer: NodeId,
@@ -95,7 +93,6 @@ pub struct Provenance {
 
 /// An addition to a registered model. It does not change the model's id.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Attachment {
     /// Attaches a manifest with further precisions.
     Manifest {
@@ -112,36 +109,29 @@ pub enum Attachment {
     /// Sets [`Preparation::problem`].
     Problem(Option<String>),
     /// Sets the list of rungs. Files that were rungs before keep their hashes.
-    #[doc(hidden)]
     Ladder(Ladder),
     /// Records the hashes of a rung's parts. A part's hashes are never overwritten once recorded.
-    #[doc(hidden)]
     Ranges(Ranges),
     /// Sets the multi-token prediction layer.
-    #[doc(hidden)]
     Mtp(Arc<BlobEntry>),
     /// Sets the vision tower.
-    #[doc(hidden)]
     Tower(Arc<EncoderEntry>),
 }
 
 impl ModelDetails {
     /// The summary of the ladder, which is empty if there is none.
-    #[doc(hidden)]
     pub fn rungs(&self) -> Rungs {
         self.ladder.as_ref().map(|ladder| ladder.rungs()).unwrap_or_default()
     }
 
     /// The details to propose in a registration, without the ladder's hashes. The hashes are proposed afterwards, in
     /// batches.
-    #[doc(hidden)]
     #[must_use]
     pub fn without_hashes(&self) -> Self {
         Self { ladder: self.ladder.as_ref().map(|ladder| ladder.without_hashes().into()), ..self.clone() }
     }
 
     /// The model's previous version.
-    #[doc(hidden)]
     pub fn replaces(&self) -> Option<ModelId> {
         self.provenance.as_ref()?.replaces
     }

@@ -325,7 +325,6 @@ fn still_up(node: NodeId, labels: &NodeLabels) -> String {
 
 impl Refusal {
     /// The message, with the label of a member that cannot be removed in place of its id.
-    #[doc(hidden)]
     pub fn labelled(&self, labels: &NodeLabels) -> String {
         match self {
             Self::LastMember(node) => last_member(*node, labels),

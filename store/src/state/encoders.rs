@@ -68,7 +68,6 @@ impl EncoderEntry {
 
 impl ModelDetails {
     /// The embedding model itself, or a chat model's tower.
-    #[doc(hidden)]
     pub fn encoder(&self) -> Option<&Arc<EncoderEntry>> {
         self.embedder.as_ref().or(self.tower.as_ref())
     }
@@ -118,7 +117,7 @@ mod tests {
     use std::assert_matches;
 
     use super::*;
-    use crate::internal::{Provenance, gather, views};
+    use crate::state::attachments::Provenance;
     use crate::{Attachment, Bounds, Command, Model, NodeId, Precision, Preference, Update, Wish};
 
     const EMBEDDER: ModelId = ModelId([1; 32]);
@@ -135,8 +134,6 @@ mod tests {
 
     fn apply(state: &mut MeshState, update: Update) {
         state.apply_update(&update, None).unwrap();
-        let released = views(state);
-        assert_eq!(gather(&released.state, &released.extensions), *state);
     }
 
     fn register(state: &mut MeshState, id: ModelId, name: &str, replaces: Option<ModelId>) {

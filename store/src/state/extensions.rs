@@ -1,13 +1,12 @@
 //! [`Update`], the proposals that [`Command`] has no variant for, and the values that they carry.
 //!
-//! `Command` and `Refusal` are exhaustive public types, so each new kind of entry is added as a variant of `Update`.
-//! Older builds cannot decode a new variant, so adding one requires raising `ENTRY_FORMAT` and `RPC_VERSION`.
+//! Each new kind of entry is a variant of `Update`. Older builds cannot decode a new variant, so adding one requires
+//! raising `ENTRY_FORMAT` and `RPC_VERSION`.
 
 mod deployment;
 mod models;
 mod moves;
 
-pub use crate::compat::extensions::{Extensions, apply};
 pub(super) use deployment::stages_of;
 pub use deployment::{
     AdapterVersion, Deployment, Layout, Pending, RunningStage, Slot, Split, Stage, Stages, UnknownSplit,
@@ -23,11 +22,10 @@ use crate::ids::{Epoch, ModelId, NodeId, TokenHash};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A log entry that changes the [`Extensions`]. Applying one twice has the same effect as applying it once.
+/// A log entry other than a [`Command`]. Applying one twice has the same effect as applying it once.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Update {
-    /// Sets the target number of replicas per expert, from 1 to [`Extensions::REPLICAS_MAX`].
+    /// Sets the target number of replicas per expert, from 1 to [`REPLICAS_MAX`](super::mesh::REPLICAS_MAX).
     Replicas(u8),
     /// Freezes each expert at its precision in the current placement, or lifts the freeze. Freezing again keeps the
     /// assignment that is already frozen. A command that changes the precision bounds or preference also lifts it.
@@ -58,12 +56,11 @@ pub enum Update {
         id: ModelId,
         /// The registration.
         model: Model,
-        /// The value for [`Extensions::details`].
+        /// The optional parts of the registration.
         details: ModelDetails,
     },
     /// A registration in entry format 4 or earlier. Replaying it must give the same state as a snapshot of that format,
     /// which does not record which model was registered first.
-    #[doc(hidden)]
     #[serde(rename = "RegisterModel")]
     LegacyRegisterModel { id: ModelId, model: Model, details: ModelDetails },
     /// Sets how the planner may divide models among nodes.
@@ -207,16 +204,12 @@ pub enum Update {
     },
     /// Opens an invite whose token is proved with a signature. `verifier` is the public key, and identifies the invite
     /// in commands. Only `issuer` may propose it, and forgetting that member revokes the invite.
-    #[doc(hidden)]
     Invite { verifier: TokenHash, issuer: NodeId, uses: u32, expires_at_ms: u64 },
     /// Adds a named API key.
-    #[doc(hidden)]
     AddKey { name: String, key: ApiKey },
     /// Removes the API key with this hash. Unlike a name, the hash cannot mean a later key if the update is repeated.
-    #[doc(hidden)]
     RemoveKey(TokenHash),
     /// Undoes [`Self::Replicas`]: the default number applies, and demand may raise it.
-    #[doc(hidden)]
     AutoReplicas,
 }
 
@@ -267,7 +260,6 @@ impl Update {
 
 /// The reason why an [`Update`] was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[non_exhaustive]
 pub enum UpdateRefusal {
     /// A reason that also applies to commands: the author, a size limit, or the model's registration.
     #[error(transparent)]
@@ -306,7 +298,7 @@ pub enum UpdateRefusal {
     StaleResidency {
         /// [`ResidencyChange::expect`].
         expected: u64,
-        /// [`Extensions::revision`].
+        /// [`MeshState::revision`](super::mesh::MeshState::revision).
         actual: u64,
     },
     /// The residency breaks a rule.
@@ -322,19 +314,15 @@ pub enum UpdateRefusal {
     #[error("invalid precision ladder: {0}")]
     Ladder(String),
     /// The entry of a vision tower or an embedding model breaks a rule.
-    #[doc(hidden)]
     #[error("invalid encoder: {0}")]
     Encoder(String),
     /// The update is only valid for a model that generates text.
-    #[doc(hidden)]
     #[error("'{0}' is an embedding model or a reranker, and this needs a chat model")]
     Embedder(String),
     /// The text cannot be the name of an API key.
-    #[doc(hidden)]
     #[error("{0:?} cannot be the name of a key")]
     InvalidKeyName(String),
     /// The API key with this name exists already.
-    #[doc(hidden)]
     #[error("the mesh already has a key named {0:?}")]
     KeyExists(String),
 }

@@ -7,6 +7,7 @@
 //! | [`command`], [`extensions`] | encoded proposals and their outcomes |
 //! | `change` | the common form into which every entry decodes |
 //! | [`apply`] | the pure transition function, and authorization |
+//! | `hash` | a hash for comparing the states of members |
 //! | `legacy` | the meaning of entries and snapshots of earlier formats |
 //!
 //! The state contains only decisions, never liveness, load or disk contents. Equal logs give byte-identical states.
@@ -21,6 +22,7 @@ mod change;
 pub mod command;
 pub(crate) mod encoders;
 pub mod extensions;
+mod hash;
 pub(crate) mod labels;
 pub(crate) mod legacy;
 pub(crate) mod mesh;
@@ -28,8 +30,6 @@ pub(crate) mod mirrors;
 pub(crate) mod model_snapshot;
 mod queries;
 pub(crate) mod tombstones;
-
-pub use crate::compat::views::{Replicated, State};
 
 use self::attachments::{AttachedManifest, Preparation, Provenance};
 use self::encoders::EncoderEntry;
@@ -132,9 +132,8 @@ pub struct Model {
     pub source: Option<String>,
 }
 
-/// The optional parts of a registration, kept in [`Extensions::details`](extensions::Extensions::details).
+/// The optional parts of a registration, kept in [`ModelRecord::details`](mesh::ModelRecord::details).
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ModelDetails {
     /// Tokenizer and chat template files that are not in the manifest, and so not part of the model's id, by name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -154,28 +153,22 @@ pub struct ModelDetails {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub preparation: Option<Box<Preparation>>,
     /// The GGUF files that are the model's precisions, if there are several.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ladder: Option<Arc<Ladder>>,
     /// The source that it was pulled or imported from.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub provenance: Option<Box<Provenance>>,
     /// The multi-token prediction layer, which the model's id does not cover.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtp: Option<Arc<crate::manifest::BlobEntry>>,
     /// The vision tower, which the model's id does not cover.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tower: Option<Arc<EncoderEntry>>,
     /// Set if the model is an embedding model or a reranker.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub embedder: Option<Arc<EncoderEntry>>,
     /// The bytes of the original files that the weights lack, for exports. No refusal may depend on it: builds with the
     /// same log protocol may ignore it.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub frame: Option<Arc<crate::manifest::BlobEntry>>,
 }
@@ -184,7 +177,6 @@ impl ModelDetails {
     /// Maximum total bytes of `files`, names included. A log entry has at most 4 MiB.
     pub const FILE_BYTES_MAX: usize = 1 << 20;
     /// Maximum size of the `mtp` blob. Its hashes take 512 KiB of the state.
-    #[doc(hidden)]
     pub const MTP_BYTES_MAX: u64 = 16 << 30;
 
     /// Whether every part is empty.
@@ -351,7 +343,7 @@ impl Placement {
 
 #[cfg(test)]
 mod tests {
-    use super::mesh::FORMER_MAX;
+    use super::mesh::{FORMER_MAX, MeshState, ModelRecord};
     use super::*;
     use crate::ids::TokenHash;
 
@@ -393,25 +385,36 @@ mod tests {
             leaving: true,
             awaited: false,
         };
-        let state = State {
+        let id = ModelId([1; 32]);
+        let record = ModelRecord {
+            registration: Arc::new(Model { name: "tiny".into(), ..Model::default() }),
+            placement: Some(placement(&[(0, &[(1, true), (3, true)]), (1, &[(1, true)])])),
+            ..ModelRecord::default()
+        };
+        let recovered = |mut state: MeshState, node, mesh| {
+            state.recover(NodeId(node), Peer(vec![9]), MeshId([mesh; 16]));
+            state
+        };
+        let state = MeshState {
             mesh: MeshId([1; 16]),
             members: [(NodeId(1), member("a")), (NodeId(3), member("c"))].into(),
             next_node_id: 4,
             invites: [(TokenHash([7; 32]), Invite { uses_left: 1, expires_at_ms: 9, revoked: false })].into(),
-            models: [(ModelId([1; 32]), Model::default())].into(),
-            placement: Some(placement(&[(0, &[(1, true), (3, true)]), (1, &[(1, true)])])),
-            ..State::default()
+            default: Some(id),
+            models: [(id, Arc::new(record))].into(),
+            ..MeshState::default()
         };
-        let next = state.recovered(NodeId(3), Peer(vec![9]), MeshId([2; 16]));
-        assert_eq!((next.mesh, next.next_node_id, &next.models), (MeshId([2; 16]), 4, &state.models));
+        let next = recovered(state.clone(), 3, 2);
+        assert_eq!((next.mesh, next.next_node_id), (MeshId([2; 16]), 4));
+        assert!(next.registrations().eq(state.registrations()));
         assert_eq!(next.members, [(NodeId(3), Member { peer: Peer(vec![9]), leaving: false, ..member("c") })].into());
         assert!(next.invites.is_empty(), "they were for the former mesh");
-        let placed = next.placement.as_ref().unwrap();
+        let placed = next.placement_of(id).unwrap();
         assert_eq!((placed.epoch, placed.of(NodeId(3)).count(), placed.missing().len()), (Epoch(2), 1, 2));
         assert!(placed.of(NodeId(1)).next().is_none() && placed.trunk_ready.is_empty());
         assert!(next.follows(state.mesh) && !next.follows(next.mesh));
         assert_eq!(next.former[0].members[&NodeId(1)].name, "a");
-        let left = state.recovered(NodeId(2), Peer(vec![9]), MeshId([2; 16]));
+        let left = recovered(state.clone(), 2, 2);
         assert_eq!(
             (left.members.len(), left.members[&NodeId(2)].name.as_str()),
             (1, "node-2"),
@@ -419,7 +422,7 @@ mod tests {
         );
         let mut again = next;
         for generation in 0..20 {
-            again = again.recovered(NodeId(3), Peer(vec![9]), MeshId([generation; 16]));
+            again = recovered(again, 3, generation);
         }
         assert_eq!(again.former.len(), FORMER_MAX);
     }
@@ -437,9 +440,10 @@ mod tests {
         };
         assert!(model.has(ExpertId::new(1, 0)) && !model.has(ExpertId::new(1, 1)));
         assert_eq!(model.experts().map(|e| e.to_string()).collect::<Vec<_>>(), ["0.0", "0.1", "1.0"]);
-        let state = State { models: BTreeMap::from([(id, model)]), ..State::default() };
-        assert_eq!(state.model("tiny").map(|m| m.0), Some(id));
-        assert_eq!(state.model(&id.to_string()).map(|m| m.0), Some(id));
-        assert_eq!(state.model("other"), None);
+        let record = ModelRecord { registration: Arc::new(model), ..ModelRecord::default() };
+        let state = MeshState { models: [(id, Arc::new(record))].into(), ..MeshState::default() };
+        assert_eq!(state.find("tiny"), Some(id));
+        assert_eq!(state.find(&id.to_string()), Some(id));
+        assert_eq!(state.find("other"), None);
     }
 }

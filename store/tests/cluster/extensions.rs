@@ -1,17 +1,16 @@
-//! Checks that extensions are preserved by forwarding, snapshots, restarts and recovery, as the state is.
+//! Checks that updates are preserved by forwarding, snapshots, restarts and recovery.
 
-use crate::mesh::{GUARD, Mesh, peer, timing};
+use crate::mesh::{GUARD, Mesh, peer, settings_and_models, timing};
+use coel_store::internal::MeshState;
 use coel_store::{
-    Cause, Extensions, Log, Model, ModelDetails, ModelId, Move, NodeId, Recovery, Refusal, Timing, Update,
-    UpdateRefusal,
+    Cause, Log, Model, ModelDetails, ModelId, Move, NodeId, Recovery, Refusal, Timing, Update, UpdateRefusal,
 };
 use std::assert_matches;
-use std::sync::Arc;
 
 const MODEL: ModelId = ModelId([1; 32]);
 
-fn extensions(mesh: &Mesh, name: &str) -> Arc<Extensions> {
-    mesh.log(name).extensions().borrow().clone()
+fn updated(mesh: &Mesh, name: &str) -> MeshState {
+    settings_and_models(&mesh.state(name))
 }
 
 async fn update(mesh: &Mesh, name: &str, update: Update) -> Result<(), UpdateRefusal> {
@@ -39,18 +38,21 @@ async fn a_follower_forwards_updates_and_learns_why_one_is_refused() {
     let log = mesh.log("b");
     let seen_with_the_model = tokio::spawn(async move {
         let mut state = log.state();
-        let _registered = state.wait_for(|state| state.models.contains_key(&MODEL)).await.unwrap();
-        log.extensions().borrow().clone()
+        let registered = state.wait_for(|state| state.models.contains_key(&MODEL)).await.unwrap();
+        settings_and_models(&registered)
     });
     assert_eq!(update(&mesh, "b", registration(2)).await, Ok(()));
     let seen = tokio::time::timeout(GUARD, seen_with_the_model).await.unwrap().unwrap();
-    assert_eq!((seen.details.len(), seen.moves.len(), seen.replicas()), (1, 1, 2));
-    assert_eq!(seen, extensions(&mesh, "a"));
+    assert_eq!(
+        (seen.record(MODEL).details.files.len(), seen.record(MODEL).moves.len(), seen.settings.replicas()),
+        (1, 1, 2)
+    );
+    assert_eq!(seen, updated(&mesh, "a"));
     mesh.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn extensions_survive_a_snapshot_a_restart_and_recovery() {
+async fn updates_survive_a_snapshot_a_restart_and_recovery() {
     let mut mesh = Mesh::new("a").await;
     mesh.stop("a").await;
     let compacting = Timing { snapshot_after: 20, entries_kept: 2, ..timing() };
@@ -67,19 +69,20 @@ async fn extensions_survive_a_snapshot_a_restart_and_recovery() {
     // On b, this entry follows the installed snapshot.
     update(&mesh, "b", Update::Replicas(3)).await.unwrap();
     mesh.until_equal().await;
-    let agreed = extensions(&mesh, "a");
-    assert_eq!((agreed.replicas(), agreed.details.len(), agreed.move_totals[&Cause::Busy]), (3, 1, 100));
-    assert_eq!(extensions(&mesh, "b"), agreed);
+    let agreed = updated(&mesh, "a");
+    assert_eq!((agreed.settings.replicas(), agreed.move_totals[&Cause::Busy]), (3, 100));
+    assert_eq!(agreed.record(MODEL).details.files.len(), 1);
+    assert_eq!(updated(&mesh, "b"), agreed);
 
     mesh.stop("b").await;
     mesh.start("b").await;
     mesh.until_equal().await;
-    assert_eq!(extensions(&mesh, "b"), agreed);
+    assert_eq!(updated(&mesh, "b"), agreed);
 
     mesh.stop("a").await;
     mesh.stop("b").await;
     Recovery::open(&mesh.dir.path().join("b")).await.unwrap().commit(peer("b")).await.unwrap();
     mesh.start("b").await;
-    assert_eq!(extensions(&mesh, "b"), agreed);
+    assert_eq!(updated(&mesh, "b"), agreed);
     mesh.close().await;
 }

@@ -1,7 +1,8 @@
 //! A test mesh whose members run in one process, connected by an in-memory transport.
 
+use coel_store::internal::MeshState;
 use coel_store::{
-    Command, Log, MemberInfo, NodeId, Outcome, Peer, Presence, State, Timing, TokenHash, Transport, Unreachable,
+    Command, Log, MemberInfo, NodeId, Outcome, Peer, Presence, Timing, TokenHash, Transport, Unreachable,
 };
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -139,7 +140,7 @@ impl Mesh {
         self.nodes[name].clone()
     }
 
-    pub fn state(&self, name: &str) -> Arc<State> {
+    pub fn state(&self, name: &str) -> Arc<MeshState> {
         self.nodes[name].state().borrow().clone()
     }
 
@@ -230,4 +231,12 @@ impl Mesh {
         })
         .await;
     }
+}
+
+/// `state` without what a recovery changes: the mesh's id and history, its members, invites and placements.
+pub fn settings_and_models(state: &MeshState) -> MeshState {
+    let MeshState { mesh, applied, members, invites, former, .. } = MeshState::default();
+    let mut rest = MeshState { mesh, applied, members, invites, former, ..state.clone() };
+    rest.models.values_mut().for_each(|record| Arc::make_mut(record).placement = None);
+    rest
 }

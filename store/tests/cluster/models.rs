@@ -1,8 +1,8 @@
-//! Handles that are limited to one model.
+//! Proposals and channels for one of several models.
 
 use std::assert_matches;
 
-use crate::mesh::{GUARD, Mesh, peer};
+use crate::mesh::{GUARD, Mesh, peer, settings_and_models};
 use coel_store::{
     Bounds, Command, Epoch, ExpertId, Log, Model, ModelDetails, ModelId, NodeId, Outcome, Precision, Preference,
     Recovery, Refusal, Update, Wish,
@@ -32,44 +32,52 @@ fn place(model: ModelId) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scoped_handle_sees_and_changes_only_its_model() {
+async fn an_entry_for_one_model_changes_only_that_model_and_wakes_only_its_readers() {
     // Of two members only the first votes, so it always leads.
     let mut mesh = Mesh::of(&["a", "b"]).await;
     let (leader, follower) = (mesh.log("a"), mesh.log("b"));
-    let (a, b) = (follower.for_model(A), follower.for_model(B));
-    update(&follower, registration(A, "a")).await;
-    assert_eq!((&*a.replicated().borrow(), b.state().borrow().models.len()), (&*follower.replicated().borrow(), 0));
-    update(&follower, registration(B, "b")).await;
-
-    let (mut seen_by_a, mut seen_by_b) = (a.state(), b.state());
+    let (mut seen_by_a, mut seen_by_b) = (follower.shown_state_for(A), follower.shown_state_for(B));
     seen_by_a.mark_unchanged();
     seen_by_b.mark_unchanged();
-    assert_eq!(leader.for_model(B).propose(place(B), GUARD).await, Ok(Outcome::Epoch(Epoch(1))));
-    let refused = b.propose(place(B), GUARD).await;
+    update(&follower, registration(A, "a")).await;
+    assert!(seen_by_a.has_changed().unwrap());
+    assert_eq!(*seen_by_a.borrow(), mesh.state("b"));
+    assert_eq!(seen_by_b.borrow().registration(B), None);
+    update(&follower, registration(B, "b")).await;
+
+    seen_by_a.mark_unchanged();
+    seen_by_b.mark_unchanged();
+    assert_eq!(leader.propose_for(B, place(B), GUARD).await, Ok(Outcome::Epoch(Epoch(1))));
+    let refused = follower.propose_for(B, place(B), GUARD).await;
     assert_matches!(refused, Ok(Outcome::Refused(Refusal::NotTheLeader { .. })));
-    update(&b, Update::Freeze(true)).await;
+    update(&follower, Update::FreezeModel { model: B, frozen: true }).await;
     assert_eq!((seen_by_a.has_changed().unwrap(), seen_by_b.has_changed().unwrap()), (false, true));
     assert_eq!(seen_by_a.borrow().applied, follower.state().borrow().applied);
-    assert!(b.extensions().borrow().frozen_for(B).is_some() && follower.extensions().borrow().frozen.is_none());
+    let frozen = || [A, B].map(|id| mesh.state("b").record(id).precision.frozen.is_some());
+    assert_eq!(frozen(), [false, true]);
 
-    update(&a, Update::SetDefault(B)).await;
+    // Proposals that name no model apply to the default.
+    update(&follower, Update::SetDefault(B)).await;
     let bounds = Bounds::only(Precision::Q4);
     let precisions = Command::Precisions { bounds, preference: Preference::Exact };
-    assert_eq!(a.unscoped().propose(precisions, GUARD).await, Ok(Outcome::Done));
+    assert_eq!(follower.propose(precisions, GUARD).await, Ok(Outcome::Done));
     update(&follower, Update::Wish { model: B, wish: Wish::Load }).await;
-    assert_eq!([&a, &b].map(|log| log.state().borrow().precisions), [Bounds::AUTO, bounds]);
+    assert_eq!([A, B].map(|id| mesh.state("b").record(id).precision.bounds), [Bounds::AUTO, bounds]);
+    assert_eq!(frozen(), [false, false]);
+    update(&follower, Update::Freeze(true)).await;
+    assert_eq!(frozen(), [false, true]);
     assert!(!seen_by_a.has_changed().unwrap());
 
-    let before = follower.replicated().borrow().clone();
+    let before = mesh.state("b");
     mesh.stop("a").await;
     mesh.stop("b").await;
     assert!(tokio::time::timeout(GUARD, seen_by_a.changed()).await.unwrap().is_err(), "it closes with the log");
-    assert_eq!(*follower.for_model(B).replicated().borrow(), before.for_model(B));
-    drop((leader, follower, a, b));
+    assert_eq!(*follower.shown_state_for(B).borrow(), before);
+    drop((leader, follower));
     Recovery::open(&mesh.dir.path().join("b")).await.unwrap().commit(peer("b")).await.unwrap();
     mesh.start("b").await;
-    let after = mesh.log("b").replicated().borrow().clone();
-    assert_eq!((&after.extensions, &after.state.models), (&before.extensions, &before.state.models));
-    assert_eq!(after.state.epoch(), Epoch(2));
+    let after = mesh.state("b");
+    assert_eq!(settings_and_models(&after), settings_and_models(&before));
+    assert_eq!([A, B].map(|id| after.record(id).epoch()), [Epoch(0), Epoch(2)]);
     mesh.close().await;
 }

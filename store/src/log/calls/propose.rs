@@ -64,7 +64,6 @@ pub enum ProposeError {
 
 impl ProposeError {
     /// The message, with the leader's label in place of its id.
-    #[doc(hidden)]
     pub fn labelled(&self, labels: &NodeLabels) -> String {
         match self {
             Self::Unreachable { leader, why } => leader_unavailable(*leader, why, labels),

@@ -5,7 +5,7 @@
 //! | [`types`] | node, entry and vote types |
 //! | [`sled_log`] | log and vote on disk |
 //! | [`state_machine`] | the replicated state and its snapshots |
-//! | [`published`], [`shown`] | channels for the state and its derived views |
+//! | [`published`], [`shown`] | channels for the replicated state, and for a local fork of it |
 //! | [`network`], [`rpc`] | outgoing RPCs and the wire format |
 //! | [`links`], [`heartbeats`] | call deadlines, and heartbeats during slow calls |
 //! | [`async_runtime`] | tasks and clock |
@@ -20,7 +20,7 @@ pub mod links;
 pub mod network;
 pub mod published;
 pub mod rpc;
-pub mod shown;
+mod shown;
 pub mod sled_log;
 pub mod state_machine;
 pub mod types;

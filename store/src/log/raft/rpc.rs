@@ -55,7 +55,7 @@ pub(crate) enum RpcRequest {
         /// The proposer's timeout.
         wait_ms: u64,
     },
-    /// Like `Propose`, for an update of the extensions.
+    /// Like `Propose`, for an update.
     Update {
         update: Update,
         wait_ms: u64,

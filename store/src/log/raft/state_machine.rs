@@ -317,9 +317,10 @@ mod tests {
     use crate::ids::{ModelId, NodeId};
     use crate::log::rollback::history::Comparison;
     use crate::precision::{Bounds, Precision, Preference};
+    use crate::state::Model;
     use crate::state::command::Command;
     use crate::state::extensions::Update;
-    use crate::state::{Model, Replicated, State};
+    use crate::state::legacy::snapshot::downgrade;
     use openraft::CommittedLeaderId;
     use serde_cbor::Value;
     use std::collections::BTreeMap;
@@ -332,6 +333,10 @@ mod tests {
     fn stored(index: u64, field: &str, value: Value) -> Entry {
         let fields = BTreeMap::from([("log_id", serde_cbor::value::to_value(log_id(index)).unwrap()), (field, value)]);
         cbor::from_slice(&cbor::to_vec(&fields).unwrap(), usize::MAX).unwrap()
+    }
+
+    fn empty_stored_state() -> StoredState {
+        downgrade(&MeshState::default()).0
     }
 
     fn format_1_blank(index: u64) -> Entry {
@@ -350,10 +355,10 @@ mod tests {
         assert_eq!(replicated.settings.replicas(), 3);
         history.push(replicated.applied, 1);
         let unknown = SNAPSHOT_FORMAT + 1;
-        let newer = cbor::to_vec(&(unknown, State::default(), &history)).unwrap();
+        let newer = cbor::to_vec(&(unknown, empty_stored_state(), &history)).unwrap();
         assert!(contents(&newer, None).unwrap_err().to_string().contains(&format!("snapshot format {unknown}")));
-        let released = cbor::to_vec(&(6, &replicated, &history)).unwrap();
-        assert_eq!(contents(&released, Some(log_id(7))).unwrap().0, replicated);
+        let format_6 = cbor::to_vec(&(6, &replicated, &history)).unwrap();
+        assert_eq!(contents(&format_6, Some(log_id(7))).unwrap().0, replicated);
         let bytes = snapshot_bytes(&replicated, &history).unwrap();
         assert_eq!(contents(&bytes, Some(log_id(7))), Ok((replicated, history)));
         assert!(contents(&[0], None).is_err());
@@ -379,7 +384,7 @@ mod tests {
     #[test]
     fn a_format_3_snapshot_has_no_stages() {
         let extensions = BTreeMap::from([("replicas", 3)]);
-        let bytes = cbor::to_vec(&(3, State::default(), History::default(), extensions)).unwrap();
+        let bytes = cbor::to_vec(&(3, empty_stored_state(), History::default(), extensions)).unwrap();
         let mut expected = MeshState::default();
         expected.settings.replicas = Some(3);
         assert_eq!(contents(&bytes, None).unwrap().0, expected);
@@ -435,7 +440,7 @@ mod tests {
         let replayed = after(MeshState::default(), [entry]);
         assert_eq!(*replayed.models[&id].registration, Model::default());
         assert_eq!(replayed.models[&id].details.files["a.json"], "{}");
-        let snapshot = (2, Replicated::of(&replayed).state, History::default());
+        let snapshot = (2, downgrade(&replayed).0, History::default());
         assert_eq!(contents(&with_inline_details(&snapshot), None).unwrap().0, replayed);
 
         let plain = stored(5, "body", Value::Bytes(cbor::to_vec(&(&register, None::<NodeId>)).unwrap()));
@@ -449,8 +454,8 @@ mod tests {
         let replayed = after(MeshState::default(), (0..10).map(format_1_blank));
         let expected = after(replayed.clone(), switch_over());
         assert_ne!(expected.applied.digest, replayed.applied.digest);
-        let digested = State { applied: Applied { index: 6, digest: [9; 16] }, ..State::default() };
-        let snapshots = [(4, cbor::to_vec(&State::default())), (6, cbor::to_vec(&(digested, History::default())))];
+        let digested = StoredState { applied: Applied { index: 6, digest: [9; 16] }, ..empty_stored_state() };
+        let snapshots = [(4, cbor::to_vec(&empty_stored_state())), (6, cbor::to_vec(&(digested, History::default())))];
         for (index, bytes) in snapshots {
             let (snapshot, history) = contents(&bytes.unwrap(), Some(log_id(index))).unwrap();
             let lagging = after(MeshState::default(), (0..3).map(format_1_blank));

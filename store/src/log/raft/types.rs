@@ -44,7 +44,7 @@ pub struct RaftNode {
 pub enum Operation {
     /// A change of the state.
     Command(Command),
-    /// A change of the extensions.
+    /// An [`Update`].
     Update(Update),
 }
 
@@ -127,7 +127,7 @@ pub enum Payload {
     Normal(Command),
     /// A change of the consensus group.
     Membership(Membership),
-    /// An update of the extensions.
+    /// An [`Update`].
     Update(Update),
 }
 

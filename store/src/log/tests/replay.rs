@@ -1,10 +1,10 @@
-//! Replays seeded histories with every kind of entry. The results must match release 8d6fda7, from any snapshot and in
-//! every view.
+//! Replays seeded histories with every kind of entry. The results must match release 8d6fda7, from any snapshot.
 
-use crate::internal::MeshState;
 use crate::log::raft::state_machine::{apply_entry, contents, snapshot_bytes};
-use crate::log::raft::types::{Entry, EntryOutcome, LogId, Payload};
+use crate::log::raft::types::{Entry, LogId, Payload};
 use crate::log::rollback::history::History;
+use crate::state::legacy::snapshot::{StoredExtensions, downgrade};
+use crate::state::mesh::MeshState;
 use crate::*;
 use openraft::CommittedLeaderId;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ impl Dice {
 }
 
 /// Generates an entry that is usually valid. The seed decides for how long a history uses only formats 1 to 4.
-fn entry(Replicated { state, extensions }: &Replicated, dice: &mut Dice, seed: u64, index: u64) -> Entry {
+fn entry(state: &MeshState, dice: &mut Dice, seed: u64, index: u64) -> Entry {
     use Payload::{Normal as C, Update as U};
     let mut nodes: Vec<_> = state.members.keys().copied().collect();
     nodes.extend((nodes.is_empty() || dice.below(12) == 0).then_some(NodeId(99)));
@@ -40,8 +40,8 @@ fn entry(Replicated { state, extensions }: &Replicated, dice: &mut Dice, seed: u
     let model = dice.pick(&MODELS[..=(seed % 3) as usize]);
     let (flip, small, precision) = (dice.below(2) == 0, dice.below(3), dice.pick(&Precision::ALL));
     let expert = ExpertId::new(0, (dice.below(13) / 6).into());
-    let own = extensions.placement(state, model).map_or(Epoch(0), |placed| placed.epoch);
-    let epoch = dice.pick(&[own, state.epoch()]);
+    let own = state.placement_of(model).map_or(Epoch(0), |placed| placed.epoch);
+    let epoch = dice.pick(&[own, state.default_record().epoch()]);
     let name = dice.pick(&[model.0[0], model.0[0], model.0[0], small]).to_string();
     let counts = vec![vec![small.into(); dice.pick(&[2, 2, 2, 3])]];
     let popularity = if small == 0 { Vec::new() } else { counts.clone() };
@@ -86,7 +86,7 @@ fn entry(Replicated { state, extensions }: &Replicated, dice: &mut Dice, seed: u
         17 => U(Update::RoutingCheckpoint { model, counts }),
         18 => U(Update::Moves(moves)),
         19 => U(Update::Prepare { model, layout: (small > 0).then_some(layout) }),
-        20 => U(Update::Fetched { model, node, revision: extensions.deployment(model).revisions + u64::from(flip) }),
+        20 => U(Update::Fetched { model, node, revision: state.deployment(model).revisions + u64::from(flip) }),
         21 | 22 => U(Update::Deploy { expect: epoch, model, layout }),
         23 | 24 => {
             let stages = (small > 0).then_some((0, RunningStage::new(stage, 8))).into_iter().collect();
@@ -99,14 +99,14 @@ fn entry(Replicated { state, extensions }: &Replicated, dice: &mut Dice, seed: u
         30 => U(Update::Alias { name, model: flip.then_some(dice.pick(&MODELS)) }),
         31 => U(Update::Pin { model, pinned: flip }),
         32 | 33 => U(Update::Wish { model, wish: dice.pick(&[Wish::Load, Wish::Unload, Wish::Remove]) }),
-        34 => U(Update::Drained { model, node, drain: extensions.revision }),
-        35 => U(Update::Freed { model, node, removal: extensions.removed.get(&model).map_or(0, |it| it.number) }),
+        34 => U(Update::Drained { model, node, drain: state.revision }),
+        35 => U(Update::Freed { model, node, removal: state.removed.get(&model).map_or(0, |it| it.number) }),
         36 => U(Update::FreezeModel { model, frozen: small > 0 }),
         37 => U(Update::ModelMoves { model, moves }),
         38 => U(Update::Sync),
         39..=42 => U(Update::Command { model, command }),
         _ => {
-            let mut change = extensions.unchanged_residency(state);
+            let mut change = state.unchanged_residency();
             if small == 0 {
                 change.loaded.insert(model, None);
                 change.loaded.values_mut().for_each(|shares| *shares = Some([(node, 1), (other, 2)].into()));
@@ -115,7 +115,8 @@ fn entry(Replicated { state, extensions }: &Replicated, dice: &mut Dice, seed: u
             } else {
                 change.draining.remove(&model);
                 change.loaded.remove(&model);
-                change.remove.extend(extensions.wishes.iter().filter(|it| *it.1 == Wish::Remove).map(|it| *it.0));
+                let wished = state.models.iter().filter(|(_, record)| record.wish == Some(Wish::Remove));
+                change.remove.extend(wished.map(|(id, _)| *id));
             }
             U(Update::Reside(change))
         }
@@ -128,24 +129,19 @@ fn entry(Replicated { state, extensions }: &Replicated, dice: &mut Dice, seed: u
     Entry::new(LogId::new(CommittedLeaderId::new(1, node), index), payload, author)
 }
 
-/// A hash of every entry's outcome and of the views after it, which include the log's digest. Refusals are hashed
-/// without their reason.
-fn fingerprint(seed: u64, mut apply: impl FnMut(&Entry) -> (EntryOutcome, Replicated)) -> String {
-    let (mut dice, mut view, mut hasher) = (Dice::new(seed), Replicated::default(), blake3::Hasher::new());
+/// A hash of every entry's outcome and of the state after it in snapshot format 5, which includes the log's digest.
+/// Refusals are hashed without their reason.
+fn fingerprint(seed: u64) -> String {
+    let (mut dice, mut mesh, mut hasher) = (Dice::new(seed), MeshState::default(), blake3::Hasher::new());
     for index in 0..ENTRIES {
-        let outcome;
-        (outcome, view) = apply(&entry(&view, &mut dice, seed, index));
-        let outcome = outcome.ok().filter(|outcome| !matches!(outcome, Outcome::Refused(_)));
+        let entry = entry(&mesh, &mut dice, seed, index);
+        let outcome = apply_entry(&mut mesh, &entry).ok().filter(|outcome| !matches!(outcome, Outcome::Refused(_)));
         // Hash only the fields of format 5, so that new fields do not change the result.
-        let deployments = MODELS.map(|id| view.extensions.deployment(id));
+        let deployments = MODELS.map(|id| mesh.deployment(id));
         let deployments = deployments.map(|it| (&it.stages, &it.running, &it.pending, it.revisions, &it.adapters));
-        let rest = Extensions {
-            deployments: [].into(),
-            tombstones: Arc::default(),
-            access: Arc::default(),
-            ..Extensions::clone(&view.extensions)
-        };
-        hasher.update(&cbor::to_vec(&(outcome, &view.state, rest, deployments)).unwrap());
+        let (state, stored) = downgrade(&mesh);
+        let rest = StoredExtensions { deployments: [].into(), ..stored };
+        hasher.update(&cbor::to_vec(&(outcome, state, rest, deployments)).unwrap());
     }
     ids::hex(&hasher.finalize().as_bytes()[..6])
 }
@@ -170,9 +166,7 @@ const RECORDED: [&str; 12] = [
 #[test]
 fn old_entries_give_the_recorded_outcomes_states_and_digests() {
     for (seed, recorded) in (0..).zip(RECORDED) {
-        let mut mesh = MeshState::default();
-        let replayed = fingerprint(seed, |entry| (apply_entry(&mut mesh, entry), Replicated::of(&mesh)));
-        assert_eq!(replayed, recorded, "seed {seed}");
+        assert_eq!(fingerprint(seed), recorded, "seed {seed}");
     }
 }
 
@@ -181,7 +175,7 @@ fn for_each_entry(mut check: impl FnMut(&MeshState, &Entry, &MeshState)) {
     for seed in (0..12).map(super::seed) {
         let (mut dice, mut mesh) = (Dice::new(seed), MeshState::default());
         for index in 0..ENTRIES {
-            let (entry, before) = (entry(&Replicated::of(&mesh), &mut dice, seed, index), mesh.clone());
+            let (entry, before) = (entry(&mesh, &mut dice, seed, index), mesh.clone());
             if matches!(apply_entry(&mut mesh, &entry), Err(_) | Ok(Outcome::Refused(_))) {
                 assert_eq!(MeshState { applied: before.applied, ..mesh.clone() }, before, "{entry:?}");
             }
@@ -190,14 +184,34 @@ fn for_each_entry(mut check: impl FnMut(&MeshState, &Entry, &MeshState)) {
     }
 }
 
+/// The state that is read from a snapshot of `mesh` in format 5.
+fn through_format_5(mesh: &MeshState) -> MeshState {
+    let (state, extensions) = downgrade(mesh);
+    contents(&cbor::to_vec(&(5, state, History::default(), extensions)).unwrap(), None).unwrap().0
+}
+
 #[test]
-fn snapshots_of_formats_5_and_6_hold_the_replayed_state() {
+fn snapshots_of_format_5_and_of_the_current_format_hold_the_replayed_state() {
     for_each_entry(|_, entry, mesh| {
-        let (view, history) = (Replicated::of(mesh), History::default());
-        for bytes in [cbor::to_vec(&(5, view.state, &history, view.extensions)), snapshot_bytes(mesh, &history)] {
-            assert_eq!(contents(&bytes.unwrap(), None).unwrap().0, *mesh, "{entry:?}");
-        }
+        let current = snapshot_bytes(mesh, &History::default()).unwrap();
+        assert_eq!(contents(&current, None).unwrap().0, *mesh, "{entry:?}");
+        let in_format_5 = MeshState { tombstones: Arc::default(), access: Arc::default(), ..mesh.clone() };
+        assert_eq!(through_format_5(mesh), in_format_5, "{entry:?}");
     });
+}
+
+#[test]
+fn a_member_that_starts_from_an_old_snapshot_has_the_hash_of_one_that_replays_the_log() {
+    let (mut upgraded, mut differences) = (MeshState::default(), 0);
+    for_each_entry(|before, entry, replayed| {
+        if entry.log_id.index.is_multiple_of(60) {
+            upgraded = through_format_5(before);
+        }
+        let _ = apply_entry(&mut upgraded, entry);
+        assert_eq!(upgraded.state_hash(), replayed.state_hash(), "{entry:?}");
+        differences += usize::from(upgraded != *replayed);
+    });
+    assert!(differences > 0);
 }
 
 #[test]
@@ -214,38 +228,21 @@ fn an_entry_for_one_model_copies_no_other_record_and_no_registration() {
 }
 
 #[test]
-fn model_views_match_the_full_state_and_notify_only_on_their_own_changes() {
-    let published = log::raft::published::Published::new(MeshState::default());
-    let subscription = published.subscribe();
-    let whole = subscription.replicated(None);
-    let mut scoped = MODELS.map(|id| (id, subscription.replicated(Some(id))));
-    for_each_entry(|_, entry, mesh| {
-        let before = whole.borrow().clone();
-        scoped.iter_mut().for_each(|(_, view)| view.mark_unchanged());
-        published.set(mesh.clone());
-        assert_eq!((&*whole.borrow(), &**subscription.state.borrow()), (&Replicated::of(mesh), mesh));
-        for (id, view) in &scoped {
-            let (mut before, after) = (before.for_model(*id), whole.borrow().for_model(*id));
-            Arc::make_mut(&mut before.state).applied = mesh.applied;
-            assert_eq!((&*view.borrow(), view.has_changed().unwrap()), (&after, before != after), "{entry:?}");
-        }
-    });
-}
-
-#[test]
 fn a_model_s_channel_has_the_whole_state_and_wakes_only_for_that_model() {
     let published = log::raft::published::Published::new(MeshState::default());
     let subscription = published.subscribe();
-    let mut channels = MODELS.map(|id| (id, subscription.watch_model(id)));
+    let mut channels = MODELS.map(|id| (id, subscription.watch_shown(Some(id))));
     let mut skipped = 0;
     for_each_entry(|_, entry, mesh| {
         let before = published.get();
         channels.iter_mut().for_each(|(_, channel)| channel.mark_unchanged());
         published.set(mesh.clone());
+        assert_eq!([&**subscription.watch().borrow(), &**subscription.watch_shown(None).borrow()], [mesh; 2]);
         for (id, channel) in &channels {
             let part = |state: &MeshState| {
-                let MeshState { mesh, members, settings, models, aliases, .. } = state.limited_to(Some(*id));
-                (mesh, members, settings, models, aliases)
+                let mut aliases = state.aliases.clone();
+                aliases.retain(|_, model| model == id);
+                (state.mesh, state.members.clone(), state.settings, state.models.get(id).cloned(), aliases)
             };
             let is_news = part(&before) != part(mesh);
             assert_eq!((&**channel.borrow(), channel.has_changed().unwrap()), (mesh, is_news), "{entry:?}");

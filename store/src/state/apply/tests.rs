@@ -11,7 +11,7 @@ use super::*;
 use crate::ids::{ExpertId, MeshId, Peer, TokenHash};
 use crate::precision::{Bounds, Precision, Preference};
 use crate::state::command::Assignment;
-use crate::state::{Loss, MemberInfo, Model, Replica, State};
+use crate::state::{Loss, MemberInfo, Model, Replica};
 use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,7 +31,7 @@ fn anew(peer: u8, token: u8) -> Command {
 }
 
 /// Applies an entry authored by `node`, which clears its `awaited` flag.
-fn author_entry(state: &mut State, node: u64) {
+fn author_entry(state: &mut MeshState, node: u64) {
     let node = NodeId(node);
     assert_eq!(apply(state, &Command::Leaving { node, leaving: false }), Outcome::Done);
 }
@@ -88,14 +88,19 @@ fn authorized_origin(command: &Command) -> Origin {
     Origin { author, leader: NodeId(1) }
 }
 
+/// Applies a command, and returns a refusal as its outcome.
+fn apply_as(state: &mut MeshState, command: &Command, origin: Option<Origin>) -> Outcome {
+    state.apply_command(command, origin).or_else(UpdateRefusal::into_outcome).unwrap()
+}
+
 /// Applies a command with an authorized origin.
-fn apply(state: &mut State, command: &Command) -> Outcome {
-    super::apply(state, command, Some(authorized_origin(command)))
+fn apply(state: &mut MeshState, command: &Command) -> Outcome {
+    apply_as(state, command, Some(authorized_origin(command)))
 }
 
 /// Three members, one model.
-fn three() -> State {
-    let mut state = State::default();
+fn three() -> MeshState {
+    let mut state = MeshState::default();
     let create = Command::CreateMesh { mesh: MeshId([9; 16]), member: info(1) };
     assert_eq!(apply(&mut state, &create), Outcome::Joined { node: NodeId(1) });
     assert_eq!(apply(&mut state, &open(7, 2)), Outcome::Done);
@@ -106,7 +111,7 @@ fn three() -> State {
 }
 
 #[track_caller]
-fn refused(state: &mut State, command: Command, expected: Refusal) {
+fn refused(state: &mut MeshState, command: Command, expected: Refusal) {
     let before = state.clone();
     assert_eq!(apply(state, &command), Outcome::Refused(expected));
     assert_eq!(*state, before, "a refusal changes nothing");
@@ -149,7 +154,7 @@ fn a_repeated_join_keeps_the_id_and_uses_no_invite() {
     // The details change if the node itself is the author, or if the entry has none.
     for origin in [Some(Origin { author: NodeId(2), leader: NodeId(1) }), None] {
         let mut state = before.clone();
-        assert_eq!(super::apply(&mut state, &again, origin), Outcome::Joined { node: NodeId(2) });
+        assert_eq!(apply_as(&mut state, &again, origin), Outcome::Joined { node: NodeId(2) });
         assert_eq!(state.members[&NodeId(2)].addresses, ["/elsewhere"]);
         assert_eq!(state.members[&NodeId(2)].name, "renamed");
         assert_eq!(state.invites[&TokenHash([8; 32])].uses_left, 1);
@@ -161,13 +166,13 @@ fn a_member_is_readmitted_under_a_new_id_each_time() {
     let mut state = three();
     let readmit = |node| Command::Readmit { node: NodeId(node) };
     let by = |author| Some(Origin { author: NodeId(author), leader: NodeId(1) });
-    assert_eq!(super::apply(&mut state, &readmit(2), by(2)), Outcome::Joined { node: NodeId(4) });
+    assert_eq!(apply_as(&mut state, &readmit(2), by(2)), Outcome::Joined { node: NodeId(4) });
     assert_eq!(state.members.keys().copied().collect::<Vec<_>>(), [NodeId(1), NodeId(3), NodeId(4)]);
     assert_eq!(state.node_of(&Peer(vec![2])), Some(NodeId(4)));
     // A late duplicate names the old id. The refusal contains the new one.
     let refusal = Refusal::SpeaksForAnother { author: NodeId(4), node: NodeId(2) };
-    assert_eq!(super::apply(&mut state, &readmit(2), by(4)), Outcome::Refused(refusal));
-    assert_eq!(super::apply(&mut state, &readmit(4), by(4)), Outcome::Joined { node: NodeId(5) });
+    assert_eq!(apply_as(&mut state, &readmit(2), by(4)), Outcome::Refused(refusal));
+    assert_eq!(apply_as(&mut state, &readmit(4), by(4)), Outcome::Joined { node: NodeId(5) });
 }
 
 #[test]
@@ -262,7 +267,7 @@ fn placements_compare_and_set_the_epoch() {
     refused(&mut state, place_of(1, "2.0: 1"), Refusal::UnknownExpert(ExpertId::new(2, 0)));
     let unknown = Command::Place { expect: Epoch(1), model: ModelId([5; 32]), replicas: Assignment::new() };
     refused(&mut state, unknown, Refusal::UnknownModel(ModelId([5; 32])));
-    let placement = state.placement.unwrap();
+    let placement = state.default_record().placement.as_ref().unwrap();
     assert_eq!(placement.replicas.len(), 4, "unassigned experts are listed too");
     assert_eq!(placement.missing().len(), 4);
 }
@@ -274,7 +279,7 @@ fn unchanged_replicas_stay_ready() {
     apply(&mut state, &ready_of(1, 1, &["0.0", "0.1"], true));
     apply(&mut state, &ready_of(2, 1, &["0.0", "0.1"], false));
     assert_eq!(apply(&mut state, &place_of(1, "0.0: 1 3 | 0.1: 2 3")), Outcome::Epoch(Epoch(2)));
-    let placement = state.placement.clone().unwrap();
+    let placement = state.default_record().placement.clone().unwrap();
     let ready = |expert: &str| placement.hosts(expert.parse().unwrap()).map(|h| h.0.0).collect::<Vec<_>>();
     assert_eq!((ready("0.0"), ready("0.1")), (vec![1], vec![2]));
     assert_eq!(placement.trunk_ready, BTreeSet::from([NodeId(1)]));
@@ -285,18 +290,22 @@ fn a_replica_serves_at_its_loaded_precision_until_the_assigned_one_loads() {
     let mut state = three();
     apply(&mut state, &place_of(0, "0.0: 1"));
     let expert = ExpertId::new(0, 0);
-    let claim = |state: &mut State, precision| {
-        let epoch = state.epoch();
+    let claim = |state: &mut MeshState, precision| {
+        let epoch = state.default_record().epoch();
         apply(state, &Command::Ready { node: NodeId(1), epoch, experts: [(expert, precision)].into(), trunk: false })
     };
     assert_eq!(claim(&mut state, Precision::Q4), Outcome::Done);
-    let replica = |state: &State| state.placement.as_ref().unwrap().replicas[&expert][&NodeId(1)];
+    let replica = |state: &MeshState| state.default_record().placement.as_ref().unwrap().replicas[&expert][&NodeId(1)];
     assert_eq!(replica(&state), Replica { precision: Precision::Exact, ready: Some(Precision::Q4) });
 
     let replicas = [(expert, [(NodeId(1), Precision::Q8)].into())].into();
     apply(&mut state, &Command::Place { expect: Epoch(1), model: ModelId([1; 32]), replicas });
     assert_eq!(replica(&state), Replica { precision: Precision::Q8, ready: Some(Precision::Q4) });
-    assert_eq!(state.placement.as_ref().unwrap().missing().len(), 3, "only the unassigned experts are missing");
+    assert_eq!(
+        state.default_record().placement.as_ref().unwrap().missing().len(),
+        3,
+        "only the unassigned experts are missing"
+    );
     claim(&mut state, Precision::Q8);
     assert!(replica(&state).is_settled());
 }
@@ -325,10 +334,17 @@ fn sensitivity_needs_the_models_shape_and_valid_losses() {
 #[test]
 fn precision_settings_are_stored() {
     let mut state = three();
-    assert_eq!(state.precisions, Bounds::AUTO);
+    assert_eq!(state.default_record().precision.bounds, Bounds::AUTO);
     let (bounds, preference) = (Bounds::only(Precision::Q8), Preference::Speed);
     assert_eq!(apply(&mut state, &Command::Precisions { bounds, preference }), Outcome::Done);
-    assert_eq!((state.precisions, state.preference, state.epoch()), (bounds, preference, Epoch(0)));
+    assert_eq!(
+        (
+            state.default_record().precision.bounds,
+            state.default_record().precision.preference,
+            state.default_record().epoch()
+        ),
+        (bounds, preference, Epoch(0))
+    );
 }
 
 #[test]
@@ -341,12 +357,12 @@ fn preferred_experts_survive_replanning_and_are_cleared_by_new_precisions() {
     assert_eq!(apply(&mut state, &prefer("0.0")), Outcome::Done);
     apply(&mut state, &place_of(1, "0.0: 2"));
     let preferred = [(ExpertId::new(0, 0), Precision::Q8)].into();
-    assert_eq!(state.preferred, preferred);
+    assert_eq!(state.default_record().precision.preferred, preferred);
     assert_eq!(
         apply(&mut state, &Command::Precisions { bounds: Bounds::AUTO, preference: Preference::Exact }),
         Outcome::Done
     );
-    assert_eq!(state.preferred, BTreeMap::new());
+    assert_eq!(state.default_record().precision.preferred, BTreeMap::new());
 }
 
 #[test]
@@ -370,12 +386,12 @@ fn experts_without_a_ready_replica_are_listed_as_missing() {
     for node in 1..=3 {
         apply(&mut state, &ready_of(node, 1, &["0.0", "0.1", "1.0", "1.1"], true));
     }
-    assert_eq!(state.placement.as_ref().unwrap().coverage(), 1.0);
+    assert_eq!(state.default_record().placement.as_ref().unwrap().coverage(), 1.0);
     let corrupt = Command::NotReady { node: NodeId(2), experts: vec![ExpertId::new(1, 0)] };
     assert_eq!(apply(&mut state, &corrupt), Outcome::Done);
-    assert_eq!(state.placement.as_ref().unwrap().missing(), [ExpertId::new(1, 0)]);
+    assert_eq!(state.default_record().placement.as_ref().unwrap().missing(), [ExpertId::new(1, 0)]);
     assert_eq!(apply(&mut state, &Command::Leave { node: NodeId(1) }), Outcome::Epoch(Epoch(2)));
-    let placement = state.placement.unwrap();
+    let placement = state.default_record().placement.as_ref().unwrap();
     assert_eq!(placement.missing(), [ExpertId::new(0, 0), ExpertId::new(1, 0)]);
     assert!(!placement.trunk_ready.contains(&NodeId(1)));
 }

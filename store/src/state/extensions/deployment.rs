@@ -12,7 +12,6 @@ use std::str::FromStr;
 /// The ways in which the planner may divide a model among nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum Split {
     /// Whichever is predicted to be faster.
     #[default]
@@ -26,7 +25,6 @@ pub enum Split {
 /// Text that names no [`Split`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a way to split a model; expected auto, experts or layers")]
-#[non_exhaustive]
 pub struct UnknownSplit(String);
 
 impl Split {
@@ -57,7 +55,6 @@ impl FromStr for Split {
 
 /// One device of one node. It runs at most one stage of a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Slot {
     /// The node.
     pub node: NodeId,
@@ -77,7 +74,6 @@ impl Slot {
 
 /// A contiguous range of layers on one device.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Stage {
     /// The layers; never empty.
     pub layers: Range<u16>,
@@ -101,7 +97,6 @@ pub type Stages = BTreeMap<Slot, Stage>;
 
 /// A node's report that it has loaded a stage's trunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct RunningStage {
     /// The loaded stage. Its trunk may still be at the precision of an earlier plan.
     pub stage: Stage,
@@ -118,7 +113,6 @@ impl RunningStage {
 
 /// Stages together with the expert replicas that go with them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Layout {
     /// Empty if every node runs all layers.
     pub stages: Stages,
@@ -135,7 +129,6 @@ impl Layout {
 
 /// A layout that nodes download while the present one still serves.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Pending {
     /// Distinguishes it from earlier pending layouts of the model.
     pub revision: u64,
@@ -147,7 +140,6 @@ pub struct Pending {
 
 /// One published version of an adapter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct AdapterVersion {
     /// The hash of its manifest, which lists its blobs by layer so that a stage fetches only its own.
     pub manifest: BlobId,
@@ -172,7 +164,6 @@ impl AdapterVersion {
 /// The deployment of one model. The default has no stages: every node runs all layers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Deployment {
     /// The assigned stages. If there are any, a node without a stage loads no trunk, but still takes requests and may
     /// host experts.

@@ -12,7 +12,6 @@ pub type Shares = BTreeMap<NodeId, u64>;
 
 /// A loaded model.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Resident {
     /// Distinguishes this load from every other load of any model in the mesh.
     pub load: u64,
@@ -36,7 +35,6 @@ impl Resident {
 
 /// The progress of a drain.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Drain {
     /// Distinguishes it from earlier drains, whose reports do not count.
     pub number: u64,
@@ -46,7 +44,6 @@ pub struct Drain {
 
 /// The planner's pending action for a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Wish {
     /// The model was just registered: load it only if that takes no resources from other models.
     Added,
@@ -60,7 +57,6 @@ pub enum Wish {
 
 /// A model that was unregistered and may still take up disk space.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Removed {
     /// Distinguishes it from earlier removals of the model, whose reports do not count.
     pub number: u64,
@@ -77,15 +73,12 @@ pub struct Removed {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub attached: Option<AttachedManifest>,
     /// The model's ladder, unless it was dropped to keep the state within its size limit.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ladder: Option<Arc<Ladder>>,
     /// Its multi-token prediction layer.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtp: Option<BlobId>,
     /// The blobs of its vision tower, or of the embedding model that it is, and its frame.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub encoder: Vec<BlobId>,
 }
@@ -98,11 +91,10 @@ impl Removed {
 }
 
 /// The complete next residency: which models are loaded, and with which shares. Build it from [the current
-/// one](super::Extensions::unchanged_residency).
+/// one](crate::state::mesh::MeshState::unchanged_residency).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ResidencyChange {
-    /// The [revision](super::Extensions::revision) that it was planned at. At any other it is refused.
+    /// The [revision](crate::state::mesh::MeshState::revision) that it was planned at. At any other it is refused.
     pub expect: u64,
     /// The models to have loaded, with their [`Resident::shares`]. A model may be left out only while it is draining.
     pub loaded: BTreeMap<ModelId, Option<Shares>>,

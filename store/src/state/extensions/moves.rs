@@ -7,7 +7,6 @@ use std::fmt;
 
 /// The effect of one placement change on one node, and its cause.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Move {
     /// The epoch of the placement that made the change.
     pub epoch: Epoch,
@@ -58,7 +57,6 @@ impl Move {
 /// Why the placement changed. It is serialized as its [`name`](Self::name).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Cause {
     /// The model was placed for the first time.
     FirstPlacement,

@@ -3,17 +3,16 @@
 
 use crate::ids::{ExpertId, MeshId, ModelId, NodeId, TokenHash};
 use crate::precision::{Bounds, Precision, Preference};
-use crate::state::access::Access;
 use crate::state::extensions::{Cause, Deployment, Move, Removed, Resident, Split, Wish};
 use crate::state::mesh::{MeshSettings, MeshState, ModelRecord, PrecisionSettings};
-use crate::state::tombstones::Tombstones;
 use crate::state::{Applied, FormerMesh, Invite, Member, Model, ModelDetails, Placement};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 /// The state in a snapshot. The placement and the precision settings belong to the default model.
 #[derive(Deserialize)]
+#[cfg_attr(test, derive(Debug, PartialEq, serde::Serialize))]
 pub(crate) struct StoredState {
     pub mesh: MeshId,
     pub members: BTreeMap<NodeId, Member>,
@@ -24,16 +23,17 @@ pub(crate) struct StoredState {
     pub precisions: Bounds,
     #[serde(default)]
     pub preference: Preference,
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub preferred: BTreeMap<ExpertId, Precision>,
     #[serde(default)]
     pub applied: Applied,
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub former: Vec<FormerMesh>,
 }
 
 /// The extensions in a snapshot, present from format 3 on. `frozen` and `moves` belong to the default model.
 #[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(Debug, PartialEq, serde::Serialize))]
 #[serde(default)]
 pub(crate) struct StoredExtensions {
     pub replicas: Option<u8>,
@@ -49,15 +49,14 @@ pub(crate) struct StoredExtensions {
     pub pinned: BTreeSet<ModelId>,
     pub wishes: BTreeMap<ModelId, Wish>,
     pub removed: BTreeMap<ModelId, Removed>,
-    pub tombstones: Tombstones,
-    pub access: Arc<Access>,
     pub revision: u64,
     pub loads: u64,
     pub table: Option<StoredTable>,
 }
 
 /// Present in format 5 once the log has entered its multi-model phase.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(Debug, PartialEq, serde::Serialize))]
 pub(crate) struct StoredTable {
     pub default: ModelId,
     /// [`MeshState::implied`].
@@ -68,7 +67,8 @@ pub(crate) struct StoredTable {
     pub others: BTreeMap<ModelId, StoredModel>,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(Debug, PartialEq, serde::Serialize))]
 pub(crate) struct StoredModel {
     pub placement: Option<Placement>,
     pub precisions: Bounds,
@@ -94,9 +94,7 @@ pub(crate) fn upgrade(state: StoredState, mut extensions: StoredExtensions) -> M
         Some(table) => (Some(table.default), Some(table.original), table.loaded, table.unloaded_at, table.others),
         // Before the multi-model phase, only the default model is loaded.
         None => {
-            let first_chat_model =
-                models.keys().find(|id| extensions.details.get(id).is_none_or(|details| details.embedder.is_none()));
-            let default = placement.as_ref().map(|placed| placed.model).or(first_chat_model.copied());
+            let default = placement.as_ref().map(|placed| placed.model).or(models.keys().next().copied());
             let loaded = default.map(|id| (id, Resident::new(extensions.loads, None))).into_iter().collect();
             (default, None, loaded, BTreeMap::new(), BTreeMap::new())
         }
@@ -126,18 +124,74 @@ pub(crate) fn upgrade(state: StoredState, mut extensions: StoredExtensions) -> M
         members: state.members,
         next_node_id: state.next_node_id,
         invites: state.invites,
-        access: extensions.access,
+        access: Arc::default(),
         former: state.former,
         settings: MeshSettings { replicas: extensions.replicas, split: extensions.split },
         default: default.filter(|id| models.contains_key(id)),
         models: models.into_iter().map(record).collect(),
         aliases: extensions.aliases,
         removed: extensions.removed,
-        tombstones: extensions.tombstones,
+        tombstones: Arc::default(),
         move_totals: extensions.move_totals,
         revision: extensions.revision,
         loads: extensions.loads,
         template: Arc::new(top_level.unwrap_or_default().into_record(default)),
         implied,
     }
+}
+
+/// The inverse of [`upgrade`]: `mesh` as a snapshot of format 5 holds it.
+#[cfg(test)]
+pub(crate) fn downgrade(mesh: &MeshState) -> (StoredState, StoredExtensions) {
+    fn each<T>(mesh: &MeshState, part: impl Fn(ModelId, &ModelRecord) -> Option<T>) -> BTreeMap<ModelId, T> {
+        mesh.models.iter().filter_map(|(id, record)| Some((*id, part(*id, record)?))).collect()
+    }
+    let stored = |id: Option<ModelId>, record: &ModelRecord| {
+        let PrecisionSettings { bounds: precisions, preference, preferred, frozen } = record.precision.clone();
+        let (placement, moves) = (record.placement.clone(), record.moves.clone());
+        StoredModel { placement, precisions, preference, preferred, frozen: id.zip(frozen), moves }
+    };
+    let table = mesh.default.zip(mesh.implied).map(|(default, original)| StoredTable {
+        default,
+        original,
+        loaded: mesh.residency(),
+        unloaded_at: each(mesh, |_, record| (record.unloaded_at > 0).then_some(record.unloaded_at)),
+        others: each(mesh, |id, record| {
+            Some(stored(Some(id), record)).filter(|other| id != default && *other != StoredModel::default())
+        }),
+    });
+    let StoredModel { placement, precisions, preference, preferred, frozen, moves } =
+        stored(mesh.default, mesh.default_record());
+    let state = StoredState {
+        mesh: mesh.mesh,
+        members: mesh.members.clone(),
+        next_node_id: mesh.next_node_id,
+        invites: mesh.invites.clone(),
+        models: each(mesh, |_, record| Some(Model::clone(&record.registration))),
+        placement,
+        precisions,
+        preference,
+        preferred,
+        applied: mesh.applied,
+        former: mesh.former.clone(),
+    };
+    let extensions = StoredExtensions {
+        replicas: mesh.settings.replicas,
+        frozen,
+        routing: each(mesh, |_, record| record.routing.as_deref().cloned()),
+        routing_checkpoints: each(mesh, |_, record| record.routing_checkpoint.as_deref().cloned()),
+        details: each(mesh, |_, record| (!record.details.is_empty()).then(|| ModelDetails::clone(&record.details))),
+        moves,
+        move_totals: mesh.move_totals.clone(),
+        split: mesh.settings.split,
+        deployments: each(mesh, |_, record| Some(record.deployment.clone()).filter(|it| *it != Deployment::default())),
+        aliases: mesh.aliases.clone(),
+        pinned: mesh.models.iter().filter(|(_, record)| record.pinned).map(|(id, _)| *id).collect(),
+        wishes: each(mesh, |_, record| record.wish),
+        removed: mesh.removed.clone(),
+        revision: mesh.revision,
+        loads: mesh.loads,
+        table,
+    };
+    (state, extensions)
 }

@@ -8,10 +8,6 @@ fn by(author: u64) -> Option<Origin> {
     Some(Origin { author: NodeId(author), leader: NodeId(1) })
 }
 
-fn mesh() -> MeshState {
-    crate::internal::gather(&three(), &Default::default())
-}
-
 fn invite_of(issuer: u64, verifier: u8) -> Update {
     Update::Invite { verifier: TokenHash([verifier; 32]), issuer: NodeId(issuer), uses: 2, expires_at_ms: 1_000 }
 }
@@ -30,7 +26,7 @@ fn add_key(state: &mut MeshState, name: &str, key: ApiKey) -> Step<()> {
 
 #[test]
 fn forgetting_a_member_revokes_only_the_invites_that_name_it() {
-    let mut state = mesh();
+    let mut state = three();
     state.apply_update(&invite_of(2, 20), by(2)).unwrap();
     state.apply_update(&invite_of(3, 30), by(3)).unwrap();
     state.apply_command(&open(31, 1), by(3)).unwrap();
@@ -44,7 +40,7 @@ fn forgetting_a_member_revokes_only_the_invites_that_name_it() {
 #[test]
 fn an_issuer_keeps_its_invites_under_a_new_id() {
     for (new_id, author) in [(Command::Readmit { node: NodeId(3) }, 3), (anew(3, 30), 1)] {
-        let mut state = mesh();
+        let mut state = three();
         state.apply_update(&invite_of(3, 30), by(3)).unwrap();
         assert_eq!(state.apply_command(&new_id, by(author)), Ok(Outcome::Joined { node: NodeId(4) }));
         state.apply_command(&Command::Forget { node: NodeId(4) }, by(1)).unwrap();
@@ -54,7 +50,7 @@ fn an_issuer_keeps_its_invites_under_a_new_id() {
 
 #[test]
 fn a_repeated_invite_restores_no_use() {
-    let mut state = mesh();
+    let mut state = three();
     state.apply_update(&invite_of(2, 20), by(2)).unwrap();
     state.apply_command(&join_of(4, 20, 0), by(1)).unwrap();
     state.apply_update(&invite_of(2, 20), by(2)).unwrap();
@@ -63,7 +59,7 @@ fn a_repeated_invite_restores_no_use() {
 
 #[test]
 fn an_evicted_invite_leaves_no_issuer() {
-    let mut state = mesh();
+    let mut state = three();
     state.invites.clear();
     for number in 0..INVITES_MAX + 2 {
         let verifier = TokenHash::of(&number.to_le_bytes());
@@ -75,7 +71,7 @@ fn an_evicted_invite_leaves_no_issuer() {
 
 #[test]
 fn the_latest_removals_name_their_authors() {
-    let mut state = mesh();
+    let mut state = three();
     state.apply_command(&Command::Kick { node: NodeId(3) }, by(2)).unwrap();
     state.apply_command(&Command::Leave { node: NodeId(2) }, by(2)).unwrap();
     let kick = Removal { node: NodeId(3), peer: Peer(vec![3]), by: Some("n2".into()), kind: RemovalKind::Kick };
@@ -92,7 +88,7 @@ fn the_latest_removals_name_their_authors() {
 
 #[test]
 fn a_key_has_one_valid_name() {
-    let mut state = mesh();
+    let mut state = three();
     add_key(&mut state, "the editor", key(1)).unwrap();
     let before = state.clone();
     assert_eq!(add_key(&mut state, "the editor", key(1)), Ok(()), "a retry");
@@ -108,7 +104,7 @@ fn a_key_has_one_valid_name() {
 
 #[test]
 fn the_number_of_keys_is_limited() {
-    let mut state = mesh();
+    let mut state = three();
     let mut add = |number: usize| {
         add_key(&mut state, &number.to_string(), ApiKey { hash: TokenHash::of(&number.to_le_bytes()), ..key(0) })
     };
@@ -118,7 +114,7 @@ fn the_number_of_keys_is_limited() {
 
 #[test]
 fn a_repeated_removal_spares_a_later_key_of_that_name() {
-    let mut state = mesh();
+    let mut state = three();
     add_key(&mut state, "editor", key(1)).unwrap();
     state.apply_update(&Update::RemoveKey(key(1).hash), by(3)).unwrap();
     add_key(&mut state, "editor", key(2)).unwrap();
@@ -128,7 +124,7 @@ fn a_repeated_removal_spares_a_later_key_of_that_name() {
 
 #[test]
 fn a_recovery_keeps_the_keys_and_drops_the_invites() {
-    let mut state = mesh();
+    let mut state = three();
     add_key(&mut state, "editor", key(1)).unwrap();
     state.apply_update(&invite_of(2, 20), by(2)).unwrap();
     state.recover(NodeId(2), Peer(vec![2]), MeshId([2; 16]));

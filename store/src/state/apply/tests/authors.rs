@@ -53,7 +53,7 @@ fn one_of_each() -> Vec<Command> {
 }
 
 /// Three members, an open invite, and a placement on nodes 1 and 2, where 2 serves one of its two experts.
-fn placed() -> State {
+fn placed() -> MeshState {
     let mut state = three();
     apply(&mut state, &open(8, 1));
     assert_eq!(apply(&mut state, &place_of(0, "0.0: 1 2 | 0.1: 2")), Outcome::Epoch(Epoch(1)));
@@ -65,7 +65,7 @@ fn placed() -> State {
 fn every_command_is_accepted_only_from_authorized_authors() {
     let leader = NodeId(1);
     for command in one_of_each() {
-        let before = if matches!(command, Command::CreateMesh { .. }) { State::default() } else { placed() };
+        let before = if matches!(command, Command::CreateMesh { .. }) { MeshState::default() } else { placed() };
         for author in (1..=4).map(NodeId) {
             // Node 4 is not a member.
             let expected = match authority(&command) {
@@ -77,7 +77,7 @@ fn every_command_is_accepted_only_from_authorized_authors() {
                 _ => None,
             };
             let mut state = before.clone();
-            let outcome = super::super::apply(&mut state, &command, Some(Origin { author, leader }));
+            let outcome = apply_as(&mut state, &command, Some(Origin { author, leader }));
             match expected {
                 Some(refusal) => {
                     assert_eq!(outcome, Outcome::Refused(refusal), "{} by node {author}", command.name());
@@ -127,7 +127,7 @@ fn a_plan_of_an_earlier_leader_is_refused() {
     // Node 1 planned as the leader, but node 3 was leading when the plan reached the log.
     let origin = Origin { author: NodeId(1), leader: NodeId(3) };
     let before = state.clone();
-    let outcome = super::super::apply(&mut state, &place_of(1, "0.0: 3"), Some(origin));
+    let outcome = apply_as(&mut state, &place_of(1, "0.0: 3"), Some(origin));
     assert_eq!(outcome, Outcome::Refused(Refusal::NotTheLeader { author: NodeId(1), leader: NodeId(3) }));
     assert_eq!(state, before);
 }
@@ -139,21 +139,21 @@ fn commands_of_a_former_member_are_refused() {
     apply(&mut state, &Command::Leave { node: NodeId(3) });
     for command in [open(9, 1), Command::Leaving { node: NodeId(3), leaving: false }] {
         let before = state.clone();
-        let outcome = super::super::apply(&mut state, &command, Some(left));
+        let outcome = apply_as(&mut state, &command, Some(left));
         assert_eq!(outcome, Outcome::Refused(Refusal::NotAMember(NodeId(3))), "{}", command.name());
         assert_eq!(state, before);
     }
     // A leader that has left the mesh remains the Raft leader briefly, but may no longer plan.
     let left_leader = Origin { author: NodeId(3), leader: NodeId(3) };
-    let outcome = super::super::apply(&mut state, &place_of(1, "0.0: 1"), Some(left_leader));
+    let outcome = apply_as(&mut state, &place_of(1, "0.0: 1"), Some(left_leader));
     assert_eq!(outcome, Outcome::Refused(Refusal::NotAMember(NodeId(3))));
 }
 
 #[test]
 fn an_entry_without_an_author_is_applied_unchecked() {
     for command in one_of_each() {
-        let mut state = if matches!(command, Command::CreateMesh { .. }) { State::default() } else { placed() };
-        let outcome = super::super::apply(&mut state, &command, None);
+        let mut state = if matches!(command, Command::CreateMesh { .. }) { MeshState::default() } else { placed() };
+        let outcome = apply_as(&mut state, &command, None);
         assert!(!matches!(outcome, Outcome::Refused(_)), "{}: {outcome:?}", command.name());
     }
 }

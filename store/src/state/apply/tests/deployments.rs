@@ -1,6 +1,7 @@
 //! Tests of the updates that change a model's deployment.
 
 use crate::Precision::Q8;
+use crate::state::mesh::MeshState;
 use crate::*;
 use std::assert_matches;
 use std::collections::BTreeMap;
@@ -13,44 +14,46 @@ const B: NodeId = NodeId(2);
 type Step = Result<(), UpdateRefusal>;
 
 #[derive(Clone, Debug, PartialEq)]
-struct Mesh(State, Extensions);
+struct Mesh(MeshState);
 
 impl Mesh {
     /// Two members, of which `A` leads, and a model of four layers with one expert each.
     fn new() -> Self {
         let members = [A, B].map(|node| (node, Member::default())).into();
-        let models = [(MODEL, Model { popularity: vec![vec![1]; 4], ..Model::default() })].into();
-        Self(State { members, models, ..State::default() }, Extensions::default())
+        let mut state = MeshState { members, ..MeshState::default() };
+        let model = Model { popularity: vec![vec![1]; 4], ..Model::default() };
+        state.apply_command(&Command::RegisterModel { id: MODEL, model }, None).unwrap();
+        Self(state)
     }
 
     /// Applies the update twice, and checks that neither a refusal nor the repetition changes anything.
     fn update(&mut self, author: NodeId, update: Update) -> Step {
         let (origin, before) = (Some(Origin { author, leader: A }), self.clone());
-        let first = apply_update(&mut self.0, &mut self.1, &update, origin);
+        let first = self.0.apply_update(&update, origin).map(drop);
         let expected = if first.is_ok() { self.clone() } else { before };
-        let _ = apply_update(&mut self.0, &mut self.1, &update, origin);
+        let _ = self.0.apply_update(&update, origin);
         assert_eq!(*self, expected, "{update:?}");
         first
     }
 
     fn deploy(&mut self, layout: Layout) -> Step {
-        self.update(A, Update::Deploy { expect: self.0.epoch(), model: MODEL, layout })
+        self.update(A, Update::Deploy { expect: self.0.record(MODEL).epoch(), model: MODEL, layout })
     }
 
     fn report(&mut self, node: NodeId, layers: Range<u16>) {
         let stages = [(0, RunningStage::new(Stage::new(layers.clone(), Q8), 64))].into();
         self.update(node, Update::Running { model: MODEL, node, stages }).unwrap();
         let experts = layers.map(|layer| (ExpertId::new(layer, 0), Q8)).collect();
-        let ready = Command::Ready { node, epoch: self.0.epoch(), experts, trunk: false };
-        assert_eq!(apply(&mut self.0, &ready, None), Outcome::Done);
+        let ready = Command::Ready { node, epoch: self.0.record(MODEL).epoch(), experts, trunk: false };
+        assert_eq!(self.0.apply_command(&ready, None), Ok(Outcome::Done));
     }
 
     fn running(&self) -> Vec<NodeId> {
-        self.1.deployment(MODEL).running.keys().map(|slot| slot.node).collect()
+        self.0.deployment(MODEL).running.keys().map(|slot| slot.node).collect()
     }
 
     fn pending(&self) -> Option<(u64, Vec<NodeId>)> {
-        let pending = self.1.deployment(MODEL).pending.as_ref()?;
+        let pending = self.0.deployment(MODEL).pending.as_ref()?;
         Some((pending.revision, pending.fetched.iter().copied().collect()))
     }
 }
@@ -74,21 +77,21 @@ fn a_new_layout_keeps_the_reports_of_nodes_whose_layers_stay() {
     mesh.report(B, 1..4);
     assert_eq!(mesh.running(), [A], "B reported other layers than its own");
     mesh.report(B, 2..4);
-    assert_eq!((mesh.running(), mesh.0.placement.as_ref().unwrap().coverage()), (vec![A, B], 1.0));
+    assert_eq!((mesh.running(), mesh.0.placement_of(MODEL).unwrap().coverage()), (vec![A, B], 1.0));
     mesh.deploy(layout(&[(A, 0, 0..2), (B, 0, 0..4)])).unwrap();
-    assert_eq!((mesh.running(), mesh.0.placement.as_ref().unwrap().coverage()), (vec![A], 0.5));
+    assert_eq!((mesh.running(), mesh.0.placement_of(MODEL).unwrap().coverage()), (vec![A], 0.5));
     mesh.deploy(Layout { stages: Stages::new(), ..layout(&[(A, 0, 0..4)]) }).unwrap();
-    assert_eq!((mesh.0.epoch(), mesh.0.placement.as_ref().unwrap().coverage()), (Epoch(3), 0.0));
-    assert!(mesh.1.deployments.is_empty());
+    assert_eq!((mesh.0.record(MODEL).epoch(), mesh.0.placement_of(MODEL).unwrap().coverage()), (Epoch(3), 0.0));
+    assert_eq!(*mesh.0.deployment(MODEL), Deployment::default());
 }
 
 #[test]
 fn an_empty_stage_report_clears_trunk_readiness() {
     let mut mesh = Mesh::new();
     mesh.deploy(Layout::default()).unwrap();
-    mesh.0.placement.as_mut().unwrap().trunk_ready = [A, B].into();
+    mesh.0.default_record_mut().placement.as_mut().unwrap().trunk_ready = [A, B].into();
     mesh.update(B, Update::Running { model: MODEL, node: B, stages: BTreeMap::new() }).unwrap();
-    assert_eq!(mesh.0.placement.unwrap().trunk_ready, [A].into());
+    assert_eq!(mesh.0.placement_of(MODEL).unwrap().trunk_ready, [A].into());
 }
 
 #[test]
@@ -105,12 +108,12 @@ fn a_pending_layout_collects_reports_of_its_own_revision_until_it_is_deployed() 
     mesh.update(B, fetched(B, 1)).unwrap();
     mesh.update(A, fetched(A, 2)).unwrap();
     assert_eq!(mesh.pending(), Some((2, vec![A])));
-    assert!(mesh.0.placement.is_none());
+    assert!(mesh.0.placement_of(MODEL).is_none());
     let mut without_b = mesh.clone();
-    apply_command(&mut without_b.0, &mut without_b.1, &Command::Leave { node: B }, None);
+    without_b.0.apply_command(&Command::Leave { node: B }, None).unwrap();
     assert_eq!(without_b.pending(), None);
     mesh.deploy(second.clone()).unwrap();
-    assert_eq!((mesh.pending(), &mesh.1.deployment(MODEL).stages), (None, &second.stages));
+    assert_eq!((mesh.pending(), &mesh.0.deployment(MODEL).stages), (None, &second.stages));
 }
 
 #[test]
@@ -120,9 +123,9 @@ fn the_leader_records_the_offers_of_members_until_they_leave() {
     assert_matches!(mesh.update(B, considered()), Err(UpdateRefusal::General(Refusal::NotTheLeader { .. })));
     mesh.update(A, considered()).unwrap();
     mesh.deploy(Layout::default()).unwrap();
-    assert_eq!(mesh.1.deployment(MODEL).considered, [(A, 10), (B, 20)].into());
-    apply_command(&mut mesh.0, &mut mesh.1, &Command::Leave { node: B }, None);
-    assert_eq!(mesh.1.deployment(MODEL).considered, [(A, 10)].into());
+    assert_eq!(mesh.0.deployment(MODEL).considered, [(A, 10), (B, 20)].into());
+    mesh.0.apply_command(&Command::Leave { node: B }, None).unwrap();
+    assert_eq!(mesh.0.deployment(MODEL).considered, [(A, 10)].into());
 }
 
 #[test]
@@ -155,10 +158,10 @@ fn concurrent_changes_of_an_adapter_do_not_overwrite_each_other() {
     mesh.update(B, set(&[], &[one])).unwrap();
     mesh.update(B, set(&[one], &[one, two])).unwrap();
     assert_eq!(mesh.update(A, set(&[one], &[one, other])), Err(UpdateRefusal::AdapterChanged("facts".into())));
-    assert_eq!(mesh.1.deployment(MODEL).adapters["facts"], [one, two]);
+    assert_eq!(mesh.0.deployment(MODEL).adapters["facts"], [one, two]);
     // After a rollback, the current version matches the expected one again, but the other version must not be lost.
     mesh.update(B, set(&[one, two], &[two, one])).unwrap();
     assert_eq!(mesh.update(A, set(&[one], &[one, other])), Err(UpdateRefusal::AdapterChanged("facts".into())));
     mesh.update(A, set(&[two, one], &[])).unwrap();
-    assert!(mesh.1.deployments.is_empty());
+    assert_eq!(*mesh.0.deployment(MODEL), Deployment::default());
 }

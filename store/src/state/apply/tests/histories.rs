@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::cbor;
+use crate::state::legacy::snapshot::StoredState;
 use proptest::prelude::*;
 
 fn any_node() -> impl Strategy<Value = NodeId> {
@@ -64,8 +65,8 @@ fn any_origin() -> impl Strategy<Value = Option<Option<Origin>>> {
 }
 
 /// The part of the state that only `node` may change.
-fn own_data(state: &State, node: NodeId) -> impl PartialEq + std::fmt::Debug + use<> {
-    let placement = state.placement.as_ref();
+fn own_data(state: &MeshState, node: NodeId) -> impl PartialEq + std::fmt::Debug + use<> {
+    let placement = state.default_record().placement.as_ref();
     let ready = placement.map(|placement| {
         let ready = placement.of(node).filter_map(|(expert, replica)| Some((expert, replica.ready?)));
         ready.collect::<BTreeMap<_, _>>()
@@ -74,15 +75,15 @@ fn own_data(state: &State, node: NodeId) -> impl PartialEq + std::fmt::Debug + u
 }
 
 /// The assigned replicas and their precisions.
-fn wanted(state: &State) -> Option<(ModelId, Assignment)> {
-    state.placement.as_ref().map(|placement| {
+fn wanted(state: &MeshState) -> Option<(ModelId, Assignment)> {
+    state.default_record().placement.as_ref().map(|placement| {
         let hosts = |hosts: &BTreeMap<NodeId, Replica>| hosts.iter().map(|(node, r)| (*node, r.precision)).collect();
         (placement.model, placement.replicas.iter().map(|(expert, all)| (*expert, hosts(all))).collect())
     })
 }
 
 /// Checks that the author changed no other node's data, and that only the leader changed the placement.
-fn check_authors(before: &State, after: &State, command: &Command, origin: Origin) {
+fn check_authors(before: &MeshState, after: &MeshState, command: &Command, origin: Origin) {
     let Origin { author, leader } = origin;
     let placed = matches!(command, Command::Place { .. });
     for node in before.members.keys().filter(|node| **node != author) {
@@ -99,23 +100,26 @@ fn check_authors(before: &State, after: &State, command: &Command, origin: Origi
     }
 }
 
-fn check_invariants(before: &State, after: &State, outcome: &Outcome, ever: &mut BTreeSet<NodeId>) {
-    assert!(after.epoch() >= before.epoch(), "the epoch only grows");
-    let moved = |s: &State| {
-        s.placement.as_ref().map(|p| {
+fn check_invariants(before: &MeshState, after: &MeshState, outcome: &Outcome, ever: &mut BTreeSet<NodeId>) {
+    assert!(after.default_record().epoch() >= before.default_record().epoch(), "the epoch only grows");
+    let moved = |s: &MeshState| {
+        s.default_record().placement.as_ref().map(|p| {
             let hosts =
                 p.replicas.iter().map(|(e, h)| (*e, h.iter().map(|(n, r)| (*n, r.precision)).collect::<Vec<_>>()));
             (p.model, hosts.collect::<Vec<_>>())
         })
     };
     if moved(before) != moved(after) {
-        assert!(after.epoch() > before.epoch(), "a changed placement has a new epoch");
+        assert!(
+            after.default_record().epoch() > before.default_record().epoch(),
+            "a changed placement has a new epoch"
+        );
     }
     for node in after.members.keys().filter(|node| !before.members.contains_key(node)) {
         assert!(ever.insert(*node), "node id {node} was used before");
         assert_eq!(*outcome, Outcome::Joined { node: *node });
     }
-    if let Some(placement) = &after.placement {
+    if let Some(placement) = &after.default_record().placement {
         let hosts = placement.replicas.values().flat_map(|hosts| hosts.keys());
         for node in hosts.chain(&placement.trunk_ready) {
             assert!(after.members.contains_key(node), "replica on {node}, which is not a member");
@@ -134,7 +138,7 @@ proptest! {
     fn invariants_hold_over_any_history(
         commands in prop::collection::vec((any_command(), any_origin()), 0..60),
     ) {
-        let mut state = State::default();
+        let mut state = MeshState::default();
         let mut ever = BTreeSet::new();
         let start = [
             Command::CreateMesh { mesh: MeshId([1; 16]), member: info(0) },
@@ -145,14 +149,14 @@ proptest! {
         for (command, origin) in start.chain(commands) {
             let before = state.clone();
             let origin = origin.unwrap_or_else(|| Some(authorized_origin(&command)));
-            let outcome = super::super::apply(&mut state, &command, origin);
+            let outcome = apply_as(&mut state, &command, origin);
             check_invariants(&before, &state, &outcome, &mut ever);
             if let Some(origin) = origin {
                 check_authors(&before, &state, &command, origin);
             }
         }
         let bytes = cbor::to_vec(&state).unwrap();
-        prop_assert_eq!(cbor::from_slice::<State>(&bytes, bytes.len()).unwrap(), state);
+        prop_assert_eq!(cbor::from_slice::<MeshState>(&bytes, bytes.len()).unwrap(), state);
     }
 
     #[test]
@@ -165,7 +169,8 @@ proptest! {
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let _ = cbor::from_slice::<Command>(&bytes, 200);
         let _ = cbor::from_slice::<Outcome>(&bytes, 200);
-        let _ = cbor::from_slice::<State>(&bytes, 200);
+        let _ = cbor::from_slice::<MeshState>(&bytes, 200);
+        let _ = cbor::from_slice::<StoredState>(&bytes, 200);
     }
 
     #[test]

@@ -3,11 +3,15 @@
 use crate::state::apply::registration::ALIASES_MAX;
 use crate::state::apply::residency::REMOVED_MAX;
 use crate::state::apply::{MODELS_MAX, NAME_BYTES_MAX};
+use crate::state::attachments::Provenance;
+use crate::state::legacy::snapshot::{StoredExtensions, downgrade};
+use crate::state::mesh::{MeshState, ModelRecord};
 use crate::*;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::assert_matches;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The first model has the highest id, so that the single-model rule (the lowest id is the default) would prefer a
 /// model that is registered later.
@@ -21,10 +25,7 @@ const EXPERT: ExpertId = ExpertId { layer: 0, index: 0 };
 type Step = Result<(), UpdateRefusal>;
 
 #[derive(Clone, Debug, PartialEq)]
-struct Mesh {
-    state: State,
-    extensions: Extensions,
-}
+struct Mesh(MeshState);
 
 fn by(author: NodeId) -> Option<Origin> {
     Some(Origin { author, leader: LEADER })
@@ -63,8 +64,7 @@ impl Mesh {
     /// Two members with these models, of which the first is loaded.
     fn of(models: &[ModelId]) -> Self {
         let members = [LEADER, FOLLOWER].map(|node| (node, Member::default())).into();
-        let state = State { members, next_node_id: 3, ..State::default() };
-        let mut mesh = Self { state, extensions: Extensions::default() };
+        let mut mesh = Self(MeshState { members, next_node_id: 3, ..MeshState::default() });
         models.iter().for_each(|id| mesh.update(registration(*id)).unwrap());
         mesh
     }
@@ -72,9 +72,9 @@ impl Mesh {
     /// Applies the update twice, and checks that neither a refusal nor the repetition changes anything.
     fn update_by(&mut self, author: NodeId, update: &Update) -> Step {
         let before = self.clone();
-        let first = apply_update(&mut self.state, &mut self.extensions, update, by(author));
+        let first = self.0.apply_update(update, by(author)).map(drop);
         let expected = if first.is_ok() { self.clone() } else { before };
-        let _ = apply_update(&mut self.state, &mut self.extensions, update, by(author));
+        let _ = self.0.apply_update(update, by(author));
         assert_eq!(*self, expected, "{update:?}");
         first
     }
@@ -84,7 +84,7 @@ impl Mesh {
     }
 
     fn command(&mut self, command: &Command) -> Outcome {
-        apply_command(&mut self.state, &mut self.extensions, command, by(LEADER))
+        super::apply_as(&mut self.0, command, by(LEADER))
     }
 
     fn wish(&mut self, model: ModelId, wish: Wish) {
@@ -93,7 +93,7 @@ impl Mesh {
 
     fn change(&self, loaded: &[ModelId], draining: &[ModelId], remove: &[ModelId]) -> ResidencyChange {
         ResidencyChange {
-            expect: self.extensions.revision,
+            expect: self.0.revision,
             loaded: loaded.iter().map(|id| (*id, Some([(LEADER, 10), (FOLLOWER, 20)].into()))).collect(),
             draining: draining.iter().copied().collect(),
             remove: remove.iter().copied().collect(),
@@ -108,7 +108,7 @@ impl Mesh {
     /// Drains and removes `model`, and keeps the others as they are.
     fn remove(&mut self, model: ModelId) {
         self.wish(model, Wish::Remove);
-        let mut loaded: Vec<_> = self.extensions.residency(&self.state).into_keys().collect();
+        let mut loaded: Vec<_> = self.0.residency().into_keys().collect();
         if loaded.contains(&model) {
             self.reside(&loaded, &[model], &[]).unwrap();
             loaded.retain(|id| *id != model);
@@ -118,22 +118,17 @@ impl Mesh {
 
     /// Deploys `model` and reports its stage and replica on the leader.
     fn serve(&mut self, model: ModelId) {
-        self.update(Update::Deploy { expect: self.view(model).state.epoch(), model, layout: layout() }).unwrap();
+        self.update(Update::Deploy { expect: self.record(model).epoch(), model, layout: layout() }).unwrap();
         self.update(running(model)).unwrap();
-        self.update(Update::Command { model, command: ready(self.view(model).state.epoch()) }).unwrap();
+        self.update(Update::Command { model, command: ready(self.record(model).epoch()) }).unwrap();
     }
 
-    fn view(&self, model: ModelId) -> Self {
-        let (state, extensions) = self.extensions.project(&self.state, model);
-        Self { state, extensions }
+    fn record(&self, model: ModelId) -> ModelRecord {
+        self.0.record(model).clone()
     }
 
-    fn default_model(&self) -> Option<ModelId> {
-        self.extensions.default_model(&self.state)
-    }
-
-    fn resident(&self, model: ModelId) -> Option<Resident> {
-        self.extensions.resident(&self.state, model)
+    fn wishes(&self) -> BTreeMap<ModelId, Wish> {
+        self.0.models.iter().filter_map(|(id, record)| Some((*id, record.wish?))).collect()
     }
 }
 
@@ -142,12 +137,13 @@ fn the_first_model_is_loaded_implicitly_and_unaffected_by_a_second() {
     let mut mesh = Mesh::of(&[A]);
     mesh.update(Update::SetDefault(A)).unwrap();
     mesh.wish(A, Wish::Load);
-    assert_eq!((&mesh.extensions, mesh.view(A)), (&Extensions::default(), mesh.clone()));
+    assert_eq!((&mesh, mesh.0.implied, mesh.0.revision, mesh.0.loads), (&Mesh::of(&[A]), None, 0, 0));
     let whole = Some(Resident::new(0, None));
-    assert_eq!(mesh.resident(A), whole);
+    let loaded = ModelRecord { registration: Arc::new(model("a")), resident: whole.clone(), ..ModelRecord::default() };
+    assert_eq!(mesh.record(A), loaded);
     mesh.update(registration(B)).unwrap();
-    assert_eq!((mesh.default_model(), mesh.resident(A), mesh.resident(B)), (Some(A), whole, None));
-    assert_eq!(mesh.extensions.wishes, [(B, Wish::Added)].into());
+    assert_eq!((mesh.0.default, mesh.0.resident(A), mesh.0.resident(B)), (Some(A), whole, None));
+    assert_eq!(mesh.wishes(), [(B, Wish::Added)].into());
 }
 
 #[test]
@@ -161,14 +157,14 @@ fn replaying_old_registrations_gives_the_state_of_an_old_snapshot() {
         let old = Format4::RegisterModel { id, model: model(name), details: ModelDetails::default() };
         mesh.update(cbor::from_slice(&cbor::to_vec(&old).unwrap(), 1000).unwrap()).unwrap();
     }
-    assert_eq!(mesh.default_model(), Some(B));
+    assert_eq!(mesh.0.default, Some(B));
     for (model, epoch) in [(B, 0), (A, 1)] {
         let place = Command::Place { expect: Epoch(epoch), model, replicas: layout().replicas };
-        assert_eq!((mesh.command(&place), mesh.default_model()), (Outcome::Epoch(Epoch(epoch + 1)), Some(model)));
+        assert_eq!((mesh.command(&place), mesh.0.default), (Outcome::Epoch(Epoch(epoch + 1)), Some(model)));
     }
-    assert_eq!(mesh.extensions, Extensions::default());
+    assert_eq!(downgrade(&mesh.0).1, StoredExtensions::default());
     assert!(mesh.update(Update::FreezeModel { model: B, frozen: true }).is_err());
-    assert_eq!((mesh.view(B).state.placement, mesh.view(B).resident(B)), (None, None));
+    assert_eq!((mesh.record(B).placement, mesh.0.resident(B)), (None, None));
 }
 
 #[test]
@@ -176,32 +172,32 @@ fn each_model_has_its_own_placement_and_settings_whichever_is_the_default() {
     let mut mesh = Mesh::of(&[A, B]);
     mesh.reside(&[A, B], &[], &[]).unwrap();
     mesh.serve(A);
-    let a = mesh.view(A);
+    let a = mesh.record(A);
     mesh.serve(B);
     mesh.update(Update::Command { model: B, command: only_q4() }).unwrap();
     let prefer = Command::Prefer { experts: vec![EXPERT], precision: Precision::Q4 };
     mesh.update(Update::Command { model: B, command: prefer }).unwrap();
     mesh.update(Update::FreezeModel { model: B, frozen: true }).unwrap();
-    let b = mesh.view(B);
-    assert_eq!(mesh.view(A), a);
-    assert_eq!((b.state.models.len(), b.state.preferred.len(), b.state.preference), (1, 1, Preference::Speed));
-    assert_eq!((b.default_model(), b.state.placement.as_ref().unwrap().coverage()), (Some(B), 1.0));
-    assert!(b.extensions.frozen_for(B).is_some() && mesh.extensions.frozen.is_none());
+    let b = mesh.record(B);
+    assert_eq!(mesh.record(A), a);
+    assert_eq!((b.precision.preferred.len(), b.precision.preference), (1, Preference::Speed));
+    assert_eq!(mesh.0.placement_of(B).unwrap().coverage(), 1.0);
+    assert!(b.precision.frozen.is_some() && a.precision.frozen.is_none());
     mesh.update(Update::SetDefault(B)).unwrap();
-    assert_eq!((&mesh.state.placement, mesh.view(A), mesh.view(B)), (&b.state.placement, a, b.clone()));
+    assert_eq!((mesh.0.default_record(), mesh.record(A), &mesh.record(B)), (&b, a, &b));
 
     // Entries that name no model still apply to A, because their author may not have seen B or the new default.
     assert_eq!(mesh.command(&Command::NotReady { node: LEADER, experts: vec![EXPERT] }), Outcome::Done);
     mesh.update(Update::Moves(vec![Move::new(LEADER, Cause::Busy)])).unwrap();
-    assert_eq!((mesh.view(A).extensions.moves.len(), mesh.view(B).extensions.moves.len()), (1, 0));
-    assert_eq!((mesh.view(A).state.placement.unwrap().coverage(), mesh.view(B).state), (0.0, b.state));
+    assert_eq!((mesh.record(A).moves.len(), mesh.record(B).moves.len()), (1, 0));
+    assert_eq!((mesh.record(A).placement.unwrap().coverage(), mesh.record(B)), (0.0, b));
 
     let place = Command::Place { expect: Epoch(1), model: A, replicas: layout().replicas };
     for command in [place.clone(), Command::Forget { node: FOLLOWER }] {
         assert_matches!(mesh.update(Update::Command { model: B, command }), Err(UpdateRefusal::NotForModel(_)));
     }
     let update = Update::Command { model: A, command: place };
-    let outcome = mesh.state.change(&mut mesh.extensions, |core| core.apply_update(&update, by(LEADER)));
+    let outcome = mesh.0.apply_update(&update, by(LEADER));
     assert_eq!(outcome, Ok(Outcome::Epoch(Epoch(2))));
 }
 
@@ -240,16 +236,16 @@ fn unloading_keeps_the_placement_and_invalidates_every_report() {
     mesh.update(Update::Prepare { model: A, layout: Some(layout()) }).unwrap();
     mesh.reside(&[A], &[A], &[]).unwrap();
     mesh.reside(&[B], &[], &[]).unwrap();
-    let placement = mesh.state.placement.clone().unwrap();
+    let placement = mesh.record(A).placement.unwrap();
     assert_eq!((placement.epoch, placement.of(LEADER).count(), placement.coverage()), (Epoch(2), 1, 0.0));
-    let deployment = mesh.extensions.deployment(A);
+    let deployment = mesh.0.deployment(A);
     assert!(placement.trunk_ready.is_empty() && deployment.running.is_empty() && deployment.pending.is_none());
-    assert!(deployment.is_staged() && mesh.extensions.unloaded_at(A) > mesh.extensions.unloaded_at(B));
+    assert!(deployment.is_staged() && mesh.record(A).unloaded_at > mesh.record(B).unloaded_at);
     assert_matches!(mesh.command(&ready(Epoch(2))), Outcome::Refused(Refusal::StaleEpoch { .. }));
     assert_eq!(mesh.update(running(A)), Err(UpdateRefusal::NotLoaded(A)));
     assert_eq!(mesh.update(Update::Prepare { model: A, layout: Some(layout()) }), Err(UpdateRefusal::NotLoaded(A)));
     mesh.reside(&[A, B], &[], &[]).unwrap();
-    assert_eq!([A, B].map(|id| mesh.resident(id).unwrap().load), [2, 1]);
+    assert_eq!([A, B].map(|id| mesh.0.resident(id).unwrap().load), [2, 1]);
     assert_matches!(mesh.command(&ready(Epoch(2))), Outcome::Refused(Refusal::StaleEpoch { .. }));
     assert_eq!(mesh.command(&ready(Epoch(3))), Outcome::Done);
 }
@@ -257,7 +253,7 @@ fn unloading_keeps_the_placement_and_invalidates_every_report() {
 #[test]
 fn a_report_from_an_earlier_drain_is_ignored() {
     let mut mesh = Mesh::of(&[A]);
-    let drain = |mesh: &Mesh| mesh.resident(A).unwrap().drain.unwrap();
+    let drain = |mesh: &Mesh| mesh.0.resident(A).unwrap().drain.unwrap();
     mesh.reside(&[A], &[A], &[]).unwrap();
     let report = Update::Drained { model: A, node: LEADER, drain: drain(&mesh).number };
     mesh.update(report.clone()).unwrap();
@@ -302,10 +298,11 @@ fn a_pending_action_lasts_until_done_or_dismissed_and_removal_is_final() {
     mesh.wish(A, Wish::Unload);
     mesh.wish(B, Wish::Load);
     mesh.update(Update::Reside(ResidencyChange { dismiss: [C].into(), ..mesh.change(&[A, B], &[A], &[]) })).unwrap();
-    assert_eq!((&mesh.extensions.wishes, mesh.extensions.pinned.len()), (&[(A, Wish::Unload)].into(), 0));
+    assert_eq!(mesh.wishes(), [(A, Wish::Unload)].into());
+    assert!(mesh.0.models.values().all(|record| !record.pinned));
     mesh.wish(C, Wish::Remove);
     mesh.update(Update::Reside(ResidencyChange { dismiss: [C].into(), ..mesh.change(&[B], &[], &[]) })).unwrap();
-    assert_eq!(mesh.extensions.wishes, [(C, Wish::Remove)].into());
+    assert_eq!(mesh.wishes(), [(C, Wish::Remove)].into());
     for update in [
         Update::Wish { model: C, wish: Wish::Load },
         Update::Pin { model: C, pinned: true },
@@ -326,10 +323,10 @@ fn aliases_and_names_never_clash() {
     assert_eq!(mesh.update(alias("c", Some(C))), Err(Refusal::UnknownModel(C).into()));
     for model in [Some(A), None, Some(A), Some(B)] {
         mesh.update(alias("c", model)).unwrap();
-        assert_eq!(mesh.extensions.find(&mesh.state, "c"), model);
+        assert_eq!(mesh.0.find("c"), model);
     }
     let taken = Refusal::NameTaken { name: "c".into(), id: B };
-    assert_eq!(mesh.extensions.check_registration(&mesh.state, C, "c"), Err(taken.clone().into()));
+    assert_eq!(mesh.0.check_registration(C, "c"), Err(taken.clone().into()));
     assert_eq!(mesh.command(&Command::RegisterModel { id: C, model: model("c") }), Outcome::Refused(taken));
     (1..ALIASES_MAX).for_each(|number| mesh.update(alias(&number.to_string(), Some(B))).unwrap());
     for name in ["one-more".into(), "x".repeat(NAME_BYTES_MAX + 1)] {
@@ -337,7 +334,7 @@ fn aliases_and_names_never_clash() {
     }
     mesh.update(alias("1", Some(A))).unwrap();
     mesh.remove(B);
-    assert_eq!(mesh.extensions.aliases, [("1".into(), A)].into());
+    assert_eq!(mesh.0.aliases, [("1".into(), A)].into());
     mesh.update(registration(C)).unwrap();
 }
 
@@ -347,17 +344,19 @@ fn removing_the_default_prefers_a_loaded_model_and_removing_the_last_starts_afre
     mesh.reside(&[A, C], &[], &[]).unwrap();
     [A, C].into_iter().for_each(|id| mesh.serve(id));
     mesh.update(Update::Command { model: C, command: only_q4() }).unwrap();
-    let c = mesh.view(C);
+    let c = mesh.record(C);
     mesh.remove(A);
-    assert_eq!((mesh.default_model(), &mesh.state.placement, mesh.view(C)), (Some(C), &c.state.placement, c.clone()));
-    assert_eq!((mesh.view(A).default_model(), mesh.view(A).state.placement), (None, None));
+    assert_eq!((mesh.0.default, mesh.0.default_record()), (Some(C), &c));
+    assert_eq!((mesh.0.registration(A), mesh.0.placement_of(A)), (None, None));
     mesh.remove(B);
     mesh.remove(C);
-    assert_eq!(mesh.state, Mesh::of(&[]).state);
+    assert_eq!((mesh.0.models.len(), mesh.0.default, mesh.0.default_record()), (0, None, &ModelRecord::default()));
+    assert_eq!(mesh.0.members, Mesh::of(&[]).0.members);
     mesh.update(registration(C)).unwrap();
-    assert!(mesh.resident(C).is_some_and(|again| again.shares.is_none() && again.load > c.resident(C).unwrap().load));
-    assert!(mesh.extensions.table.is_none() && mesh.extensions.deployments.is_empty());
-    assert!(mesh.extensions.removed.keys().eq(&[B, A]), "a re-registered model must not be deleted");
+    let again = mesh.0.resident(C).unwrap();
+    assert!(again.shares.is_none() && again.load > c.resident.unwrap().load);
+    assert_eq!((mesh.0.implied, mesh.0.deployment(C)), (None, &Deployment::default()));
+    assert!(mesh.0.removed.keys().eq(&[B, A]), "a re-registered model must not be deleted");
 }
 
 #[test]
@@ -366,26 +365,26 @@ fn a_removal_waits_for_every_member_even_under_a_new_id() {
     let versions = vec![AdapterVersion::new(BlobId::of(b"adapter"), 1, 1, 0)];
     mesh.update(Update::Adapter { model: B, name: "x".into(), expect: Vec::new(), versions }).unwrap();
     mesh.remove(B);
-    let first = mesh.extensions.removed[&B].clone();
+    let first = mesh.0.removed[&B].clone();
     assert_eq!(
         (first.name.as_str(), first.manifest_bytes, &first.adapters),
         ("b", 7, &[BlobId::of(b"adapter")].into())
     );
     mesh.update(registration(B)).unwrap();
     mesh.remove(B);
-    let removal = mesh.extensions.removed[&B].number;
+    let removal = mesh.0.removed[&B].number;
     mesh.update(Update::Freed { model: B, node: LEADER, removal: first.number }).unwrap();
-    assert!(mesh.extensions.removed[&B].awaits(LEADER));
+    assert!(mesh.0.removed[&B].awaits(LEADER));
     mesh.update(Update::Freed { model: B, node: LEADER, removal }).unwrap();
 
     let (mut forgotten, node) = (mesh.clone(), NodeId(3));
     forgotten.command(&Command::Forget { node: FOLLOWER });
-    assert!(forgotten.extensions.removed.is_empty());
+    assert!(forgotten.0.removed.is_empty());
     let readmit = Command::Readmit { node: FOLLOWER };
-    assert_eq!(apply_command(&mut mesh.state, &mut mesh.extensions, &readmit, by(FOLLOWER)), Outcome::Joined { node });
-    assert!(mesh.extensions.removed[&B].awaits(node));
+    assert_eq!(mesh.0.apply_command(&readmit, by(FOLLOWER)), Ok(Outcome::Joined { node }));
+    assert!(mesh.0.removed[&B].awaits(node));
     mesh.update_by(node, &Update::Freed { model: B, node, removal }).unwrap();
-    assert!(mesh.extensions.removed.is_empty());
+    assert!(mesh.0.removed.is_empty());
 }
 
 #[test]
@@ -396,9 +395,9 @@ fn models_and_removals_are_bounded() {
         mesh.update(register(numbered(number), "passing")).unwrap();
         mesh.remove(numbered(number));
     }
-    assert!(mesh.extensions.removed.keys().copied().eq((1..=REMOVED_MAX).map(numbered)));
+    assert!(mesh.0.removed.keys().copied().eq((1..=REMOVED_MAX).map(numbered)));
     (1..MODELS_MAX).for_each(|number| mesh.update(register(numbered(number), &number.to_string())).unwrap());
-    let refused = mesh.extensions.check_registration(&mesh.state, B, "b");
+    let refused = mesh.0.check_registration(B, "b");
     assert_matches!(refused, Err(UpdateRefusal::General(Refusal::TooLarge { .. })));
     assert_eq!(mesh.update(registration(B)), refused);
 }
@@ -410,26 +409,26 @@ fn member_removal_and_recovery_update_every_model() {
     [A, B].into_iter().for_each(|id| mesh.serve(id));
     mesh.remove(C);
     let mut recovered = mesh.clone();
-    recovered.state.change(&mut recovered.extensions, |core| core.recover(LEADER, Peer(vec![1]), MeshId([2; 16])));
+    recovered.0.recover(LEADER, Peer(vec![1]), MeshId([2; 16]));
     mesh.command(&Command::Forget { node: FOLLOWER });
     for (mesh, coverage) in [(&mesh, 1.0), (&recovered, 0.0)] {
         for id in [A, B] {
-            let placement = mesh.extensions.placement(&mesh.state, id).unwrap();
+            let placement = mesh.0.placement_of(id).unwrap();
             assert_eq!((placement.epoch, placement.coverage()), (Epoch(2), coverage));
             assert!(placement.replicas[&EXPERT].keys().eq([&LEADER]));
-            assert_eq!(mesh.resident(id).unwrap().shares, Some([(LEADER, 10)].into()));
+            assert_eq!(mesh.0.resident(id).unwrap().shares, Some([(LEADER, 10)].into()));
         }
     }
-    let removal = recovered.extensions.removed[&C].number;
+    let removal = recovered.0.removed[&C].number;
     recovered.update(Update::Freed { model: C, node: LEADER, removal }).unwrap();
-    assert!(recovered.extensions.removed.contains_key(&C), "the former member may rejoin with the model on its disk");
+    assert!(recovered.0.removed.contains_key(&C), "the former member may rejoin with the model on its disk");
 }
 
 /// Returns a random model and a random update for it.
 fn random_update(mesh: &Mesh, rng: &mut StdRng) -> (ModelId, Update) {
     let model = [A, B, C][rng.random_range(0..3)];
-    let (epoch, flip) = (mesh.view(model).state.epoch(), rng.random());
-    let mut change = mesh.extensions.unchanged_residency(&mesh.state);
+    let (epoch, flip) = (mesh.record(model).epoch(), rng.random());
+    let mut change = mesh.0.unchanged_residency();
     let update = match rng.random_range(0..16) {
         0 | 1 => registration(model),
         2 => Update::Deploy { expect: epoch, model, layout: layout() },
@@ -466,34 +465,33 @@ fn random_updates_of_one_model_do_not_affect_the_others() {
         for _ in 0..200 {
             let ((model, update), before) = (random_update(&mesh, &mut rng), mesh.clone());
             let _ = mesh.update(update.clone());
-            let Mesh { state, extensions } = &mesh;
-            removals += before.state.models.len().saturating_sub(state.models.len());
+            let state = &mesh.0;
+            removals += before.0.models.len().saturating_sub(state.models.len());
             let own = |mesh: &Mesh, id| {
-                let view = mesh.view(id);
-                assert_eq!(view.resident(id), mesh.resident(id));
-                (view.resident(id), view.extensions.deployment(id).clone(), view.extensions.frozen, view.state)
+                let ModelRecord { registration, precision, placement, deployment, resident, .. } = mesh.record(id);
+                (registration, precision, placement, deployment, resident)
             };
             for other in [A, B, C].into_iter().filter(|other| *other != model) {
                 assert_eq!(own(&mesh, other), own(&before, other), "seed {seed}: {update:?}");
             }
-            let view = mesh.view(model).state;
-            assert!(view.models.is_empty() || view.epoch() >= before.view(model).state.epoch());
-            assert!(view.placement.is_none_or(|placed| mesh.resident(model).is_some() || placed.coverage() == 0.0));
-            assert_eq!(mesh.default_model().is_some_and(|id| state.models.contains_key(&id)), !state.models.is_empty());
-            assert!(state.placement.as_ref().is_none_or(|placed| Some(placed.model) == mesh.default_model()));
-            let loaded = extensions.residency(state);
-            let mut named = loaded.keys().chain(&extensions.pinned).chain(extensions.wishes.keys());
-            assert!(named.all(|id| state.models.contains_key(id) && !extensions.removed.contains_key(id)));
+            assert_eq!(state.members, before.0.members);
+            let record = mesh.record(model);
+            assert!(!state.models.contains_key(&model) || record.epoch() >= before.record(model).epoch());
+            assert!(record.resident.is_some() || record.placement.is_none_or(|placed| placed.coverage() == 0.0));
+            assert_eq!(state.default.is_some_and(|id| state.models.contains_key(&id)), !state.models.is_empty());
+            for (id, record) in &state.models {
+                assert!(record.placement.as_ref().is_none_or(|placed| placed.model == *id));
+                assert!(!state.removed.contains_key(id));
+            }
         }
-        let bytes = cbor::to_vec(&mesh.extensions).unwrap();
-        assert_eq!(cbor::from_slice(&bytes, bytes.len()), Ok(mesh.extensions));
+        let bytes = cbor::to_vec(&mesh.0).unwrap();
+        assert_eq!(cbor::from_slice(&bytes, bytes.len()), Ok(mesh.0));
     }
     assert!(removals > 40, "{removals}");
 }
 
 #[test]
 fn a_new_version_replaces_a_model_even_at_the_model_limit() {
-    use crate::internal::{Provenance, gather};
     let replace = |id, old| {
         let provenance = Some(Provenance { replaces: Some(old), ..Provenance::default() }.into());
         Update::RegisterModel { id, model: model("a"), details: ModelDetails { provenance, ..ModelDetails::default() } }
@@ -510,11 +508,11 @@ fn a_new_version_replaces_a_model_even_at_the_model_limit() {
     ];
     others.chain(settings).for_each(|update| mesh.update(update).unwrap());
     assert!(mesh.update(replace(B, ModelId([101; 32]))).is_err(), "the name is another model's");
-    let before = gather(&mesh.state, &mesh.extensions).record(A).clone();
+    let before = mesh.record(A);
     mesh.update(replace(B, A)).unwrap();
     assert!(mesh.update(replace(C, A)).is_err(), "the first of two updates wins");
 
-    let mut state = gather(&mesh.state, &mesh.extensions);
+    let mut state = mesh.0;
     assert_eq!([A, B].map(|id| state.record(id).wish), [Some(Wish::Remove), Some(Wish::Load)]);
     let drain = ResidencyChange { draining: [A].into(), ..state.unchanged_residency() };
     let remove = ResidencyChange { expect: drain.expect + 1, remove: [A].into(), ..ResidencyChange::default() };

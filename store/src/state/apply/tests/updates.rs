@@ -1,5 +1,6 @@
 //! The rules of each update.
 
+use crate::state::mesh::{MeshState, ModelRecord};
 use crate::*;
 use std::assert_matches;
 use std::collections::BTreeMap;
@@ -11,26 +12,36 @@ const FOLLOWER: NodeId = NodeId(2);
 type Step = Result<(), UpdateRefusal>;
 
 #[derive(Clone, Debug, PartialEq)]
-struct Mesh {
-    state: State,
-    extensions: Extensions,
-}
+struct Mesh(MeshState);
 
 impl Mesh {
     /// Two members and a model of one layer with three experts.
     fn new() -> Self {
+        Self::with(model("tiny"))
+    }
+
+    fn with(model: Model) -> Self {
         let members = [LEADER, FOLLOWER].map(|node| (node, Member::default())).into();
-        let state = State { members, models: [(MODEL, model("tiny"))].into(), ..State::default() };
-        Self { state, extensions: Extensions::default() }
+        let mut mesh = Self(MeshState { members, ..MeshState::default() });
+        mesh.register(MODEL, model);
+        mesh
+    }
+
+    fn register(&mut self, id: ModelId, model: Model) {
+        self.0.apply_command(&Command::RegisterModel { id, model }, None).unwrap();
+    }
+
+    fn record(&self) -> &ModelRecord {
+        self.0.record(MODEL)
     }
 
     /// Applies the update twice, and checks that a refusal or a repetition changes nothing.
     fn update_by(&mut self, author: NodeId, update: &Update) -> Step {
         let origin = Some(Origin { author, leader: LEADER });
         let before = self.clone();
-        let first = apply_update(&mut self.state, &mut self.extensions, update, origin);
+        let first = self.0.apply_update(update, origin).map(drop);
         let expected = if first.is_ok() { self.clone() } else { before };
-        assert_eq!(apply_update(&mut self.state, &mut self.extensions, update, origin), first);
+        assert_eq!(self.0.apply_update(update, origin).map(drop), first);
         assert_eq!(*self, expected, "{update:?}");
         first
     }
@@ -43,12 +54,12 @@ impl Mesh {
     fn place(&mut self, experts: &[&[Precision]]) {
         let hosts = |precisions: &[Precision]| [LEADER, FOLLOWER].into_iter().zip(precisions.to_vec()).collect();
         let replicas = (0..).zip(experts).map(|(index, precisions)| (ExpertId::new(0, index), hosts(precisions)));
-        let place = Command::Place { expect: self.state.epoch(), model: MODEL, replicas: replicas.collect() };
-        assert_matches!(apply(&mut self.state, &place, None), Outcome::Epoch(_));
+        let place = Command::Place { expect: self.record().epoch(), model: MODEL, replicas: replicas.collect() };
+        assert_matches!(self.0.apply_command(&place, None), Ok(Outcome::Epoch(_)));
     }
 
     fn frozen(&self) -> Option<Vec<Precision>> {
-        Some(self.extensions.frozen_for(MODEL)?.values().copied().collect())
+        Some(self.record().precision.frozen.as_ref()?.values().copied().collect())
     }
 }
 
@@ -92,17 +103,17 @@ fn any_member_changes_settings_but_only_the_leader_records_routing_and_moves() {
 #[test]
 fn the_replica_count_defaults_to_two_and_is_bounded() {
     let mut mesh = Mesh::new();
-    assert_eq!(mesh.extensions.replicas(), 2);
+    assert_eq!(mesh.0.settings.replicas(), 2);
     for count in [0, 17, 255] {
         let refusal = mesh.update(Update::Replicas(count)).unwrap_err();
         assert_eq!(refusal.to_string(), format!("the number of replicas must be between 1 and 16, not {count}"));
     }
     for count in [1, 16] {
         mesh.update(Update::Replicas(count)).unwrap();
-        assert_eq!(mesh.extensions.replicas(), usize::from(count));
+        assert_eq!(mesh.0.settings.replicas(), usize::from(count));
     }
     mesh.update(Update::AutoReplicas).unwrap();
-    assert_eq!(mesh.extensions.replicas, None);
+    assert_eq!(mesh.0.settings.replicas, None);
 }
 
 #[test]
@@ -118,10 +129,10 @@ fn freezing_takes_the_most_precise_replica_and_keeps_it_until_lifted() {
     mesh.place(&[&[Q4], &[Q4], &[Exact]]);
     mesh.update(Update::Freeze(true)).unwrap();
     assert_eq!(mesh.frozen(), Some(vec![Q8, Exact]));
-    assert_eq!(mesh.extensions.frozen_for(ModelId([2; 32])), None);
+    assert_eq!(mesh.0.record(ModelId([2; 32])).precision.frozen, None);
     mesh.update(Update::Freeze(false)).unwrap();
     assert_eq!(mesh.frozen(), None);
-    mesh.state.precisions = Bounds::new(Q4, Q8).unwrap();
+    mesh.0.default_record_mut().precision.bounds = Bounds::new(Q4, Q8).unwrap();
     mesh.update(Update::Freeze(true)).unwrap();
     assert_eq!(mesh.frozen(), Some(vec![Q4, Q4, Q8]), "clamped to the bounds");
 }
@@ -142,11 +153,11 @@ fn routing_counts_need_the_models_shape_and_replace_its_checkpoint() {
     }
     let [checkpoint, routing] = both(MODEL, counts.clone());
     mesh.update(checkpoint).unwrap();
-    assert_eq!((mesh.extensions.routing.len(), &mesh.extensions.routing_checkpoints[&MODEL]), (0, &counts));
+    assert_eq!((mesh.record().routing.as_deref(), mesh.record().routing_checkpoint.as_deref()), (None, Some(&counts)));
     mesh.update(routing).unwrap();
-    assert_eq!((&mesh.extensions.routing[&MODEL], mesh.extensions.routing_checkpoints.len()), (&counts, 0));
+    assert_eq!((mesh.record().routing.as_deref(), mesh.record().routing_checkpoint.as_deref()), (Some(&counts), None));
 
-    mesh.state.models.insert(restored, Model::default());
+    mesh.register(restored, Model::default());
     assert_eq!(mesh.update(Update::Routing { model: restored, counts }), Ok(()));
     for counts in [vec![vec![]; 1 << 16], vec![vec![0; 1 << 16]], vec![vec![0; 1 << 15]; 5]] {
         assert!(is_too_large(mesh.update(Update::Routing { model: restored, counts })));
@@ -160,9 +171,9 @@ fn the_latest_moves_are_kept_and_each_is_counted_once() {
     for (epoch, nodes) in [(1, 1), (1, 2), (2, 0), (2, 100), (1, 2), (3, 1), (2, 100)] {
         mesh.update(batch(epoch, nodes)).unwrap();
     }
-    let Extensions { moves, move_totals, .. } = &mesh.extensions;
+    let moves = &mesh.record().moves;
     assert_eq!((moves.len(), moves.front(), moves.back()), (64, Some(&moved(2, 37)), Some(&moved(3, 0))));
-    assert_eq!(*move_totals, BTreeMap::from([(Cause::MemoryPressure, 103 * 3)]));
+    assert_eq!(mesh.0.move_totals, BTreeMap::from([(Cause::MemoryPressure, 103 * 3)]));
     assert!(is_too_large(mesh.update(batch(4, 1025))));
     let handed = (0..1025).map(|node| (NodeId(node), 1)).collect();
     assert!(is_too_large(mesh.update(Update::Moves(vec![moved(4, 1), Move { handed, ..moved(4, 2) }]))));
@@ -188,9 +199,9 @@ fn a_model_and_its_details_are_registered_together_or_not_at_all() {
     register("new", &[], &[("int8", 0.5)]).unwrap();
     register("new", &[("a.json", "{}".into())], &[]).unwrap();
     register("new", &[], &[]).unwrap();
-    let details = &mesh.extensions.details[&id];
+    let details = &mesh.0.record(id).details;
     assert_eq!((details.files["a.json"].as_str(), details.wire_kl["int8"]), ("{}", 0.5));
-    assert_eq!(mesh.state.models[&id].name, "new");
+    assert_eq!(mesh.0.record(id).registration.name, "new");
 }
 
 #[test]
@@ -205,7 +216,7 @@ fn gate_energy_needs_the_models_shape_and_finite_values() {
         let details = ModelDetails { gate_energy: vec![layer], ..ModelDetails::default() };
         assert_eq!(mesh.update(Update::RegisterModel { id: MODEL, model: model("tiny"), details }).is_ok(), is_valid);
     }
-    assert_eq!(mesh.extensions.details[&MODEL].gate_energy, [[0.0, 1.0, 2.0]]);
+    assert_eq!(mesh.record().details.gate_energy, [[0.0, 1.0, 2.0]]);
 }
 
 #[test]
@@ -220,15 +231,14 @@ fn a_new_calibration_replaces_that_of_a_registered_model() {
     let restored = Model { popularity: Vec::new(), ..model("tiny") };
     for (known, counts, keeps_counts) in [(model("tiny"), vec![vec![1, 2, 3]], true), (restored, vec![vec![1]], false)]
     {
-        let mut mesh = Mesh::new();
         let known = Model { source: Some("hf://org/tiny".into()), ..known };
-        mesh.state.models.insert(MODEL, known.clone());
+        let mut mesh = Mesh::with(known.clone());
         mesh.update(Update::Routing { model: MODEL, counts }).unwrap();
         mesh.update(register((calibration(3).0, ModelDetails::default()))).unwrap();
-        assert_eq!(mesh.state.models[&MODEL], known, "no gate energy, so no calibration");
+        assert_eq!(*mesh.record().registration, known, "no gate energy, so no calibration");
         mesh.update(register(calibration(3))).unwrap();
-        assert_eq!(mesh.state.models[&MODEL], Model { source: known.source, ..calibration(3).0 });
-        assert_eq!(mesh.extensions.routing.contains_key(&MODEL), keeps_counts);
+        assert_eq!(*mesh.record().registration, Model { source: known.source, ..calibration(3).0 });
+        assert_eq!(mesh.record().routing.is_some(), keeps_counts);
         assert!(mesh.update(register(calibration(2))).unwrap_err().to_string().contains("other experts"));
     }
 }
