@@ -57,7 +57,6 @@ pub trait Driver {
 
     /// Describes the backend if it can verify drafts now. A driver that ever returns `Some` must implement `verify` and
     /// `keep`.
-    #[doc(hidden)]
     fn verifier(&mut self) -> Option<Verifier> {
         None
     }
@@ -65,7 +64,6 @@ pub trait Driver {
     /// Starts verifying `windows` of `tokens`, and returns the verdict on the oldest window in flight. The windows in
     /// flight are cancelled if a new window or an ordinary step does not start where they end. Returns `None` if the
     /// drafts were refused, or the session was lost as in [`try_advance`](Self::try_advance).
-    #[doc(hidden)]
     fn verify(
         &mut self,
         _tokens: &[u32],
@@ -76,7 +74,6 @@ pub trait Driver {
 
     /// Commits `tokens`, the accepted prefix of the `window` that was just verified. An ordinary step continues after
     /// them. `counts` cover the drafts since the last call.
-    #[doc(hidden)]
     fn keep(&mut self, _window: Range<usize>, _tokens: &[u32], _counts: DraftCounts) -> Result<(), Self::Error> {
         Ok(())
     }
@@ -112,7 +109,6 @@ pub trait Guide<E>: Send + 'static {
 
     /// The constraint whose masks [`allowed`](Self::allowed) returns. A guide that restricts tokens must return `Some`
     /// to support speculation.
-    #[doc(hidden)]
     fn constraint(&self) -> Option<&Constraint> {
         None
     }

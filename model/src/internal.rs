@@ -1,4 +1,4 @@
-//! Items that are public only for coel's other crates. They may change in any release.
+//! Items that are public only for coel's other crates.
 
 pub use coel_encoder::internal as encoder;
 pub use coel_image::internal as image;

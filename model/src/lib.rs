@@ -25,13 +25,12 @@
 //! The crate has no networking or async runtime, and does not know where remote experts are placed.
 
 pub use coel_gpu as gpu;
+pub use coel_kernels as kernels;
 pub use coel_weights as weights;
 
 pub mod budget;
-mod compat;
 pub mod gate;
 pub mod generation;
-#[doc(hidden)]
 pub mod internal;
 pub mod lossy;
 pub mod nn;
@@ -41,13 +40,3 @@ mod speculation;
 pub mod system;
 pub mod text;
 pub mod tools;
-
-/// The crate `coel-kernels`.
-pub mod kernels {
-    #[doc(inline)]
-    pub use coel_kernels::*;
-
-    pub use crate::compat::in_kernels::{cpu, *};
-}
-
-pub use compat::*;

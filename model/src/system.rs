@@ -26,12 +26,6 @@ pub fn memory_bytes() -> u64 {
     machine_bytes().min(cgroup::memory_limit().unwrap_or(u64::MAX))
 }
 
-/// The cgroup folders to search for the files of `controller`, such as `memory`: this process's cgroup and its
-/// ancestors.
-pub fn cgroup_folders(controller: &str) -> Vec<std::path::PathBuf> {
-    cgroup::folders(controller)
-}
-
 /// This process's resident set size in bytes, or 0 if unknown.
 pub fn resident_bytes() -> u64 {
     process::memory(std::process::id()).map_or(0, |memory| memory.resident_bytes)

@@ -12,7 +12,6 @@ use crate::{AdapterError, LayerAdapter, Target, error::invalid, target::trunk_ta
 /// Weights and precision are not part of it, so an adapter fits every quantization of its model. It also fits another
 /// model with the same shapes, as it would in PEFT.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct BaseModel {
     /// The name under `architectures` in `config.json`.
     pub architecture: String,
@@ -86,7 +85,6 @@ impl std::fmt::Display for BaseModel {
 /// An adapter's training and provenance metadata. Only `chat_format` affects the model's output.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Metadata {
     /// The rank and alpha that training was configured with. Each update has its own rank and scale.
     pub rank: usize,
@@ -107,7 +105,6 @@ pub struct Metadata {
 /// The chat templates that an adapter was trained with.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ChatFormat {
     /// Jinja sources by name. One is called `default`.
     pub templates: BTreeMap<String, String>,
@@ -126,7 +123,6 @@ impl ChatFormat {
 
 /// A LoRA adapter for one model. A pipeline stage may hold only some of its layers.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Adapter {
     pub base: BaseModel,
     pub metadata: Metadata,

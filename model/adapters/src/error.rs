@@ -6,7 +6,6 @@ use crate::Target;
 
 /// Why an adapter could not be read, written, merged or used with a model.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum AdapterError {
     #[error("the adapter was made for a different model: {0}")]
     WrongModel(String),

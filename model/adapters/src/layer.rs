@@ -10,7 +10,6 @@ use crate::{AdapterError, Lora, Target};
 
 /// The updates of one routed expert.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct ExpertAdapter {
     /// `[2 * width, hidden]`: the gate's outputs, then up's. They share A, as they do in PEFT. An ungated
     /// expert has only up.
@@ -20,7 +19,6 @@ pub struct ExpertAdapter {
 
 /// The updates of one layer. Its serde form is its [blob](Self::encode).
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct LayerAdapter {
     pub query: Option<Lora>,
     pub key: Option<Lora>,

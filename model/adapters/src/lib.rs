@@ -15,7 +15,6 @@
 //! Kernels, gradients and the mesh are elsewhere. See `docs/design/adapter-format.md`.
 
 mod adapter;
-mod compat;
 mod error;
 mod layer;
 mod lora;
@@ -29,8 +28,6 @@ mod target;
 mod testing;
 
 pub use adapter::{Adapter, BaseModel, ChatFormat, Metadata};
-#[allow(deprecated)]
-pub use compat::check_family;
 pub use error::AdapterError;
 pub use layer::{ExpertAdapter, LayerAdapter};
 pub use lora::{Lora, RANK_MAX};
@@ -38,8 +35,7 @@ pub use merge::{MergeOptions, Merged, merge};
 pub use name::{NAME_BYTES_MAX, check_name};
 pub use target::Target;
 
-/// Items that are public only for coel's other crates. They may change in any release.
-#[doc(hidden)]
+/// Items that are public only for coel's other crates.
 pub mod internal {
     pub use crate::{
         layer::check_shapes,

@@ -13,7 +13,6 @@ use crate::{Adapter, AdapterError, Lora, Metadata, RANK_MAX, Target, lora::check
 
 /// Options for [`merge`].
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct MergeOptions {
     /// Truncate each update to at most this rank. Without it the result is exact, and its ranks are the sums of the
     /// inputs'.
@@ -24,7 +23,6 @@ pub struct MergeOptions {
 
 /// The result of [`merge`].
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Merged {
     pub adapter: Adapter,
     /// Relative truncation error in the Frobenius norm, over all updates.

@@ -27,7 +27,6 @@ pub const LAYER_BYTES_MAX: u64 = 4 << 30;
 
 /// Describes a stored adapter and lists its blobs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Manifest {
     version: u32,
     pub base: BaseModel,
@@ -38,7 +37,6 @@ pub struct Manifest {
 
 /// The blob of one layer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct LayerEntry {
     /// The layer's index in the model.
     pub layer: usize,

@@ -9,7 +9,6 @@ use serde::{Deserialize, Serialize};
 
 /// A matrix of a layer that an adapter can update, in the form that transformers has it. The router is not among them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Target {
     Query,
     Key,

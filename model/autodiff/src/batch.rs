@@ -23,7 +23,6 @@ pub struct Batch {
 
 /// The result of [`pack`].
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Packed {
     pub batch: Batch,
     /// The token of each row.

@@ -3,7 +3,6 @@
 use coel_weights::error::LoadError;
 
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The [`Source`](crate::Source) failed or cancelled the pass.
     #[error("{0}")]

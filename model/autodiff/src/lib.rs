@@ -50,8 +50,7 @@ mod source;
 #[cfg(test)]
 mod tests;
 
-/// Items that are public only for coel's other crates. They may change in any release.
-#[doc(hidden)]
+/// Items that are public only for coel's other crates.
 pub mod internal {
     pub use crate::{
         lookups::input_width,

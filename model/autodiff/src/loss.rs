@@ -42,7 +42,6 @@ pub struct Target<'a> {
 }
 
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Loss {
     /// One for each target, in nats, without its weight.
     pub losses: Vec<f32>,

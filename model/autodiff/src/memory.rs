@@ -36,7 +36,6 @@ pub fn lent_bytes(spec: &ModelSpec, stored: u64) -> u64 {
 /// They do not include the adapter, its gradients, or the tensors that the [`Source`](crate::Source) lends, one part at
 /// a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Memory {
     /// Working memory of one layer's forward and backward pass.
     pub layer: u64,

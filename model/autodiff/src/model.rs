@@ -29,7 +29,6 @@ use crate::{
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Device {
     /// At most one thread for each core is used; 0 uses all cores.
     Cpu {
@@ -64,7 +63,6 @@ pub struct Model {
 impl Model {
     /// Opens the device. Nothing is loaded.
     pub fn open(spec: &ModelSpec, device: Device, source: Source) -> Result<Self, Error> {
-        require(spec.is_complete(), || "the model's configuration is incomplete".into())?;
         let threads =
             Threads::new(device.threads()).map_err(|error| Error::Device(format!("cannot start threads: {error}")))?;
         let threads = Arc::new(threads);

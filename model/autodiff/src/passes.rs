@@ -39,7 +39,6 @@ pub enum Keep {
 }
 
 /// The result of a forward pass.
-#[non_exhaustive]
 pub struct Forward {
     /// The residual stream after the last layer of the range.
     pub output: Vec<f32>,

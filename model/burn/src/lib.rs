@@ -47,8 +47,7 @@ mod side_cache;
 mod states;
 mod weights;
 
-/// The mathematics and platforms that `coel-autodiff` builds on. Not part of the stable interface.
-#[doc(hidden)]
+/// The mathematics and platforms that `coel-autodiff` builds on.
 pub mod internals {
     #[cfg(feature = "gpu")]
     pub use crate::cuda::Gpu;
@@ -60,8 +59,7 @@ pub mod internals {
     };
 }
 
-/// The blocks, which are public only for `coel-autodiff`. They may change in any release.
-#[doc(hidden)]
+/// The blocks, which are public only for `coel-autodiff`.
 pub mod internal {
     pub use crate::{
         layer::{

@@ -68,7 +68,6 @@ pub fn activate<B: Backend>(activation: Activation, gate: Array<B>, up: Array<B>
         }
         Activation::ClampedSilu { limit } => silu(gate.clamp(f32::MIN, limit)) * up.clamp(-limit, limit),
         Activation::Relu2 => gate.clamp(0.0, f32::MAX) * up,
-        other => unreachable!("{other:?} needs a definition here"),
     }
 }
 

@@ -56,13 +56,11 @@ pub trait Platform<B: Backend>: Send + Sync {
 
     /// Uploads a weight that has an encoding. `None` if the device cannot decode it, which burn's standard operations
     /// cannot.
-    #[doc(hidden)]
     fn quantized(&self, _weight: &Weight) -> Option<Box<dyn Quantized<B>>> {
         None
     }
 
     /// The memory that [`quantized`](Self::quantized) takes.
-    #[doc(hidden)]
     fn quantized_bytes(&self, _weight: &Weight) -> Option<u64> {
         None
     }

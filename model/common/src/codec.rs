@@ -209,7 +209,6 @@ impl SumFormat {
 }
 
 /// Runs `work` with AVX2 enabled if the CPU has it. Only inlined code is affected, and results are bit-identical.
-#[doc(hidden)]
 #[inline(always)]
 pub fn vectorized<T>(work: impl FnOnce() -> T) -> T {
     #[cfg(target_arch = "x86_64")]
@@ -267,7 +266,6 @@ fn max_magnitude(values: &[f32]) -> f32 {
 }
 
 /// The exponent of the largest power of two that divides all values, which must be finite.
-#[doc(hidden)]
 #[inline(always)]
 pub fn common_exponent(row: &[f32]) -> i8 {
     // The bits of the smallest divisor so far, minus one. The subtraction makes a zero wrap to the maximum, so zeros

@@ -238,14 +238,12 @@ impl Footprint {
     }
 
     /// The memory of one row of a long chunk while other rows are computed.
-    #[doc(hidden)]
     pub fn waiting_row_bytes(&self) -> u64 {
         4 * self.waiting_values
     }
 
     /// The longest chunk that can be computed in tiles within the [buffers](Self::buffer_bytes) of a full batch, in
     /// whole pages. 0 if the model does not gain from long chunks.
-    #[doc(hidden)]
     pub fn long_chunk_rows(&self) -> usize {
         // Only one tile is computed at a time, so the rest of a full batch's buffers can hold waiting rows.
         let spare = self.row_values * (CHUNK_ROWS - TILE_ROWS) as u64;
@@ -312,7 +310,6 @@ fn mixer_values(layer: &LayerSpec) -> usize {
 }
 
 /// f32 scratch values per row in a layer's pools and indexer.
-#[doc(hidden)]
 pub fn pooling_values(layer: &LayerSpec) -> usize {
     let indexer = layer.indexer().map_or(0, |indexer| 2 * indexer.heads * (indexer.keys.width + 1) + indexer.top_k);
     indexer + layer.pools().map(|pool| pool.input_width() + 2 * pool.width).sum::<usize>()
@@ -320,7 +317,6 @@ pub fn pooling_values(layer: &LayerSpec) -> usize {
 
 /// Number of residual-width buffers that a multi-stream layer holds at once: the old and new streams, their norm and
 /// gates, and a host copy. N-grams add keys, gated values and their norms.
-#[doc(hidden)]
 pub fn stream_buffers(layer: &LayerSpec) -> usize {
     5 * usize::from(layer.streams.is_some()) + 3 * usize::from(layer.ngrams.is_some())
 }

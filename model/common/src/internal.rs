@@ -1,4 +1,4 @@
-//! Items that are public only for coel's other crates. They may change in any release.
+//! Items that are public only for coel's other crates.
 
 use std::ops::Range;
 

@@ -10,9 +10,7 @@
 //! Nothing here depends on a GPU or an engine, so the planner does not either. `coel-model` re-exports these modules.
 
 pub mod codec;
-mod compat;
 pub mod footprint;
-#[doc(hidden)]
 pub mod internal;
 pub mod inventory;
 pub mod ledger;

@@ -109,7 +109,6 @@ impl WirePrecision {
 
     /// Rounds rows `[n, width]` of the residual stream, as they pass between two stages. The step is the one that
     /// [`round`](Self::round) gives every expert output, so a route adds less noise than a calibration does.
-    #[doc(hidden)]
     pub fn round_residual(self, rows: &mut [f32], width: usize) {
         match self {
             Self::Exact => {}

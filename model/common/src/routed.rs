@@ -6,7 +6,6 @@ use crate::router::Route;
 
 /// Routing counts. Both tables are `[num_hidden_layers][num_experts]`, and empty for a layer without experts.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct RoutedRows {
     /// Rows routed to each expert.
     pub rows: Vec<Vec<u32>>,
@@ -16,7 +15,6 @@ pub struct RoutedRows {
 
 impl RoutedRows {
     /// All counts zero.
-    #[doc(hidden)]
     pub fn zeroed(spec: &ModelSpec) -> Self {
         let width = |layer| if spec.is_sparse(layer) { spec.num_experts() } else { 0 };
         let widths = (0..spec.num_hidden_layers()).map(width);

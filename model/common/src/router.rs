@@ -121,7 +121,6 @@ impl Selector {
     ///
     /// # Panics
     /// If a token is outside the vocabulary.
-    #[doc(hidden)]
     pub fn experts_of(&self, tokens: impl IntoIterator<Item = u32>) -> Option<Vec<u16>> {
         let table = self.token_experts.as_ref()?;
         let top_k = self.top_k;
@@ -130,7 +129,6 @@ impl Selector {
 
     /// Whether the layer selects by token id and some token lists an expert twice. Such a layer cannot be routed on a
     /// GPU.
-    #[doc(hidden)]
     pub fn repeats_experts(&self) -> bool {
         self.repeats_experts
     }
@@ -139,7 +137,6 @@ impl Selector {
     ///
     /// The weights of a repeated expert add up. Traces and peers expect `top_k` distinct experts, so the first unused
     /// ones fill the row with weight 0.
-    #[doc(hidden)]
     pub fn route_to(&self, logits: &mut [f32], chosen: &[u16]) -> Vec<Route> {
         self.score(logits);
         let routes = self.weighted(chosen.iter().copied().map(usize::from).collect(), logits);
@@ -209,7 +206,7 @@ impl Selector {
         match self.scoring {
             Scoring::Sigmoid => logits.iter_mut().for_each(|logit| *logit = math::sigmoid(*logit)),
             Scoring::SqrtSoftplus => logits.iter_mut().for_each(|logit| *logit = math::softplus(*logit).sqrt()),
-            _ => math::softmax(logits),
+            Scoring::Softmax => math::softmax(logits),
         }
     }
 

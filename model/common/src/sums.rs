@@ -137,7 +137,6 @@ impl ExpertSums {
     }
 
     /// A copy of one row, which counts no outputs as added.
-    #[doc(hidden)]
     pub fn row(&self, row: usize) -> Self {
         let multiples = self.multiples[row * self.width..][..self.width].to_vec();
         Self { width: self.width, steps: vec![self.steps[row]], multiples, added: 0 }
@@ -149,7 +148,6 @@ impl ExpertSums {
     }
 
     /// [`total`](Self::total) on several threads.
-    #[doc(hidden)]
     pub fn total_on(&self, pool: RowPool<'_>) -> Vec<f32> {
         pool.build([self.rows(), self.width], |row, totals: &mut [f32]| {
             let step = f64::from(self.steps[row].value());
@@ -160,13 +158,11 @@ impl ExpertSums {
     }
 
     /// [`new`](Self::new) on several threads.
-    #[doc(hidden)]
     pub fn new_on(pool: RowPool<'_>, steps: Vec<SumStep>, width: usize) -> Self {
         Self { width, multiples: pool.build([steps.len(), width], |_, _| {}), steps, added: 0 }
     }
 
     /// Adds each term to its row of `tiles`, in parallel over the rows.
-    #[doc(hidden)]
     pub fn add_on(pool: RowPool<'_>, tiles: Vec<&mut Self>, mut terms: Vec<SumTerm<'_>>) {
         terms.sort_by_key(|term| term.place);
         let mut by_row = terms.chunk_by(|a, b| a.place == b.place).peekable();

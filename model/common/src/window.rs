@@ -32,20 +32,17 @@ impl Window {
     }
 
     /// The window of a layer's main cache, if it has one.
-    #[doc(hidden)]
     pub fn of_layer(layer: &LayerSpec, page_tokens: usize) -> Option<Self> {
         Some(Self { is_costly: layer.compressed().is_some(), ..Self::new(layer.cache.window()?, page_tokens) })
     }
 
     /// The window of a side cache, if it has one.
-    #[doc(hidden)]
     pub fn of_side(side: SideShape, page_tokens: usize) -> Option<Self> {
         Some(Self { is_costly: true, ..Self::new(side.window?, page_tokens) })
     }
 
     /// Whether this is a short window that needs more memory per position than the full pool does. The pool of such a
     /// window is kept small.
-    #[doc(hidden)]
     pub fn is_costly(self) -> bool {
         self.is_costly
     }

@@ -29,8 +29,7 @@ mod tests;
 mod text;
 mod vision;
 
-/// Items that are public only for coel's other crates. They may change in any release.
-#[doc(hidden)]
+/// Items that are public only for coel's other crates.
 pub mod internal {
     pub use crate::{
         cpu::Cpu,

@@ -69,7 +69,6 @@ pub mod vulkan {
 #[cfg(not(feature = "gpu"))]
 pub mod reclaim {
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    #[non_exhaustive]
     pub enum Gpu {
         Cuda(usize),
         Vulkan(usize),

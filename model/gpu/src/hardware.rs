@@ -10,7 +10,6 @@ pub(crate) const USES_METAL: bool = cfg!(target_os = "macos");
 
 /// The type of a GPU device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum GpuKind {
     /// A card with its own memory.
     Discrete,
@@ -24,7 +23,6 @@ pub enum GpuKind {
 
 /// One device, as its driver describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct GpuInfo {
     /// The product name. For CUDA it ends with the compute capability.
     pub name: String,
@@ -37,7 +35,6 @@ pub struct GpuInfo {
 
 /// The reason that CUDA or Vulkan lists no GPU.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Unavailable {
     pub reason: String,
     /// The machine appears to have a GPU that this API could use.
@@ -52,7 +49,6 @@ impl Unavailable {
 
 /// A GPU's memory at one moment, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DeviceMemory {
     /// Memory that this process could still allocate.
     pub free: u64,

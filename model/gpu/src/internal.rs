@@ -1,4 +1,4 @@
-//! Items that are public only for the workspace's other crates. They are unsupported, and may change in any release.
+//! Items that are public only for the workspace's other crates.
 
 #[cfg(feature = "gpu")]
 pub use burn_cuda::{Cuda, CudaDevice};

@@ -43,7 +43,6 @@ mod extension;
 pub mod hardware;
 #[cfg(feature = "gpu")]
 mod idle;
-#[doc(hidden)]
 pub mod internal;
 #[cfg(feature = "gpu")]
 pub mod kernels;

@@ -91,7 +91,6 @@ impl Blocks {
             Encoding::TQ2_0 => low_bit::TQ2_0,
             Encoding::NVFP4 => low_bit::NVFP4,
             Encoding::FP8 => return Self::of_fp8(matrix),
-            _ => return None,
         };
         Some(Self { code, bytes: encoding.block_bytes(), groups: encoding.block_cols() / GROUP, ..Self::default() })
     }

@@ -20,7 +20,6 @@ use crate::{idle::Awake, stream::Stream, vulkan, watch};
 
 /// A device that has been opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Gpu {
     Cuda(usize),
     Vulkan(usize),

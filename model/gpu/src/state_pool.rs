@@ -108,7 +108,6 @@ impl<'a> RuleInputs<'a> {
                 assert_eq!([convolution_bias.values.len(), skip.values.len()], [shape.channels(), shape.value_heads]);
                 Self { rule: delta::STATE_SPACE, decay_factors: None, b: &skip.words, bias: Some(convolution_bias) }
             }
-            _ => panic!("the GPU kernels do not have this recurrence"),
         }
     }
 }

@@ -12,8 +12,7 @@ mod resize;
 mod tests;
 mod verdicts;
 
-/// Items that are public only for coel's other crates. They are unsupported, and may change in any release.
-#[doc(hidden)]
+/// Items that are public only for coel's other crates.
 pub mod internal {
     pub use crate::file::{Image, ImageError, PIXELS_MAX, test_png};
     pub use crate::pixels::{Pixels, Size};

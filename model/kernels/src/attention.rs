@@ -1,7 +1,6 @@
 //! The arguments of attention with sinks, a custom scale or a latent cache.
 
 /// Attention options.
-#[non_exhaustive]
 pub struct Attend<'a, V> {
     /// Multiplies the dot product of a query and a key.
     pub scale: f32,

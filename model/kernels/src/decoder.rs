@@ -20,8 +20,6 @@ pub trait Interpreter {
 }
 
 /// The inputs of a layer's mixer, apart from the residual stream.
-#[doc(hidden)]
-#[non_exhaustive]
 pub struct Mixing<'a> {
     pub cache: &'a mut DeviceCache,
     /// The layer's index in `cache`.
@@ -89,7 +87,6 @@ pub trait Decoder: Send {
 
     /// Like [`mix`](Self::mix), for a layer of any kind. `None` if the decoder does not support one of the inputs in
     /// `of`.
-    #[doc(hidden)]
     fn mix_layer(&self, layer: usize, residual: &DeviceRows, of: Mixing<'_>) -> Option<[DeviceRows; 2]> {
         let Mixing { cache, slot, spans, states, adapted, sides, images, .. } = of;
         let has_images = images.iter().any(|layout| !layout.spans().is_empty());
@@ -106,7 +103,6 @@ pub trait Decoder: Send {
     }
 
     /// Like [`mix`](Self::mix), for a layer without a mixer. `None` if the decoder does not support such layers.
-    #[doc(hidden)]
     fn skip_mixer(
         &self,
         _layer: usize,

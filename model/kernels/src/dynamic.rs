@@ -162,32 +162,27 @@ pub trait DynKernels: Send {
     fn expert_bytes(&self, weights: &Gated<Weight>) -> u64;
 
     /// See [`Kernels::start_upload`].
-    #[doc(hidden)]
     fn start_expert_upload(&self, weights: &Gated<Weight>, _to: Destination) -> Option<DeviceExpert> {
         Some(self.expert(weights.clone()))
     }
 
     /// See [`Kernels::is_uploaded`].
-    #[doc(hidden)]
     fn is_expert_uploaded(&self, _expert: &DeviceExpert) -> bool {
         true
     }
 
     /// See [`Kernels::start_download`].
-    #[doc(hidden)]
     fn start_expert_download(&self, expert: &DeviceExpert) -> PendingExpert {
         let mut weights = Some(self.expert_weights(expert));
         Box::new(move || weights.take())
     }
 
     /// See [`Kernels::reserve_staging`].
-    #[doc(hidden)]
     fn reserve_expert_staging(&self, _bytes: u64) -> bool {
         true
     }
 
     /// See [`Kernels::stop_background_copies`].
-    #[doc(hidden)]
     fn use_blocking_copies(&self) -> bool {
         false
     }
@@ -209,7 +204,6 @@ pub trait DynKernels: Send {
     }
 
     /// `Some` for the CPU's tuned kernels, whose threads also do the host's work between operations.
-    #[doc(hidden)]
     fn cpu(&mut self) -> Option<&mut CpuKernels> {
         None
     }

@@ -4,7 +4,6 @@ use crate::math;
 
 /// A function of one value.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Elementwise {
     /// `x * factor`
     Scale(f32),

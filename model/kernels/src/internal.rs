@@ -1,4 +1,4 @@
-//! Items that are public only for other crates of coel. They may change in any release.
+//! Items that are public only for other crates of coel.
 
 #[cfg(target_arch = "aarch64")]
 pub use crate::cpu::lanes::Neon;

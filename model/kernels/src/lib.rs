@@ -33,8 +33,6 @@ use self::{
 
 pub mod angles;
 pub mod attention;
-#[doc(hidden)]
-pub mod compat;
 pub mod cpu;
 pub mod decoder;
 mod dynamic;
@@ -43,7 +41,6 @@ pub mod emulated;
 pub mod fault;
 mod groups;
 mod images;
-#[doc(hidden)]
 pub mod internal;
 pub mod kv;
 pub mod low_rank;
@@ -133,32 +130,27 @@ pub trait Kernels: Send + 'static {
     }
 
     /// Starts uploading a matrix. `None` if the destination has no room. The default waits for the copy.
-    #[doc(hidden)]
     fn start_upload(&self, weight: &Weight, _to: Destination) -> Option<Self::Matrix> {
         Some(Kernels::matrix(self, weight.clone()))
     }
 
     /// Whether the upload of a matrix has finished. Never blocks.
-    #[doc(hidden)]
     fn is_uploaded(&self, _matrix: &Self::Matrix) -> bool {
         true
     }
 
     /// Starts downloading a matrix, which stays usable. The default waits for the copy.
-    #[doc(hidden)]
     fn start_download(&self, matrix: &Self::Matrix) -> PendingWeight {
         let mut weight = Some(self.weight(matrix));
         Box::new(move || weight.take())
     }
 
     /// Grows the staging area to `bytes`. Returns whether it has that size.
-    #[doc(hidden)]
     fn reserve_staging(&self, _bytes: u64) -> bool {
         true
     }
 
     /// Makes all later copies blocking ones. Returns whether they ran in the background before.
-    #[doc(hidden)]
     fn stop_background_copies(&self) -> bool {
         false
     }
@@ -180,7 +172,6 @@ pub trait Kernels: Send + 'static {
     }
 
     /// `Some` for the CPU's tuned kernels, whose threads also do the host's work between operations.
-    #[doc(hidden)]
     fn cpu(&mut self) -> Option<&mut cpu::CpuKernels> {
         None
     }

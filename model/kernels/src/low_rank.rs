@@ -135,7 +135,6 @@ pub type GatedPairs = Gated<Option<LowRank>>;
 
 /// One adapter's pairs for a layer, without those of routed experts.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct LayerPairs {
     pub qkv: [Option<LowRank>; 3],
     pub output: Option<LowRank>,
@@ -163,7 +162,6 @@ pub type AdaptedRows<'a> = (Range<usize>, &'a LayerPairs);
 
 /// A LoRA pair applied to one of an operation's matrices, for a range of batch rows.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Term<'a> {
     /// An index into the operation's matrices.
     pub matrix: usize,
@@ -172,10 +170,6 @@ pub struct Term<'a> {
 }
 
 impl<'a> Term<'a> {
-    pub fn new(matrix: usize, pair: &'a LowRank, rows: Range<usize>) -> Self {
-        Self { matrix, pair, rows }
-    }
-
     /// The terms of the `adapted` rows. `select` returns an adapter's pair for each of the operation's matrices.
     pub fn all<const N: usize>(
         adapted: &[AdaptedRows<'a>],
@@ -183,7 +177,7 @@ impl<'a> Term<'a> {
     ) -> Vec<Self> {
         let terms = adapted.iter().flat_map(|(rows, pairs)| {
             let pairs = select(pairs).into_iter().enumerate();
-            pairs.filter_map(move |(matrix, pair)| Some(Self::new(matrix, pair?, rows.clone())))
+            pairs.filter_map(move |(matrix, pair)| Some(Self { matrix, pair: pair?, rows: rows.clone() }))
         });
         terms.collect()
     }
@@ -195,7 +189,7 @@ impl<'a> Term<'a> {
         }
         let roles: Vec<_> = roles.into_iter().collect();
         let terms = adapted.iter().flat_map(|(rows, pairs)| {
-            let term = |(matrix, role): (usize, &Role)| Some(Self::new(matrix, pairs.get(*role)?, rows.clone()));
+            let term = |(matrix, role): (usize, &Role)| Some(Self { matrix, pair: pairs.get(*role)?, rows: rows.clone() });
             roles.iter().enumerate().filter_map(term)
         });
         terms.collect()

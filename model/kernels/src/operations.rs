@@ -197,7 +197,6 @@ macro_rules! operations {
             };
 
             /// Whether the device implements `export_pages` and `import_pages`.
-            #[doc(hidden)]
             fn can_export_pages(self: &Self) -> bool {
                 false
             };
@@ -205,13 +204,11 @@ macro_rules! operations {
             /// The stored bytes of `pages` in one layer, page after page; waits for the device. A page takes
             /// `KvPrecision::row_bytes` for each head of each key and value. In a pool of recurrent state, `pages` are
             /// slots, which take four bytes per value. The layout within a page depends on the kernel class.
-            #[doc(hidden)]
             fn export_pages(self: &Self, _cache: &handle![Cache], _layer: usize, _pages: &[u32]) -> Vec<u8> {
                 $crate::operations::unsupported("export_pages")
             };
 
             /// Overwrites `pages` with `bytes` from `export_pages`, bit for bit. Zero bytes give zero values.
-            #[doc(hidden)]
             fn import_pages(
                 self: &Self,
                 _cache: &mut handle![Cache],
@@ -225,13 +222,11 @@ macro_rules! operations {
             /// Whether the device implements the operations from `group_norm` on, DeltaNet's sigmoid gate and other
             /// rules, ungated experts, and attention without rotation. If not, layers that need any of these are
             /// refused at load.
-            #[doc(hidden)]
             fn has_stream_operations(self: &Self) -> bool {
                 false
             };
 
             /// RMS norm of each chunk of `run` values, with a weight for every column of `x`.
-            #[doc(hidden)]
             fn group_norm(
                 self: &mut Self,
                 _x: &handle![Rows],
@@ -243,7 +238,6 @@ macro_rules! operations {
             };
 
             /// Concatenates the rows of three tensors: `[n, a]`, `[n, b]` and `[n, c]` give `[n, a + b + c]`.
-            #[doc(hidden)]
             fn join_columns(self: &mut Self, parts: [handle![Rows]; 3]) -> handle![Rows] {
                 let n = parts[0].dims()[0];
                 // Each part's width and values.
@@ -253,7 +247,6 @@ macro_rules! operations {
             };
 
             /// Layer norm of each row of `x`.
-            #[doc(hidden)]
             fn layer_norm(
                 self: &mut Self,
                 _x: &handle![Rows],
@@ -265,14 +258,12 @@ macro_rules! operations {
             };
 
             /// Norms and rotates the heads of `x [n, heads * head_dim]`.
-            #[doc(hidden)]
             fn rotate(self: &mut Self, _x: handle![Rows], _how: Rotation<'_, handle![Vector]>) -> handle![Rows] {
                 $crate::operations::unsupported("rotate")
             };
 
             /// Stores each row of `x`, concatenated with the same row of `rest`, in a latent cache. No span may be
             /// empty.
-            #[doc(hidden)]
             fn store_rows(
                 self: &mut Self,
                 _cache: &mut handle![Cache],
@@ -286,7 +277,6 @@ macro_rules! operations {
 
             /// Pools each group whose last position is in `spans` into one row, reading from a latent cache. There must
             /// be at least one such group.
-            #[doc(hidden)]
             fn pool_groups(
                 self: &mut Self,
                 _cache: &handle![Cache],
@@ -300,7 +290,6 @@ macro_rules! operations {
             /// The top `count` visible groups of each row, `[n, count]`, as ascending f32 indices padded with -1.
             /// `cache` has a key for each group, whose score is `sum_h weights[h] * max(q[h] . key, 0)` for `q [n,
             /// heads * head_dim]` and `weights [n, heads]`, which default to 1. Ties go to the earlier group.
-            #[doc(hidden)]
             #[allow(clippy::too_many_arguments)]
             fn top_groups(
                 self: &mut Self,
@@ -316,7 +305,6 @@ macro_rules! operations {
             };
 
             /// Like `attend`, with one softmax over the stored rows that `groups` selects.
-            #[doc(hidden)]
             fn attend_groups(
                 self: &mut Self,
                 _q: handle![Rows],
@@ -330,7 +318,6 @@ macro_rules! operations {
             };
 
             /// The gates of mixed streams, in the shape of `logits`: `[n, streams]` or `[n, streams * (streams + 2)]`.
-            #[doc(hidden)]
             fn stream_gates(
                 self: &mut Self,
                 _logits: handle![Rows],
@@ -340,7 +327,6 @@ macro_rules! operations {
             };
 
             /// Mixes the streams into a block's input: `x [n, streams * d] -> [n, d]`.
-            #[doc(hidden)]
             fn read_streams(
                 self: &mut Self,
                 _x: &handle![Rows],
@@ -351,7 +337,6 @@ macro_rules! operations {
             };
 
             /// Writes a block's output `y [n, d]` into the streams `x [n, streams * d]`, and returns the new streams.
-            #[doc(hidden)]
             fn write_streams(
                 self: &mut Self,
                 _x: &handle![Rows],
@@ -364,7 +349,6 @@ macro_rules! operations {
 
             /// `sigmoid(sign(t) * sqrt(|t|)) * value [n, d]` for each stream of `keys` and `queries [n, streams * d]`,
             /// where `t = key . query / sqrt(d)`. `|t|` is clamped to at least `NGRAM_SCORE_MIN`.
-            #[doc(hidden)]
             fn ngram_gate(
                 self: &mut Self,
                 _keys: &handle![Rows],
@@ -376,7 +360,6 @@ macro_rules! operations {
 
             /// `a + (b + silu(c))`, where `c` is the depthwise convolution of the rows in a latent cache with `weights
             /// [taps, width]`. Taps are `dilation` positions apart, and the last one reads the row's own position.
-            #[doc(hidden)]
             #[allow(clippy::too_many_arguments)]
             fn add_convolution(
                 self: &mut Self,

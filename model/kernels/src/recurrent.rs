@@ -5,7 +5,6 @@
 
 /// The dimensions of a gated DeltaNet layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct DeltaShape {
     pub key_heads: usize,
     /// A multiple of `key_heads`.
@@ -17,10 +16,6 @@ pub struct DeltaShape {
 }
 
 impl DeltaShape {
-    pub fn new(key_heads: usize, value_heads: usize, key_dim: usize, value_dim: usize, taps: usize) -> Self {
-        Self { key_heads, value_heads, key_dim, value_dim, taps }
-    }
-
     /// Width of the convolution: all query heads, then all key heads, then all value heads.
     pub fn channels(&self) -> usize {
         2 * self.key_heads * self.key_dim + self.value_heads * self.value_dim
@@ -39,7 +34,6 @@ impl DeltaShape {
 
 /// The shape of a pool of recurrent state. All values are f32.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StateShape {
     pub layers: usize,
     pub slots: usize,
@@ -47,10 +41,6 @@ pub struct StateShape {
 }
 
 impl StateShape {
-    pub fn new(layers: usize, slots: usize, delta: DeltaShape) -> Self {
-        Self { layers, slots, delta }
-    }
-
     /// Bytes of one slot, over all layers.
     pub fn slot_bytes(&self) -> u64 {
         4 * self.layers as u64 * (self.delta.window_values() + self.delta.matrix_values()) as u64
@@ -62,7 +52,6 @@ impl StateShape {
 /// Within a batch, several spans may read the same slot, but a slot that one span writes is used by no other. Only the
 /// tuned kernels let a span read and write the same slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StateSpan {
     pub rows: usize,
     /// The slot with the state before the first row. `None` starts a sequence, whose state is all zeros.
@@ -71,18 +60,11 @@ pub struct StateSpan {
     pub write: u32,
 }
 
-impl StateSpan {
-    pub fn new(rows: usize, read: Option<u32>, write: u32) -> Self {
-        Self { rows, read, write }
-    }
-}
-
 /// Added to the sum of squares when queries and keys are scaled to unit length.
 pub const L2_EPS: f32 = 1e-6;
 
 /// The update of a head's state `S [key_dim, value_dim]` by one row. With `t = a + step_bias`, the state first decays by
 /// `exp(decay[head] * softplus(t))`.
-#[non_exhaustive]
 pub enum Rule<'a, V> {
     /// The gated delta rule.
     Delta,
@@ -107,7 +89,6 @@ pub enum Rule<'a, V> {
 }
 
 /// The small weights of a gated DeltaNet layer.
-#[non_exhaustive]
 pub struct DeltaNet<'a, V> {
     /// `[taps, channels]`. The last tap multiplies the current position.
     pub convolution: &'a V,

@@ -32,7 +32,6 @@ pub struct Router<'a> {
 
 /// Router scoring options. The default is a plain softmax over the logits.
 #[derive(Clone, Copy)]
-#[non_exhaustive]
 pub struct Scoring<'a> {
     /// Added to the logits, `[num_experts]`.
     pub logit_bias: Option<&'a DeviceVector>,
@@ -227,7 +226,6 @@ pub trait Routing {
     }
 
     /// `Some` if the device can keep sums across expert calls.
-    #[doc(hidden)]
     fn summing(&self) -> Option<&dyn summing::Summing> {
         None
     }
@@ -245,31 +243,25 @@ pub trait Routing {
     fn counts(&self) -> QueueCounts;
 
     /// The optional instructions that the device has.
-    #[doc(hidden)]
     fn offered_variant(&self) -> Variant {
         Variant::default()
     }
 
     /// The optional instructions in use.
-    #[doc(hidden)]
     fn variant(&self) -> Variant {
         Variant::default()
     }
 
     /// Uses those instructions of `variant` that the device has.
-    #[doc(hidden)]
     fn set_variant(&mut self, _variant: Variant) {}
 
     /// Offers and uses [`Variant::f16_attention`] if the device has it for keys and values of this size and precision.
     /// Once it has been offered, this does nothing.
-    #[doc(hidden)]
     fn offer_f16_attention(&mut self, _head_dim: usize, _precision: KvPrecision) {}
 
     /// Takes large temporary buffers from one buffer of `bytes`. burn's operations cannot read such rows.
-    #[doc(hidden)]
     fn plan_scratch(&self, _bytes: u64) {}
 
     /// Returns the memory of dropped caches and buffers to the driver.
-    #[doc(hidden)]
     fn release_memory(&self) {}
 }

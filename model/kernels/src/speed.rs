@@ -149,7 +149,6 @@ impl ExpertSpeed {
 
     /// Like [`measure`](Self::measure). With an `encoding`, decode reads exact weights of that type, whose kernel may
     /// be several times slower than another's.
-    #[doc(hidden)]
     pub fn measure_encoded(kernels: &mut dyn DynKernels, token: TokenExperts, encoding: Option<Encoding>) -> Self {
         let mut decode_bytes_s = |expert: Option<Gated<Weight>>| Some(token.decode_bytes_s(kernels, &expert?));
         let packed =

@@ -19,7 +19,6 @@ pub const KV_TOKENS_MIN: usize = 1024;
 
 /// The memory of one GPU, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct GpuMemory {
     pub free: u64,
     pub total: u64,

@@ -29,7 +29,6 @@ const KEPT_SHARE: f64 = 0.75;
 
 /// The result of a fit.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Fit {
     /// `None` if no gate within the budget saves any time.
     pub gate: Option<Arc<CostGate>>,

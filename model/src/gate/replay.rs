@@ -38,7 +38,6 @@ impl Pause for () {
 
 /// The effect of a gate, as means per token.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Effect {
     /// KL divergence from the predictions without a gate, in nats.
     pub kl: f64,

@@ -20,7 +20,6 @@ pub const WINDOW_TOKENS: usize = coel_common::PAGE_TOKENS;
 
 /// Rows that were not sent to other nodes. A token has one row in each layer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ReducedRows {
     /// Rows that reused the output of a similar row.
     pub fused: u64,

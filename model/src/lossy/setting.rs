@@ -133,7 +133,6 @@ impl LossySettings {
     }
 
     /// Whether `[fuse, prune]` were given with a value other than `off`.
-    #[doc(hidden)]
     pub fn are_set(self) -> [bool; 2] {
         self.choices(WireSetting::default()).map(|choice| choice != Choice::Off)
     }

@@ -136,11 +136,12 @@ impl Layer {
         let [gate, up, down] = [Role::Gate, Role::Up, Role::Down].map(|role| pairs.remove(&role));
         let has_pairs = |block: &GatedPairs| block.each().into_iter().any(Option::is_some);
         // Roles with a field of their own are moved out of `pairs`, and the rest become `others`.
-        let mut trunk = LayerPairs::default();
-        trunk.qkv = [Role::Query, Role::Key, Role::Value].map(|role| pairs.remove(&role));
-        trunk.output = pairs.remove(&Role::Output);
-        trunk.block = Some(Gated { gate, up, down }).filter(has_pairs);
-        trunk.others = pairs;
+        let trunk = LayerPairs {
+            qkv: [Role::Query, Role::Key, Role::Value].map(|role| pairs.remove(&role)),
+            output: pairs.remove(&Role::Output),
+            block: Some(Gated { gate, up, down }).filter(has_pairs),
+            others: pairs,
+        };
         let is_gated = spec.layers()[index].activation.is_gated();
         let experts = layer.experts.iter().filter_map(|(index, expert)| {
             let [gate, up] = match &expert.gate_up {

@@ -9,7 +9,6 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-pub use crate::compat::flat_config::check_tokens;
 use coel_kernels::{
     DeviceRows, DynKernels,
     angles::Angles,

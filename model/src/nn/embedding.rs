@@ -139,7 +139,7 @@ mod tests {
         let dir = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/fixture"));
         let folder = ModelFolder::open(dir).unwrap();
         let trunk = folder.trunk(Precision::Exact).unwrap();
-        let sides = [folder.config().vocab_size, folder.config().hidden_size];
+        let sides = [folder.spec().vocab_size(), folder.spec().hidden_size()];
         let exact = trunk.weight(EMBED, sides).unwrap();
         let files = tempfile::tempdir().unwrap();
         let sliced = folder.trunk(Precision::Q8).unwrap().weight(EMBED, sides).unwrap();

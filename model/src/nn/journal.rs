@@ -94,7 +94,7 @@ pub(super) fn extend(
 }
 
 pub(super) fn state_span(positions: Range<usize>, [read, write]: [u32; 2]) -> StateSpan {
-    StateSpan::new(positions.len(), (positions.start > 0).then_some(read), write)
+    StateSpan { rows: positions.len(), read: (positions.start > 0).then_some(read), write }
 }
 
 fn select(kernels: &dyn DynKernels, inputs: &Inputs, first: usize, count: usize) -> Inputs {

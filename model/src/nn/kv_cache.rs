@@ -170,14 +170,13 @@ impl CachePlan {
                 Mixer::Compressed(attention) => Group::Latent(table, shape(attention.heads, 1, attention.head_dim)),
                 Mixer::DeltaNet(net) => {
                     let delta =
-                        DeltaShape::new(net.key_heads, net.value_heads, net.key_dim, net.value_dim, net.conv_kernel);
-                    Group::Recurrent(StateShape::new(0, self.state_slots, delta))
+                        DeltaShape { key_heads: net.key_heads, value_heads: net.value_heads, key_dim: net.key_dim, value_dim: net.value_dim, taps: net.conv_kernel };
+                    Group::Recurrent(StateShape { layers: 0, slots: self.state_slots, delta })
                 }
                 Mixer::None => {
                     groups_by_layer.push(Vec::new());
                     continue;
                 }
-                mixer => unreachable!("no cache is defined for {mixer:?}"),
             };
             let sides = SideShape::of_layer(layer).into_iter().map(|side| {
                 let (table, pages) = pool(Window::of_side(side, page_tokens));
@@ -248,7 +247,7 @@ pub struct KvCache {
 
 impl KvCache {
     /// An empty cache whose layers all have keys and values of one `shape`.
-    pub(crate) fn uniform(kernels: &dyn DynKernels, shape: CacheShape) -> Self {
+    pub fn uniform(kernels: &dyn DynKernels, shape: CacheShape) -> Self {
         let groups = vec![Group::KeysAndValues(None, shape)];
         let slots = (0..shape.layers).map(|slot| vec![(0, slot)]).collect();
         Self::with_plan(kernels, CachePlan { groups, slots, ..CachePlan::empty(shape.pages, shape.page_tokens, 0) })

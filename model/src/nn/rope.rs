@@ -73,8 +73,7 @@ impl Ropes {
 #[cfg(test)]
 mod tests {
     use coel_kernels::cpu::{CpuKernels, isa::Isa};
-
-    use coel_weights::config::ModelConfig;
+    use coel_weights::config::ModelSpec;
 
     use super::*;
 
@@ -97,7 +96,9 @@ mod tests {
             "num_attention_heads": 32, "num_key_value_heads": 4, "head_dim": 128, "max_position_embeddings": 40960,
             "rms_norm_eps": 1e-6, "rope_theta": 1000000.0, "num_experts": 128, "num_experts_per_tok": 8, "moe_intermediate_size": 768,
             "rope_scaling": {"rope_type": "yarn", "factor": 4.0, "original_max_position_embeddings": 32768}}"#;
-        let rope = Rope::new(&ModelConfig::parse(config).unwrap());
+        let spec = ModelSpec::parse(config).unwrap();
+        let (rotary, dims) = spec.layers()[0].rotary().unwrap();
+        let rope = Rope::of(rotary, dims);
         // With a beta_fast of 16, interpolation would start at pair 27 instead of 24.
         let expected = [
             (0, 1.0),

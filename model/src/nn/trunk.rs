@@ -5,7 +5,6 @@
 
 use std::{collections::BTreeSet, io, ops::Range};
 
-pub use crate::compat::flat_config::expert_weights;
 use coel_kernels::{DynKernels, Gated};
 use coel_weights::{
     config::ModelSpec,
@@ -54,23 +53,16 @@ impl Trunk {
         range: Range<usize>,
         tensors: &Tensors,
     ) -> Result<Self, LoadError> {
-        let refuse =
-            |kind, why: String| Err(LoadError::Io { file: "config.json".into(), source: io::Error::new(kind, why) });
-        if !spec.is_complete() {
-            let why = "a ModelConfig cannot describe this model's family; pass its ModelSpec to Engine::start_with_spec, \
-                       Trunk::load_with_spec or survey_with_spec";
-            return refuse(io::ErrorKind::Unsupported, why.into());
-        }
+        let refuse = |why: String| {
+            Err(LoadError::Io { file: "config.json".into(), source: io::Error::new(io::ErrorKind::InvalidInput, why) })
+        };
         let layers = spec.layers().len();
         if range.is_empty() || range.end > layers {
-            return refuse(
-                io::ErrorKind::InvalidInput,
-                format!("{range:?} is not a range of the model's {layers} layers"),
-            );
+            return refuse(format!("{range:?} is not a range of the model's {layers} layers"));
         }
         if !spec.can_cut_before(range.start) {
             let why = format!("a stage cannot start at layer {}, which reuses an earlier layer's indexer", range.start);
-            return refuse(io::ErrorKind::InvalidInput, why);
+            return refuse(why);
         }
         refuse_unused(tensors, &needed_tensors(spec, range.clone()))?;
         let embed = (range.start == 0).then(|| tensors.weight(layout::EMBED, [spec.vocab_size(), spec.hidden_size()]));

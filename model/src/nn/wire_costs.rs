@@ -42,7 +42,6 @@ impl fmt::Display for KlBudget {
 
 /// A value of `--wire`: a [`WireMode`], or a budget that [`WireCosts::resolve`] turns into one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum WireSetting {
     /// A mode that does not depend on the model.
     Mode(WireMode),

@@ -41,7 +41,6 @@ use super::{
     tasks::ComputeTasks,
     worker,
 };
-pub use crate::compat::options::EngineOptions;
 use crate::{
     budget::footprint::Footprint,
     nn::{
@@ -82,7 +81,6 @@ pub struct Engine {
 impl Engine {
     /// Starts the compute thread of `device` and waits for its first computation (on a GPU this may take seconds).
     /// [`Device::Auto`] falls back to the CPU.
-    #[doc(hidden)]
     pub fn launch(device: Device, spec: ModelSpec, settings: EngineSettings) -> Result<Self, EngineError> {
         let layer_count = spec.num_hidden_layers();
         // An engine with the range `0..0` serves only expert calls. Any other empty range is an error.
@@ -110,8 +108,7 @@ impl Engine {
             tracing::debug!(%device, class, "started the compute thread");
             Ok(Self::new(queue, device, &class))
         };
-        let workload = (is_auto && spec.is_complete())
-            .then(|| device::Workload::inferred(&spec, [("exact", None); 2], settings.threads));
+        let workload = is_auto.then(|| device::Workload::inferred(&spec, [("exact", None); 2], settings.threads));
         let resolved = device::select_for(device, settings.executor, workload.as_ref())?.device;
         match start(resolved) {
             Err(error) if is_auto && resolved != Device::Cpu => {
@@ -153,7 +150,6 @@ impl Engine {
     }
 
     /// The kernel class of its experts, which a trunk does not change.
-    #[doc(hidden)]
     pub fn expert_class(&self) -> &str {
         &self.class
     }
@@ -162,7 +158,6 @@ impl Engine {
         &self.queue.state.spec
     }
 
-    #[doc(hidden)]
     pub fn settings(&self) -> &EngineSettings {
         &self.queue.state.settings
     }
@@ -192,25 +187,21 @@ impl Engine {
     }
 
     /// Runs tasks on the compute thread.
-    #[doc(hidden)]
     pub fn tasks(&self) -> &ComputeTasks {
         &self.queue.state.tasks
     }
 
     /// Whether a step has failed because trunk weights that stay on disk had changed or could not be read.
-    #[doc(hidden)]
     pub fn has_unreadable_trunk(&self) -> bool {
         self.queue.state.has_unreadable_trunk.load(Ordering::Relaxed)
     }
 
     /// The paged experts that must be loaded again, because reads from their files have failed.
-    #[doc(hidden)]
     pub fn unreadable_experts(&self) -> super::unreadable::UnreadableExperts {
         self.queue.state.accounts(|accounts| accounts.unreadable.clone())
     }
 
     /// A counter that increases whenever there are further [unreadable experts](Self::unreadable_experts).
-    #[doc(hidden)]
     pub fn failed_reads(&self) -> u64 {
         self.queue.state.accounts(|accounts| accounts.failed_reads)
     }
@@ -220,13 +211,11 @@ impl Engine {
         self.queue.state.fault()
     }
 
-    #[doc(hidden)]
     pub fn health(&self) -> &Health {
         &self.queue.state.health
     }
 
     /// The instructions that the GPU goes without, and why: "without tensor cores, because ...".
-    #[doc(hidden)]
     pub fn simpler_kernels(&self) -> Option<String> {
         coel_os::sync::lock(&self.queue.state.simpler_kernels).clone()
     }
@@ -275,7 +264,6 @@ impl Engine {
     }
 
     /// The bytes of experts that are read for each prompt chunk, or `None` if longer chunks save no reads.
-    #[doc(hidden)]
     pub fn streamed_bytes(&self) -> Option<u64> {
         self.uncached_bytes().filter(|_| self.class().starts_with("cpu"))
     }
@@ -376,25 +364,21 @@ impl Engine {
 
     /// Takes the durations of the batches since the last call, without their waits for the disk. `None` if they also
     /// depend on peers.
-    #[doc(hidden)]
     pub fn take_times(&self) -> Option<coel_common::internal::EngineTimes> {
         self.queue.state.take_times()
     }
 
     /// Exempts a low-priority engine from yielding while `foreground` is active.
-    #[doc(hidden)]
     pub fn set_foreground(&self, foreground: crate::system::guest::Foreground) {
         self.queue.state.set_foreground(foreground);
     }
 
     /// The fraction of time that the latest benchmark spent waiting for a CPU.
-    #[doc(hidden)]
     pub fn benchmark_wait_share(&self) -> f64 {
         self.queue.state.pace(|pace| pace.wait_share)
     }
 
     /// Both parts of the latest benchmark. `None` without CPU offload.
-    #[doc(hidden)]
     pub fn offload_benchmark(&self) -> Option<super::pace::OffloadBenchmark> {
         self.queue.state.pace(|pace| pace.offload)
     }
@@ -405,20 +389,17 @@ impl Engine {
     }
 
     /// The digests of the weights with which the engine would share another node's matmuls now.
-    #[doc(hidden)]
     pub async fn offer_help(&self) -> Result<Arc<CopyDigests>, HelpRefusal> {
         self.queue.ask(|reply| Job::OfferHelp { reply }).await.unwrap_or(Err(HelpRefusal::NoCopy))
     }
 
     /// Computes part of another node's matmul. The call need not be valid.
-    #[doc(hidden)]
     pub async fn compute_part(&self, call: PartCall) -> Result<PartReply, HelpRefusal> {
         self.queue.ask(|reply| Job::ComputePart { call, reply }).await.unwrap_or(Err(HelpRefusal::NoCopy))
     }
 
     /// Loads the earlier precision plans listed in `peer`, the cache note of a node whose cache files are being copied.
-    /// Returns this node's note, `own`, merged with the peer's. Only for coel's other crates.
-    #[doc(hidden)]
+    /// Returns this node's note, `own`, merged with the peer's.
     pub fn learn_plans(&self, own: &[u8], peer: &[u8]) -> Vec<u8> {
         self.queue.state.keys.merge(own, peer)
     }
@@ -451,32 +432,27 @@ impl Engine {
 
     /// Loads or frees the MTP layer, which the ledger counts with the trunk. An engine without the model's first layer
     /// also needs the embedding table in `tensors`. Unloading the trunk or resizing the KV pool frees the layer too.
-    #[doc(hidden)]
     pub async fn set_mtp(&self, tensors: Option<Tensors>) -> Result<(), EngineError> {
         self.queue.ask(|reply| Job::SetMtp { tensors, reply }).await
     }
 
     /// Whether sessions can propose drafts.
-    #[doc(hidden)]
     pub fn has_mtp(&self) -> bool {
         self.queue.state.has_mtp()
     }
 
     /// Cache bytes of an MTP layer, excluding its weights. `None` if this engine cannot use one.
-    #[doc(hidden)]
     pub fn mtp_cache_bytes(&self) -> Option<u64> {
         self.queue.state.mtp_plan().map(|(spec, pool)| pool.mtp_bytes(&spec))
     }
 
     /// Gives the prefix cache a disk tier. Only the first call has an effect.
-    #[doc(hidden)]
     pub async fn set_prompt_cache(&self, cache: ModelCache) -> Result<(), EngineError> {
         self.queue.ask(|reply| Job::SetPromptCache { cache, reply }).await
     }
 
     /// Writes the cached prefixes that are not on disk yet, most recent chat first and within a time limit. Resizing
     /// the pool and unloading the trunk also flush, but [`shut_down`](Self::shut_down) does not.
-    #[doc(hidden)]
     pub async fn flush_prompt_cache(&self) {
         // A stopped engine has nothing to write.
         let _ = self.queue.ask(|reply| Job::Flush { reply }).await;
@@ -495,7 +471,6 @@ impl Engine {
     }
 
     /// Like [`resize_kv`](Self::resize_kv), but keeps as much of the prefix cache as fits.
-    #[doc(hidden)]
     pub async fn resize_kv_keeping_cache(&self, tokens: usize) -> Result<(), EngineError> {
         let tokens = if self.layers().is_empty() { 0 } else { tokens };
         self.queue.ask(|reply| Job::Reconfigure { change: Reconfiguration::CarryKv { tokens }, reply }).await
@@ -513,7 +488,7 @@ impl Engine {
         self.queue.ask(|reply| Job::LoadExpert { id, tensors, reply }).await
     }
 
-    /// Registers expert `id` on disk, to be loaded on demand into the cache of [`EngineOptions::disk_cache_bytes`].
+    /// Registers expert `id` on disk, to be loaded on demand into the cache of [`EngineSettings::disk_cache_bytes`].
     /// Replaces any copy already held.
     ///
     /// The blobs must be whole files, [mapped sparsely](coel_weights::memory::WeightBytes::map_sparsely). They do not

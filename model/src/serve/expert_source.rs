@@ -37,28 +37,24 @@ pub trait ExpertSource: Send + Sync {
     }
 
     /// The precision and kernels of each remote expert. If this is `Some`, it replaces [`Arrangement::id`] in the keys
-    /// of cached pages. Called right after [`arrangement`](Self::arrangement). Only for coel's other crates.
-    #[doc(hidden)]
+    /// of cached pages. Called right after [`arrangement`](Self::arrangement).
     fn remote_experts(&self) -> Option<Arc<RemoteExperts>> {
         None
     }
 
     /// Those of a layer's `misses` for which a request is faster than the engine's disk, and gives the same bits. Each
-    /// is an expert with its number of rows. Must not block. Only for coel's other crates.
-    #[doc(hidden)]
+    /// is an expert with its number of rows. Must not block.
     fn faster_than_disk(&self, _layer: u16, _misses: &[(u16, usize)]) -> Vec<u16> {
         Vec::new()
     }
 
     /// The terms on which pages of earlier precision plans are reused. Called for every batch, even if all experts are
-    /// local. Only for coel's other crates.
-    #[doc(hidden)]
+    /// local.
     fn tolerance(&self) -> Option<Arc<Tolerance>> {
         None
     }
 
-    /// Finds idle peers that share the engine's matmuls. Only for coel's other crates.
-    #[doc(hidden)]
+    /// Finds idle peers that share the engine's matmuls.
     fn helpers(&self) -> Option<Arc<dyn crate::nn::shares::call::HelperSource>> {
         None
     }
@@ -145,8 +141,7 @@ impl ExpertReply {
         &self.requests
     }
 
-    /// The number of requests that the batch makes for this layer. Only for coel's other crates.
-    #[doc(hidden)]
+    /// The number of requests that the batch makes for this layer.
     pub fn calls_together(&self) -> usize {
         self.calls_together
     }

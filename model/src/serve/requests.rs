@@ -35,7 +35,6 @@ pub(crate) struct Turns {
 
 /// Options that are fixed for a session's lifetime.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct SessionOptions {
     /// `None` is the base model.
     pub adapter: RowAdapter,
@@ -98,14 +97,12 @@ impl SessionOptions {
 
     /// Makes the prefix cache keep resume points after the system prompt and around the last user message.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_turns(mut self, (system_end, user): (usize, Range<usize>)) -> Self {
         self.turns = Turns { system_end, user_start: user.start, user_end: user.end };
         self
     }
 
     /// Gives the session the images of its prompt. The error says what is wrong with `spans`.
-    #[doc(hidden)]
     pub fn with_images(
         mut self,
         style: ImageStyle,
@@ -121,7 +118,6 @@ impl SessionOptions {
 
     /// Keeps the pages that the session computes off the disk.
     #[must_use]
-    #[doc(hidden)]
     pub fn memory_only(mut self) -> Self {
         self.is_memory_only = true;
         self
@@ -129,7 +125,6 @@ impl SessionOptions {
 
     /// Lets the session's capacity exceed the KV pool. A step that ends beyond the pool still fails.
     #[must_use]
-    #[doc(hidden)]
     pub fn outgrowing_pool(mut self) -> Self {
         self.may_outgrow_pool = true;
         self
@@ -137,7 +132,6 @@ impl SessionOptions {
 
     /// Makes the session report its cache lookup and its progress to `watch`.
     #[must_use]
-    #[doc(hidden)]
     pub fn with_watch(mut self, watch: PromptWatch) -> Self {
         self.watch = Some(watch);
         self

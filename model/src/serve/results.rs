@@ -80,7 +80,6 @@ impl Advanced {
 
 /// The result of [`StageSession::resume`](super::stage::StageSession::resume).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Resumed {
     /// The number of leading tokens that the stage need not compute.
     pub held: usize,
@@ -90,13 +89,11 @@ pub struct Resumed {
     pub lineage: Lineage,
     /// Origin of the held rows, as far as it is known.
     pub origin: Origin,
-    #[doc(hidden)]
     pub lookup: Lookup,
 }
 
 /// The result of [`StageSession::run`](super::stage::StageSession::run).
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Ran {
     /// Contains logits only on the last stage.
     pub advanced: Advanced,

@@ -106,7 +106,6 @@ impl Session {
     }
 
     /// Up to `count` MTP drafts that follow the first `held` positions and `token`, each with its probability.
-    #[doc(hidden)]
     pub async fn propose(&mut self, held: usize, token: u32, count: usize) -> Vec<(u32, f32)> {
         self.queue.propose(self.id, held, token, count).await
     }

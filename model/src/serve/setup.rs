@@ -4,12 +4,10 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::compat::options::EngineSetup;
 
 /// The implementation that computes a model.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum ExecutorKind {
     /// coel's own kernels. A row's result is bit-identical whether it is computed alone or in any batch.
     #[default]
@@ -21,7 +19,6 @@ pub enum ExecutorKind {
 /// The error from parsing an unknown [`ExecutorKind`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not an executor; expected tuned or burn")]
-#[non_exhaustive]
 pub struct UnknownExecutor(String);
 
 impl ExecutorKind {

@@ -25,7 +25,6 @@ use crate::nn::batch::{DecodeError, Want, check_advance};
 
 /// Why a stage did not compute or return rows.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StageError {
     /// The session lacks earlier positions and cannot recompute them. [`StageSession::resume`] reports how many are
     /// still held.
@@ -90,14 +89,12 @@ impl StageSession {
     }
 
     /// Gives the 256-bit form of the `upstream` lineage of the following calls. Without it, a later stage stores
-    /// nothing on disk. Only for coel's other crates.
-    #[doc(hidden)]
+    /// nothing on disk.
     pub fn set_upstream(&mut self, upstream: Option<Provenance>) {
         self.upstream = upstream;
     }
 
-    /// The 256-bit form of [`lineage`](Self::lineage), if there is one. Only for coel's other crates.
-    #[doc(hidden)]
+    /// The 256-bit form of [`lineage`](Self::lineage), if there is one.
     pub fn provenance(&self) -> Option<Provenance> {
         self.queue.state.keys.provenance(self.lineage, self.upstream)
     }
@@ -242,7 +239,6 @@ impl StageSession {
     }
 
     /// Up to `count` MTP drafts that follow the first `held` positions and `token`, each with its probability.
-    #[doc(hidden)]
     pub async fn propose(&mut self, held: usize, token: u32, count: usize) -> Vec<(u32, f32)> {
         self.queue.propose(self.id, held, token, count).await
     }

@@ -8,7 +8,7 @@ use std::{
     fmt,
     ops::Range,
     sync::{
-        Arc, Mutex, OnceLock,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering},
     },
 };
@@ -34,7 +34,7 @@ use super::{
     pace::Pace,
     pages::pages_for,
     routed::RoutedRows,
-    setup::{EngineSetup, ExecutorKind},
+    setup::ExecutorKind,
     tasks::ComputeTasks,
     unreadable::UnreadableExperts,
     watchdog::Watchdog,
@@ -189,8 +189,6 @@ impl Locked {
 pub(crate) struct EngineState {
     pub(crate) spec: ModelSpec,
     pub(crate) settings: EngineSettings,
-    /// What the released `Engine::setup` lends to its caller.
-    pub(crate) released_setup: OnceLock<EngineSetup>,
     pub(crate) device: Device,
     pub(crate) health: Health,
     /// The simpler kernels that the device uses, and why.
@@ -240,7 +238,6 @@ impl EngineState {
             spec,
             predictor: PredictorHandle::new(settings.predictor),
             settings,
-            released_setup: OnceLock::new(),
             device: Device::Cpu,
             health: Health::default(),
             trunk_class: TrunkClass::default(),

@@ -22,7 +22,6 @@ pub fn unverified_rows_max(spec: &ModelSpec) -> usize {
 
 /// Marks a step's draft tokens, and selects its logits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Verify {
     /// The length of the sequence's verified prefix, which may end before, within or after the step.
     pub verified: usize,
@@ -34,7 +33,6 @@ pub struct Verify {
 
 /// The result of a step with drafts.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Verified {
     /// The step's result, without logits and routes.
     pub ran: Ran,

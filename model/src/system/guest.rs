@@ -6,7 +6,6 @@
 
 use std::{
     cell::RefCell,
-    panic::{AssertUnwindSafe, RefUnwindSafe},
     sync::{Arc, LazyLock, Mutex},
     thread,
     time::Duration,
@@ -57,14 +56,12 @@ impl Yields {
 #[derive(Clone, Default)]
 pub struct Foreground(Option<Arc<Probe>>);
 
-/// `RefUnwindSafe`, because released types that hold a [`Foreground`] must stay unwind safe.
-type Probe = dyn Fn() -> bool + Send + Sync + RefUnwindSafe;
+type Probe = dyn Fn() -> bool + Send + Sync;
 
 impl Foreground {
     /// `is_active` is called between layers, so it must be cheap.
     pub fn new(is_active: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        let is_active = AssertUnwindSafe(is_active);
-        Self(Some(Arc::new(move || (*is_active)())))
+        Self(Some(Arc::new(is_active)))
     }
 
     pub fn is_active(&self) -> bool {

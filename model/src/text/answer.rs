@@ -285,7 +285,6 @@ impl AnswerParser {
     }
 
     /// For a reply that is either structured output or calls.
-    #[doc(hidden)]
     pub fn with_form(self) -> Self {
         Self { has_form: true, ..self }
     }
@@ -299,7 +298,6 @@ impl AnswerParser {
     }
 
     /// From now on, voids a call whose arguments are not an object.
-    #[doc(hidden)]
     pub fn require_objects(&mut self) {
         self.outbox.needs_objects = true;
     }
@@ -330,7 +328,6 @@ impl AnswerParser {
     }
 
     /// Like [`finish`](Self::finish), for a reply that was not cut off. A call that is still open is repaired or voided.
-    #[doc(hidden)]
     pub fn finish_uncut(&mut self) -> Vec<Part> {
         self.finish_as(Ending::Natural)
     }

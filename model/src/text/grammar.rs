@@ -135,7 +135,6 @@ impl Form {
     }
 
     /// A form that requires calls to `tools`, which are in OpenAI's format. `None` if there are no tools.
-    #[doc(hidden)]
     pub fn calls<'a>(tools: impl IntoIterator<Item = &'a Value>, several: bool) -> Option<Self> {
         let call = |tool: &Value| {
             let function = &tool["function"];
@@ -172,7 +171,6 @@ impl Form {
     }
 
     /// Like [`unenforced`](Self::unenforced), with an error for a form that is too large or has an invalid schema.
-    #[doc(hidden)]
     pub fn try_unenforced(&self) -> Result<Vec<String>, GrammarError> {
         self.check_size()?;
         let schemas: Vec<_> = match self {

@@ -16,5 +16,3 @@ mod reasoning;
 pub mod sampling;
 pub mod sequence;
 pub mod tokenizer;
-
-pub use crate::compat::in_text::*;

@@ -88,14 +88,13 @@ impl TextModel {
     }
 
     /// Loads from the contents of the files that [`Checkpoint::files`] lists, keyed by name.
-    pub(crate) fn checked(spec: &ModelSpec, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
+    pub fn checked(spec: &ModelSpec, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
         let text = Self::load(spec, files)?;
         text.chat.check_default()?;
         Ok(text)
     }
 
-    /// Like `checked`, but a default template that does not compile fails only when it is used.
-    #[doc(hidden)]
+    /// Like [`checked`](Self::checked), but a default template that does not compile fails only when it is used.
     pub fn load(spec: &ModelSpec, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
         let files: Files = files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).collect();
         let tokenizer_config = TokenizerConfig::read(&files).map_err(ChatError::from)?;
@@ -142,7 +141,6 @@ impl TextModel {
     }
 
     /// A copy that uses the chat templates and EOS token of `format`.
-    #[doc(hidden)]
     pub fn with_chat_format(&self, format: &ChatFormat) -> Result<Self, ChatFormatError> {
         let mut replaced = self.with_chat(self.chat.replaced(format, &self.tokenizer)?);
         if let Some(name) = format.special_tokens.get("eos_token") {
@@ -164,7 +162,6 @@ impl TextModel {
     }
 
     /// Like [`constrain_reply`](Self::constrain_reply), for a reply that may consist of `calls` instead.
-    #[doc(hidden)]
     pub fn constrain_reply_or_calls(
         &self,
         form: &Form,
@@ -176,7 +173,6 @@ impl TextModel {
     }
 
     /// The constraint for a reply to the chat `prompt` that may call only the tools with these `names`.
-    #[doc(hidden)]
     pub fn restrict_calls(&self, names: &[String], prompt: &[u32]) -> Result<Constraint, GrammarError> {
         Ok(self.grammars()?.restrict_calls(names, self.chat.call_format(), prompt))
     }
@@ -190,13 +186,11 @@ impl TextModel {
     }
 
     /// Whether [`turns`](Self::turns) has run for this chat template. Its first call may have to build the tokenizer's tables.
-    #[doc(hidden)]
     pub fn knows_turns(&self) -> bool {
         self.chat.delimiters.get().is_some()
     }
 
     /// Frees the tables for encoding and for structured output. Their next use builds them again.
-    #[doc(hidden)]
     pub fn free_tables(&self) {
         // The first search for user messages encodes sample chats, which would bring the tables back, so do it now.
         self.user_messages(&[]);

@@ -34,7 +34,6 @@ pub fn score_rows_max(vocab: usize) -> usize {
 
 /// Why a query or an answer was refused.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
-#[non_exhaustive]
 pub enum QueryError {
     #[error("malformed query or answer: {0}")]
     Malformed(String),
@@ -50,7 +49,6 @@ fn malformed<T>(why: impl Into<String>) -> Result<T, QueryError> {
 
 /// The operation that the last stage applies to the logits of a run.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Query {
     /// No logits are needed, because the prompt continues.
     Nothing,
@@ -76,7 +74,6 @@ pub struct SampleQuery {
 
 /// The result of a [`Query`].
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Answer {
     Nothing,
     Token(Choice),
@@ -88,7 +85,6 @@ pub enum Answer {
 
 /// The tokens that were sampled from a window.
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Verdict {
     /// One choice for each row, up to and including the first choice that differs from the draft token in the next row.
     pub choices: Vec<Choice>,

@@ -140,7 +140,6 @@ impl Sequence {
     }
 
     /// Like [`new`](Self::new), but accepts any temperature and penalties that the sampler supports.
-    #[doc(hidden)]
     pub fn lenient(
         prompt_tokens: Vec<u32>,
         params: GenerateParams,
@@ -197,7 +196,6 @@ impl Sequence {
 
     /// Like [`chat_reply`](Self::chat_reply), for a caller that knows whether the prompt ends inside `<think>`. After
     /// `budget` tokens, the reasoning is closed.
-    #[doc(hidden)]
     pub fn chat_reply_within(mut self, is_reasoning: bool, budget: Option<usize>) -> Self {
         self.reader = Reader::after(self.prompt(), &self.tokenizer);
         let (opening_tag, closing_tag) = THOUGHT;
@@ -397,7 +395,6 @@ impl Sequence {
 
     /// Ends a generation as if its latest token had reached `max_tokens`. If text was held back, returns it as a further
     /// output of that token.
-    #[doc(hidden)]
     pub fn cut_short(&mut self) -> Option<Emitted> {
         self.check_open().ok()?;
         let token = *self.completion().last()?;

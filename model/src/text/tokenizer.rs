@@ -176,21 +176,18 @@ impl Tokenizer {
     }
 
     /// The `now` of the first call since the tables for encoding were last used. `None` if they are not built.
-    #[doc(hidden)]
     pub fn idle_since(&self, now: std::time::Instant) -> Option<std::time::Instant> {
         self.lazy_model().idle_since(now)
     }
 
     /// Reports the memory that this tokenizer shares with its clones, now and whenever it changes. The observer
     /// replaces any earlier one.
-    #[doc(hidden)]
     pub fn observe_size(&self, mut observer: SizeObserver) {
         let decoding_bytes = (self.bytes.len() + size_of_val(self.ends.as_slice())) as u64;
         self.lazy_model().observe(Box::new(move |bytes| observer(decoding_bytes + bytes)));
     }
 
     /// The token with exactly this name, if the model has it.
-    #[doc(hidden)]
     pub fn token_named(&self, name: &str) -> Option<u32> {
         self.encoder.token_to_id(name).filter(|id| (*id as usize) < self.vocab_size())
     }

@@ -72,7 +72,6 @@ impl Assembly {
 
     /// Like [`as_published`](Self::as_published). With `has_tower`, the last part is a vision tower, whose tensors keep
     /// their names.
-    #[doc(hidden)]
     pub fn with_tower(spec: &ModelSpec, parts: &[Part], has_tower: bool, shard_bytes: u64) -> Self {
         let by_name = placed(parts).into_iter().map(|placed| (placed.tensor.name.clone(), placed));
         let mut tensors: BTreeMap<_, _> = by_name.collect();
@@ -313,7 +312,7 @@ mod tests {
 
     use super::*;
     use crate::weights::internal::safetensors_where;
-    use crate::weights::{checkpoint::Checkpoint, layout::canonical, parts::kinds, parts::parts};
+    use crate::weights::{checkpoint::Checkpoint, layout::canonical, parts::{part_kinds, parts}};
 
     /// Checkpoints that also store an image encoder, an MTP layer or constants. Only their text model is reassembled.
     const WITH_OTHER_TENSORS: &[&str] = &[
@@ -493,7 +492,7 @@ mod tests {
     fn remote_part_is_inferred_from_its_length() {
         let dir = checkpoints().pop().unwrap();
         let checkpoint = Checkpoint::open(&dir).unwrap();
-        for (part, (kind, specs)) in parts(&checkpoint).into_iter().zip(kinds(checkpoint.config())) {
+        for (part, (kind, specs)) in parts(&checkpoint).into_iter().zip(part_kinds(checkpoint.spec())) {
             let bytes = part.header().len() as u64 + part.data_bytes();
             let found = expected(kind.clone(), specs.clone(), bytes, |_| DType::BF16).unwrap();
             assert_eq!(found.header(), part.header());

@@ -67,7 +67,6 @@ impl<'a> Bench<'a> {
 
     /// Profiles `n` tokens after `context`, in requests of `step` tokens, with the work cut for `threads`. `None`
     /// unless the engine runs the CPU's tuned kernels.
-    #[doc(hidden)]
     pub fn profile(
         &mut self,
         context: usize,
@@ -89,7 +88,6 @@ impl<'a> Bench<'a> {
     }
 
     /// Like [`prefill`](Self::prefill), after a context of `context`, which is not computed.
-    #[doc(hidden)]
     pub fn prefill_at(&mut self, context: usize, n: usize) -> Result<f64, EngineError> {
         let tokens = self.tokens(n);
         // As in llama-bench, nothing is cached. A snapshot of recurrent state would cost one more batch.
@@ -252,7 +250,10 @@ mod tests {
     use coel_weights::checkpoint::Checkpoint;
 
     use super::*;
-    use crate::serve::{device::Device, engine::EngineOptions};
+    use crate::{
+        offload::trained::PredictorMode,
+        serve::{device::Device, options::EngineSettings},
+    };
 
     /// Recurrent, sliding-window and latent layers.
     const FAMILIES: [&str; 3] = ["qwen3-next", "gpt-oss", "glm4-moe-lite"];
@@ -260,14 +261,14 @@ mod tests {
     fn start(family: &str, threads: usize) -> Engine {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families").join(family);
         let checkpoint = Checkpoint::open(&dir).unwrap();
-        let options = EngineOptions { kv_tokens: 512, threads, ..EngineOptions::default() };
-        let engine = Engine::start_with_spec(Device::Cpu, checkpoint.spec().clone(), options).unwrap();
+        let settings = EngineSettings { kv_tokens: 512, threads, predictor: PredictorMode::Lookahead, ..EngineSettings::default() };
+        let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
         block_on(engine.load_checkpoint(&checkpoint)).unwrap();
         engine
     }
 
     fn length(engine: &Engine) -> usize {
-        engine.config().max_position_embeddings
+        engine.spec().max_position_embeddings()
     }
 
     fn logit_bits(engine: &Engine) -> Vec<u32> {

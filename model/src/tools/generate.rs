@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-pub use crate::tools::local::{LocalError, LocalModel, LocalOptions};
+pub use crate::tools::local::{LocalError, LocalModel};
 use crate::{
     generation::{Driver, Unguided, rounds::generate_speculating},
     nn::batch::Want,
@@ -67,7 +67,6 @@ impl LocalModel {
     }
 
     /// Like [`run`](Self::run), with speculative decoding.
-    #[doc(hidden)]
     pub fn run_speculating(
         &self,
         sequence: Sequence,

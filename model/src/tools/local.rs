@@ -18,7 +18,6 @@ use self::plan::{Contexts, Host, Memories, MemoryPlan};
 pub use self::precision::Resolved;
 use self::settings::{LocalSettings, Purpose};
 use super::text_file::READING_BYTES;
-pub use crate::compat::options::LocalOptions;
 use crate::{
     budget::{
         fit::{DeviceTooSmall, Fit, HostFit, Needs, TooSmall},
@@ -119,7 +118,6 @@ fn load_text(folder: &ModelFolder) -> Result<TextModel, LocalError> {
 impl LocalModel {
     /// Loads a model folder. Weights are used in place if the device computes in host memory and the folder has the
     /// requested precision. Otherwise a checkpoint is sliced while loading.
-    #[doc(hidden)]
     pub fn load(dir: &Path, settings: &LocalSettings, purpose: Purpose) -> Result<Self, LocalError> {
         let folder = ModelFolder::open(dir)?;
         let spec = folder.spec();
@@ -168,7 +166,6 @@ impl LocalModel {
 
     /// If experts are divided between a GPU and host memory, replaces their mapped weights with copies, as a node holds
     /// them. A demotion then downloads its expert. `dir` and `precision` are those that the model was opened with.
-    #[doc(hidden)]
     pub fn unmap_offloaded_experts(&self, dir: &Path, precision: Precision) -> Result<(), LocalError> {
         let stats = self.engine.offload_stats();
         let swaps_with_memory = stats.device.budget_bytes > 0 && stats.on_disk == 0;

@@ -29,7 +29,6 @@ pub fn default_file(model: &Path) -> PathBuf {
 
 /// The value of `--predictor`: a mode, or a file for the trained predictor.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PredictorChoice {
     pub mode: PredictorMode,
     pub file: Option<PathBuf>,
@@ -87,7 +86,6 @@ impl PredictorChoice {
 
 /// Recall on a text.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-#[non_exhaustive]
 pub struct RecallReport {
     pub tokens: usize,
     /// The number of experts that a router chooses per row. `prior` and `recall` are measured on this many predictions.
@@ -101,7 +99,6 @@ pub struct RecallReport {
 
 /// The share of the chosen experts that were predicted, over all rows and layers.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-#[non_exhaustive]
 pub struct HorizonRecall {
     pub layers_ahead: usize,
     pub with_attention: bool,
@@ -213,7 +210,6 @@ fn input_error(files: &[PathBuf], why: &str) -> EvalError {
 
 /// Decode measurements with one predictor.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-#[non_exhaustive]
 pub struct DecodeFigures {
     pub tokens_per_second: f64,
     pub read_bytes_per_token: f64,

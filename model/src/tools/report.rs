@@ -30,7 +30,6 @@ mod synthetic;
 
 /// Facts about one machine and one device. Its text form is a block of `name: value` lines.
 #[derive(Debug, Serialize)]
-#[non_exhaustive]
 pub struct DeviceReport {
     coel: String,
     os: String,
@@ -122,7 +121,6 @@ impl DeviceReport {
 
     /// Also times a long request, if the measured model did not fit the GPU. `start` loads it again, with a larger KV
     /// cache.
-    #[doc(hidden)]
     pub fn measure_offloaded<E: fmt::Display>(&mut self, start: impl FnOnce(Device, usize) -> Result<Engine, E>) {
         let offloaded = self.speed.as_ref().filter(|speed| speed.is_offloaded);
         if let Some(context_tokens) = offloaded.map(|speed| speed.context_tokens) {
@@ -131,7 +129,6 @@ impl DeviceReport {
     }
 
     /// Also times a long request to the synthetic model, with most of its experts in host memory.
-    #[doc(hidden)]
     pub fn measure_offloaded_synthetic(&mut self, threads: usize) {
         self.time_synthetic(&synthetic::shape(), synthetic::DEVICE_EXPERT_BYTES, threads);
     }

@@ -15,7 +15,6 @@ mod wire;
 
 use std::collections::BTreeMap;
 
-pub use crate::compat::flat_config::survey;
 use coel_kernels::{
     DeviceWork, DynKernels, Gated,
     cpu::{CpuKernels, isa::Isa},
@@ -71,7 +70,6 @@ pub struct Loss {
 
 /// All results of the calibration that runs when a model is imported.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Calibration {
     pub survey: Survey,
     /// The KL divergence of each wire precision on the first window of the text.
@@ -107,7 +105,6 @@ pub trait SurveySource {
     fn pause(&mut self) {}
 
     /// Whether a command on this machine is waiting for the result.
-    #[doc(hidden)]
     fn is_foreground(&self) -> bool {
         false
     }
@@ -118,9 +115,6 @@ pub trait SurveySource {
 ///
 /// # Errors
 /// [`SurveyError`], including for out-of-vocabulary tokens and tensors of another model.
-///
-/// # Errors
-/// As [`survey`].
 pub fn survey_with_spec(
     spec: &ModelSpec,
     trunk: &Tensors,
@@ -292,7 +286,7 @@ fn measure(
         let is_quantized = tensors.is_packed();
         let (exact, noisy) = with_weights(spec, id, tensors, |weights| {
             let noisy = is_quantized.then(|| noise::outputs(context.kernels, &weights, &rows[..text_rows * d]));
-            (outputs_of(context.kernels, weights, &rows), noisy.flatten())
+            (outputs_of(context.kernels, weights, &rows), noisy)
         })?;
         for ((batch, pair), row) in routed.iter().zip(exact.chunks_exact(d)) {
             sums[*batch].add(pair.row as usize, pair.weight, row);

@@ -102,7 +102,6 @@ pub fn check_prompt(model: &LocalModel, prompt: &str) -> Result<(), String> {
 }
 
 /// [`check_prompt`] for a model of `context` tokens.
-#[doc(hidden)]
 pub fn check_length(tokenizer: &Tokenizer, context: usize, prompt: &str) -> Result<(), String> {
     let mut splicer = Splicer::new(Cuts::FILE);
     let mut tokens = 0;

@@ -130,11 +130,13 @@ fn write_safetensors(out: &Path, header: String, tensors: [File; 2]) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{serve::device::Device, tools::popularity::CALIBRATION_TEXT};
+    use crate::{serve::device::Device, tools::{local::settings::{LocalSettings, Purpose}, popularity::CALIBRATION_TEXT}};
 
     #[test]
     fn a_streamed_trace_matches_one_recorded_in_memory() {
-        let model = LocalModel::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("fixture"), Device::Cpu).unwrap();
+        let settings = LocalSettings { device: Device::Cpu, ..LocalSettings::default() };
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("fixture");
+        let model = LocalModel::load(&dir, &settings, Purpose::Any).unwrap();
         let folder = tempfile::tempdir().unwrap();
         let [text, out] = ["text", "new/trace"].map(|name| folder.path().join(name));
         let half: String = CALIBRATION_TEXT.chars().take(1200).collect();

@@ -6,7 +6,6 @@ use crate::{Problem, StageError};
 
 /// A failure to start or continue training. The messages are for users.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The caller prints the problems.
     #[error("the data has {} problem{}; nothing was trained", .0.len(), if .0.len() == 1 { "" } else { "s" })]

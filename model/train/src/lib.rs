@@ -37,8 +37,7 @@ pub use settings::{Overlong, Settings};
 pub use stage::{LayerState, Limits, MESSAGE_BYTES_MAX, Pass, Reply, Request, Rows, Stage, StageError};
 pub use worker::Worker;
 
-/// Items that are public only for coel's other crates. They may change in any release.
-#[doc(hidden)]
+/// Items that are public only for coel's other crates.
 pub mod internal {
     pub use coel_autodiff::{
         internal::{input_width, lent_bytes},

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 
 /// A figure at the start and at the end of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Change {
     pub before: f64,
     pub after: f64,
@@ -12,7 +11,6 @@ pub struct Change {
 
 /// The figures of a run. Losses are means per target token, in nats.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Report {
     pub steps: usize,
     pub examples: usize,

@@ -8,7 +8,6 @@ use serde::Serialize;
 /// The settings that determine a run's result. Each is named like its flag of `coel train`.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub struct Settings {
     /// Overrides `epochs`.
     pub steps: Option<usize>,
@@ -115,7 +114,6 @@ impl Settings {
 /// The policy for a chat or a completion with more tokens than allowed. Plain text is split instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
-#[non_exhaustive]
 pub enum Overlong {
     Refuse,
     Skip,

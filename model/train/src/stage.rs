@@ -32,7 +32,6 @@ pub trait Stage: Send {
 
 /// A stage's failure to serve a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[non_exhaustive]
 pub enum StageError {
     /// The link or the node is gone. Training can resume on other stages.
     #[error("{0}")]
@@ -50,7 +49,6 @@ impl StageError {
 
 /// A request from the training loop to a stage.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Request {
     /// Asks for the stage's [`Limits`] with the adapter that it holds, for sequences of up to `longest` rows.
     Describe { longest: usize },
@@ -70,7 +68,6 @@ pub enum Request {
 
 /// A stage's reply to a [`Request`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Reply {
     Done,
     Limits(Limits),

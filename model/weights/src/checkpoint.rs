@@ -266,7 +266,6 @@ impl Checkpoint {
     /// # Errors
     /// A message that names the unsupported feature. The converter handles only plain layers, unscaled RoPE and
     /// byte-level BPE.
-    #[doc(hidden)]
     pub fn to_gguf(&self, choose: impl Fn(&str, &[usize]) -> Option<Encoding>) -> Result<gguf::Writer, String> {
         let files = self.read_files().map_err(|error| error.to_string())?;
         gguf::convert(&self.spec, &self.tensors, &files, &choose).map_err(|error| error.to_string())
@@ -285,7 +284,6 @@ impl Checkpoint {
 
     /// Fails if the checkpoint has a tensor that is neither used nor known to be optional. Such a checkpoint still opens,
     /// because a registered model may read its weights from it.
-    #[doc(hidden)]
     pub fn check_all_used(&self) -> Result<(), UnusedTensor> {
         let Some(tensor) = &self.stray else { return Ok(()) };
         let keys = if self.is_gguf() { "block_count and nextn_predict_layers" } else { "num_hidden_layers" };
@@ -293,19 +291,16 @@ impl Checkpoint {
     }
 
     /// The small tensors that [`check_hash_constants`](Self::check_hash_constants) reads. They belong to no part.
-    #[doc(hidden)]
     pub fn hash_constants(&self) -> &Tensors {
         &self.hash_constants
     }
 
     /// Checks stored n-gram hash constants against the configuration. [`open_headers`](Self::open_headers) skips this.
-    #[doc(hidden)]
     pub fn check_hash_constants(&self, stored: &Tensors) -> Result<(), LoadError> {
         ngram_table::check_constants(self.spec(), stored)
     }
 
     /// The tensors of the MTP layer, in place.
-    #[doc(hidden)]
     pub fn mtp_tensors(&self) -> Option<&Tensors> {
         self.mtp.as_ref()
     }
@@ -424,7 +419,6 @@ fn no_config(dir: &Path, source: io::Error) -> LoadError {
 }
 
 /// Reads and validates `config.json` of a folder.
-#[doc(hidden)]
 pub fn read_spec(dir: &Path) -> Result<ModelSpec, LoadError> {
     let path = dir.join("config.json");
     let file = path.display().to_string();

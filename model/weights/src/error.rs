@@ -84,7 +84,6 @@ impl LoadError {
     }
 
     /// Whether the message names `path`, or a file in that folder.
-    #[doc(hidden)]
     pub fn names(&self, path: &std::path::Path) -> bool {
         // A `file` field is a label for messages, so it is compared as text.
         let path = path.display().to_string();

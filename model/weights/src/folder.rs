@@ -18,7 +18,7 @@ use crate::{
 
 /// An open model folder.
 #[derive(Clone, Debug)]
-#[allow(clippy::large_enum_variant, reason = "boxing would change a released variant")]
+#[allow(clippy::large_enum_variant, reason = "a process opens few folders")]
 pub enum ModelFolder {
     Checkpoint(Checkpoint),
     Sliced(SlicedFolder),

@@ -1,4 +1,4 @@
-//! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
+//! Items that are public only for coel's other crates.
 
 pub use crate::checkpoint::beside::read_model_files;
 pub use crate::checkpoint::read_spec;

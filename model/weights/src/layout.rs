@@ -6,7 +6,6 @@
 //!
 //! Tensors are listed as checkpoints store them.
 
-mod compat;
 pub(crate) mod head;
 mod layer;
 pub(crate) mod roles;
@@ -16,7 +15,6 @@ mod tests;
 
 use std::ops::Range;
 
-pub use compat::*;
 pub(crate) use head::{head_roles, head_tensors};
 pub use roles::Role;
 use roles::{PoolRoles, StreamRoles};
@@ -181,7 +179,6 @@ pub(crate) fn embedding_table(spec: &ModelSpec) -> TensorSpec {
 
 impl ModelSpec {
     /// All routed experts in ascending order.
-    #[doc(hidden)]
     pub fn experts(&self) -> impl Iterator<Item = ExpertId> + use<> {
         let per_layer = self.num_experts() as u16;
         let layers: Vec<u16> = self.sparse_layers().map(|layer| layer as u16).collect();
@@ -189,7 +186,6 @@ impl ModelSpec {
     }
 
     /// Whether the model has this routed expert.
-    #[doc(hidden)]
     pub fn has_expert(&self, id: ExpertId) -> bool {
         self.is_sparse(usize::from(id.layer)) && usize::from(id.index) < self.num_experts()
     }

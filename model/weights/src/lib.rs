@@ -23,14 +23,12 @@
 
 pub mod atomic_file;
 pub mod checkpoint;
-mod compat;
 pub mod config;
 pub mod error;
 pub mod folder;
 pub mod gguf;
 pub mod hub_cache;
 pub mod input;
-#[doc(hidden)]
 pub mod internal;
 pub mod isa;
 pub mod layer_weights;

@@ -73,7 +73,6 @@ impl fmt::Display for DType {
 /// The activation of a gated feed-forward block, carried by its gate matrix. It combines the outputs `g` of the gate
 /// and `u` of the up projection, both after their biases.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub enum Activation {
     /// `g * sigmoid(g) * u`
     #[default]
@@ -200,17 +199,15 @@ impl Matrix {
 
     /// The factor on all values of ggml blocks, such as NVFP4's per-tensor scale. It is 1 in most matrices. Only for
     /// coel's other crates.
-    #[doc(hidden)]
     #[inline]
     pub fn global_scale(&self) -> f32 {
         if let Elements::Blocks(_, scale) = self.elements { scale } else { 1.0 }
     }
 
-    /// Sets the [global scale](Self::global_scale). Only for coel's other crates.
+    /// Sets the [global scale](Self::global_scale).
     ///
     /// # Panics
     /// Unless the matrix consists of ggml blocks.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_global_scale(self, scale: f32) -> Self {
         let Elements::Blocks(encoding, _) = self.elements else { panic!("only ggml blocks have a global scale") };

@@ -13,11 +13,9 @@ pub const FILES: [&str; 5] =
     ["config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"];
 
 /// Kimi's vocabulary. It is read, and is part of the model's id, only if there is no `tokenizer.json`.
-#[doc(hidden)]
 pub const TIKTOKEN: &str = "tiktoken.model";
 
 /// The pre-tokenizer regex for that vocabulary. Checkpoints state it only in their Python code.
-#[doc(hidden)]
 pub const TIKTOKEN_PATTERN: &str = concat!(
     r"\p{Han}+",
     r"|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}&&[^\p{Han}]]*[\p{Ll}\p{Lm}\p{Lo}\p{M}&&[^\p{Han}]]+",

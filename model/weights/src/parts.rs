@@ -12,7 +12,6 @@ use std::{io, iter};
 use safetensors::{Dtype, tensor::Metadata};
 use serde_json::Value;
 
-pub use crate::compat::kinds;
 use crate::{
     checkpoint::Checkpoint,
     config::ModelSpec,
@@ -81,8 +80,7 @@ impl TensorRange {
         self.packing().map_or(&self.name, |(_, plain)| plain)
     }
 
-    /// Whether this is the global scale of the ggml blocks that precede it in a part. Only for coel's other crates.
-    #[doc(hidden)]
+    /// Whether this is the global scale of the ggml blocks that precede it in a part.
     pub fn is_global_scale(&self) -> bool {
         self.name.ends_with(GLOBAL_SCALE)
     }
@@ -107,7 +105,6 @@ pub struct Part {
 
 impl Part {
     /// All of `tensors` in the order of their files, so that they are read in few ranges.
-    #[doc(hidden)]
     pub fn of_all(name: &str, tensors: &Tensors) -> Self {
         let names = tensors.iter().flat_map(|(name, _)| iter::once(name.to_owned()).chain(tensors.scales_name(name)));
         let mut ranges: Vec<_> = names.map(|name| tensor_range(tensors, name)).collect();
@@ -256,7 +253,6 @@ pub fn part_kinds(spec: &ModelSpec) -> Vec<(PartKind, Vec<TensorSpec>)> {
 
 impl Checkpoint {
     /// The MTP layer's tensors as a part.
-    #[doc(hidden)]
     pub fn mtp_part(&self) -> Option<Part> {
         self.mtp_tensors().map(|tensors| Part::of_all(crate::mtp::MTP_PART, tensors))
     }

@@ -362,8 +362,7 @@ impl Tensors {
     }
 
     /// Caps the reported [`precision`](Self::precision) at `precision`. A blob does not record its level in a precision
-    /// ladder, so the caller that loads it must supply that. Only for coel's other crates.
-    #[doc(hidden)]
+    /// ladder, so the caller that loads it must supply that.
     #[must_use]
     pub fn labelled(self, precision: Precision) -> Self {
         Self { label: Some(precision), ..self }

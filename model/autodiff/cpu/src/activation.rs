@@ -35,7 +35,6 @@ impl Gating {
             Activation::ClampedSwiglu { alpha, limit } => Self { linear: alpha, offset: 1.0, limit, ..Self::SILU },
             Activation::ClampedSilu { limit } => Self { limit, ..Self::SILU },
             Activation::Relu2 => Self { is_step: true, ..Self::SILU },
-            other => unreachable!("{other:?} needs a definition here"),
         }
     }
 

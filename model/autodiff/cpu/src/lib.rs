@@ -33,8 +33,7 @@ mod rotary;
 pub mod rows;
 mod threads;
 
-/// Items that are public only for `coel-autodiff`. They may change in any release.
-#[doc(hidden)]
+/// Items that are public only for `coel-autodiff`.
 pub mod internal {
     pub use crate::{
         activation::Gating,

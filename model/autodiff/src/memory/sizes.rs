@@ -179,7 +179,6 @@ impl ExtraBuffers {
                 self.add(blocks * iterations as f64, 4096.0, 4096.0);
                 3.0 * width + (2.0 * iterations as f64 + 6.0) * count * (count + 1.0)
             }
-            _ => 0.0,
         };
         self.add(rows, blocks * (kept + width / count + 8.0 * count), 8.0 * width);
     }

@@ -16,7 +16,6 @@ impl<B: Backend> Layer<'_, B> {
             Recurrence::Delta => self.delta_net(spec, x, None, sequences),
             Recurrence::ChannelDelta { lower_bound, .. } => self.delta_net(spec, x, lower_bound, sequences),
             Recurrence::Mamba2 => self.mamba(spec, x, sequences),
-            other => unreachable!("{other:?} needs a definition here"),
         }
     }
 

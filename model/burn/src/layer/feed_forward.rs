@@ -46,7 +46,6 @@ impl<B: Backend> Layer<'_, B> {
             Scoring::Sigmoid => logits.sigmoid(),
             // The lower bound keeps the derivative finite.
             Scoring::SqrtSoftplus => ops::softplus(logits).clamp(f32::MIN_POSITIVE, f32::MAX).sqrt(),
-            other => unreachable!("{other:?} needs a definition here"),
         }
     }
 

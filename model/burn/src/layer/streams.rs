@@ -43,7 +43,6 @@ impl<B: Backend> Connection<'_, B> {
                 let sum = self.ops.matmul(pre.reshape([rows, 1, count]), residual.reshape(shape));
                 self.ops.rms_norm(sum.rows_of(hidden), &self.vector(self.roles.norm), self.norm_eps)
             }
-            other => unreachable!("{other:?} needs a definition here"),
         }
     }
 
@@ -69,7 +68,6 @@ impl<B: Backend> Connection<'_, B> {
                 let carried = self.ops.matmul(carry.reshape([rows, count, count]), residual.reshape(shape));
                 (self.logits(&projected, WRITE_PART, count..2 * count), carried)
             }
-            other => unreachable!("{other:?} needs a definition here"),
         };
         let post = (post.sigmoid() * 2.0).reshape([rows, count, 1]);
         (post * output.reshape([rows, 1, hidden]) + carried).rows_of(count * hidden)

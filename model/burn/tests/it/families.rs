@@ -68,7 +68,7 @@ fn a_dense_model_runs_on_burn_tensors_alone() {
     let decoder = Decoder::<Flex>::load(Default::default(), spec, layers.clone(), tensors).unwrap();
     let shape = cache_shape(spec, rows, KvPrecision::F32);
     let (mut cache, pages): (_, Vec<_>) = (decoder.cache(shape), (0..shape.pages as u32).collect());
-    let input = TensorData::new(embeddings(spec, tensors, &tokens[..rows]), [rows, spec.config().hidden_size]);
+    let input = TensorData::new(embeddings(spec, tensors, &tokens[..rows]), [rows, spec.hidden_size()]);
     let mut stream = decoder.embed(Tensor::from_data(input, &Default::default()));
     for layer in layers {
         let [residual, normed] =
@@ -76,5 +76,5 @@ fn a_dense_model_runs_on_burn_tensors_alone() {
         stream = decoder.feed_forward(layer, residual, normed, None);
     }
     let logits: Vec<f32> = decoder.logits(stream).into_data().into_vec().unwrap();
-    assert_close(&logits, &reference.floats("logits").unwrap().1[..rows * spec.config().vocab_size], 1e-5, "llama");
+    assert_close(&logits, &reference.floats("logits").unwrap().1[..rows * spec.vocab_size()], 1e-5, "llama");
 }

@@ -79,8 +79,8 @@ fn layer_cache(
         precision: kv,
     };
     if let Some(net) = layer.delta_net() {
-        let delta = DeltaShape::new(net.key_heads, net.value_heads, net.key_dim, net.value_dim, net.conv_kernel);
-        return Some(kernels.state_cache(StateShape::new(1, 2, delta)));
+        let delta = DeltaShape { key_heads: net.key_heads, value_heads: net.value_heads, key_dim: net.key_dim, value_dim: net.value_dim, taps: net.conv_kernel };
+        return Some(kernels.state_cache(StateShape { layers: 1, slots: 2, delta }));
     }
     if let Some(compressed) = layer.compressed() {
         return Some(kernels.latent_cache(shape(compressed.heads, 1, compressed.head_dim)));
@@ -92,7 +92,7 @@ fn layer_cache(
 }
 
 pub fn embeddings(spec: &ModelSpec, tensors: &Tensors, tokens: &[i64]) -> Vec<f32> {
-    let (vocab, width) = (spec.config().vocab_size, spec.config().hidden_size);
+    let (vocab, width) = (spec.vocab_size(), spec.hidden_size());
     let (table, mut rows) = (tensors.weight(layout::EMBED, [vocab, width]).unwrap(), vec![0.0; tokens.len() * width]);
     tokens.iter().zip(rows.chunks_mut(width)).for_each(|(token, row)| table.widen_row(*token as usize, row));
     rows
@@ -142,7 +142,7 @@ impl<'a> Model<'a> {
             let [gate, up, down] = layer_weights::expert(spec, id, &tensors).unwrap();
             (id, kernels.expert(Gated { gate, up, down }))
         };
-        let experts = layout::experts(spec.config()).map(expert).collect();
+        let experts = spec.experts().map(expert).collect();
         let caches = (0..spec.layers().len()).map(|layer| layer_cache(kernels, spec, layer, tokens, kv)).collect();
         let side = |shape: SideShape| {
             (shape, kernels.latent_cache(shape.cache_shape(tokens.div_ceil(PAGE_TOKENS), PAGE_TOKENS, kv)))
@@ -166,10 +166,10 @@ impl<'a> Model<'a> {
 
     /// The logits of the last `wanted` of `tokens`, which follow `past` positions.
     pub fn advance(&mut self, tokens: &[i64], past: usize, wanted: usize) -> Vec<f32> {
-        let (rows, width) = (tokens.len(), self.spec.config().hidden_size);
+        let (rows, width) = (tokens.len(), self.spec.hidden_size());
         let mut stream =
             self.decoders[0].embed(self.kernels.upload(embeddings(&self.spec, &self.tensors, tokens), width));
-        let states = [StateSpan::new(rows, (past > 0).then_some(self.slot), 1 - self.slot)];
+        let states = [StateSpan { rows, read: (past > 0).then_some(self.slot), write: 1 - self.slot }];
         self.slot = 1 - self.slot;
         self.tokens.resize(past, 0);
         self.tokens.extend(tokens.iter().map(|token| *token as u32));

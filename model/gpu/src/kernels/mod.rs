@@ -55,8 +55,6 @@ use crate::{
     vulkan::Opened,
 };
 
-#[doc(hidden)]
-pub mod compat;
 mod joined;
 mod products;
 mod recurrent;
@@ -539,13 +537,6 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
             Elementwise::Softcap(cap) => (elementwise::SOFTCAP, cap),
             Elementwise::ScaledSilu(factor) => {
                 return self.apply(&x, &x, elementwise::SCALED_SILU, factor, self.operand(x.dims()));
-            }
-            // Any other function has no kernel, and runs on the host.
-            _ => {
-                let width = x.dims()[1];
-                let mut values = Kernels::download(self, x);
-                function.apply(&mut values);
-                return Kernels::upload(self, values, width);
             }
         };
         // No matrix reads these results, so they get no int8 form.

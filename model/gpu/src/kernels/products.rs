@@ -291,7 +291,6 @@ impl<R: CubeRuntime> GpuKernels<R> {
             Activation::ClampedSwiglu { alpha, limit } => (quantize::CLAMPED_SWIGLU, alpha, limit),
             Activation::ClampedSilu { limit } => (quantize::CLAMPED_SILU, 0.0, limit),
             Activation::Relu2 => (quantize::RELU2, 0.0, 0.0),
-            other => panic!("the GPU kernels have no activation {other:?}"),
         };
         let values = gates_ups.len() / 2;
         assert!(range.end <= values);

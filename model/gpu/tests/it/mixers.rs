@@ -47,7 +47,7 @@ fn delta_net(
     recurrence: Recurrence,
     batches: &[Vec<(usize, StateSpan)>],
 ) -> Vec<Vec<f32>> {
-    let (mut pool, heads, mut rng) = (kernels.state_cache(StateShape::new(2, 4, shape)), shape.value_heads, rng(30));
+    let (mut pool, heads, mut rng) = (kernels.state_cache(StateShape { layers: 2, slots: 4, delta: shape }), shape.value_heads, rng(30));
     let (decays, normed) = match recurrence {
         Recurrence::Delta { .. } => (heads, shape.value_dim),
         Recurrence::ChannelDelta(_) => (heads * shape.key_dim, shape.value_dim),
@@ -70,7 +70,7 @@ fn delta_net(
     };
     // Fill all slots with NaN first: no result may depend on a slot's contents before it is written.
     let poison = widths.map(|width| kernels.upload(vec![f32::NAN; 4 * width], width));
-    let all = [0, 1, 2, 3].map(|slot| StateSpan::new(1, None, slot));
+    let all = [0, 1, 2, 3].map(|slot| StateSpan { rows: 1, read: None, write: slot });
     kernels.delta_net(&mut pool, 1, &all, poison, weights());
     let outputs = batches.iter().map(|batch| {
         let positions: Vec<_> = batch.iter().flat_map(|(past, span)| *past..past + span.rows).collect();
@@ -84,7 +84,7 @@ fn delta_net(
 
 #[test]
 fn delta_net_matches_the_cpu_and_has_the_same_bits_however_a_sequence_is_cut() {
-    let (large, small) = (DeltaShape::new(2, 4, 128, 72, 4), DeltaShape::new(2, 6, 16, 8, 2));
+    let (large, small) = (DeltaShape { key_heads: 2, value_heads: 4, key_dim: 128, value_dim: 72, taps: 4 }, DeltaShape { key_heads: 2, value_heads: 6, key_dim: 16, value_dim: 8, taps: 2 });
     let delta = |tiled, sigmoid_gate| Recurrence::Delta { tiled, sigmoid_gate };
     check_recurrences(&[(large, delta(false, false)), (small, delta(true, false)), (small, delta(false, true))]);
 }
@@ -93,8 +93,8 @@ fn delta_net_matches_the_cpu_and_has_the_same_bits_however_a_sequence_is_cut() {
 fn shared_columns_have_the_same_bits_with_and_without_shuffles() {
     let (Some(mut shuffling), Some(mut plain)) = (gpu(), gpu_with(TensorCores::Emulated)) else { return };
     // Four threads share a column, and the second cube of a head is half empty.
-    let shape = DeltaShape::new(2, 2, 64, 24, 4);
-    let batches = [vec![(0, StateSpan::new(3, None, 0))], vec![(3, StateSpan::new(1, Some(0), 1))]];
+    let shape = DeltaShape { key_heads: 2, value_heads: 2, key_dim: 64, value_dim: 24, taps: 4 };
+    let batches = [vec![(0, StateSpan { rows: 3, read: None, write: 0 })], vec![(3, StateSpan { rows: 1, read: Some(0), write: 1 })]];
     for recurrence in [Recurrence::ChannelDelta(None), Recurrence::StateSpace] {
         let outputs = |kernels: &mut dyn DynKernels| delta_net(kernels, shape, recurrence, &batches).concat();
         let found = outputs(&mut *shuffling);
@@ -107,9 +107,9 @@ fn shared_columns_have_the_same_bits_with_and_without_shuffles() {
 #[test]
 fn mamba_and_channel_decay_match_the_cpu() {
     check_recurrences(&[
-        (DeltaShape::new(2, 6, 8, 72, 4), Recurrence::StateSpace),
-        (DeltaShape::new(9, 9, 8, 24, 4), Recurrence::ChannelDelta(None)),
-        (DeltaShape::new(9, 9, 8, 24, 4), Recurrence::ChannelDelta(Some(-5.0))),
+        (DeltaShape { key_heads: 2, value_heads: 6, key_dim: 8, value_dim: 72, taps: 4 }, Recurrence::StateSpace),
+        (DeltaShape { key_heads: 9, value_heads: 9, key_dim: 8, value_dim: 24, taps: 4 }, Recurrence::ChannelDelta(None)),
+        (DeltaShape { key_heads: 9, value_heads: 9, key_dim: 8, value_dim: 24, taps: 4 }, Recurrence::ChannelDelta(Some(-5.0))),
     ]);
 }
 
@@ -118,15 +118,15 @@ fn mamba_and_channel_decay_match_the_cpu() {
 fn mamba_and_channel_decay_match_the_cpu_at_full_size() {
     // Nemotron 3 Nano, and GLM-5.3-Flash.
     check_recurrences(&[
-        (DeltaShape::new(8, 64, 128, 64, 4), Recurrence::StateSpace),
-        (DeltaShape::new(64, 64, 128, 128, 4), Recurrence::ChannelDelta(Some(-5.0))),
+        (DeltaShape { key_heads: 8, value_heads: 64, key_dim: 128, value_dim: 64, taps: 4 }, Recurrence::StateSpace),
+        (DeltaShape { key_heads: 64, value_heads: 64, key_dim: 128, value_dim: 128, taps: 4 }, Recurrence::ChannelDelta(Some(-5.0))),
     ]);
 }
 
 /// Checks that each layer matches the CPU, and has the same bits however a sequence is cut.
 fn check_recurrences(layers: &[(DeltaShape, Recurrence)]) {
     let Some(mut kernels) = gpu() else { return };
-    let span = |past, rows, read, write| (past, StateSpan::new(rows, read, write));
+    let span = |past, rows, read, write| (past, StateSpan { rows, read, write });
     let batches = [
         vec![span(0, 12, None, 0)],
         vec![span(0, 2, None, 1)],

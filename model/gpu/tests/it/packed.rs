@@ -187,7 +187,7 @@ fn a_low_rank_term_is_added_to_its_own_rows() {
     let Some(mut kernels) = gpu() else { return };
     let (weight, rng) = (packed(Encoding::Q4_K, 19, 256), &mut rng(29));
     let (x, pair) = (rows(3, 256, rng), LowRank::new(&rows(4, 256, rng), &rows(4, 19, rng), 4, 0.01).unwrap());
-    let (mut expected, term) = (linear(&mut *kernels, &x, &weight), Term::new(0, &pair, 1..3));
+    let (mut expected, term) = (linear(&mut *kernels, &x, &weight), Term { matrix: 0, pair: &pair, rows: 1..3 });
     term.add_to(&x, &mut expected);
     let (x, matrix) = (kernels.upload(x, 256), kernels.matrix(weight));
     let found = kernels.adapted_linears(&x, &[(&matrix, None)], &[term]).remove(0);

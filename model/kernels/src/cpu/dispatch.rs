@@ -43,7 +43,6 @@ pub unsafe trait Dispatch: Copy {
 /// - A block. `fn name<V: Trait>(..)` adds a bound to `V`.
 /// - `= body`, which names an `unsafe fn body<V: Lanes, const R: usize, const C: usize>` that is always inlined.
 ///   `, is_batch: condition` may follow, and is false by default.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! per_isa {
     (

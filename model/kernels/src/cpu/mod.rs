@@ -98,25 +98,21 @@ impl CpuKernels {
     }
 
     /// Ends the current profile and returns it. With `threads`, starts one in which work is cut for that many.
-    #[doc(hidden)]
     pub fn profile(&mut self, threads: Option<usize>) -> Option<profile::Profile> {
         self.pool.profile(threads)
     }
 
     /// Lets the helper threads sleep soon, because the caller is about to wait.
-    #[doc(hidden)]
     pub fn rest(&self) {
         self.pool.rest();
     }
 
     /// Whether [`Self::free_scores`] would free anything.
-    #[doc(hidden)]
     pub fn holds_scores(&self) -> bool {
         !self.attention.is_empty() || !self.sparse.is_empty()
     }
 
     /// Frees attention's buffers, which grow with the context. The next call allocates them again.
-    #[doc(hidden)]
     pub fn free_scores(&mut self) {
         self.attention.clear();
         self.sparse.clear();

@@ -12,20 +12,17 @@ use super::{
 
 impl CpuKernels {
     /// Whether the kernels round the input of `weight` to int8.
-    #[doc(hidden)]
     pub fn reads_int8(weight: &Weight) -> bool {
         product::reads_int8(weight)
     }
 
     /// Multiplies `x [n, cols]` by each of `weights` and adds that weight's own bias, giving `[n, rows]` each.
-    #[doc(hidden)]
     pub fn multiply_rows(&mut self, x: &[f32], weights: &[Weight]) -> Vec<Vec<f32>> {
         let matrices = Vec::from_iter(weights.iter().map(|weight| (weight, weight.bias())));
         linears(&mut self.pool, self.isa, &mut self.quantized, x, &matrices, &[])
     }
 
     /// The activated hidden rows of a feed-forward block, `[n, rows]`. The `gate` of an ungated block has no rows.
-    #[doc(hidden)]
     pub fn hidden_rows(&mut self, x: &[f32], gate: Weight, up: Weight) -> Vec<f32> {
         let activation = gate.activation();
         let weights = if gate.rows() == 0 { vec![up] } else { vec![gate, up] };

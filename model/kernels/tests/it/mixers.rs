@@ -88,7 +88,7 @@ impl Delta {
 
     /// The outputs of each batch, whose spans are `(first row, span)`.
     fn run(&self, kernels: &mut dyn DynKernels, batches: &[&[(usize, StateSpan)]]) -> Vec<Vec<f32>> {
-        let mut cache = kernels.state_cache(StateShape::new(2, 4, self.shape));
+        let mut cache = kernels.state_cache(StateShape { layers: 2, slots: 4, delta: self.shape });
         let [vectors @ .., convolution_bias, skip] = &self.vectors.clone().map(|values| kernels.vector(values));
         let widths = self.inputs.each_ref().map(|input| input.len() / Self::ROWS);
         let weights = |tiled| {
@@ -116,16 +116,16 @@ impl Delta {
 
 #[test]
 fn delta_net_follows_its_definition_however_rows_are_split() {
-    let span = |first, rows, read, write| (first, StateSpan::new(rows, read, write));
+    let span = |first, rows, read, write| (first, StateSpan { rows, read, write });
     for (shape, tiled, kind) in [
-        (DeltaShape::new(2, 4, 12, 40, 4), false, Kind::Delta),
-        (DeltaShape::new(2, 6, 32, 6, 3), true, Kind::Delta),
-        (DeltaShape::new(1, 1, 4, 32, 1), false, Kind::Delta),
-        (DeltaShape::new(1, 2, 64, 72, 4), false, Kind::Delta),
-        (DeltaShape::new(3, 3, 12, 12, 3), false, Kind::Channels(None)),
-        (DeltaShape::new(2, 2, 72, 72, 4), false, Kind::Channels(Some(-5.0))),
-        (DeltaShape::new(3, 6, 12, 6, 3), false, Kind::Mamba),
-        (DeltaShape::new(1, 2, 128, 64, 4), false, Kind::Mamba),
+        (DeltaShape { key_heads: 2, value_heads: 4, key_dim: 12, value_dim: 40, taps: 4 }, false, Kind::Delta),
+        (DeltaShape { key_heads: 2, value_heads: 6, key_dim: 32, value_dim: 6, taps: 3 }, true, Kind::Delta),
+        (DeltaShape { key_heads: 1, value_heads: 1, key_dim: 4, value_dim: 32, taps: 1 }, false, Kind::Delta),
+        (DeltaShape { key_heads: 1, value_heads: 2, key_dim: 64, value_dim: 72, taps: 4 }, false, Kind::Delta),
+        (DeltaShape { key_heads: 3, value_heads: 3, key_dim: 12, value_dim: 12, taps: 3 }, false, Kind::Channels(None)),
+        (DeltaShape { key_heads: 2, value_heads: 2, key_dim: 72, value_dim: 72, taps: 4 }, false, Kind::Channels(Some(-5.0))),
+        (DeltaShape { key_heads: 3, value_heads: 6, key_dim: 12, value_dim: 6, taps: 3 }, false, Kind::Mamba),
+        (DeltaShape { key_heads: 1, value_heads: 2, key_dim: 128, value_dim: 64, taps: 4 }, false, Kind::Mamba),
     ] {
         let layer = Delta::new(shape, tiled, kind);
         let whole = layer.run(&mut oracle(), &[&[span(0, Delta::ROWS, None, 0)]]).remove(0);
@@ -154,8 +154,8 @@ fn delta_net_follows_its_definition_however_rows_are_split() {
 #[test]
 #[should_panic = "slot 0 is written while it is in use"]
 fn a_span_cannot_overwrite_the_state_that_another_reads() {
-    let spans = [(0, StateSpan::new(1, Some(0), 1)), (0, StateSpan::new(1, None, 0))];
-    Delta::new(DeltaShape::new(1, 1, 4, 4, 2), false, Kind::Delta).run(&mut oracle(), &[&spans]);
+    let spans = [(0, StateSpan { rows: 1, read: Some(0), write: 1 }), (0, StateSpan { rows: 1, read: None, write: 0 })];
+    Delta::new(DeltaShape { key_heads: 1, value_heads: 1, key_dim: 4, value_dim: 4, taps: 2 }, false, Kind::Delta).run(&mut oracle(), &[&spans]);
 }
 
 const TOKENS: usize = 11;

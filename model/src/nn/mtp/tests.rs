@@ -21,7 +21,7 @@ fn final_rows(kernels: &mut dyn DynKernels, model: &Checkpoint, trunk: &Trunk, t
     let chunk = SequenceChunk { tokens: tokens.into(), past: 0, pages: vec![0], wanted: 1 };
     let (mut batch, mut step) = context.begin(vec![chunk]).unwrap();
     while step == Step::NeedExperts {
-        let ids = (0..model.config().num_experts as u16).map(|index| ExpertId { layer: batch.layer(), index });
+        let ids = (0..model.spec().num_experts() as u16).map(|index| ExpertId { layer: batch.layer(), index });
         let weights = ids.map(|id| expert_weights_with_spec(model.spec(), id, &model.expert(id)).unwrap());
         let experts: Vec<_> = weights.map(|weights| context.kernels.expert(weights)).collect();
         let outputs =

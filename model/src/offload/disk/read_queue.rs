@@ -128,7 +128,7 @@ mod tests {
     use std::time::Instant;
 
     use super::{super::emulated::EmulatedDisk, *};
-    use crate::serve::engine::EngineOptions;
+    use crate::serve::options::EngineSettings;
 
     /// Queues an expert of three runs of `bytes`.
     fn push(queue: &mut ReadQueue, load: u64, bytes: u64, urgent: bool) {
@@ -143,7 +143,7 @@ mod tests {
     #[test]
     fn a_needed_expert_starts_whole_while_prefetches_wait() {
         for bytes in [4096, 600_000] {
-            let mut queue = ReadQueue::new(EngineOptions::default().readers);
+            let mut queue = ReadQueue::new(EngineSettings::default().readers);
             (0..50).for_each(|load| push(&mut queue, load, bytes, false));
             start_all(&mut queue);
             queue.prioritize(LoadId(40));
@@ -156,7 +156,7 @@ mod tests {
     fn sustained_reads_saturate_a_disk_that_needs_8_mb_in_flight() {
         for (bytes, urgent) in [(300_000, true), (600_000, true), (1 << 20, true), (600_000, false)] {
             let disk = EmulatedDisk::parse("2000000000/4000").unwrap();
-            let mut queue = ReadQueue::new(EngineOptions::default().readers);
+            let mut queue = ReadQueue::new(EngineSettings::default().readers);
             (0..1000).for_each(|load| push(&mut queue, load, bytes, urgent));
             let start = Instant::now();
             let mut now = start; // simulated

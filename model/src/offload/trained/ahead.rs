@@ -29,7 +29,6 @@ const SLOPE_RATE: f32 = 0.01;
 /// The distance of a prediction, in MoE layers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum Horizon {
     One,
     /// One layer ahead, with a prior that also runs the next layer's attention. Used if the current layer has to wait
@@ -53,7 +52,6 @@ impl Horizon {
 
 /// Counts of how many router choices were predicted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Recall {
     /// The (row, expert) pairs that were chosen.
     pub pairs: u64,

@@ -25,7 +25,6 @@ const FORMAT: u64 = 1;
 
 /// Why a predictor file cannot be read or written.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum PredictorError {
     #[error("{}", fault::explain(file, source))]
     Io { file: PathBuf, source: io::Error },

@@ -36,7 +36,6 @@ pub use self::{
 
 /// Which predictor an engine uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PredictorMode {
     /// Uses the trained predictor if experts are read from disk and it needs only a small part of the disk cache.
     /// Otherwise uses lookahead.
@@ -52,7 +51,6 @@ pub enum PredictorMode {
 /// The error from parsing an unknown [`PredictorMode`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0:?} is not a predictor; expected auto, trained, lookahead or off")]
-#[non_exhaustive]
 pub struct UnknownMode(String);
 
 impl PredictorMode {

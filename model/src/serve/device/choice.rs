@@ -51,7 +51,6 @@ pub(super) enum Cause {
 
 /// The device to compute on, and the GPUs that were tried before it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Selection {
     /// Never [`Device::Auto`].
     pub device: Device,

@@ -219,7 +219,7 @@ mod tests {
         };
         assert_eq!(kinds(&inferred(&gguf, ["Q6_K", "exact"])), [Packed(Q6_K), Packed(MXFP4)]);
         let mixed = Workload::of_folder(&plain, [Precision::Exact, Precision::Q4], 0);
-        assert_eq!(kinds(&mixed), [Float(plain.config().dtype), Sliced(Precision::Q4)]);
+        assert_eq!(kinds(&mixed), [Float(plain.spec().dtype()), Sliced(Precision::Q4)]);
         assert_eq!(mixed, inferred(&plain, ["exact", "q4"]));
     }
 

@@ -21,7 +21,7 @@ use coel_kernels::{
 };
 use coel_weights::{
     checkpoint::Checkpoint,
-    layout::{self, ExpertId},
+    layout::ExpertId,
     slices::{Precision, Weight},
 };
 use tokio::sync::oneshot;
@@ -88,7 +88,7 @@ impl Bench {
         let mut worker = Worker::new(kernels, jobs.state.clone());
         let engine = Engine::new(jobs, Device::Cpu, "test");
         worker.executor.load_trunk(&checkpoint.trunk(), false).unwrap();
-        for id in layout::experts(checkpoint.config()) {
+        for id in checkpoint.spec().experts() {
             worker.executor.load_expert(id, &checkpoint.expert(id)).unwrap();
         }
         Self { engine, worker, queue, now: Instant::now(), checkpoint }
@@ -159,7 +159,7 @@ fn used(routes: &Routes, layer: usize) -> Vec<u16> {
 fn a_peers_call_is_served_between_two_layers_of_a_prompt() {
     let mut bench = Bench::new();
     let mut prompt = bench.ask(bench.open(500), &tokens(500, 1));
-    let hidden = bench.checkpoint.config().hidden_size;
+    let hidden = bench.checkpoint.spec().hidden_size();
     let rows: Vec<f32> = (0..3 * hidden).map(|index| (index % 17) as f32 / 16.0 - 0.5).collect();
     let call = |bench: &mut Bench| {
         let engine = bench.engine.clone();
@@ -328,8 +328,8 @@ fn compute(bench: &mut Bench, layer: u16, rows: Vec<f32>, experts: Vec<(u16, Vec
 #[test]
 fn exact_experts_do_not_compute_on_quantized_rows() {
     let mut bench = Bench::new();
-    let (layer, expert) = (layout::experts(bench.checkpoint.config()).next().unwrap().layer, 0);
-    let rows = vec![0.5; bench.checkpoint.config().hidden_size];
+    let (layer, expert) = (bench.checkpoint.spec().experts().next().unwrap().layer, 0);
+    let rows = vec![0.5; bench.checkpoint.spec().hidden_size()];
     let (reply, mut answer) = oneshot::channel();
     let call =
         RemoteCall { layer, rows, format: RowFormat::Quantized, experts: vec![(expert, vec![0])], terms: Vec::new() };
@@ -341,7 +341,7 @@ fn exact_experts_do_not_compute_on_quantized_rows() {
 /// Two engines: one that lacks every third expert, and one that has them all.
 fn apart() -> (Bench, Bench, Arc<Held>) {
     let (mut bench, other) = (Bench::new(), Bench::new());
-    for id in layout::experts(bench.checkpoint.config()).filter(|id| id.index % 3 == 0) {
+    for id in bench.checkpoint.spec().experts().filter(|id| id.index % 3 == 0) {
         bench.drop_expert(id.layer, id.index);
     }
     let source = Arc::new(Held::default());
@@ -490,7 +490,7 @@ fn cpu_offload_is_bit_identical_within_a_kernel_class() {
         let before = bench.engine.offload_stats().device;
         assert!(before.bytes <= room * expert, "{before:?}");
         // Owned weights are freed on promotion, and copied back on demotion.
-        for id in layout::experts(bench.checkpoint.config()) {
+        for id in bench.checkpoint.spec().experts() {
             let tensors = bench.checkpoint.expert(id).moved(|_, bytes| bytes.owned()).unwrap();
             bench.worker.executor.load_expert(id, &tensors).unwrap();
         }

@@ -9,7 +9,6 @@ use crate::text::markup::harmony::{CHANNEL, END, MESSAGE, START};
 
 impl TextModel {
     /// `<think>` and `</think>`, with the line breaks that the model writes around them.
-    #[doc(hidden)]
     pub fn think_tags(&self) -> [String; 2] {
         let (open, close) = THOUGHT;
         let newline = if self.has_bare_tags() { "" } else { "\n" };

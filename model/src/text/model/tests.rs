@@ -1,6 +1,5 @@
 //! Tests loading a [`TextModel`], and that text in a request never becomes a control token.
 
-use coel_weights::config::ModelConfig;
 use serde_json::json;
 
 use super::*;
@@ -59,26 +58,31 @@ fn only_valid_sampling_defaults_are_loaded() {
     assert_eq!(named, expected);
 }
 
+/// The bundled model's spec, with the keys of `changes` replaced.
+pub(crate) fn spec_with(changes: Value) -> ModelSpec {
+    let mut config: Value = serde_json::from_str(include_str!("../../../fixture/config.json")).unwrap();
+    config.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+    ModelSpec::parse(&config.to_string()).unwrap()
+}
+
 /// The bundled model's [`TextModel`], with the `changed` files replaced or added and `padding` extra token ids.
 pub(crate) fn load(changed: &[(&str, &str)], padding: usize) -> Result<TextModel, TextError> {
     let read = |name: &str| std::fs::read(format!("{}/fixture/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap();
-    let mut config = ModelConfig::parse(std::str::from_utf8(&read("config.json")).unwrap()).unwrap();
-    config.vocab_size = fixture().vocab_size() + padding;
+    let spec = spec_with(json!({"vocab_size": fixture().vocab_size() + padding}));
     let mut files = BTreeMap::from([("tokenizer.json".to_owned(), read("tokenizer.json"))]);
     files.extend(changed.iter().map(|(name, text)| (name.to_string(), text.as_bytes().to_vec())));
-    TextModel::from_files(&config, &files)
+    TextModel::checked(&spec, &files)
 }
 
 /// The [`TextModel`] of each checkpoint in the folder `COEL_TEXT_MODELS`.
 pub(crate) fn published() -> impl Iterator<Item = (PathBuf, TextModel)> {
-    let mut config = ModelConfig::parse(include_str!("../../../fixture/config.json")).unwrap();
-    (config.vocab_size, config.eos_token_id) = (1 << 20, Vec::new());
+    let spec = spec_with(json!({"vocab_size": 1 << 20, "eos_token_id": []}));
     let folder = std::env::var_os("COEL_TEXT_MODELS").expect("COEL_TEXT_MODELS");
     let entries = Vec::from_iter(std::fs::read_dir(folder).unwrap());
     assert!(!entries.is_empty(), "COEL_TEXT_MODELS names an empty folder");
     entries.into_iter().map(move |entry| {
         let dir = entry.unwrap().path();
-        let model = TextModel::from_paths(&config, coel_weights::model_files::files_beside(&dir)).unwrap();
+        let model = TextModel::read_paths(&spec, coel_weights::model_files::files_beside(&dir)).unwrap();
         (dir, model)
     })
 }

@@ -13,7 +13,6 @@ use crate::text::chat::{Delimiters, Message, ToolCall};
 
 impl TextModel {
     /// The position of the first user message's text, and the range of the last one's, or zeros if they are unknown.
-    #[doc(hidden)]
     pub fn turns(&self, prompt: &[u32]) -> (usize, Range<usize>) {
         self.user_messages(prompt).unwrap_or_default()
     }

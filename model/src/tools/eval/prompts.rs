@@ -30,7 +30,6 @@ pub trait RemoteExperts {
 
 /// The result of one setting.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct PromptReport {
     /// Metrics of the continuations.
     pub text: TextReport,

@@ -13,7 +13,6 @@ use coel_weights::{
 
 /// The precisions at which one machine holds a model folder.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Resolved {
     pub trunk: Precision,
     pub experts: Precision,

@@ -18,8 +18,8 @@ use crate::nn::batch::CHUNK_ROWS;
 /// The relative mean squared weight error that is simulated, which is about that of a Q4 slice.
 pub const REFERENCE_ERROR: f32 = 0.006;
 
-/// The expert's outputs for `rows [n, hidden]` with noisy weights. `None` for an unknown activation.
-pub(super) fn outputs(kernels: &mut dyn DynKernels, expert: &Gated<Weight>, rows: &[f32]) -> Option<Vec<f32>> {
+/// The expert's outputs for `rows [n, hidden]` with noisy weights.
+pub(super) fn outputs(kernels: &mut dyn DynKernels, expert: &Gated<Weight>, rows: &[f32]) -> Vec<f32> {
     let mut outputs = Vec::with_capacity(rows.len());
     let rng = &mut ChaCha8Rng::seed_from_u64(0);
     for x in rows.chunks(CHUNK_ROWS / 2 * expert.gate.cols()) {
@@ -28,10 +28,10 @@ pub(super) fn outputs(kernels: &mut dyn DynKernels, expert: &Gated<Weight>, rows
         let ups = product(kernels, &expert.up, x, rng);
         // An activation without a gate ignores its `gate` argument.
         let pairs = gates.as_ref().unwrap_or(&ups).iter().zip(&ups);
-        let hidden = pairs.map(|(gate, up)| activate(activation, *gate, *up)).collect::<Option<Vec<_>>>()?;
+        let hidden = pairs.map(|(gate, up)| activate(activation, *gate, *up)).collect::<Vec<_>>();
         outputs.extend(product(kernels, &expert.down, &hidden, rng));
     }
-    Some(outputs)
+    outputs
 }
 
 /// `W x` with its bias and noise.
@@ -54,17 +54,16 @@ fn product(kernels: &mut dyn DynKernels, weight: &Weight, x: &[f32], rng: &mut C
     clean.iter().zip(noise).zip(biases).map(|((clean, noise), bias)| clean + bias + flip(*noise)).collect()
 }
 
-fn activate(activation: Activation, gate: f32, up: f32) -> Option<f32> {
+fn activate(activation: Activation, gate: f32, up: f32) -> f32 {
     let swish = |gate: f32, slope: f32| gate / (1.0 + (-slope * gate).exp());
     match activation {
-        Activation::Silu => Some(swish(gate, 1.0) * up),
-        Activation::GeluTanh => Some(swish(gate, 1.595_769 * (1.0 + 0.044_715 * gate * gate)) * up),
+        Activation::Silu => swish(gate, 1.0) * up,
+        Activation::GeluTanh => swish(gate, 1.595_769 * (1.0 + 0.044_715 * gate * gate)) * up,
         Activation::ClampedSwiglu { alpha, limit } => {
-            Some(swish(gate.min(limit), alpha) * (up.min(limit).max(-limit) + 1.0))
+            swish(gate.min(limit), alpha) * (up.min(limit).max(-limit) + 1.0)
         }
-        Activation::ClampedSilu { limit } => Some(swish(gate.min(limit), 1.0) * up.min(limit).max(-limit)),
-        Activation::Relu2 => Some(up.max(0.0).powi(2)),
-        _ => None,
+        Activation::ClampedSilu { limit } => swish(gate.min(limit), 1.0) * up.min(limit).max(-limit),
+        Activation::Relu2 => up.max(0.0).powi(2),
     }
 }
 
@@ -101,7 +100,7 @@ mod tests {
             };
             let [clean, noisy] = [0.0, REFERENCE_ERROR].map(|error| outputs_of(kernels, expert(error), &x));
             let error = |other: &[f32]| clean.iter().zip(other).map(|(a, b)| (a - b).powi(2)).sum::<f32>();
-            let ratio = error(&outputs(kernels, &expert(0.0), &x).unwrap()) / error(&noisy);
+            let ratio = error(&outputs(kernels, &expert(0.0), &x)) / error(&noisy);
             assert!((0.85..1.15).contains(&ratio), "{activation:?}: {ratio}");
         }
     }

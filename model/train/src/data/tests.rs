@@ -27,7 +27,7 @@ fn with_tokens(template: Option<&str>, tokens: &[&str]) -> TextModel {
     config["vocab_size"] = json!(config["vocab_size"].as_u64().unwrap() + tokens.len() as u64);
     tokenizer["additional_special_tokens"] = json!(tokens);
     files.insert(names[2].to_owned(), tokenizer.to_string().into());
-    TextModel::from_files(ModelSpec::parse(&config.to_string()).unwrap().config(), &files).unwrap()
+    TextModel::checked(&ModelSpec::parse(&config.to_string()).unwrap(), &files).unwrap()
 }
 
 fn read(name: &str, bytes: impl AsRef<[u8]>) -> Dataset {

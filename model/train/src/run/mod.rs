@@ -50,7 +50,6 @@ const PLOT: &str = "loss.svg";
 
 /// The data, settings and starting point of a run.
 #[derive(Default)]
-#[non_exhaustive]
 pub struct Job {
     pub settings: Settings,
     pub data: Dataset,
@@ -77,7 +76,6 @@ pub struct Job {
 
 /// A progress event of a run.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Event {
     /// A phase other than training steps begins, such as "Choosing experts".
     Phase(&'static str),

@@ -273,7 +273,7 @@ fn blank_expert_matches_real_shapes_without_reading_weights() {
     for fixture in ["quantized/deepseek-v4-fp4", "quantized/kimi-k2-int4", "families/qwen3-vl-moe"] {
         let dir = copy_of(fixture);
         let checkpoint = Checkpoint::open(dir.path()).unwrap();
-        let (spec, id) = (checkpoint.spec(), layout::experts(checkpoint.config()).last().unwrap());
+        let (spec, id) = (checkpoint.spec(), checkpoint.spec().experts().last().unwrap());
         let form = |weight| {
             let Weight::Exact(matrix) = &weight else { unreachable!() };
             (weight.is_mapped(), matrix.rows(), matrix.cols(), matrix.dtype(), matrix.encoding())

@@ -313,7 +313,7 @@ impl Raw {
         rope::Context {
             max_position_embeddings,
             original_max_position_embeddings: self.original_max_position_embeddings,
-            standard_only: family.is_architecture(),
+            standard_only: family.has_only_standard_scaling(),
             keys: family.definition().dialect.rotary,
         }
     }

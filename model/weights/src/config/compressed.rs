@@ -8,7 +8,6 @@ use super::Rotary;
 /// An entry is `Norm(pooled)`, rotated like a key of the layer at position `e * block`. `Value`, `Gate`, `Bias` and
 /// `Norm` are the layer's `Pool*` or `IndexPool*` tensors, and `x` is the mixer's input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Pool {
     pub block: usize,
     pub width: usize,
@@ -21,7 +20,6 @@ pub struct Pool {
 
 /// The per-channel reduction over the tokens of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Pooling {
     /// The mean of `Value x[t]`.
     Mean,
@@ -66,7 +64,6 @@ impl Pool {
 /// `rotate` is the mixer's own RoPE, applied to the same number of values as in the mixer's heads. In latent
 /// attention, these are the first `rope_dim` values of `q[h]` and `key[e]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Indexer {
     pub heads: usize,
     /// The pool that produces `key[e]`. Its width equals that of a query head.
@@ -91,7 +88,6 @@ pub struct Indexer {
 /// inverse rotation for the query's position. Sinks work as in [`Attention`](super::Attention), and all norms use the
 /// layer's epsilon.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct CompressedAttention {
     pub heads: usize,
     pub head_dim: usize,

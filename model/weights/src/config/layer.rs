@@ -15,7 +15,6 @@ use super::{Activation, CompressedAttention, Indexer, Ngrams, Pool, QkNorm, Rota
 /// Layers exchange a residual of `hidden_size` values per token, or several such [`Streams`] concatenated. The same
 /// residual passes between pipeline stages.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct LayerSpec {
     pub norm: Norm,
     pub mixer: Mixer,
@@ -152,7 +151,6 @@ impl LayerSpec {
 
 /// The RMS norms around the mixer and the feed-forward block.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Norm {
     /// Added to the mean square. The norms of queries and keys use it too.
     pub eps: f32,
@@ -163,7 +161,6 @@ pub struct Norm {
 
 /// The block that moves information between tokens.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Mixer {
     Attention(Attention),
     Latent(LatentAttention),
@@ -178,7 +175,6 @@ pub enum Mixer {
 /// Scores are scaled by `1 / sqrt(head_dim)`, or by the model's [`Multipliers`](super::Multipliers) if it has them. The
 /// layers of one model may differ in `head_dim`, `kv_heads` and `rotary`.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Attention {
     /// Query heads; a multiple of `kv_heads`.
     pub heads: usize,
@@ -257,7 +253,6 @@ impl Attention {
 ///
 /// `rotate` applies RoPE, pairing value `i` with value `i + rope_dim / 2`, as in [`Attention`].
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct LatentAttention {
     pub heads: usize,
     /// Width of the compressed query; `None` if queries are projected in one step.
@@ -323,7 +318,6 @@ impl LatentAttention {
 ///
 /// `softplus(a)` is `a` above 20 and `ln(1 + exp(a))` otherwise. Other [`Recurrence`]s change some of these steps.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct DeltaNet {
     /// Heads of queries, and of keys.
     pub key_heads: usize,
@@ -343,7 +337,6 @@ pub struct DeltaNet {
 
 /// The state update of a [`DeltaNet`]. All kinds have the same convolution window and state matrices.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Recurrence {
     /// The gated delta rule, with one decay per head.
     Delta,
@@ -418,7 +411,6 @@ impl DeltaNet {
 /// The block that transforms each token independently. Dense blocks and experts compute `down(activation(gate(x),
 /// up(x)))`, or `down(activation(up(x)))` if the activation is not [gated](Activation::is_gated).
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum FeedForward {
     /// One block for every token.
     Dense {
@@ -431,7 +423,6 @@ pub enum FeedForward {
 
 /// A mixture of experts.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Experts {
     /// Routed experts in the layer.
     pub count: usize,
@@ -460,7 +451,6 @@ impl Experts {
 /// The formula that combines the shared expert's output with the weighted sum of the routed experts. `x` is the
 /// residual and `n` is `FeedForwardNorm(x)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Shared {
     /// `routed(n) + sigmoid(SharedGate n) * shared(n)`.
     Gated,
@@ -481,7 +471,6 @@ pub enum Shared {
 /// weights = weights * scale * ExpertScales[chosen]
 /// ```
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Router {
     pub top_k: usize,
     /// Whether the weights of the chosen experts are rescaled to sum to 1.
@@ -521,7 +510,6 @@ impl Router {
 
 /// The function from router logits to scores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Scoring {
     /// Over all experts.
     Softmax,
@@ -534,7 +522,6 @@ pub enum Scoring {
 /// Experts in `count` equal groups of consecutive indices, at least two in each. A group's score is the sum of its two
 /// highest `scores + SelectionBias`, and only experts of the `kept` best groups can be chosen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Groups {
     pub count: usize,
     /// Less than `count`. The kept groups hold at least `top_k` experts in total.
@@ -543,7 +530,6 @@ pub struct Groups {
 
 /// The per-sequence cache of a layer. Layers of equal kind can share a page table, even if their rows differ in width.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub enum CacheKind {
     /// Keys and values of every token.
     Full,

@@ -8,7 +8,6 @@
 //! the rotary widths are positive, and the product of two sizes does not overflow.
 
 mod common;
-mod compat;
 mod compressed;
 mod families;
 mod layer;
@@ -25,7 +24,6 @@ mod streams;
 mod tests;
 mod windows;
 
-pub use compat::{Architecture, ModelConfig};
 pub use compressed::{CompressedAttention, Indexer, Pool, Pooling};
 pub use families::Family;
 pub(crate) use families::{FusedNames, Spelling};

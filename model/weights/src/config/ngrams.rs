@@ -14,7 +14,6 @@ use std::{ops::Range, sync::Arc};
 ///
 /// The three norms take the `rms` of each stream, and have a weight for each value of each stream.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Ngrams {
     /// Tokens in the longest n-gram, at least 2. It is also the dilation of the convolution.
     pub order: usize,

@@ -45,7 +45,7 @@ pub(super) struct Context {
     pub max_position_embeddings: usize,
     /// The top-level key, which some checkpoints use.
     pub original_max_position_embeddings: Option<usize>,
-    /// Whether the family is limited to the scaling types that a `ModelConfig` can describe.
+    /// Whether the family is limited to [`RotaryScaling::Standard`].
     pub standard_only: bool,
     pub keys: RotaryKeys,
 }

@@ -9,7 +9,6 @@ use super::{RopeScaling, Yarn};
 
 /// A rotary embedding in the half-split (NeoX) layout: value `i` of a head is paired with value `i + head_dim / 2`.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Rotary {
     pub theta: f32,
     pub scaling: RotaryScaling,
@@ -17,9 +16,8 @@ pub struct Rotary {
 
 /// Scaling of the base frequencies that `theta` defines.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum RotaryScaling {
-    /// The forms that a [`ModelConfig`](super::ModelConfig) can describe.
+    /// No scaling, linear scaling or YaRN.
     Standard(RopeScaling),
     Llama3(Llama3),
     /// Each frequency is divided by its own positive number. GGUF files store Llama 3.1's scaling this way.
@@ -34,7 +32,6 @@ pub enum RotaryScaling {
 /// Llama 3.1's scaling. A frequency with more than `high_freq_factor` periods within the original context is kept, one
 /// with fewer than `low_freq_factor` is divided by `factor`, and those in between are interpolated.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Llama3 {
     pub factor: f64,
     pub low_freq_factor: f64,

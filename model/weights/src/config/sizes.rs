@@ -40,77 +40,64 @@ impl Sizes {
 }
 
 impl ModelSpec {
-    #[doc(hidden)]
     pub fn vocab_size(&self) -> usize {
         self.sizes.vocab_size
     }
 
-    #[doc(hidden)]
     pub fn hidden_size(&self) -> usize {
         self.sizes.hidden_size
     }
 
     /// The number of layers, without an appended MTP layer.
-    #[doc(hidden)]
     pub fn num_hidden_layers(&self) -> usize {
         self.sizes.is_sparse.len()
     }
 
     /// The context length in tokens, after any YaRN extension.
-    #[doc(hidden)]
     pub fn max_position_embeddings(&self) -> usize {
         self.sizes.context
     }
 
-    #[doc(hidden)]
     pub fn tie_word_embeddings(&self) -> bool {
         self.sizes.tie_word_embeddings
     }
 
     /// The EOS tokens in `config.json`.
-    #[doc(hidden)]
     pub fn eos_token_id(&self) -> &[u32] {
         &self.sizes.eos_token_id
     }
 
     /// The element type according to the checkpoint.
-    #[doc(hidden)]
     pub fn dtype(&self) -> DType {
         self.sizes.dtype
     }
 
     /// The routed experts of a sparse layer; 0 in a dense model.
-    #[doc(hidden)]
     pub fn num_experts(&self) -> usize {
         self.sizes.experts
     }
 
     /// 0 in a dense model.
-    #[doc(hidden)]
     pub fn num_experts_per_tok(&self) -> usize {
         self.sizes.top_k
     }
 
     /// The width of a routed expert; 0 in a dense model.
-    #[doc(hidden)]
     pub fn moe_intermediate_size(&self) -> usize {
         self.sizes.expert_width
     }
 
     /// The width of the shared expert, if there is one.
-    #[doc(hidden)]
     pub fn shared_expert_intermediate_size(&self) -> Option<usize> {
         self.sizes.shared_width
     }
 
     /// Whether `layer` exists and has routed experts.
-    #[doc(hidden)]
     pub fn is_sparse(&self, layer: usize) -> bool {
         self.sizes.is_sparse.get(layer) == Some(&true)
     }
 
     /// The layers with routed experts, ascending.
-    #[doc(hidden)]
     pub fn sparse_layers(&self) -> impl DoubleEndedIterator<Item = usize> + '_ {
         (0..self.num_hidden_layers()).filter(|layer| self.is_sparse(*layer))
     }

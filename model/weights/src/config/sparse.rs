@@ -19,12 +19,6 @@ pub(super) struct ExpertDefaults {
     pub top_k: usize,
 }
 
-/// The keys of `config.json` that select the layers with experts.
-pub(super) struct SparsePattern {
-    pub mlp_only_layers: BTreeSet<usize>,
-    pub decoder_sparse_step: usize,
-}
-
 /// A count with the name of its key in `config.json`, for error messages.
 pub(super) struct Setting {
     pub key: &'static str,
@@ -82,7 +76,6 @@ impl Common<'_> {
             }
             return Err(invalid("mlp_only_layers", format!("{mlp_only_layers:?}"), why));
         }
-        let pattern = SparsePattern { mlp_only_layers, decoder_sparse_step: step };
-        Ok(Description { pattern: Some(pattern), ..layers.into() })
+        Ok(layers.into())
     }
 }

@@ -6,13 +6,12 @@ use serde::de::Error as _;
 
 use super::{
     ConfigError, ExpertForm, Family, Indexer, LayerSpec, Mixer, RotaryScaling, Storage, Streams, common::Common,
-    compat::View, invalid, sizes::Sizes, storage::Source,
+    invalid, sizes::Sizes, storage::Source,
 };
 use crate::input::text;
 
 /// Granite's scalar multipliers. Gemma has the first two.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Multipliers {
     /// Multiplies token embeddings.
     pub embedding_multiplier: f32,
@@ -35,8 +34,6 @@ pub struct ModelSpec {
     pub(super) logit_softcap: Option<f32>,
     pub(super) storage: Storage,
     pub(super) source: Source,
-    pub(super) is_complete: bool,
-    pub(super) view: View,
     /// Whether the model is the `text_config` of a multimodal one. This affects only how tensors are named in files, so
     /// equality ignores it.
     pub(crate) is_wrapped: bool,
@@ -65,8 +62,6 @@ impl ModelSpec {
         Ok(Self {
             family: common.family,
             sizes: Arc::new(Sizes::of(&common, &description.layers)),
-            is_complete: true,
-            view: View::of(&common, &description),
             layers: description.layers.into(),
             rms_norm_eps: common.rms_norm_eps,
             multipliers: description.multipliers,
@@ -154,7 +149,6 @@ impl ModelSpec {
     }
 
     /// Whether the model is the `text_config` of a multimodal model.
-    #[doc(hidden)]
     pub fn is_wrapped(&self) -> bool {
         self.is_wrapped
     }
@@ -187,42 +181,19 @@ impl ModelSpec {
     pub(crate) fn storage(&self) -> Storage {
         self.storage
     }
-
-    /// False if this was converted from a [view](Self::config) that omits part of its model.
-    pub fn is_complete(&self) -> bool {
-        self.is_complete
-    }
 }
 
 impl PartialEq for ModelSpec {
     fn eq(&self, other: &Self) -> bool {
-        // The epsilon of an incomplete spec is not a number, so it is compared by its bits. Such a spec's layers follow
-        // from its view.
-        let key = |spec: &Self| {
-            let Self {
-                family,
-                layers,
-                sizes,
-                rms_norm_eps,
-                multipliers,
-                logit_softcap,
-                storage,
-                source,
-                is_complete,
-                view,
-                is_wrapped: _,
-            } = spec;
-            let scalars = (rms_norm_eps.to_bits(), *multipliers, *logit_softcap);
-            (
-                *family,
-                is_complete.then(|| layers.clone()),
-                sizes.clone(),
-                scalars,
-                *storage,
-                source.clone(),
-                view.clone(),
-            )
-        };
-        key(self) == key(other)
+        let Self { family, layers, sizes, rms_norm_eps, multipliers, logit_softcap, storage, source, is_wrapped: _ } =
+            self;
+        *family == other.family
+            && *layers == other.layers
+            && *sizes == other.sizes
+            && *rms_norm_eps == other.rms_norm_eps
+            && *multipliers == other.multipliers
+            && *logit_softcap == other.logit_softcap
+            && *storage == other.storage
+            && *source == other.source
     }
 }

@@ -9,7 +9,6 @@
 ///
 /// The output head reads its `input` in the same way and writes nothing. All layers of a model have the same `Streams`.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Streams {
     /// From 2 to [`COUNT_MAX`](Self::COUNT_MAX).
     pub count: usize,
@@ -24,7 +23,6 @@ impl Streams {
 /// the final norm. `Mix`, `Bias`, `Scale`, `Down` and `Up` are the block's `MixerStream*` or `FeedForwardStream*`
 /// tensors.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Mixing {
     /// `carry` is the identity, and `Norm` has a weight for each value of each stream.
     ///

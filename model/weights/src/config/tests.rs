@@ -13,7 +13,7 @@ fn sample() -> Value {
     })
 }
 
-fn with(changes: Value) -> Result<ModelConfig, ConfigError> {
+fn with(changes: Value) -> Result<ModelSpec, ConfigError> {
     let mut config = sample();
     for (key, value) in changes.as_object().unwrap() {
         if value.is_null() {
@@ -22,7 +22,26 @@ fn with(changes: Value) -> Result<ModelConfig, ConfigError> {
             config[key] = value.clone();
         }
     }
-    ModelConfig::parse(&config.to_string())
+    ModelSpec::parse(&config.to_string())
+}
+
+/// The attention of the first layer.
+fn attention(spec: &ModelSpec) -> &Attention {
+    spec.layers()[0].attention().unwrap()
+}
+
+/// The widths of all query heads together, and of all key heads.
+fn head_widths(spec: &ModelSpec) -> [usize; 2] {
+    let attention = attention(spec);
+    [attention.heads, attention.kv_heads].map(|heads| heads * attention.head_dim)
+}
+
+/// The width of the first dense feed-forward block.
+fn dense_width(spec: &ModelSpec) -> Option<usize> {
+    spec.layers().iter().find_map(|layer| match layer.feed_forward {
+        FeedForward::Dense { width } => Some(width),
+        FeedForward::Sparse(_) | FeedForward::None => None,
+    })
 }
 
 #[test]
@@ -33,9 +52,9 @@ fn legacy_and_current_keys_parse_alike() {
         "num_experts": null, "num_local_experts": 4
     }));
     assert_eq!(today, older.unwrap());
-    assert_eq!((today.head_dim, today.eos_token_id.as_slice()), (8, &[2, 3][..]));
-    assert_eq!(with(json!({"head_dim": 16})).unwrap().q_width(), 64);
-    assert_eq!(with(json!({"eos_token_id": 7})).unwrap().eos_token_id, [7]);
+    assert_eq!((attention(&today).head_dim, today.eos_token_id()), (8, &[2, 3][..]));
+    assert_eq!(head_widths(&with(json!({"head_dim": 16})).unwrap())[0], 64);
+    assert_eq!(with(json!({"eos_token_id": 7})).unwrap().eos_token_id(), [7]);
 }
 
 #[track_caller]
@@ -101,7 +120,7 @@ fn qwen_sliding_window_has_a_default_and_null_disables_it() {
         config["max_position_embeddings"] = json!(8192);
         config["use_sliding_window"] = json!(true);
         config.as_object_mut().unwrap().extend(window.map(|window| ("sliding_window".to_owned(), window)));
-        ModelConfig::parse(&config.to_string()).unwrap().sliding_window
+        ModelSpec::parse(&config.to_string()).unwrap().layers().iter().find_map(|layer| layer.cache.window())
     };
     for family in ["Qwen2MoeForCausalLM", "Qwen3MoeForCausalLM"] {
         assert_eq!(window(family, None), Some(4096));
@@ -132,8 +151,8 @@ fn sliding_windows_follow_the_layer_pattern_of_each_family() {
         let mut changes = changes;
         changes["num_hidden_layers"] = json!(5);
         changes["intermediate_size"] = json!(8);
-        let config = family(architecture, changes).unwrap();
-        (0..5).map(|layer| config.window(layer).unwrap_or(0)).collect::<Vec<_>>()
+        let spec = family(architecture, changes).unwrap();
+        spec.layers().iter().map(|layer| layer.cache.window().unwrap_or(0)).collect::<Vec<_>>()
     };
     let on = |changes: Value| {
         let mut all = json!({"use_sliding_window": true, "sliding_window": 16, "shared_expert_intermediate_size": 8,
@@ -154,8 +173,8 @@ fn sliding_windows_follow_the_layer_pattern_of_each_family() {
 
 #[test]
 fn yarns_constants_are_those_of_transformers() {
-    let yarn = |changes: Value| match with(changes).unwrap().rope_scaling {
-        RopeScaling::Yarn(yarn) => yarn,
+    let yarn = |changes: Value| match attention(&with(changes).unwrap()).rotary.scaling.clone() {
+        RotaryScaling::Standard(RopeScaling::Yarn(yarn)) => yarn,
         other => panic!("{other:?}"),
     };
     let plain = yarn(json!({"rope_parameters": null, "rope_scaling": {"type": "yarn", "factor": 4.0}}));
@@ -177,12 +196,12 @@ fn yarns_constants_are_those_of_transformers() {
     assert_eq!(yarn(outside).original_max_position_embeddings, 64);
     // Users add YaRN to a file that still states the training context.
     let added = json!({"rope_scaling": {"rope_type": "yarn", "factor": 4.0}});
-    let config = with(added).unwrap();
-    assert_eq!((config.max_position_embeddings, config.rope_theta), (512, 10_000.0));
+    let spec = with(added).unwrap();
+    assert_eq!((spec.max_position_embeddings(), attention(&spec).rotary.theta), (512, 10_000.0));
 }
 
 /// Parses `sample`, adapted to the keys of another family.
-fn family(architecture: &str, changes: Value) -> Result<ModelConfig, ConfigError> {
+fn family(architecture: &str, changes: Value) -> Result<ModelSpec, ConfigError> {
     let mut config = json!({"architectures": [architecture], "sliding_window": null});
     let mine: &[&str] = match architecture {
         "Qwen3MoeForCausalLM" => &["shared_expert_intermediate_size"],
@@ -199,30 +218,36 @@ fn family(architecture: &str, changes: Value) -> Result<ModelConfig, ConfigError
 
 #[test]
 fn each_family_reads_its_own_fields() {
+    let options = |spec: &ModelSpec| {
+        let attention = attention(spec);
+        (attention.qkv_bias, attention.o_bias, attention.qk_norm, attention.clip_qkv)
+    };
+    let normalizes = |spec: &ModelSpec| spec.layers()[0].experts().unwrap().router.normalize;
+
     let qwen2 = with(json!({"attention_bias": true, "clip_qkv": 1.0})).unwrap();
-    assert_eq!((qwen2.qkv_bias, qwen2.o_bias, qwen2.qk_norm, qwen2.clip_qkv), (true, false, None, None));
-    assert_eq!((qwen2.norm_topk_prob, qwen2.shared_expert_intermediate_size), (false, Some(24)));
+    assert_eq!(options(&qwen2), (true, false, None, None));
+    assert_eq!((normalizes(&qwen2), qwen2.shared_expert_intermediate_size()), (false, Some(24)));
 
     let qwen3 =
         family("Qwen3MoeForCausalLM", json!({"head_dim": 16, "norm_topk_prob": true, "qkv_bias": true})).unwrap();
-    assert_eq!((qwen3.qkv_bias, qwen3.o_bias, qwen3.qk_norm), (false, false, Some(QkNorm::Head)));
-    assert_eq!((qwen3.head_dim, qwen3.q_width(), qwen3.kv_width()), (16, 64, 32));
-    assert_eq!((qwen3.norm_topk_prob, qwen3.shared_expert_intermediate_size), (true, None));
+    assert_eq!(options(&qwen3), (false, false, Some(QkNorm::Head), None));
+    assert_eq!((attention(&qwen3).head_dim, head_widths(&qwen3)), (16, [64, 32]));
+    assert_eq!((normalizes(&qwen3), qwen3.shared_expert_intermediate_size()), (true, None));
     let biased = family("Qwen3MoeForCausalLM", json!({"attention_bias": true})).unwrap();
-    assert_eq!((biased.qkv_bias, biased.o_bias, biased.norm_topk_prob), (true, true, false));
+    assert_eq!((attention(&biased).qkv_bias, attention(&biased).o_bias, normalizes(&biased)), (true, true, false));
 
     let words = json!({"intermediate_size": 40, "num_experts": null, "num_local_experts": 8,
         "head_dim": null, "mlp_only_layers": [0], "norm_topk_prob": false, "attention_bias": true, "clip_qkv": 1.0});
     let mixtral = family("MixtralForCausalLM", words).unwrap();
-    assert_eq!((mixtral.num_experts, mixtral.moe_intermediate_size, mixtral.intermediate_size), (8, 40, None));
-    assert_eq!((mixtral.qkv_bias, mixtral.o_bias, mixtral.qk_norm, mixtral.clip_qkv), (false, false, None, None));
-    assert!(mixtral.norm_topk_prob && mixtral.is_sparse(0));
+    assert_eq!((mixtral.num_experts(), mixtral.moe_intermediate_size(), dense_width(&mixtral)), (8, 40, None));
+    assert_eq!(options(&mixtral), (false, false, None, None));
+    assert!(normalizes(&mixtral) && mixtral.is_sparse(0));
 
     let olmoe = family("OlmoeForCausalLM", json!({"intermediate_size": 40, "clip_qkv": 8.0})).unwrap();
-    assert_eq!((olmoe.moe_intermediate_size, olmoe.qk_norm), (40, Some(QkNorm::Projection)));
-    assert_eq!((olmoe.clip_qkv, olmoe.norm_topk_prob, olmoe.qkv_bias), (Some(8.0), false, false));
+    assert_eq!((olmoe.moe_intermediate_size(), attention(&olmoe).qk_norm), (40, Some(QkNorm::Projection)));
+    assert_eq!((attention(&olmoe).clip_qkv, normalizes(&olmoe), attention(&olmoe).qkv_bias), (Some(8.0), false, false));
     let unclipped = family("OlmoeForCausalLM", json!({"intermediate_size": 40, "clip_qkv": null})).unwrap();
-    assert_eq!(unclipped.clip_qkv, None);
+    assert_eq!(attention(&unclipped).clip_qkv, None);
 }
 
 #[test]
@@ -254,11 +279,11 @@ fn dense_layers_match_transformers() {
         let mut changes = changes;
         changes["num_hidden_layers"] = json!(6);
         changes["intermediate_size"] = json!(8);
-        let config = with(changes).unwrap();
-        let layers: Vec<usize> = config.sparse_layers().collect();
-        assert_eq!(config.experts_total(), 4 * layers.len());
-        assert!(!config.is_sparse(6));
-        (layers, config.intermediate_size)
+        let spec = with(changes).unwrap();
+        let layers: Vec<usize> = spec.sparse_layers().collect();
+        assert_eq!(spec.experts().count(), 4 * layers.len());
+        assert!(!spec.is_sparse(6));
+        (layers, dense_width(&spec))
     };
     assert_eq!(sparse(json!({})), (vec![0, 1, 2, 3, 4, 5], None));
     assert_eq!(sparse(json!({"mlp_only_layers": [9], "decoder_sparse_step": 1})).1, None);
@@ -282,59 +307,37 @@ fn absent_keys_take_the_familys_default() {
         ("qwen3", [151_936, 4096, 32, 32, 32, 32_768], [0; 4], 1e-6, 1e4, &[]),
     ] {
         let spec = ModelSpec::parse(&json!({"model_type": family}).to_string()).unwrap();
-        let c = spec.config();
+        let attention = attention(&spec);
         let found = [
-            c.vocab_size,
-            c.hidden_size,
-            c.num_hidden_layers,
-            c.num_attention_heads,
-            c.num_key_value_heads,
-            c.max_position_embeddings,
+            spec.vocab_size(),
+            spec.hidden_size(),
+            spec.num_hidden_layers(),
+            attention.heads,
+            attention.kv_heads,
+            spec.max_position_embeddings(),
         ];
         assert_eq!(found, sizes, "{family}");
-        let shared = c.shared_expert_intermediate_size.unwrap_or(0);
-        assert_eq!([c.num_experts, c.num_experts_per_tok, c.moe_intermediate_size, shared], experts, "{family}");
-        assert_eq!((spec.rms_norm_eps(), c.rope_theta, c.eos_token_id.as_slice()), (eps, theta, eos), "{family}");
+        let shared = spec.shared_expert_intermediate_size().unwrap_or(0);
+        assert_eq!([spec.num_experts(), spec.num_experts_per_tok(), spec.moe_intermediate_size(), shared], experts, "{family}");
+        assert_eq!((spec.rms_norm_eps(), attention.rotary.theta, spec.eos_token_id()), (eps, theta, eos), "{family}");
         assert_eq!(spec.multipliers().map(|m| m.attention_multiplier), (family == "granitemoe").then_some(1.0));
     }
-    assert_eq!(with(json!({"mlp_only_layers": [0]})).unwrap().intermediate_size, Some(5632));
+    assert_eq!(dense_width(&with(json!({"mlp_only_layers": [0]})).unwrap()), Some(5632));
 }
 
 #[test]
 fn null_differs_from_an_absent_key_where_transformers_says_so() {
     let nulls = json!({"model_type": "mixtral", "num_key_value_heads": null, "eos_token_id": null});
-    let config = ModelConfig::parse(&nulls.to_string()).unwrap();
-    assert_eq!((config.num_key_value_heads, config.eos_token_id.len()), (32, 0));
-    assert_eq!(with(json!({"num_key_value_heads": null})).unwrap().num_key_value_heads, 4, "16 does not divide 4");
+    let spec = ModelSpec::parse(&nulls.to_string()).unwrap();
+    assert_eq!((attention(&spec).kv_heads, spec.eos_token_id().len()), (32, 0));
+    assert_eq!(attention(&with(json!({"num_key_value_heads": null})).unwrap()).kv_heads, 4, "16 does not divide 4");
 }
 
 #[test]
-fn a_model_config_is_incomplete_for_a_family_that_it_cannot_describe() {
+fn every_family_is_detected_by_its_architecture() {
     for &family in Family::ALL {
-        let json =
-            json!({"architectures": [family.name()], "hidden_size_per_layer_input": 0, "head_dim": 64}).to_string();
-        let spec = ModelSpec::parse(&json).unwrap();
-        let from_view = ModelSpec::from(spec.config());
-        assert!(spec.family() == family && spec.is_complete());
-        if Architecture::NAMES.contains(&family.name()) {
-            assert_eq!(ModelSpec::from(std::sync::Arc::new(ModelConfig::parse(&json).unwrap())), spec);
-            assert_eq!(from_view, spec);
-        } else {
-            let error = ModelConfig::parse(&json).unwrap_err().to_string();
-            assert!(error.contains(family.name()) && error.contains("ModelSpec::parse"), "{error}");
-            assert!(!from_view.is_complete());
-        }
-    }
-}
-
-#[test]
-fn the_view_has_the_sizes_of_its_spec() {
-    let folders = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/families")).unwrap();
-    let files = folders.filter_map(|folder| std::fs::read(folder.unwrap().path().join("config.json")).ok());
-    let specs: Vec<_> = files.map(|json| ModelSpec::from_bytes(&json).unwrap()).collect();
-    assert!(specs.len() > 20);
-    for spec in specs {
-        assert_eq!(ModelSpec::from(spec.config()).sizes, spec.sizes, "{:?}", spec.family());
+        let json = json!({"architectures": [family.name()], "hidden_size_per_layer_input": 0, "head_dim": 64});
+        assert_eq!(ModelSpec::parse(&json.to_string()).unwrap().family(), family);
     }
 }
 
@@ -353,13 +356,12 @@ fn llama3(changes: Value) -> Value {
 }
 
 #[test]
-fn the_view_of_a_dense_model_has_no_experts() {
+fn a_dense_model_has_no_experts() {
     let spec = spec_of("llama", json!({"num_experts": 8, "decoder_sparse_step": 2})).unwrap();
     assert!(spec.layers().iter().all(|layer| layer.feed_forward == FeedForward::Dense { width: 11_008 }));
-    let config = spec.config();
-    assert_eq!((config.num_experts, config.num_experts_per_tok, config.moe_intermediate_size), (0, 0, 0));
-    assert_eq!((config.intermediate_size, config.mlp_only_layers.len()), (Some(11_008), 4));
-    assert_eq!((config.sparse_layers().count(), config.experts_total()), (0, 0));
+    assert_eq!((spec.num_experts(), spec.num_experts_per_tok(), spec.moe_intermediate_size()), (0, 0, 0));
+    assert_eq!(spec.layers().len(), 4);
+    assert_eq!((spec.sparse_layers().count(), spec.experts().count()), (0, 0));
 }
 
 #[test]
@@ -409,5 +411,5 @@ fn llama3_frequencies_match_transformers() {
         let found = f64::from(frequencies[pair]);
         assert!((found / expected - 1.0).abs() < 1e-6, "pair {pair}: {found:e}, not {expected:e}");
     }
-    assert_eq!((attention.rotary.magnitude(), spec.config().max_position_embeddings), (1.0, 131_072));
+    assert_eq!((attention.rotary.magnitude(), spec.max_position_embeddings()), (1.0, 131_072));
 }

@@ -39,7 +39,6 @@ pub(super) const ROPE_FREQS_BYTES_MAX: u64 = 1 << 16;
 
 /// An error from parsing a header.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum HeaderError {
     /// The header continues past the given prefix. `needed` is a lower bound from the counts and lengths read so far.
     #[error("the header is at least {needed} bytes long")]
@@ -73,7 +72,6 @@ pub(super) enum DataError {
 
 /// A tensor as the header describes it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct TensorInfo {
     pub name: String,
     /// Outermost dimension first, as in PyTorch. The file has the reverse order.
@@ -86,7 +84,6 @@ pub struct TensorInfo {
 
 /// The parsed header of one file, which may be a shard.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Header {
     pub metadata: Metadata,
     /// In the order of the file's tensor table.

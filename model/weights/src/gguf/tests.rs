@@ -210,7 +210,7 @@ fn name_split_and_alignment_do_not_change_a_model() {
     writer.write(&dir.path().join("sha256-00")).unwrap();
     let whole = Checkpoint::open(&dir.path().join("sha256-00")).unwrap();
     assert_eq!(whole.source_type().as_deref(), Some("Q4_0"));
-    assert!(whole.is_gguf() && whole.files().is_empty() && whole.config().tie_word_embeddings);
+    assert!(whole.is_gguf() && whole.files().is_empty() && whole.spec().tie_word_embeddings());
 
     writer.metadata.insert("general.alignment", 256u32);
     let shards = writer.write_split(dir.path(), "tiny", 3).unwrap();

@@ -13,7 +13,6 @@ use super::{
 
 /// A tensor to be written. Nothing checks that its fields agree, so tests can write inconsistent files.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct WrittenTensor {
     pub name: String,
     /// Outermost dimension first.
@@ -24,7 +23,6 @@ pub struct WrittenTensor {
 
 /// The content of a GGUF file.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Writer {
     pub metadata: Metadata,
     pub tensors: Vec<WrittenTensor>,

@@ -6,7 +6,6 @@
 /// Shapes and meanings are those in which [`LayerWeights`](crate::layer_weights::LayerWeights) gives the tensors,
 /// whatever the checkpoint stores. A matrix is `[outputs, inputs]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub enum Role {
     /// The norm before the mixer.
     InputNorm,

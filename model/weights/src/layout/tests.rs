@@ -27,8 +27,8 @@ fn filled(specs: &[TensorSpec]) -> Tensors {
 #[test]
 fn layer_tensor_order_is_pinned() {
     let names = |family, changes| {
-        let tensors = layer(small(family, changes).config(), 1);
-        let short = |tensor: &TensorSpec| tensor.name.replace("model.layers.1.", "").replace("self_attn.", "");
+        let tensors = layer_tensors(&small(family, changes), 1);
+        let short = |(_, tensor): &(Role, TensorSpec)| tensor.name.replace("model.layers.1.", "").replace("self_attn.", "");
         tensors.iter().map(short).collect::<Vec<_>>().join(" ").replace(".weight", "")
     };
     assert_eq!(
@@ -47,17 +47,13 @@ fn layer_tensor_order_is_pinned() {
     );
 }
 
-/// Code written for earlier releases lists these families' tensors through their `ModelConfig` views.
 #[test]
-fn the_view_of_a_plain_family_lists_the_tensors_of_its_specs() {
+fn the_layers_of_a_plain_family_are_plain() {
     use Family::{GraniteMoe, Llama, Mixtral, Olmoe, Qwen2, Qwen2Moe, Qwen3, Qwen3Moe};
     for family in [Qwen2Moe, Qwen3Moe, Mixtral, Olmoe, GraniteMoe, Llama, Qwen2, Qwen3] {
         for changes in [json!({}), json!({"attention_bias": true, "mlp_only_layers": [1], "tie_word_embeddings": true})]
         {
             let spec = small(family, changes);
-            assert_eq!(range_tensors(&spec, 0..3), trunk(spec.config()), "{family:?}");
-            let id = ExpertId { layer: 0, index: 0 };
-            assert_eq!(expert_tensors(&spec, id), expert(spec.config(), id), "{family:?}");
             assert!(spec.layers().iter().all(LayerSpec::is_plain), "{family:?}");
         }
     }
@@ -85,7 +81,7 @@ fn a_range_includes_embeddings_and_head_only_at_the_ends() {
 #[test]
 fn layer_weights_are_found_by_role_and_checked() {
     let spec = small(Family::Qwen2, json!({}));
-    let mut specs = trunk(spec.config());
+    let mut specs = trunk_tensors(&spec);
     let index = specs.iter().position(|tensor| tensor.name == "model.layers.1.self_attn.k_proj.bias").unwrap();
     let weights = LayerWeights::read(&spec, 1, &filled(&specs)).unwrap();
     assert_eq!(weights.vector(Role::KeyBias), Some(vec![index as f32; 4]));

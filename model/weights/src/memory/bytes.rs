@@ -176,7 +176,6 @@ impl From<Arc<Buffer>> for WeightBytes {
     }
 }
 
-#[doc(hidden)]
 impl From<Resident> for WeightBytes {
     fn from(memory: Resident) -> Self {
         let range = 0..memory.as_slice().len();

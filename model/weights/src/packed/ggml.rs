@@ -16,7 +16,6 @@ pub const FP4_LEVELS: [i8; 16] = [0, 1, 2, 3, 4, 6, 8, 12, 0, -1, -2, -3, -4, -6
 
 /// 32 consecutive elements. Element `j` is `scales[j / 16] * levels[j] - minimums[j / 16]`.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Levels {
     pub levels: [i8; 32],
     pub scales: [f32; 2],

@@ -20,7 +20,6 @@ mod tests;
 /// The storage format of a quantized matrix.
 #[allow(non_camel_case_types)] // The names that users see on files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Encoding {
     Q4_0,
     Q4_1,

@@ -154,8 +154,7 @@ impl Weight {
     }
 
     /// Rows `range` as a weight that shares this one's memory, with their part of the bias. `None` if out of bounds, or
-    /// if slices would be cut within a block. Only for coel's other crates.
-    #[doc(hidden)]
+    /// if slices would be cut within a block.
     pub fn row_range(&self, range: Range<usize>) -> Option<Self> {
         match self {
             Weight::Exact(matrix) => matrix.row_range(range).map(Weight::Exact),

@@ -52,7 +52,7 @@ impl Verified {
 ///
 /// # Errors
 /// [`LoadError::Corrupt`] names a file whose checksum differs; [`LoadError::Io`].
-pub fn verify(dir: &Path, files: Vec<(&str, &str)>) -> Result<(), LoadError> {
+pub(super) fn verify(dir: &Path, files: Vec<(&str, &str)>) -> Result<(), LoadError> {
     let mut cache = read_cache(dir);
     let known = |name: &str, checksum: &str| {
         cache.get(name).is_some_and(|seen| Verified::now(&dir.join(name), checksum).is_ok_and(|now| now == *seen))

@@ -24,8 +24,6 @@ pub(crate) mod tee;
 mod widened;
 pub mod writer;
 
-#[doc(hidden)]
-pub use self::checksums::verify as verify_checksums;
 pub use self::{
     folder_sink::{Material, SlicingError, slice_checkpoint, write_slices},
     source::ReadAt,

@@ -75,7 +75,6 @@ fn bits(precision: Precision) -> Option<u32> {
 /// The weights of a checkpoint that a mesh never slices. One packed tensor makes the whole trunk, or all experts,
 /// exact-only, so that each of the two has a single precision.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ExactOnly {
     pub trunk: bool,
     pub experts: bool,

@@ -51,22 +51,21 @@ pub(super) struct Mixed {
 }
 
 impl Connection {
-    /// `None` for an unknown kind of mixing.
-    pub(super) fn load(loader: &Loader<'_>, roles: StreamRoles) -> Option<Self> {
+    pub(super) fn load(loader: &Loader<'_>, roles: StreamRoles) -> Self {
         let norm = loader.stream_norm(roles.norm);
-        let Some(config::Streams { count, mixing, .. }) = loader.spec.streams else { return Some(Self::Single(norm)) };
+        let Some(config::Streams { count, mixing, .. }) = loader.spec.streams else { return Self::Single(norm) };
         match mixing {
             Mixing::Gated { .. } => {
                 let down = loader.projection(roles.down, None);
                 let up = loader.projection(roles.up, None);
                 let write_gates = loader.optional_projection(roles.mix);
-                Some(Self::Gated(Box::new(Gated { count, norm, down, up, write_gates })))
+                Self::Gated(Box::new(Gated { count, norm, down, up, write_gates }))
             }
             Mixing::Sinkhorn { iterations, eps } => {
                 // The logits have three parts, each with one scale. The kernel takes a scale for every logit.
                 let part_scales = loader.values(roles.scale).into_iter().zip([count, count, count * count]);
                 let logit_scales = part_scales.flat_map(|(scale, logits)| repeat_n(scale, logits));
-                Some(Self::Mixed(Box::new(Mixed {
+                Self::Mixed(Box::new(Mixed {
                     count,
                     unit_norm: loader.unit_norm(loader.weight(roles.mix).cols()),
                     logits: loader.projection(roles.mix, None),
@@ -75,9 +74,8 @@ impl Connection {
                     iterations,
                     eps,
                     norm,
-                })))
+                }))
             }
-            _ => None,
         }
     }
 

@@ -61,7 +61,6 @@ impl Kind {
                 convolution_bias: loader.vector(Role::ConvolutionBias)?,
                 skip: loader.vector(Role::Skip)?,
             },
-            _ => return None,
         })
     }
 
@@ -102,7 +101,7 @@ pub(crate) struct DeltaNet {
 }
 
 impl DeltaNet {
-    /// `None` for an unknown recurrence.
+    /// `None` if the layer lacks a vector that its recurrence needs.
     pub(super) fn load(loader: &Loader<'_>, spec: &config::DeltaNet) -> Option<Self> {
         let by_tap = loader.convolution(Role::Convolution, spec.conv_kernel);
         let [decay, bias, norm] = [Role::DecayRate, Role::DecayBias, Role::DeltaNorm].map(|role| loader.values(role));

@@ -188,7 +188,7 @@ impl FeedForward {
             }
         };
         Some(Self {
-            input: Connection::load(loader, StreamRoles { norm: input_norm, ..StreamRoles::FEED_FORWARD })?,
+            input: Connection::load(loader, StreamRoles { norm: input_norm, ..StreamRoles::FEED_FORWARD }),
             block,
             output_norm: loader.output_norm(Role::FeedForwardOutputNorm),
             scale: loader.spec.scaled.then(|| loader.values(Role::LayerScale)[0]),

@@ -91,7 +91,7 @@ impl Layer {
         if spec.mixer == config::Mixer::None {
             return Some(Self { input: None, ngrams: None, mixer: None, mixer_output_norm: None, feed_forward });
         }
-        let connection = Connection::load(loader, StreamRoles::MIXER)?;
+        let connection = Connection::load(loader, StreamRoles::MIXER);
         let (input, ngrams) = match &spec.ngrams {
             Some(ngrams) => {
                 let pass_through = Connection::Unread(connection.streams()?);
@@ -104,7 +104,7 @@ impl Layer {
             config::Mixer::Latent(spec) => Mixer::Latent(Box::new(Latent::load(loader, spec, ropes))),
             config::Mixer::DeltaNet(spec) => Mixer::DeltaNet(Box::new(DeltaNet::load(loader, spec)?)),
             config::Mixer::Compressed(spec) => Mixer::Compressed(Box::new(Compressed::load(loader, spec, ropes))),
-            _ => return None,
+            config::Mixer::None => return None,
         };
         Some(Self {
             input: Some(input),
@@ -215,7 +215,7 @@ impl Fused {
                     weights: &weights,
                     catalog,
                 };
-                Connection::load(&loader, StreamRoles::MIXER).expect("the head mixes streams as the layers do")
+                Connection::load(&loader, StreamRoles::MIXER)
             }
             Some(streams) => Connection::Unread(streams),
         };

@@ -117,7 +117,7 @@ impl Placed {
                 assert!(logits[0].iter().all(|logit| logit.is_finite()));
                 return logits[0].iter().map(|logit| logit.to_bits()).collect();
             }
-            let ids = (0..model.config().num_experts as u16).map(|index| ExpertId { layer: batch.layer(), index });
+            let ids = (0..model.spec().num_experts() as u16).map(|index| ExpertId { layer: batch.layer(), index });
             let weights = ids.map(|id| expert_weights_with_spec(model.spec(), id, &model.expert(id)).unwrap());
             let experts: Vec<DeviceExpert> = weights.map(|weights| context.kernels.expert(weights)).collect();
             let pending = context.run_experts(&batch, |index| experts.get(usize::from(index)), true);

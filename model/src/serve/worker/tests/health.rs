@@ -122,7 +122,7 @@ fn a_peers_non_finite_rows_do_not_count() {
     bench.engine.health().on_non_finite(Box::new(move || _ = counter.fetch_add(1, Ordering::Relaxed)));
     // The largest finite rows overflow in the expert.
     for (value, expected) in [(f32::NAN, 0), (f32::MAX, 1)] {
-        let rows = vec![value; bench.checkpoint.config().hidden_size];
+        let rows = vec![value; bench.checkpoint.spec().hidden_size()];
         assert!(compute(&mut bench, 2, rows, vec![(3, vec![0])]).iter().any(|output| !output.is_finite()));
         assert_eq!(count.load(Ordering::Relaxed), expected);
     }

@@ -62,7 +62,7 @@ fn a_long_chunk_is_cancelled_within_a_layer() {
 #[test]
 fn a_long_chunk_that_loses_its_experts_is_retried_in_ordinary_batches() {
     let (mut bench, _dir) = long_bench("qwen3_5-moe-text");
-    let (mut request, experts) = (begun(&mut bench), Vec::from_iter(layout::experts(bench.checkpoint.config())));
+    let (mut request, experts) = (begun(&mut bench), Vec::from_iter(bench.checkpoint.spec().experts()));
     experts.iter().for_each(|id| bench.drop_expert(id.layer, id.index));
     while bench.worker.batches.has_batch_in_flight() {
         bench.round();

@@ -59,7 +59,7 @@ fn offloading() -> (Bench, Arc<Switches>) {
     let switches = Arc::new(Switches::default());
     let kernels = Faulty { inner: Box::new(CpuKernels::default()), switches: switches.clone() };
     let mut bench = Bench::with(Box::new(kernels), Some(RESIDENT as u64 * EXPERT_BYTES));
-    for id in layout::experts(bench.checkpoint.config()) {
+    for id in bench.checkpoint.spec().experts() {
         let tensors = bench.checkpoint.expert(id).moved(|_, bytes| bytes.owned()).unwrap();
         bench.worker.executor.load_expert(id, &tensors).unwrap();
     }
@@ -74,7 +74,7 @@ fn a_prompt_streams_experts_from_memory_or_disk_and_displaces_none() {
         let resident = bench.worker.executor.on_device();
         if let Some(cached_experts) = cached_experts {
             bench.worker.executor.set_disk_cache_bytes(cached_experts * EXPERT_BYTES);
-            for id in layout::experts(bench.checkpoint.config()).filter(|id| !resident.contains(id)) {
+            for id in bench.checkpoint.spec().experts().filter(|id| !resident.contains(id)) {
                 bench.worker.executor.load_expert_on_disk(id, &bench.checkpoint.expert(id)).unwrap();
             }
         }

@@ -226,7 +226,7 @@ fn a_chunk_applies_an_adapter_to_the_trunk_and_the_experts() {
     let plain = prefill(&mut usual, &input).logits;
     let spec = usual.checkpoint.spec().clone();
     let mut adapter = Adapter::new(&spec);
-    for id in layout::experts(spec.config()).step_by(2) {
+    for id in spec.experts().step_by(2) {
         let layer = usize::from(id.layer);
         for target in Target::of_expert(id.index).into_iter().chain([Target::ATTENTION[0]]) {
             let [outputs, inputs] = target.shape(&spec, layer).unwrap();
@@ -246,12 +246,12 @@ fn a_chunk_applies_an_adapter_to_the_trunk_and_the_experts() {
 /// Serves a peer's prompt that needs every expert, in two calls per layer. Returns the bytes that were read.
 fn serve_prompt(bench: &mut Bench) -> u64 {
     let before = bench.engine.offload_stats().bytes_read;
-    let config = bench.checkpoint.config().clone();
-    for layer in config.sparse_layers() {
+    let spec = bench.checkpoint.spec().clone();
+    for layer in spec.sparse_layers() {
         let answers = [0, 1].map(|row| {
             let (reply, answer) = oneshot::channel();
-            let rows = vec![0.5; 128 * config.hidden_size];
-            let experts = (0..config.num_experts as u16).map(|index| (index, vec![row])).collect();
+            let rows = vec![0.5; 128 * spec.hidden_size()];
+            let experts = (0..spec.num_experts() as u16).map(|index| (index, vec![row])).collect();
             let call = RemoteCall { layer: layer as u16, rows, format: RowFormat::F32, experts, terms: Vec::new() };
             bench.worker.work(Job::RunExperts { call, reply });
             answer

@@ -3,11 +3,10 @@
 
 use std::fs;
 
-use coel_weights::config::ModelConfig;
 use coel_weights::model_files::{TIKTOKEN, files_beside, is_extra};
 
 use super::*;
-use crate::text::model::TextModel;
+use crate::text::model::{TextModel, tests::spec_with};
 
 /// The tokens with ids 256 to 263. No sequence of merges produces `xyz`.
 const WORDS: [&str; 8] = ["bc", "ab", "abc", "xyz", "語", "a語", "aB", "11"];
@@ -26,9 +25,8 @@ fn load(ranks: &str, config: &str, vocab_size: usize) -> Result<TextModel, Strin
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join(TIKTOKEN), ranks).unwrap();
     fs::write(dir.path().join(CONFIG), config).unwrap();
-    let mut model = ModelConfig::parse(include_str!("../../../../fixture/config.json")).unwrap();
-    (model.vocab_size, model.eos_token_id) = (vocab_size, Vec::new());
-    TextModel::from_paths(&model, files_beside(dir.path())).map_err(|error| error.to_string())
+    let spec = spec_with(json!({"vocab_size": vocab_size, "eos_token_id": []}));
+    TextModel::read_paths(&spec, files_beside(dir.path())).map_err(|error| error.to_string())
 }
 
 #[test]

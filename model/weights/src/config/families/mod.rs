@@ -40,7 +40,7 @@ use super::{
     common::{Common, Defaults, count, given, positive, product, rotated, size, within},
     invalid, refuse_if,
     rope::Fields,
-    sparse::{ExpertDefaults, Setting, SparsePattern, routed},
+    sparse::{ExpertDefaults, Setting, routed},
     storage::Source,
 };
 
@@ -48,7 +48,6 @@ macro_rules! families {
     ($($variant:ident => $module:ident,)*) => {
         /// A model family. The computation itself is described by a [`ModelSpec`](super::ModelSpec).
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        #[non_exhaustive]
         pub enum Family {
             $($variant,)*
         }
@@ -158,13 +157,11 @@ pub(super) struct Description {
     pub multipliers: Option<Multipliers>,
     pub logit_softcap: Option<f32>,
     pub storage: Storage,
-    /// The keys that select the sparse layers, which the `ModelConfig` view reports unchanged.
-    pub pattern: Option<SparsePattern>,
 }
 
 impl From<Vec<LayerSpec>> for Description {
     fn from(layers: Vec<LayerSpec>) -> Self {
-        Self { layers, multipliers: None, logit_softcap: None, storage: Storage::default(), pattern: None }
+        Self { layers, multipliers: None, logit_softcap: None, storage: Storage::default() }
     }
 }
 
@@ -245,17 +242,14 @@ impl Family {
         Self::ALL.iter().copied().find(|family| family.definition().model_type == name || is_multimodal_name(family))
     }
 
-    /// Whether this is one of the [`Architecture`](super::Architecture)s.
-    pub(super) fn is_architecture(self) -> bool {
+    /// Whether the family accepts only the [standard](super::RotaryScaling::Standard) kinds of rotary scaling.
+    pub(super) fn has_only_standard_scaling(self) -> bool {
         matches!(self, Self::Qwen2Moe | Self::Qwen3Moe | Self::Mixtral | Self::Olmoe)
     }
 }
 
 /// The error message for an architecture name that was rejected.
 pub(super) fn unsupported(name: &str) -> String {
-    if Family::of_name(name).is_some() {
-        return format!("a ModelConfig cannot describe {name}; use ModelSpec::parse");
-    }
     let multimodal = Family::ALL.iter().filter_map(|family| Some(family.definition().dialect.multimodal?[0]));
     let mut names: Vec<_> = Family::ALL.iter().map(|family| family.name()).chain(multimodal).collect();
     names.sort_unstable();

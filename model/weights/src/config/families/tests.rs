@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Activation, CacheKind, Family, Groups, LayerSpec};
 use crate::{
-    config::{ModelConfig, ModelSpec},
+    config::ModelSpec,
     layout,
 };
 
@@ -161,7 +161,7 @@ fn every_parameter_is_in_the_layout() {
         (glm5_next(), Family::Glm5Next, 313_326_828_862),
     ] {
         let spec = parse(&config);
-        let experts = layout::experts(spec.config()).flat_map(|id| layout::expert_tensors(&spec, id));
+        let experts = spec.experts().flat_map(|id| layout::expert_tensors(&spec, id));
         let tensors = layout::trunk_tensors(&spec).into_iter().chain(experts);
         let found: u64 = tensors.map(|tensor| tensor.shape.iter().product::<usize>() as u64).sum();
         assert_eq!((spec.family(), found), (family, parameters));
@@ -178,7 +178,7 @@ fn layers_follow_each_familys_pattern() {
     assert_eq!(kinds(&qwen), [state, state, state, CacheKind::Full, state, state]);
     assert_eq!(qwen.layers()[3].rotary().map(|(rotary, width)| (rotary.theta, width)), Some((1e7, 64)));
     assert_eq!(qwen.layers()[0].state_per_sequence(), 3 * 8192 + 32 * 128 * 128);
-    assert_eq!(qwen.config().eos_token_id, [248_044]);
+    assert_eq!(qwen.eos_token_id(), [248_044]);
 
     let gpt = parse(&gpt_oss());
     assert_eq!(kinds(&gpt), [CacheKind::Window(128), CacheKind::Full].repeat(3));
@@ -191,10 +191,10 @@ fn layers_follow_each_familys_pattern() {
     assert_eq!(gemma.layers()[4..6].iter().map(LayerSpec::cached_per_token).collect::<Vec<_>>(), [4096, 2048]);
     let (rotary, width) = gemma.layers()[5].rotary().unwrap();
     assert_eq!((width, rotary.frequencies(width).iter().position(|turn| *turn == 0.0)), (512, Some(64)));
-    assert_eq!((gemma.logit_softcap(), gemma.config().eos_token_id.as_slice()), (Some(30.0), &[1, 106][..]));
+    assert_eq!((gemma.logit_softcap(), gemma.eos_token_id()), (Some(30.0), &[1, 106][..]));
 
     let deepseek = parse(&deepseek_v3());
-    assert_eq!((deepseek.config().sparse_layers().next(), deepseek.fp8_block()), (Some(3), Some([128, 128])));
+    assert_eq!((deepseek.sparse_layers().next(), deepseek.fp8_block()), (Some(3), Some([128, 128])));
     let layer = &deepseek.layers()[3];
     assert_eq!((layer.cache, layer.cached_per_token()), (CacheKind::Latent, 576));
     assert_eq!(layer.experts().unwrap().router.groups, Some(Groups { count: 8, kept: 4 }));
@@ -367,10 +367,9 @@ fn only_the_text_model_is_loaded() {
 }
 
 #[test]
-fn a_model_config_is_incomplete_for_a_gguf_file_with_permuted_rows() {
+fn a_gguf_file_has_permuted_rows_only_in_some_families() {
     let config = |model_type| json!({"model_type": model_type, "gguf": {"architecture": "llama", "type": "Q8_0"}});
     let spec = parse(&config("mixtral"));
-    assert!(spec.quantization() == Some("Q8_0") && !ModelSpec::from(spec.config()).is_complete());
-    assert!(ModelConfig::parse(&config("mixtral").to_string()).is_err());
-    assert!(ModelConfig::parse(&config("olmoe").to_string()).is_ok());
+    assert!(spec.quantization() == Some("Q8_0") && spec.storage().interleaved_rotary);
+    assert!(!parse(&config("olmoe")).storage().interleaved_rotary);
 }
