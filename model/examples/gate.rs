@@ -7,10 +7,11 @@
 use std::{error::Error, fs, path::Path};
 
 use coel_model::{
+    internal::{LocalSettings, Purpose},
     gate::{ExpertCosts, Fitter, SAMPLE_TOKENS, evaluate},
     nn::batch::Want,
     serve::engine::block_on,
-    tools::local::{LocalModel, LocalOptions},
+    tools::local::LocalModel,
     weights::slices::Precision,
 };
 
@@ -22,8 +23,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [model, text, rest @ ..] = &args[..] else { return Err("usage: gate MODEL TEXT [SAMPLES]".into()) };
     let count: usize = rest.first().map_or(Ok(4), |count| count.parse())?;
-    let options = LocalOptions { trunk: Precision::Q8, experts: Precision::Q8, ..LocalOptions::default() };
-    let LocalModel { engine, text: words } = LocalModel::open_with(Path::new(model), &options)?;
+    let settings = LocalSettings { trunk: Precision::Q8, experts: Precision::Q8, ..LocalSettings::default() };
+    let LocalModel { engine, text: words } = LocalModel::load(Path::new(model), &settings, Purpose::Any)?;
     let tokens = words.tokenizer.encode(&fs::read_to_string(text)?, false)?;
     let samples = |first| tokens.chunks(SAMPLE_TOKENS).skip(first).step_by(2).take(count).map(<[u32]>::to_vec);
     let [fitted_on, unseen]: [Vec<_>; 2] = [0, 1].map(|first| samples(first).collect());

@@ -9,10 +9,11 @@ use std::{
 };
 
 use coel_model::{
+    internal::{EngineSettings, LocalSettings, Purpose},
     serve::{device::Device, setup::ExecutorKind},
     tools::{
         eval::{WINDOW_TOKENS, eval_qa, eval_reference, eval_text},
-        generate::{LocalModel, LocalOptions},
+        generate::LocalModel,
     },
 };
 
@@ -23,8 +24,9 @@ fn fixture() -> PathBuf {
 fn model() -> LocalModel {
     let device = env::var("COEL_TEST_DEVICE").map_or(Device::Cpu, |name| name.parse().unwrap());
     let executor = env::var("COEL_TEST_EXECUTOR").map_or(ExecutorKind::Tuned, |name| name.parse().unwrap());
-    let options = LocalOptions { device, ..LocalOptions::default() };
-    let model = LocalModel::open_with_executor(&fixture(), &options, executor).expect("the bundled model opens");
+    let engine = EngineSettings { executor, ..EngineSettings::default() };
+    let settings = LocalSettings { device, engine, ..LocalSettings::default() };
+    let model = LocalModel::load(&fixture(), &settings, Purpose::Any).expect("the bundled model opens");
     let class = model.engine.class();
     assert_eq!(class.starts_with("burn"), executor == ExecutorKind::Burn, "{class}");
     assert!(!matches!(device, Device::Cuda(_)) || class.ends_with("cuda"), "{device} was replaced by {class}");

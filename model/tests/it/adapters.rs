@@ -10,22 +10,24 @@ use std::{
 use bytes::BytesMut;
 use coel_adapters::{Adapter, Lora, Target, internal::trunk_targets, peft};
 use coel_model::{
+    internal::{EngineSettings, LocalSettings, Purpose},
     nn::{
         adapter::{LoadedAdapter, RowAdapter},
         batch::Want,
         codec::RowFormat,
     },
+    offload::trained::PredictorMode,
     serve::{
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
+        engine::{Engine, block_on},
         expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource},
         session::SessionOptions,
-        setup::{EngineSetup, ExecutorKind},
+        setup::ExecutorKind,
         stage::Lineage,
     },
     tools::{
         bench::Bench,
-        local::{LocalError, LocalModel, LocalOptions},
+        local::{LocalError, LocalModel},
     },
     weights::{
         checkpoint::Checkpoint,
@@ -57,7 +59,7 @@ struct Model {
     precision: Precision,
     device: Device,
     executor: ExecutorKind,
-    options: EngineOptions,
+    settings: EngineSettings,
 }
 
 impl Model {
@@ -69,14 +71,14 @@ impl Model {
             precision: Precision::Exact,
             device: Device::Cpu,
             executor: ExecutorKind::Tuned,
-            options: EngineOptions { kv_tokens: 256, page_tokens: 4, threads: 2, ..EngineOptions::default() },
+            settings: EngineSettings { kv_tokens: 256, page_tokens: 4, threads: 2, predictor: PredictorMode::Lookahead, ..EngineSettings::default() },
         }
     }
 
     /// An adapter with random updates of several ranks. It leaves out a quarter of the targets, chosen by `seed`.
     fn adapter(&self, seed: u8) -> Adapter {
         let (mut adapter, mut rng) = (Adapter::new(&self.spec), rng(seed.into()));
-        let experts = (0..self.spec.config().num_experts as u16).flat_map(Target::of_expert);
+        let experts = (0..self.spec.num_experts() as u16).flat_map(Target::of_expert);
         for layer in self.layers() {
             let others = trunk_targets(&self.spec, layer)
                 .into_iter()
@@ -103,7 +105,6 @@ impl Model {
 
     /// The model with `W + scale * B A` in f32.
     fn merged(&self, adapter: &Adapter) -> Self {
-        let config = self.spec.config();
         // For each matrix name: its update, and the offset of its outputs within that update.
         let mut updates = BTreeMap::new();
         for (layer, pairs) in &adapter.layers {
@@ -115,14 +116,14 @@ impl Model {
                 updates.extend(lora.map(|lora| (tensor.name, (lora, 0))));
             }
             for (index, expert) in &pairs.experts {
-                let names = layout::LayerNames::new(config, *layer).expert(config, *index);
-                let parts = [(&expert.gate_up, 0), (&expert.gate_up, config.moe_intermediate_size), (&expert.down, 0)];
+                let names = layout::expert_tensors(&self.spec, ExpertId { layer: *layer as u16, index: *index });
+                let parts = [(&expert.gate_up, 0), (&expert.gate_up, self.spec.moe_intermediate_size()), (&expert.down, 0)];
                 for (tensor, (lora, first)) in names.into_iter().zip(parts) {
                     updates.extend(lora.as_ref().map(|lora| (tensor.name, (lora, first))));
                 }
             }
         }
-        let experts = layout::experts(config).flat_map(|id| layout::expert(config, id));
+        let experts = self.spec.experts().flat_map(|id| layout::expert_tensors(&self.spec, id));
         let all = layout::range_tensors(&self.spec, self.layers()).into_iter().chain(experts).map(|tensor| {
             let matrix = self.tensors.matrix(&tensor.name, &tensor.shape).unwrap();
             let (mut bytes, mut row) = (Vec::new(), vec![0.0; matrix.cols()]);
@@ -160,12 +161,12 @@ impl Model {
 
     /// An engine for `layers`, with those of their experts that are `held`.
     fn part(&self, layers: Range<usize>, held: impl Fn(ExpertId) -> bool) -> Engine {
-        let setup = EngineSetup::default().with_executor(self.executor).with_layers(layers.clone());
-        let engine = Engine::start_with(self.device, self.spec.clone(), self.options.clone(), setup).unwrap();
+        let settings = EngineSettings { executor: self.executor, layers: Some(layers.clone()), ..self.settings.clone() };
+        let engine = Engine::launch(self.device, self.spec.clone(), settings).unwrap();
         block_on(engine.load_trunk_tensors(self.trunk(layers.clone()))).unwrap();
-        for id in layout::experts(self.spec.config()).filter(|id| layers.contains(&id.layer.into()) && held(*id)) {
+        for id in self.spec.experts().filter(|id| layers.contains(&id.layer.into()) && held(*id)) {
             let tensors = self.select(layout::expert_tensors(&self.spec, id));
-            match self.options.disk_cache_bytes {
+            match self.settings.disk_cache_bytes {
                 0 => block_on(engine.load_expert_tensors(id, tensors)).unwrap(),
                 _ => block_on(engine.load_expert_tensors_on_disk(id, tensors)).unwrap(),
             }
@@ -288,7 +289,7 @@ fn check_against_pytorch(model: &Model, name: &str) {
     let mut session = engine.open_session_with(32, with(&adapter)).unwrap();
     let advance = |tokens| block_on(session.advance(tokens, Want::All)).unwrap().logits;
     let logits: Vec<_> = tokens[..PROMPT - 1].chunks(PROMPT - 2).flat_map(advance).collect();
-    let rows = logits.chunks(model.spec.config().vocab_size).zip(&tokens[1..]).skip(1);
+    let rows = logits.chunks(model.spec.vocab_size()).zip(&tokens[1..]).skip(1);
     for ((logits, next), expected) in rows.zip(reference.floats(&format!("{name}.losses")).unwrap().1) {
         let loss = logits.iter().map(|logit| logit.exp()).sum::<f32>().ln() - logits[*next as usize];
         assert!((loss - expected).abs() < 1e-4, "{name} on {:?}: {loss} is not {expected}", model.executor);
@@ -379,7 +380,7 @@ fn adapters_apply_to_experts_on_disk() {
     let model = Model::open(MIXED);
     // The cache holds about three of the eight experts of a layer.
     let on_disk =
-        Model { options: EngineOptions { disk_cache_bytes: 100_000, ..model.options.clone() }, ..model.clone() };
+        Model { settings: EngineSettings { disk_cache_bytes: 100_000, ..model.settings.clone() }, ..model.clone() };
     let engine = on_disk.engine();
     check_bits(&model, &engine, &model.engine());
     assert!(engine.offload_stats().misses > 0);
@@ -396,8 +397,8 @@ fn a_gpu_matches_merged_weights_with_an_adapter() {
     let model = Model { device: gpu::device(), ..Model::open(MIXED) };
     check_against_merged(&model, MIXED, 1e-4);
     // Space for two experts. The CPU computes the others.
-    let options = EngineOptions { device_expert_bytes: Some(2 * 3 * 64 * 32 * 2), ..model.options.clone() };
-    check_against_merged(&Model { options, ..model.clone() }, MIXED, 1e-4);
+    let settings = EngineSettings { device_expert_bytes: Some(2 * 3 * 64 * 32 * 2), ..model.settings.clone() };
+    check_against_merged(&Model { settings, ..model.clone() }, MIXED, 1e-4);
     let sliced = Model { precision: Precision::Q8, ..model };
     check_against_merged(&sliced, MIXED, 0.08);
     check_batches_and_peers(&sliced);
@@ -424,7 +425,7 @@ fn each_version_has_its_own_prefix_cache() {
 fn stages_need_only_their_own_layers_and_cache_by_version() {
     let (model, prompt) = (Model::open(MIXED), tokens(0));
     let (whole, stages) = (model.engine(), [0..2, 2..4].map(|layers| model.part(layers, |_| true)));
-    let (width, mut lineages) = (model.spec.config().hidden_size, Vec::new());
+    let (width, mut lineages) = (model.spec.hidden_size(), Vec::new());
     for (seed, cached) in [(Some(1), 0), (None, 0), (Some(2), 0), (Some(1), 12), (None, 12)] {
         let (mut lineage, mut rows, mut logits) = (Lineage::TOKENS, None::<Vec<f32>>, Vec::new());
         for engine in &stages {
@@ -472,8 +473,8 @@ fn a_local_model_uses_a_peft_folder_within_its_budget() {
     peft::export(&model.adapter(1), &model.spec, dir.path(), false).unwrap();
     let adapter = Some(Arc::new(LoadedAdapter::from_peft(&model.spec, dir.path()).unwrap()));
     let open = |memory| {
-        let options = LocalOptions { device: Device::Cpu, memory, ..LocalOptions::default() };
-        LocalModel::open_adapted(&family(MIXED), &options, ExecutorKind::Tuned, None, adapter.clone())
+        let settings = LocalSettings { device: Device::Cpu, memory, adapter: adapter.clone(), ..LocalSettings::default() };
+        LocalModel::load(&family(MIXED), &settings, Purpose::Any)
     };
     let local = open(None).unwrap();
     let found = alone(&local.engine, 0, &local.engine.session_options().adapter);

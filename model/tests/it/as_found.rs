@@ -9,7 +9,7 @@ use coel_model::{
     text::model::TextModel,
     tools::generate::LocalModel,
     weights::{
-        checkpoint::Checkpoint, config::ModelConfig, error::LoadError, hub_cache, layout, matrix::DType,
+        checkpoint::Checkpoint, config::ModelSpec, error::LoadError, hub_cache, layout, matrix::DType,
         slices::Precision,
     },
 };
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use crate::{
     synth::{self, Stored},
-    whole::fixture,
+    whole::{fixture, local_model},
 };
 
 const POINTER: &str = "version https://git-lfs.github.com/spec/v1\n\
@@ -29,7 +29,7 @@ fn folder(changes: Value, change: impl FnOnce(&mut Vec<Stored>)) -> tempfile::Te
     let dir = tempfile::tempdir().unwrap();
     let json = synth::config(changes);
     fs::write(dir.path().join("config.json"), json.to_string()).unwrap();
-    let mut tensors = synth::weights(&ModelConfig::parse(&json.to_string()).unwrap(), DType::BF16, 1);
+    let mut tensors = synth::weights(&ModelSpec::parse(&json.to_string()).unwrap(), DType::BF16, 1);
     change(&mut tensors);
     synth::write_tensors(&dir.path().join("model.safetensors"), &tensors);
     dir
@@ -81,8 +81,8 @@ fn derived_buffers_are_ignored() {
 
 /// The same weights in two files and an index.
 fn shard(dir: &Path) {
-    let config = ModelConfig::parse(&fs::read_to_string(dir.join("config.json")).unwrap()).unwrap();
-    let tensors = synth::weights(&config, DType::BF16, 1);
+    let spec = ModelSpec::parse(&fs::read_to_string(dir.join("config.json")).unwrap()).unwrap();
+    let tensors = synth::weights(&spec, DType::BF16, 1);
     let mut map = serde_json::Map::new();
     for (index, half) in tensors.chunks(tensors.len().div_ceil(2)).enumerate() {
         let name = format!("model-0000{}-of-00002.safetensors", index + 1);
@@ -142,7 +142,7 @@ fn pickled_weights_are_reported() {
 #[test]
 fn architecture_is_inferred_from_model_type() {
     let dir = folder(json!({"architectures": null, "model_type": "qwen2_moe"}), |_| {});
-    assert_eq!(Checkpoint::open(dir.path()).unwrap().config().architecture.name(), "Qwen2MoeForCausalLM");
+    assert_eq!(Checkpoint::open(dir.path()).unwrap().spec().family().name(), "Qwen2MoeForCausalLM");
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn cut(dir: &Path) {
 #[test]
 fn file_truncated_during_use_is_reported() {
     let dir = copy();
-    let [model, other] = [dir.path(), &fixture()].map(|dir| LocalModel::open(dir, Device::Cpu).unwrap());
+    let [model, other] = [dir.path(), &fixture()].map(|dir| local_model(dir, Device::Cpu));
     let advance = |model: &LocalModel| {
         let mut session = model.engine.open_session(2).unwrap();
         block_on(session.advance(&[5, 17], Want::Last)).map(|advanced| advanced.logits)

@@ -1,12 +1,14 @@
 //! Tests moving experts between memory and disk while the engine serves, and the memory accounting during the moves.
 
 use coel_model::{
+    internal::EngineSettings,
     nn::batch::Want,
+    offload::trained::PredictorMode,
     serve::{
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
+        engine::{Engine, block_on},
     },
-    weights::{checkpoint::Checkpoint, layout, memory::WeightBytes, tensors::Tensors},
+    weights::{checkpoint::Checkpoint, memory::WeightBytes, tensors::Tensors},
 };
 
 use crate::whole::checkpoint;
@@ -15,8 +17,8 @@ use crate::whole::checkpoint;
 const EXPERT: u64 = 3 * (96 * 256 * 2 + 2 * 4096);
 
 fn start(checkpoint: &Checkpoint) -> Engine {
-    let options = EngineOptions { kv_tokens: 256, ..EngineOptions::default() };
-    let engine = Engine::start(Device::Cpu, checkpoint.config().clone(), options).expect("the CPU is always available");
+    let settings = EngineSettings { kv_tokens: 256, predictor: PredictorMode::Lookahead, ..EngineSettings::default() };
+    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).expect("the CPU is always available");
     block_on(engine.load_checkpoint(checkpoint)).unwrap();
     engine
 }
@@ -32,7 +34,7 @@ fn moving_experts_to_disk_and_back_is_bit_exact() {
     let checkpoint = checkpoint();
     let engine = start(&checkpoint);
     let expected = logits(&engine);
-    let all: Vec<_> = layout::experts(checkpoint.config()).collect();
+    let all: Vec<_> = checkpoint.spec().experts().collect();
     let loaded = engine.memory();
     assert_eq!((loaded.disk_cache_bytes_reserved, engine.offload_stats().on_disk), (0, 0));
 
@@ -75,7 +77,7 @@ fn moving_experts_to_disk_and_back_is_bit_exact() {
 fn tensors_are_read_from_pieces_of_a_file() {
     let checkpoint = checkpoint();
     let file = WeightBytes::map(&checkpoint.weight_files()[0]).unwrap();
-    let id = layout::experts(checkpoint.config()).last().unwrap();
+    let id = checkpoint.spec().experts().last().unwrap();
     // Split the file at the boundary between two tensors.
     let cut = checkpoint.expert(id).iter().map(|(_, view)| view.offset as usize).max().unwrap();
     let pieces = |cut: usize| [file.slice(0..cut).unwrap(), file.slice(cut..file.len()).unwrap()];

@@ -6,7 +6,7 @@ use coel_model::{
     kernels::cpu::CpuKernels,
     nn::batch::Want,
     weights::{
-        checkpoint::Checkpoint, config::ModelConfig, error::LoadError, layout, matrix::DType, tensors::ElementType,
+        checkpoint::Checkpoint, config::ModelSpec, error::LoadError, layout, matrix::DType, tensors::ElementType,
     },
 };
 use safetensors::Dtype;
@@ -22,7 +22,7 @@ fn open_changed(change: impl FnOnce(&mut Vec<Stored>)) -> Result<Checkpoint, Loa
     let dir = tempfile::tempdir().unwrap();
     let json = synth::config(json!({}));
     fs::write(dir.path().join("config.json"), json.to_string()).unwrap();
-    let mut tensors = synth::weights(&ModelConfig::parse(&json.to_string()).unwrap(), DType::BF16, 1);
+    let mut tensors = synth::weights(&ModelSpec::parse(&json.to_string()).unwrap(), DType::BF16, 1);
     change(&mut tensors);
     synth::write_tensors(&dir.path().join("model.safetensors"), &tensors);
     Checkpoint::open(dir.path())
@@ -45,7 +45,7 @@ fn some(tensors: &mut [Stored]) -> &mut Stored {
 #[test]
 fn a_whole_checkpoint_opens() {
     let checkpoint = open_changed(|_| {}).unwrap();
-    assert_eq!(checkpoint.config().experts_total(), 10);
+    assert_eq!(checkpoint.spec().experts().count(), 10);
     assert_eq!(checkpoint.expert(layout::ExpertId { layer: 1, index: 3 }).len(), 3);
     assert_eq!(checkpoint.expert(layout::ExpertId { layer: 1, index: 5 }).len(), 0);
 }
@@ -106,7 +106,7 @@ fn errors_name_the_broken_file() {
 #[test]
 fn bundled_configuration_parses_with_legacy_keys() {
     let text = fs::read_to_string(fixture().join("config.json")).unwrap();
-    let today = ModelConfig::parse(&text).unwrap();
+    let today = ModelSpec::parse(&text).unwrap();
     let mut config: Value = serde_json::from_str(&text).unwrap();
     let keys = config.as_object_mut().unwrap();
     keys.remove("rope_parameters");
@@ -117,7 +117,7 @@ fn bundled_configuration_parses_with_legacy_keys() {
     let experts = keys.remove("num_experts").unwrap();
     keys.insert("num_local_experts".into(), experts);
     keys.remove("layer_types");
-    assert_eq!(ModelConfig::parse(&config.to_string()).unwrap(), today);
+    assert_eq!(ModelSpec::parse(&config.to_string()).unwrap(), today);
 }
 
 #[test]

@@ -6,21 +6,23 @@
 use std::fs;
 
 use coel_model::{
+    internal::{EngineSettings, LocalSettings, Purpose},
     kernels::cpu::isa::Isa,
     nn::batch::Want,
+    offload::trained::PredictorMode,
     serve::{
         Advanced,
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
+        engine::{Engine, block_on},
     },
     text::{model::TextModel, sequence::GenerateParams},
     tools::{
         eval::eval_reference,
-        generate::{LocalError, LocalModel, LocalOptions},
+        generate::{LocalError, LocalModel},
     },
     weights::{
         checkpoint::Checkpoint,
-        layout::{self, ExpertId},
+        layout::ExpertId,
         slices::Precision,
     },
 };
@@ -38,8 +40,8 @@ const EXPERT_BUFFER: u64 = EXPERT + 3 * 2 * 4096;
 const EXPERTS: u64 = 6 * 24;
 
 fn start(device_expert_bytes: Option<u64>, disk_cache_bytes: u64) -> Engine {
-    let options = EngineOptions { kv_tokens: 1024, device_expert_bytes, disk_cache_bytes, ..EngineOptions::default() };
-    Engine::start(device(), checkpoint().config().clone(), options).expect("the device opened earlier")
+    let settings = EngineSettings { kv_tokens: 1024, device_expert_bytes, disk_cache_bytes, predictor: PredictorMode::Lookahead, ..EngineSettings::default() };
+    Engine::launch(device(), checkpoint().spec().clone(), settings).expect("the device opened earlier")
 }
 
 /// The bundled model, with space for `experts` of its experts on the GPU.
@@ -90,9 +92,7 @@ fn a_third_of_the_experts_on_the_gpu_matches_the_reference() {
         return;
     }
     let engine = with_capacity(&checkpoint(), EXPERTS / 3);
-    let config = engine.config().clone();
-    let files = checkpoint().files();
-    let model = LocalModel { text: TextModel::from_paths(&config, files).unwrap(), engine };
+    let model = LocalModel { text: TextModel::open(&checkpoint()).unwrap(), engine };
     check_budget(&model.engine, EXPERTS / 3);
     let report = eval_reference(&model, reference_file(4).path()).unwrap();
     assert!(report.max_rel_logit_error <= 1e-4, "{report:?}");
@@ -114,7 +114,7 @@ fn a_long_prompt_streams_experts_with_few_round_trips() {
     let prefill = |engine: &Engine, tokens: &[u32]| {
         block_on(engine.open_session(tokens.len()).unwrap().advance(tokens, Want::Last)).unwrap()
     };
-    let cpu = Engine::start(Device::Cpu, checkpoint().config().clone(), EngineOptions::default()).unwrap();
+    let cpu = Engine::launch(Device::Cpu, checkpoint().spec().clone(), EngineSettings::default()).unwrap();
     block_on(cpu.load_checkpoint(&checkpoint())).unwrap();
     let engine = with_capacity(&checkpoint(), EXPERTS / 3);
     // The device's counts are published after a batch.
@@ -144,11 +144,11 @@ fn long_prompts_of_other_families_match_the_cpu() {
         let config = config.replace(r#""max_position_embeddings": 128"#, r#""max_position_embeddings": 512"#);
         fs::write(dir.path().join("config.json"), config).unwrap();
         let checkpoint = Checkpoint::open(dir.path()).unwrap();
-        let vocab = checkpoint.config().vocab_size as u32;
+        let vocab = checkpoint.spec().vocab_size() as u32;
         let tokens = Vec::from_iter((0..270).map(|index| (index * index * 7 + index * 31) % vocab));
         let prefill = |device: Device, device_expert_bytes: Option<u64>| {
-            let options = EngineOptions { kv_tokens: 2048, device_expert_bytes, ..EngineOptions::default() };
-            let engine = Engine::start_with_spec(device, checkpoint.spec().clone(), options).unwrap();
+            let settings = EngineSettings { kv_tokens: 2048, device_expert_bytes, ..EngineSettings::default() };
+            let engine = Engine::launch(device, checkpoint.spec().clone(), settings).unwrap();
             block_on(engine.load_checkpoint(&checkpoint)).unwrap();
             let advanced = block_on(engine.open_session(tokens.len()).unwrap().advance(&tokens, Want::Last)).unwrap();
             (advanced, engine)
@@ -180,10 +180,10 @@ fn the_newer_families_match_transformers_with_a_third_on_the_gpu() {
     ] {
         let dir = family(name);
         let checkpoint = Checkpoint::open(&dir).unwrap();
-        let expert_bytes = LocalModel::open(&dir, Device::Cpu).unwrap().engine.memory().expert_bytes;
-        let options =
-            EngineOptions { kv_tokens: 128, device_expert_bytes: Some(expert_bytes / 3), ..EngineOptions::default() };
-        let engine = Engine::start_with_spec(device(), checkpoint.spec().clone(), options).unwrap();
+        let expert_bytes = whole::local_model(&dir, Device::Cpu).engine.memory().expert_bytes;
+        let settings =
+            EngineSettings { kv_tokens: 128, device_expert_bytes: Some(expert_bytes / 3), ..EngineSettings::default() };
+        let engine = Engine::launch(device(), checkpoint.spec().clone(), settings).unwrap();
         block_on(engine.load_checkpoint(&checkpoint)).unwrap();
         let model = LocalModel { text: TextModel::open(&checkpoint).unwrap(), engine };
         let report = eval_reference(&model, &dir.join("reference.safetensors")).unwrap();
@@ -236,7 +236,7 @@ fn experts_on_the_gpu_are_replaced_and_dropped() {
     }
     // The weights are sliced on load, into anonymous memory that is freed while they are on the GPU.
     let load = |precision| {
-        for id in layout::experts(checkpoint.config()) {
+        for id in checkpoint.spec().experts() {
             for engine in [&whole, &engine] {
                 let tensors = checkpoint.expert(id).sliced(precision).unwrap();
                 block_on(engine.load_expert_tensors(id, tensors)).unwrap();
@@ -256,7 +256,7 @@ fn experts_on_the_gpu_are_replaced_and_dropped() {
     for _ in 0..2 {
         check_close(&follow(&engine), &follow(&whole), 2e-2);
     }
-    let dropped: Vec<ExpertId> = layout::experts(checkpoint.config()).filter(|id| id.layer > 0).collect();
+    let dropped: Vec<ExpertId> = checkpoint.spec().experts().filter(|id| id.layer > 0).collect();
     for id in &dropped {
         assert!(block_on(engine.drop_expert(*id)).unwrap());
         assert!(!block_on(engine.drop_expert(*id)).unwrap());
@@ -289,7 +289,7 @@ fn disk_and_cpu_offload_together() {
     let (in_memory, on_device) = (EXPERTS / 6, EXPERTS / 3);
     let engine = start(Some(on_device * EXPERT), in_memory * EXPERT_BUFFER);
     block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
-    for id in layout::experts(checkpoint.config()) {
+    for id in checkpoint.spec().experts() {
         block_on(engine.load_expert_tensors_on_disk(id, checkpoint.expert(id))).unwrap();
     }
     for _ in 0..3 {
@@ -303,7 +303,7 @@ fn disk_and_cpu_offload_together() {
     assert_eq!(engine.memory().disk_cache_bytes_promoted, stats.device.bytes);
 
     // Half of the experts become resident in memory, and then most are dropped.
-    let ids: Vec<ExpertId> = layout::experts(checkpoint.config()).collect();
+    let ids: Vec<ExpertId> = checkpoint.spec().experts().collect();
     for id in &ids[..72] {
         block_on(engine.load_expert_tensors(*id, checkpoint.expert(*id))).unwrap();
     }
@@ -325,8 +325,8 @@ fn a_local_model_keeps_to_both_budgets() {
     }
     let open = |vram, memory| {
         let device = device();
-        let options = LocalOptions { device, vram: Some(vram), memory, kv_tokens: Some(64), ..LocalOptions::default() };
-        LocalModel::open_with(&whole::fixture(), &options)
+        let settings = LocalSettings { device, vram: Some(vram), memory, kv_tokens: Some(64), ..LocalSettings::default() };
+        LocalModel::load(&whole::fixture(), &settings, Purpose::Any)
     };
     let Err(LocalError::DeviceTooSmall(short)) = open(1, None) else {
         panic!("one byte of GPU memory must be refused")
@@ -347,8 +347,8 @@ fn a_local_model_keeps_to_both_budgets() {
 
     let all = open(short.least + EXPERTS * EXPERT, Some(1 << 40)).unwrap();
     assert_eq!((all.engine.offload_stats().device, all.engine.memory().cpu_offload_bytes), Default::default());
-    let cpu = LocalOptions { device: Device::Cpu, vram: Some(1 << 40), ..LocalOptions::default() };
-    assert!(matches!(LocalModel::open_with(&whole::fixture(), &cpu), Err(LocalError::NoDevice)));
+    let cpu = LocalSettings { device: Device::Cpu, vram: Some(1 << 40), ..LocalSettings::default() };
+    assert!(matches!(LocalModel::load(&whole::fixture(), &cpu, Purpose::Any), Err(LocalError::NoDevice)));
 }
 
 #[test]

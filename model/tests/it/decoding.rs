@@ -73,7 +73,7 @@ fn chunked_prefill_is_bit_exact() {
 /// Checks that batched sessions match unbatched ones, for each of `page_sizes`. The sessions are at different
 /// positions, and mix prefill with decode.
 fn check_computed_together(make: impl Fn() -> Box<dyn DynKernels>, checkpoint: &Checkpoint, page_sizes: &[usize]) {
-    let vocab = checkpoint.config().vocab_size as u32;
+    let vocab = checkpoint.spec().vocab_size() as u32;
     let pasts = [0, 5, 31, 32, 33, 70, 0, 1];
     let news = [7, 1, 1, 1, 4, 1, 1, 33];
     let wants = [Want::All, Want::Last, Want::Last, Want::All, Want::Nothing, Want::Last, Want::All, Want::Last];

@@ -3,10 +3,11 @@
 use std::{fs, path::Path};
 
 use coel_model::{
+    internal::{LocalSettings, Purpose},
     nn::batch::Want,
     serve::{device::Device, engine::block_on},
     tools::{
-        generate::{LocalModel, LocalOptions},
+        generate::LocalModel,
         synth::SynthSpec,
     },
     weights::{
@@ -22,8 +23,8 @@ use serde_json::json;
 use crate::{families::family, synth};
 
 fn logits(dir: &Path, precision: Precision) -> Vec<f32> {
-    let options = LocalOptions { device: Device::Cpu, trunk: precision, experts: precision, ..LocalOptions::default() };
-    let model = LocalModel::open_with(dir, &options).unwrap();
+    let settings = LocalSettings { device: Device::Cpu, trunk: precision, experts: precision, ..LocalSettings::default() };
+    let model = LocalModel::load(dir, &settings, Purpose::Any).unwrap();
     let mut session = model.engine.open_session(8).unwrap();
     block_on(session.advance(&[5, 17, 300, 9], Want::All)).unwrap().logits
 }
@@ -50,7 +51,7 @@ fn slices_are_not_mistaken_for_those_of_a_fine_tune_with_the_same_embeddings() {
     let config = synth::config(changes);
     synth::write_checkpoint(base.path(), &config, DType::BF16, 1);
     let spec = ModelSpec::parse(&config.to_string()).unwrap();
-    let [same, other] = [1, 2].map(|seed| synth::weights(spec.config(), DType::BF16, seed));
+    let [same, other] = [1, 2].map(|seed| synth::weights(&spec, DType::BF16, seed));
     let tensors = same.iter().zip(&other).map(|(same, other)| if same.name.contains("q_proj") { other } else { same });
     synth::write_tensors(&tuned.path().join("model.safetensors"), tensors);
     fs::copy(base.path().join("config.json"), tuned.path().join("config.json")).unwrap();

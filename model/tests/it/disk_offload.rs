@@ -6,17 +6,18 @@ use std::{
 };
 
 use coel_model::{
+    internal::{EngineSettings, Yields},
     nn::batch::Want,
-    offload::{OffloadError, predict::Predictor},
+    offload::{OffloadError, predict::Predictor, trained::PredictorMode},
     serve::{
         device::Device,
-        engine::{Engine, EngineError, EngineOptions, block_on},
+        engine::{Engine, EngineError, block_on},
     },
     text::tokenizer::Tokenizer,
     weights::{
         checkpoint::Checkpoint,
         folder::ModelFolder,
-        layout::{self, ExpertId},
+        layout::ExpertId,
         memory::ReadError,
         slices::Precision,
         slicing::slice_checkpoint,
@@ -29,12 +30,12 @@ use crate::whole::checkpoint;
 const EXPERT: u64 = 3 * (96 * 256 * 2 + 2 * 4096);
 
 fn start(checkpoint: &Checkpoint, disk_cache_bytes: u64) -> Engine {
-    start_with(checkpoint, EngineOptions { disk_cache_bytes, ..EngineOptions::default() })
+    start_with(checkpoint, EngineSettings { disk_cache_bytes, ..EngineSettings::default() })
 }
 
-fn start_with(checkpoint: &Checkpoint, options: EngineOptions) -> Engine {
-    let options = EngineOptions { kv_tokens: 2048, page_tokens: 16, low_priority: true, ..options };
-    Engine::start(Device::Cpu, checkpoint.config().clone(), options).expect("the CPU is always available")
+fn start_with(checkpoint: &Checkpoint, settings: EngineSettings) -> Engine {
+    let settings = EngineSettings { kv_tokens: 2048, page_tokens: 16, yields: Yields::Always, predictor: PredictorMode::Lookahead, ..settings };
+    Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).expect("the CPU is always available")
 }
 
 /// An engine with everything in memory.
@@ -46,13 +47,13 @@ fn whole(checkpoint: &Checkpoint) -> Engine {
 
 /// An engine with all experts on disk, and memory for `experts` of them.
 fn on_disk(checkpoint: &Checkpoint, experts: u64) -> Engine {
-    on_disk_with(checkpoint, experts, EngineOptions::default())
+    on_disk_with(checkpoint, experts, EngineSettings::default())
 }
 
-fn on_disk_with(checkpoint: &Checkpoint, experts: u64, options: EngineOptions) -> Engine {
-    let engine = start_with(checkpoint, EngineOptions { disk_cache_bytes: experts * EXPERT, ..options });
+fn on_disk_with(checkpoint: &Checkpoint, experts: u64, settings: EngineSettings) -> Engine {
+    let engine = start_with(checkpoint, EngineSettings { disk_cache_bytes: experts * EXPERT, ..settings });
     block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
-    for id in layout::experts(checkpoint.config()) {
+    for id in checkpoint.spec().experts() {
         block_on(engine.load_expert_tensors_on_disk(id, checkpoint.expert(id))).unwrap();
     }
     engine
@@ -116,19 +117,19 @@ fn lookahead_changes_no_result() {
     let run = |engine: &Engine| cases.map(|(prompt, more, salt)| follow(engine, prompt, more, salt));
     let expected = run(&whole(&checkpoint));
     // If recall is measured, prompt rows use lookahead too, in every layer, even with everything in memory.
-    for predictor in [Predictor::Off, Predictor::Attention] {
+    for lookahead in [Predictor::Off, Predictor::Attention] {
         for measure_recall in [false, true] {
-            let options = || EngineOptions { predictor, measure_recall, ..EngineOptions::default() };
-            let engine = on_disk_with(&checkpoint, 20, options());
-            assert!(run(&engine) == expected, "{predictor:?}, measured: {measure_recall}");
-            let off = predictor == Predictor::Off;
+            let settings = || EngineSettings { lookahead, measure_recall, ..EngineSettings::default() };
+            let engine = on_disk_with(&checkpoint, 20, settings());
+            assert!(run(&engine) == expected, "{lookahead:?}, measured: {measure_recall}");
+            let off = lookahead == Predictor::Off;
             assert_eq!(
                 engine.offload_stats().mean_recall().map(|recall| recall.is_some()),
                 [!off && measure_recall, !off]
             );
-            let engine = start_with(&checkpoint, options());
+            let engine = start_with(&checkpoint, settings());
             block_on(engine.load_checkpoint(&checkpoint)).unwrap();
-            assert!(run(&engine) == expected, "in memory, {predictor:?}, measured: {measure_recall}");
+            assert!(run(&engine) == expected, "in memory, {lookahead:?}, measured: {measure_recall}");
         }
     }
 }
@@ -139,7 +140,7 @@ fn experts_are_predicted_better_than_by_the_next_router_alone() {
     let golden = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/fixture/golden"));
     let tokenizer = fs::read(golden.with_file_name("tokenizer.json")).unwrap();
     let tokenizer = Tokenizer::from_bytes(&tokenizer, None).unwrap();
-    let engine = start_with(&checkpoint, EngineOptions { measure_recall: true, ..EngineOptions::default() });
+    let engine = start_with(&checkpoint, EngineSettings { measure_recall: true, ..EngineSettings::default() });
     block_on(engine.load_checkpoint(&checkpoint)).unwrap();
     for file in ["encyclopedia.txt", "code.txt"] {
         let tokens = tokenizer.encode(&fs::read_to_string(golden.join(file)).unwrap(), false).unwrap();
@@ -197,7 +198,7 @@ fn slices_on_disk_and_experts_that_move_between_disk_and_memory() {
     let load = |precision| {
         let engine = start(&checkpoint, 0);
         block_on(engine.load_trunk_tensors(folder.trunk(Precision::Q8).unwrap())).unwrap();
-        for id in layout::experts(folder.config()) {
+        for id in folder.spec().experts() {
             block_on(engine.load_expert_tensors(id, folder.expert(id, precision).unwrap())).unwrap();
         }
         engine
@@ -209,7 +210,7 @@ fn slices_on_disk_and_experts_that_move_between_disk_and_memory() {
     let whole_trunk = load(Precision::Q4).memory().trunk_bytes;
     assert!(engine.memory().trunk_bytes < whole_trunk, "the embedding table is not in memory");
     let offload = |precision| {
-        for id in layout::experts(folder.config()) {
+        for id in folder.spec().experts() {
             block_on(engine.load_expert_tensors_on_disk(id, folder.expert(id, precision).unwrap())).unwrap();
         }
     };
@@ -218,7 +219,7 @@ fn slices_on_disk_and_experts_that_move_between_disk_and_memory() {
     assert!(engine.held().values().all(|precision| *precision == Precision::Q4));
     offload(Precision::Q8);
     assert!(follow(&engine, 20, 6, 1) == q8, "upgraded on disk");
-    for id in layout::experts(folder.config()).filter(|id| id.index % 2 == 0) {
+    for id in folder.spec().experts().filter(|id| id.index % 2 == 0) {
         block_on(engine.load_expert_tensors(id, folder.expert(id, Precision::Q8).unwrap())).unwrap();
     }
     assert_eq!((engine.offload_stats().on_disk, engine.held().len()), (72, 144));
@@ -242,7 +243,7 @@ fn a_missing_file_fails_only_its_requests_and_is_named_in_the_error() {
     let folder = ModelFolder::open(&slices).unwrap();
     let engine = start(&checkpoint(), 10 * EXPERT);
     block_on(engine.load_trunk_tensors(folder.trunk(Precision::Q4).unwrap())).unwrap();
-    for id in layout::experts(folder.config()) {
+    for id in folder.spec().experts() {
         block_on(engine.load_expert_tensors_on_disk(id, folder.expert(id, Precision::Q4).unwrap())).unwrap();
     }
     let expected = follow(&engine, 40, 2, 1);
@@ -296,7 +297,7 @@ fn a_failed_read_marks_every_expert_of_its_file_until_it_is_loaded_again() {
     fs::rename(dir.path().join("model.safetensors"), dir.path().join("moved")).unwrap();
     block_on(engine.open_session(1).unwrap().advance(&[7], Want::Last)).unwrap_err();
     let unreadable = engine.unreadable_experts();
-    assert!(unreadable.affected.iter().copied().eq(layout::experts(copy.config())));
+    assert!(unreadable.affected.iter().copied().eq(copy.spec().experts()));
     assert!(!unreadable.failed.is_empty() && engine.failed_reads() == 1, "{unreadable:?}");
 
     let original = checkpoint();

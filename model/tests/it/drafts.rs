@@ -3,17 +3,19 @@
 use std::{slice, sync::Arc, thread};
 
 use coel_model::{
+    internal::EngineSettings,
     nn::{batch::Want, codec::RowFormat},
+    offload::trained::PredictorMode,
     serve::{
         Advanced,
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
+        engine::{Engine, block_on},
         expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource},
         setup::ExecutorKind,
         stage::{Lineage, StageSession},
         verify::{Verify, unverified_rows_max},
     },
-    weights::{checkpoint::Checkpoint, layout},
+    weights::checkpoint::Checkpoint,
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -30,16 +32,16 @@ const PAGE_TOKENS: usize = 4;
 /// A token that is not among [`tokens`].
 const WRONG: u32 = 318;
 
-fn options() -> EngineOptions {
-    EngineOptions { kv_tokens: 512, page_tokens: PAGE_TOKENS, threads: 1, ..EngineOptions::default() }
+fn settings() -> EngineSettings {
+    EngineSettings { kv_tokens: 512, page_tokens: PAGE_TOKENS, threads: 1, ..EngineSettings::default() }
 }
 
-fn chain(checkpoint: &Checkpoint, splits: &[usize], options: &EngineOptions) -> Vec<Engine> {
-    Chain::on(Device::Cpu, ExecutorKind::Tuned, checkpoint, splits, options).0
+fn chain(checkpoint: &Checkpoint, splits: &[usize], settings: &EngineSettings) -> Vec<Engine> {
+    Chain::on(Device::Cpu, ExecutorKind::Tuned, checkpoint, splits, settings).0
 }
 
 fn whole(checkpoint: &Checkpoint) -> Engine {
-    chain(checkpoint, &[], &options()).remove(0)
+    chain(checkpoint, &[], &settings()).remove(0)
 }
 
 fn open(name: &str) -> Checkpoint {
@@ -67,7 +69,7 @@ impl Reference {
     fn new(name: &str, engine: &Engine) -> Self {
         let tokens = tokens(LENGTH, 1);
         let logits = block_on(engine.open_session(LENGTH).unwrap().advance(&tokens, Want::All)).unwrap().logits;
-        let logits = logits.chunks(engine.config().vocab_size).map(<[f32]>::to_vec).collect();
+        let logits = logits.chunks(engine.spec().vocab_size()).map(<[f32]>::to_vec).collect();
         Self { name: name.into(), tokens, logits, routed: engine.take_routed_rows().rows }
     }
 
@@ -133,7 +135,7 @@ fn every_family_rolls_drafts_back_on_one_engine_and_on_stages() {
         let next_turn = block_on(engine.open_session(LENGTH).unwrap().advance(&reference.tokens, Want::Last)).unwrap();
         assert!(next_turn.logits == reference.logits[LENGTH - 1], "{name}");
         // A limit of five rows per batch splits some windows.
-        let stages = chain(&checkpoint, &every_boundary(&checkpoint), &EngineOptions { rows_max: 5, ..options() });
+        let stages = chain(&checkpoint, &every_boundary(&checkpoint), &EngineSettings { rows_max: 5, ..settings() });
         reference.check(&stages, 100 + seed);
     }
 }
@@ -222,11 +224,11 @@ fn drafts_work_with_experts_on_disk_and_on_a_peer() {
 fn check_offloaded(name: &str) {
     let checkpoint = open(name);
     let host = whole(&checkpoint);
-    let options = EngineOptions { disk_cache_bytes: 128 << 10, measure_recall: true, ..options() };
-    let home = chain(&checkpoint, &[], &options).remove(0);
+    let settings = EngineSettings { disk_cache_bytes: 128 << 10, predictor: PredictorMode::Lookahead, measure_recall: true, ..settings() };
+    let home = chain(&checkpoint, &[], &settings).remove(0);
     home.set_source(Arc::new(Peer { host: host.clone(), is_batch_invariant: false }));
     assert!(home.is_batch_invariant(), "the engine makes no remote calls");
-    for id in layout::experts(checkpoint.config()) {
+    for id in checkpoint.spec().experts() {
         match id.index % 2 {
             0 => block_on(home.load_expert_tensors_on_disk(id, checkpoint.expert(id))).unwrap(),
             _ => assert!(block_on(home.drop_expert(id)).unwrap()),
@@ -244,7 +246,7 @@ fn a_gpu_replays_recurrent_state_and_shortlists_each_row() {
     if gpu::gpu().is_none() {
         return;
     }
-    let engines = Chain::on(gpu::device(), ExecutorKind::Tuned, &open("qwen3_5-moe"), &[], &options()).0;
+    let engines = Chain::on(gpu::device(), ExecutorKind::Tuned, &open("qwen3_5-moe"), &[], &settings()).0;
     let reference = Reference::new("on a GPU", &engines[0]);
     reference.decode(&engines, 0);
     let mut sessions = [engines[0].open_stage(9, 0).unwrap()];
@@ -258,7 +260,7 @@ fn a_gpu_replays_recurrent_state_and_shortlists_each_row() {
 #[test]
 fn bad_steps_are_refused_and_change_nothing() {
     let checkpoint = open("qwen3_5-moe");
-    let engine = Chain::on(Device::Cpu, ExecutorKind::Burn, &checkpoint, &[], &options()).0.remove(0);
+    let engine = Chain::on(Device::Cpu, ExecutorKind::Burn, &checkpoint, &[], &settings()).0.remove(0);
     assert!(!engine.is_batch_invariant());
     let (mut session, most) = (engine.open_session(100).unwrap(), unverified_rows_max(engine.spec()));
     block_on(session.verify(0, &[1, 2, 3], Verify::new(3, 1, None))).unwrap();

@@ -1,13 +1,15 @@
 //! Tests the engine's memory accounting and input validation, and that its results match a bare forward pass.
 
-use std::assert_matches;
+use std::{assert_matches, sync::Arc};
 
 use coel_model::{
+    internal::{EngineSettings, Yields},
     kernels::{cpu::CpuKernels, kv::KvPrecision},
     nn::batch::{DecodeError, Want},
     serve::{
         device::{Device, DeviceError},
-        engine::{Engine, EngineError, EngineOptions, block_on},
+        engine::{Engine, EngineError, block_on},
+        expert_source::{Arrangement, ExpertRequest, ExpertSource},
     },
     text::model::TextModel,
     tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT, route_popularity},
@@ -21,12 +23,12 @@ use crate::{
 };
 
 fn start(checkpoint: &Checkpoint, kv_tokens: usize) -> Engine {
-    start_with(checkpoint, EngineOptions { kv_tokens, ..EngineOptions::default() })
+    start_with(checkpoint, EngineSettings { kv_tokens, ..EngineSettings::default() })
 }
 
-fn start_with(checkpoint: &Checkpoint, options: EngineOptions) -> Engine {
-    let options = EngineOptions { low_priority: true, ..options };
-    Engine::start(Device::Cpu, checkpoint.config().clone(), options).expect("the CPU is always available")
+fn start_with(checkpoint: &Checkpoint, settings: EngineSettings) -> Engine {
+    let settings = EngineSettings { yields: Yields::Always, ..settings };
+    Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).expect("the CPU is always available")
 }
 
 fn small() -> (tempfile::TempDir, Checkpoint) {
@@ -66,7 +68,7 @@ fn concurrent_sessions_match_sequential_decoding() {
     for (page_tokens, rows_max) in [(32, 256), (5, 48)] {
         let engine = start_with(
             &checkpoint,
-            EngineOptions { kv_tokens: 2048, page_tokens, rows_max, ..EngineOptions::default() },
+            EngineSettings { kv_tokens: 2048, page_tokens, rows_max, ..EngineSettings::default() },
         );
         block_on(engine.load_checkpoint(&checkpoint)).unwrap();
         let follow = |prompt: &Vec<u32>| {
@@ -107,7 +109,7 @@ fn pages_used_at_rest(engine: &Engine) -> usize {
 #[test]
 fn concurrent_sessions_finish_in_a_pool_that_fits_only_one() {
     let (_dir, checkpoint) = small();
-    let engine = start_with(&checkpoint, EngineOptions { kv_tokens: 100, page_tokens: 20, ..EngineOptions::default() });
+    let engine = start_with(&checkpoint, EngineSettings { kv_tokens: 100, page_tokens: 20, ..EngineSettings::default() });
     assert_matches!(engine.open_session(1), Err(EngineError::NoTrunk));
     block_on(engine.load_checkpoint(&checkpoint)).unwrap();
     let refused = engine.open_session(101).unwrap_err();
@@ -158,7 +160,7 @@ fn peer_expert_calls_are_validated_and_batch_invariant() {
     let (_dir, checkpoint) = small();
     let engine = start(&checkpoint, 8);
     block_on(engine.load_checkpoint(&checkpoint)).unwrap();
-    let d = checkpoint.config().hidden_size;
+    let d = checkpoint.spec().hidden_size();
     let rows: Vec<f32> = (0..40 * d).map(|i| ((i * 37 % 101) as f32 - 50.0) / 40.0).collect();
     let run = |rows: &[f32], calls: Vec<(u16, Vec<u32>)>| block_on(engine.run_experts(1, rows.to_vec(), calls));
     let all = run(&rows, vec![(0, (0..40).collect()), (4, vec![7, 3])]).unwrap();
@@ -217,9 +219,9 @@ fn mismatched_blobs_are_refused() {
 #[test]
 fn an_absent_gpu_is_an_error_and_auto_finds_the_cpu() {
     let (_dir, checkpoint) = small();
-    let explicit = Engine::start(Device::Cuda(4096), checkpoint.config().clone(), EngineOptions::default());
+    let explicit = Engine::launch(Device::Cuda(4096), checkpoint.spec().clone(), EngineSettings::default());
     assert_matches!(explicit, Err(EngineError::Device(DeviceError::Missing { device: Device::Cuda(4096), .. })));
-    let auto = Engine::start(Device::Auto, checkpoint.config().clone(), EngineOptions::default()).unwrap();
+    let auto = Engine::launch(Device::Auto, checkpoint.spec().clone(), EngineSettings::default()).unwrap();
     assert_ne!(auto.device(), Device::Auto);
     assert!(!auto.class().is_empty());
 }
@@ -241,22 +243,36 @@ fn popularity_counts_every_route() {
     assert_eq!(pages_used_at_rest(&engine), 0);
 }
 
+/// The source of an engine that holds all of its experts.
+struct NeverAsked;
+
+impl ExpertSource for NeverAsked {
+    fn ask(&self, _: ExpertRequest) {
+        unreachable!("all experts are local");
+    }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
+    }
+}
+
 #[test]
 fn the_thread_ends_with_its_last_handle() {
     let (_dir, checkpoint) = small();
     let engine = start(&checkpoint, 8);
     block_on(engine.load_checkpoint(&checkpoint)).unwrap();
-    let config = std::sync::Arc::downgrade(engine.config());
+    let source = Arc::new(NeverAsked);
+    engine.set_source(source.clone());
     let session = engine.open_session(4).unwrap();
     drop(engine);
-    let before = config.strong_count();
+    assert!(Arc::strong_count(&source) > 1, "the session keeps the engine alive");
     drop(session);
-    // The thread holds the configuration until it notices that its last handle is gone.
+    // The thread holds the source until it notices that its last handle is gone.
     for _ in 0..1000 {
-        if config.strong_count() < before {
+        if Arc::strong_count(&source) == 1 {
             break;
         }
         std::thread::sleep(std::time::Duration::from_millis(10));
     }
-    assert_eq!(config.strong_count(), 1, "only the checkpoint still holds the configuration");
+    assert_eq!(Arc::strong_count(&source), 1, "only the test still holds the source");
 }

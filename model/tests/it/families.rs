@@ -10,13 +10,14 @@ use std::{
 };
 
 use coel_model::{
+    internal::EngineSettings,
     budget::footprint::Footprint,
     kernels::cpu::CpuKernels,
     nn::batch::Want,
     serve::{
         device::Device,
-        engine::{Engine, EngineError, EngineOptions, block_on},
-        setup::{EngineSetup, ExecutorKind},
+        engine::{Engine, EngineError, block_on},
+        setup::ExecutorKind,
     },
     text::model::TextModel,
     tools::{
@@ -43,7 +44,7 @@ use tempfile::TempDir;
 
 use crate::{
     synth::{self, Stored},
-    whole::Whole,
+    whole::{Whole, local_model},
 };
 
 /// The largest accepted error of a logit, relative to the largest logit. Both sides compute in float32, so only the
@@ -82,9 +83,8 @@ fn every_family_has_a_checkpoint() {
 }
 
 fn start(checkpoint: &Checkpoint, executor: ExecutorKind, kv_tokens: usize) -> Engine {
-    let options = EngineOptions { kv_tokens, ..EngineOptions::default() };
-    let setup = EngineSetup::default().with_executor(executor);
-    let engine = Engine::start_with(Device::Cpu, checkpoint.spec().clone(), options, setup).unwrap();
+    let settings = EngineSettings { executor, kv_tokens, ..EngineSettings::default() };
+    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
     assert_eq!(engine.class().starts_with("burn"), executor == ExecutorKind::Burn);
     block_on(engine.load_checkpoint(checkpoint)).unwrap();
     engine
@@ -102,7 +102,7 @@ fn check_families(executor: ExecutorKind) {
         let checkpoint = open(name);
         let report = compare(&checkpoint, &family(name).join("reference.safetensors"), executor);
         println!("{name} on {executor}: logit error {:.1e}", report.max_rel_logit_error);
-        let routes = 48 * checkpoint.config().sparse_layers().count();
+        let routes = 48 * checkpoint.spec().sparse_layers().count();
         let is_recurrent = checkpoint.spec().layers().iter().any(|layer| layer.delta_net().is_some());
         let error_max = if is_recurrent { RECURRENT_ERROR_MAX } else { LOGIT_ERROR_MAX };
         assert!(report.max_rel_logit_error <= error_max, "{name}: {report:?}");
@@ -151,12 +151,11 @@ fn quantized_safetensors_match_transformers() {
 
 /// A checkpoint on the tuned CPU kernels, with its matrices at `precision`.
 fn engine_at(checkpoint: &Checkpoint, precision: Precision) -> Engine {
-    let options = EngineOptions { kv_tokens: 128, threads: 1, ..EngineOptions::default() };
-    let setup = EngineSetup::default().with_executor(ExecutorKind::Tuned);
-    let engine = Engine::start_with(Device::Cpu, checkpoint.spec().clone(), options, setup).unwrap();
+    let settings = EngineSettings { kv_tokens: 128, threads: 1, ..EngineSettings::default() };
+    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
     let sliced = |tensors: Tensors| tensors.sliced(precision).expect("widths are whole groups");
     block_on(engine.load_trunk_tensors(sliced(checkpoint.trunk()))).unwrap();
-    for id in layout::experts(checkpoint.config()) {
+    for id in checkpoint.spec().experts() {
         block_on(engine.load_expert_tensors(id, sliced(checkpoint.expert(id)))).unwrap();
     }
     engine
@@ -259,7 +258,7 @@ fn sparse_attention_matches_transformers_in_a_long_context() {
 fn a_changed_field_fails_the_reference_check() {
     let change = |name: &str, key: &str, value: Value| {
         let dir = with_field(name, key, value);
-        let model = LocalModel::open(dir.path(), Device::Cpu).unwrap();
+        let model = local_model(dir.path(), Device::Cpu);
         eval_reference(&model, &family(name).join("reference.safetensors")).unwrap()
     };
     for (name, key, value) in [
@@ -355,20 +354,20 @@ fn legacy_config_keys_parse_to_the_same_spec() {
 fn expert_counts_agree_everywhere() {
     for name in FAMILIES.iter() {
         let checkpoint = open(name);
-        let config = checkpoint.config();
-        let experts: Vec<ExpertId> = layout::experts(config).collect();
-        assert_eq!(experts.len(), config.experts_total(), "{name}");
+        let spec = checkpoint.spec();
+        let experts: Vec<ExpertId> = spec.experts().collect();
+        assert_eq!(experts.len(), spec.sparse_layers().count() * spec.num_experts(), "{name}");
         let parts = parts(&checkpoint);
         let listed: Vec<ExpertId> = parts.iter().filter_map(|part| part.expert()).collect();
         assert_eq!(listed, experts, "{name}");
         let tensors: usize = parts.iter().map(|part| part.tensors.len()).sum();
         assert_eq!(tensors, checkpoint.tensors().len(), "{name}: parts cover every tensor once");
 
-        // `ModelConfig` describes only plain layers.
+        // Other layers may have tensors of another type than the model's, or tables that stay on disk.
         if !is_plain(&checkpoint) {
             continue;
         }
-        let footprint = Footprint::of(config, config.dtype);
+        let footprint = Footprint::of_spec(spec);
         let trunk = parts.iter().filter(|part| matches!(part.kind, PartKind::Trunk { .. }));
         assert_eq!(trunk.map(|part| part.data_bytes()).sum::<u64>(), footprint.trunk_bytes, "{name}");
         let mut each = parts.iter().filter(|part| part.expert().is_some());
@@ -379,11 +378,11 @@ fn expert_counts_agree_everywhere() {
 #[test]
 fn a_dense_layer_has_no_experts_to_load_or_count() {
     let checkpoint = open("qwen3-moe-step-2");
-    let options = EngineOptions { kv_tokens: 64, ..EngineOptions::default() };
-    let engine = Engine::start(Device::Cpu, checkpoint.config().clone(), options).unwrap();
+    let settings = EngineSettings { kv_tokens: 64, ..EngineSettings::default() };
+    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
     block_on(engine.load_checkpoint(&checkpoint)).unwrap();
     assert_eq!(engine.held().len(), 12);
-    let d = checkpoint.config().hidden_size;
+    let d = checkpoint.spec().hidden_size();
     let refused = block_on(engine.run_experts(2, vec![0.0; d], vec![(0, vec![0])])).unwrap_err();
     assert!(matches!(refused, EngineError::NoSuchExpert(ExpertId { layer: 2, index: 0 })), "{refused}");
     assert_eq!(checkpoint.expert(ExpertId { layer: 2, index: 0 }).len(), 0);
@@ -444,7 +443,7 @@ fn open_changed(changes: &Value, change: impl FnOnce(&mut Vec<Stored>)) -> Resul
     let dir = tempfile::tempdir().unwrap();
     let json = synth::config(changes.clone());
     fs::write(dir.path().join("config.json"), json.to_string()).unwrap();
-    let mut tensors = synth::weights(ModelSpec::parse(&json.to_string()).unwrap().config(), DType::BF16, 1);
+    let mut tensors = synth::weights(&ModelSpec::parse(&json.to_string()).unwrap(), DType::BF16, 1);
     change(&mut tensors);
     synth::write_tensors(&dir.path().join("model.safetensors"), &tensors);
     Checkpoint::open(dir.path())
@@ -512,7 +511,7 @@ fn another_familys_tensors_are_refused() {
     let qwen3 = json!({"architectures": ["Qwen3MoeForCausalLM"], "intermediate_size": 19});
     let error = open_changed(&json!({"architectures": ["OlmoeForCausalLM"], "intermediate_size": 19}), |tensors| {
         *tensors =
-            synth::weights(ModelSpec::parse(&synth::config(qwen3).to_string()).unwrap().config(), DType::BF16, 1);
+            synth::weights(&ModelSpec::parse(&synth::config(qwen3).to_string()).unwrap(), DType::BF16, 1);
     });
     let message = error.unwrap_err().to_string();
     assert!(message.contains("q_norm.weight") && message.contains("[14]") && message.contains("[84]"), "{message}");
@@ -530,7 +529,7 @@ fn another_familys_tensors_are_refused() {
 
 /// The tensors of a checkpoint as `save_pretrained(save_original_format=False)` writes them.
 fn fused(checkpoint: &Checkpoint) -> Vec<Stored> {
-    let config = checkpoint.config();
+    let spec = checkpoint.spec();
     let stored = |name: &str, shape: Vec<usize>, bytes: Vec<u8>| Stored {
         name: name.to_owned(),
         dtype: Dtype::BF16,
@@ -539,14 +538,14 @@ fn fused(checkpoint: &Checkpoint) -> Vec<Stored> {
     };
     let mut wholes: BTreeMap<String, Vec<u8>> = BTreeMap::new();
     let mut rest: BTreeMap<&str, _> = checkpoint.tensors().iter().collect();
-    for id in layout::experts(config) {
+    for id in spec.experts() {
         let block = format!("model.layers.{}.mlp.experts", id.layer);
-        for (spec, whole) in layout::expert(config, id).iter().zip(["gate_up_proj", "gate_up_proj", "down_proj"]) {
-            let view = rest.remove(spec.name.as_str()).unwrap();
+        for (tensor, whole) in layout::expert_tensors(spec, id).iter().zip(["gate_up_proj", "gate_up_proj", "down_proj"]) {
+            let view = rest.remove(tensor.name.as_str()).unwrap();
             wholes.entry(format!("{block}.{whole}")).or_default().extend_from_slice(view.bytes.as_slice());
         }
     }
-    let (n, d, width) = (config.num_experts, config.hidden_size, config.moe_intermediate_size);
+    let (n, d, width) = (spec.num_experts(), spec.hidden_size(), spec.moe_intermediate_size());
     let wholes = wholes.into_iter().map(|(name, bytes)| {
         let shape = if name.ends_with("down_proj") { vec![n, d, width] } else { vec![n, 2 * width, d] };
         stored(&name, shape, bytes)
@@ -570,7 +569,7 @@ fn fused_expert_tensors_are_split_without_copying() {
         fs::copy(family(name).join("config.json"), dir.path().join("config.json")).unwrap();
         let file = dir.path().join("model.safetensors");
         let tensors = fused(&single);
-        let experts = (3 * single.config().experts_total(), 2 * single.config().sparse_layers().count());
+        let experts = (3 * single.spec().experts().count(), 2 * single.spec().sparse_layers().count());
         assert_eq!(tensors.len() + experts.0, single.tensors().len() + experts.1, "{name}");
         synth::write_tensors(&file, &tensors);
         let cut = Checkpoint::open(dir.path()).unwrap();
@@ -616,13 +615,4 @@ fn a_missing_fused_tensor_is_named_as_granite_publishes_it() {
     let error = open_changed(&granite, |tensors| tensors.retain(|tensor| !tensor.name.ends_with("w2.weight")));
     let message = error.unwrap_err().to_string();
     assert!(message.contains("layers.0.block_sparse_moe.output_linear.weight is missing"), "{message}");
-}
-
-#[test]
-fn an_engine_started_from_granites_model_config_refuses_the_trunk() {
-    let checkpoint = open("granite-moe");
-    let options = EngineOptions { kv_tokens: 64, ..EngineOptions::default() };
-    let engine = Engine::start(Device::Cpu, checkpoint.config().clone(), options).unwrap();
-    let error = block_on(engine.load_checkpoint(&checkpoint)).unwrap_err().to_string();
-    assert!(error.contains("Engine::start_with_spec"), "{error}");
 }

@@ -4,11 +4,12 @@ use std::assert_matches;
 use std::{fs, io, path::Path};
 
 use coel_model::{
+    internal::{LocalSettings, Purpose},
     budget::inventory::Inventory,
     nn::batch::Want,
     serve::{device::Device, engine::block_on},
     tools::{
-        generate::{LocalError, LocalModel, LocalOptions},
+        generate::{LocalError, LocalModel},
         synth::{SynthError, SynthSpec},
     },
     weights::{
@@ -81,7 +82,7 @@ fn a_sliced_folder_matches_slicing_on_load() {
     assert_matches!((&checkpoint, &sliced), (ModelFolder::Checkpoint(_), ModelFolder::Sliced(_)));
     for precision in SLICED {
         assert_same(&sliced.trunk(precision).unwrap(), &checkpoint.trunk(precision).unwrap());
-        for id in layout::experts(checkpoint.config()) {
+        for id in checkpoint.spec().experts() {
             let expert = sliced.expert(id, precision).unwrap();
             assert_same(&expert, &checkpoint.expert(id, precision).unwrap());
             assert_eq!((expert.len(), expert.precision()), (3, precision));
@@ -96,14 +97,11 @@ fn a_sliced_folder_matches_slicing_on_load() {
 fn the_bundled_model_generates_at_every_precision() {
     let out = tempfile::tempdir().unwrap();
     slice_checkpoint(&fixture(), out.path(), |_, _| {}).unwrap();
-    let refused = LocalModel::open(out.path(), Device::Cpu).err().unwrap();
+    let on_cpu = LocalSettings { device: Device::Cpu, ..LocalSettings::default() };
+    let refused = LocalModel::load(out.path(), &on_cpu, Purpose::Any).err().unwrap();
     assert!(matches!(refused, LocalError::Load(LoadError::NoExact { .. })), "{refused}");
     let logits = |dir: &Path, trunk, experts| {
-        let model = LocalModel::open_with(
-            dir,
-            &LocalOptions { device: Device::Cpu, trunk, experts, ..LocalOptions::default() },
-        )
-        .unwrap();
+        let model = LocalModel::load(dir, &LocalSettings { trunk, experts, ..on_cpu.clone() }, Purpose::Any).unwrap();
         assert!(model.engine.held().values().all(|held| *held == experts));
         let mut session = model.engine.open_session(8).unwrap();
         block_on(session.advance(&[5, 17, 300, 4000, 9], Want::All)).unwrap().logits
@@ -354,11 +352,8 @@ fn write_sliced_matches_slicing_the_random_checkpoint() {
         let read = |dir: &Path| fs::read(dir.join(&name)).unwrap();
         assert!(read(sliced.path()) == read(direct.path()), "{name}");
     }
-    let model = LocalModel::open_with(
-        direct.path(),
-        &LocalOptions { device: Device::Cpu, trunk: Precision::Q8, experts: Precision::Q4, ..LocalOptions::default() },
-    )
-    .unwrap();
+    let settings = LocalSettings { device: Device::Cpu, trunk: Precision::Q8, experts: Precision::Q4, ..LocalSettings::default() };
+    let model = LocalModel::load(direct.path(), &settings, Purpose::Any).unwrap();
     assert_eq!(model.engine.held().len(), 24);
 }
 
@@ -367,8 +362,12 @@ fn the_built_in_qwen_shape_has_the_published_parameter_count() {
     let recipe = SynthSpec::new("qwen1.5-moe-a2.7b", None, 0).unwrap();
     assert_eq!(recipe.weight_bytes(), 2 * 14_315_784_192, "parameters as published");
     let quarter = SynthSpec::new("qwen1.5-moe-a2.7b", Some(6), 0).unwrap();
-    assert_eq!(quarter.config().experts_total(), 360);
-    assert_eq!(quarter.config().vocab_size, 151_936);
+    let (hidden, vocab, experts) = (2048, 151_936, 60);
+    let attention = 4 * hidden * hidden + 3 * hidden;
+    // Each expert, the shared one too, has three matrices and one row in a gate.
+    let expert = |width: u64| 3 * hidden * width + hidden;
+    let layer = 2 * hidden + attention + experts * expert(1408) + expert(5632);
+    assert_eq!(quarter.weight_bytes(), 2 * (2 * vocab * hidden + hidden + 6 * layer));
 }
 
 #[test]

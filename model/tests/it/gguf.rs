@@ -7,11 +7,12 @@ use std::{
 };
 
 use coel_model::{
+    internal::EngineSettings,
     nn::batch::Want,
     serve::{
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
-        setup::{EngineSetup, ExecutorKind},
+        engine::{Engine, block_on},
+        setup::ExecutorKind,
     },
     weights::{
         checkpoint::Checkpoint,
@@ -94,7 +95,7 @@ fn the_permutation_of_unrotated_queries_and_keys_is_undone() {
         let opened = Checkpoint::open(&path).unwrap();
         let weights = LayerWeights::read(opened.spec(), 3, opened.tensors()).unwrap();
         [Role::Query, Role::Key].map(|role| {
-            let mut row = vec![0.0; opened.config().hidden_size];
+            let mut row = vec![0.0; opened.spec().hidden_size()];
             weights.matrix(role).unwrap().widen_row(1, &mut row);
             row
         })
@@ -146,9 +147,8 @@ fn tables_and_stream_mixers_may_be_quantized_too() {
 
 /// The logits of 24 tokens, computed `step` tokens at a time.
 fn logits(checkpoint: &Checkpoint, executor: ExecutorKind, step: usize) -> Vec<f32> {
-    let options = EngineOptions { kv_tokens: 128, ..EngineOptions::default() };
-    let setup = EngineSetup::default().with_executor(executor);
-    let engine = Engine::start_with(Device::Cpu, checkpoint.spec().clone(), options, setup).unwrap();
+    let settings = EngineSettings { executor, kv_tokens: 128, ..EngineSettings::default() };
+    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
     block_on(engine.load_checkpoint(checkpoint)).unwrap();
     let (mut session, tokens) = (engine.open_session(32).unwrap(), Vec::from_iter(3..27));
     tokens.chunks(step).flat_map(|chunk| block_on(session.advance(chunk, Want::All)).unwrap().logits).collect()

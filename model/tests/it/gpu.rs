@@ -8,11 +8,12 @@ use std::{
 };
 
 use coel_model::{
+    internal::{EngineSettings, LocalSettings, Purpose},
     kernels::routing::QueueCounts,
     nn::{batch::Want, codec::RowFormat, sums::SumStep},
     serve::{
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
+        engine::{Engine, block_on},
         expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource},
         setup::ExecutorKind,
         verify::Verify,
@@ -20,9 +21,9 @@ use coel_model::{
     text::sampling::{Sampler, SamplingParams},
     tools::{
         eval::eval_reference,
-        generate::{LocalModel, LocalOptions},
+        generate::LocalModel,
     },
-    weights::{checkpoint::Checkpoint, layout, slices::Precision},
+    weights::{checkpoint::Checkpoint, slices::Precision},
 };
 use safetensors::{SafeTensors, tensor::TensorView};
 
@@ -56,7 +57,7 @@ fn the_bundled_model_matches_the_reference() {
     if gpu().is_none() {
         return;
     }
-    let model = LocalModel::open(&whole::fixture(), device()).unwrap();
+    let model = whole::local_model(&whole::fixture(), device());
     assert!(model.engine.class() == gpu().unwrap().class());
     let report = eval_reference(&model, reference_file(6).path()).unwrap();
     assert!(report.max_rel_logit_error <= 1e-4, "{report:?}");
@@ -72,7 +73,7 @@ fn sliding_windows_yarn_multipliers_and_normed_sums_match_the_reference() {
     }
     for name in ["mixtral-window", "qwen2-moe-windows", "granite-moe", "gemma4"] {
         let dir = families::family(name);
-        let model = LocalModel::open(&dir, device()).unwrap();
+        let model = whole::local_model(&dir, device());
         let report = eval_reference(&model, &dir.join("reference.safetensors")).unwrap();
         assert!(report.max_rel_logit_error <= 1e-4 && report.passed, "{name}: {report:?}");
     }
@@ -127,7 +128,7 @@ fn check_family(name: &str, error_max: f64) {
         return;
     }
     let dir = families::family(name);
-    let model = LocalModel::open(&dir, device()).unwrap();
+    let model = whole::local_model(&dir, device());
     let report = eval_reference(&model, &dir.join("reference.safetensors")).unwrap();
     assert!(report.max_rel_logit_error <= error_max && (report.passed || error_max > 1e-4), "{name}: {report:?}");
     println!("{name}: logit error {:.1e}", report.max_rel_logit_error);
@@ -141,8 +142,8 @@ fn sliced_weights_match_the_cpu() {
         return;
     }
     let logits = |device, trunk, experts| {
-        let options = LocalOptions { device, trunk, experts, ..LocalOptions::default() };
-        let model = LocalModel::open_with(&whole::fixture(), &options).unwrap();
+        let settings = LocalSettings { device, trunk, experts, ..LocalSettings::default() };
+        let model = LocalModel::load(&whole::fixture(), &settings, Purpose::Any).unwrap();
         let mut session = model.engine.open_session(8).unwrap();
         block_on(session.advance(&[5, 17, 300, 4000, 9], Want::All)).unwrap().logits
     };
@@ -178,10 +179,10 @@ fn a_token_takes_twelve_launches_a_layer_and_one_round_trip() {
     let bundled = [(q4, q4, 12), (exact, exact, 12), (exact, q4, 14)].map(|case| (whole::fixture(), case));
     let others = ["qwen3-moe", "olmoe", "mixtral"].map(|name| (families::family(name), (exact, exact, 12)));
     for (dir, (trunk, experts, of_layer)) in bundled.into_iter().chain(others) {
-        let options = LocalOptions { device: device(), trunk, experts, ..LocalOptions::default() };
-        let engine = LocalModel::open_with(&dir, &options).unwrap().engine;
-        let sparse = engine.config().sparse_layers().count() as u64;
-        let dense = engine.config().num_hidden_layers as u64 - sparse;
+        let settings = LocalSettings { device: device(), trunk, experts, ..LocalSettings::default() };
+        let engine = LocalModel::load(&dir, &settings, Purpose::Any).unwrap().engine;
+        let sparse = engine.spec().sparse_layers().count() as u64;
+        let dense = engine.spec().num_hidden_layers() as u64 - sparse;
         // The routes and the logits are concatenated for readback, eight buffers per launch.
         let joins = if sparse > 1 { (sparse + 1).div_ceil(8) } else { 0 };
         // Two launches are outside the layers: the first norm and the head. The three uploads are the token's row, its
@@ -196,7 +197,7 @@ fn a_token_takes_twelve_launches_a_layer_and_one_round_trip() {
 fn device_and_host_reduction_give_the_same_bits_and_routes() {
     let Some(kernels) = gpu() else { return };
     let mut stepwise = whole::Whole::with_pages(kernels, &whole::checkpoint(), 32);
-    let engine = LocalModel::open(&whole::fixture(), device()).unwrap().engine;
+    let engine = whole::local_model(&whole::fixture(), device()).engine;
     let (mut solo, mut session) = (stepwise.solo(12), engine.open_session(12).unwrap());
     for tokens in [&[5, 17, 300, 4000, 9, 5, 5, 5, 77, 5, 5][..], &[42]] {
         let mut routes = Vec::new();
@@ -212,7 +213,7 @@ struct NormedHost(Engine);
 
 impl ExpertSource for NormedHost {
     fn ask(&self, ExpertRequest { call, reply }: ExpertRequest) {
-        let steps = call.rows.chunks(call.hidden).map(|row| SumStep::below_normed(row, self.0.config().rms_norm_eps));
+        let steps = call.rows.chunks(call.hidden).map(|row| SumStep::below_normed(row, self.0.spec().rms_norm_eps()));
         assert_eq!(Vec::from_iter(steps), call.steps, "the device and the host choose the same steps");
         let sums = block_on(self.0.sum_experts(call, RowFormat::F32)).unwrap().sums;
         reply.answer(Ok(ExpertOutputs { sums, shares: Vec::new() }));
@@ -230,10 +231,10 @@ fn a_normed_sum_has_the_same_bits_wherever_its_experts_are() {
     }
     let model = Checkpoint::open(&whole::fixture().join("../tests/gguf/gemma4.gguf")).unwrap();
     let with_every = |step: usize| {
-        let options = EngineOptions { kv_tokens: 128, ..EngineOptions::default() };
-        let engine = Engine::start_with_spec(device(), model.spec().clone(), options).unwrap();
+        let settings = EngineSettings { kv_tokens: 128, ..EngineSettings::default() };
+        let engine = Engine::launch(device(), model.spec().clone(), settings).unwrap();
         block_on(engine.load_trunk_tensors(model.trunk())).unwrap();
-        for id in layout::experts(model.config()).step_by(step) {
+        for id in model.spec().experts().step_by(step) {
             block_on(engine.load_expert_tensors(id, model.expert(id))).unwrap();
         }
         engine
@@ -260,7 +261,7 @@ fn multi_stream_models_match_the_cpu_and_take_one_round_trip_per_chunk() {
     let tokens = Vec::from_iter((0..18).map(|index| 13 * index + 5));
     for name in ["qwen4-exp", "deepseek-v4"] {
         let [cpu, gpu] =
-            [Device::Cpu, device()].map(|device| LocalModel::open(&families::family(name), device).unwrap().engine);
+            [Device::Cpu, device()].map(|device| whole::local_model(&families::family(name), device).engine);
         let logits = |engine: &Engine, chunks: &[&[u32]]| {
             let mut session = engine.open_session(tokens.len()).unwrap();
             Vec::from_iter(chunks.iter().flat_map(|chunk| block_on(session.advance(chunk, Want::All)).unwrap().logits))
@@ -283,11 +284,11 @@ fn a_draft_and_a_window_of_drafts_each_take_one_round_trip() {
         return;
     }
     let run = |device| {
-        let (path, options) = (
+        let (path, settings) = (
             whole::fixture().join("../tests/mtp/qwen3_5-moe"),
-            LocalOptions { device, kv_tokens: Some(128), ..LocalOptions::default() },
+            LocalSettings { device, kv_tokens: Some(128), ..LocalSettings::default() },
         );
-        let engine = crate::mtp::open_with_mtp(&path, &options, ExecutorKind::Tuned).engine;
+        let engine = crate::mtp::open_with_mtp(&path, &settings, ExecutorKind::Tuned).engine;
         let mut session = engine.open_session(16).unwrap();
         block_on(session.advance(&[5, 17, 200], Want::Last)).unwrap();
         let before = engine.activity().device;
@@ -342,7 +343,7 @@ fn sessions_get_their_own_shortlists_unless_one_needs_all_logits() {
     if gpu().is_none() {
         return;
     }
-    let engine = LocalModel::open(&whole::fixture(), device()).unwrap().engine;
+    let engine = whole::local_model(&whole::fixture(), device()).engine;
     let ask = async |token: u32, want| engine.open_session(2).unwrap().advance(&[5, token], want).await.unwrap();
     let all = [0, 1, 2, 3].map(|token| block_on(ask(token, Want::Last)).logits);
     for other in [Want::Nothing, Want::Last, Want::Top(1000)] {

@@ -5,16 +5,18 @@ use std::assert_matches;
 use std::{fs, path::Path, thread};
 
 use coel_model::{
+    internal::EngineSettings,
     kernels::kv::KvPrecision,
     nn::batch::Want,
+    offload::trained::PredictorMode,
     serve::{
         device::Device,
-        engine::{Engine, EngineError, EngineOptions, block_on},
+        engine::{Engine, EngineError, block_on},
         session::Session,
-        setup::{EngineSetup, ExecutorKind},
+        setup::ExecutorKind,
         stage::Lineage,
     },
-    weights::{checkpoint::Checkpoint, config::LayerSpec, layout},
+    weights::{checkpoint::Checkpoint, config::LayerSpec},
 };
 use serde_json::Value;
 
@@ -33,13 +35,12 @@ struct Case {
     logits: Vec<f32>,
 }
 
-fn options() -> EngineOptions {
-    EngineOptions { kv_tokens: 512, threads: 1, ..EngineOptions::default() }
+fn settings() -> EngineSettings {
+    EngineSettings { kv_tokens: 512, threads: 1, ..EngineSettings::default() }
 }
 
-fn start(checkpoint: &Checkpoint, options: EngineOptions, executor: ExecutorKind) -> Engine {
-    let setup = EngineSetup::default().with_executor(executor);
-    let engine = Engine::start_with(Device::Cpu, checkpoint.spec().clone(), options, setup).unwrap();
+fn start(checkpoint: &Checkpoint, settings: EngineSettings, executor: ExecutorKind) -> Engine {
+    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), EngineSettings { executor, ..settings }).unwrap();
     block_on(engine.load_checkpoint(checkpoint)).unwrap();
     engine
 }
@@ -67,7 +68,7 @@ fn has_state(layer: &LayerSpec) -> bool {
 impl Case {
     fn all(has: impl Fn(&LayerSpec) -> bool) -> impl Iterator<Item = Self> {
         checkpoints(has).into_iter().map(|(name, checkpoint)| {
-            let (tokens, engine) = (tokens(LENGTH, 1), start(&checkpoint, options(), ExecutorKind::Tuned));
+            let (tokens, engine) = (tokens(LENGTH, 1), start(&checkpoint, settings(), ExecutorKind::Tuned));
             let logits = block_on(engine.open_session(LENGTH).unwrap().advance(&tokens, Want::All)).unwrap().logits;
             Self { name, checkpoint, tokens, logits }
         })
@@ -77,8 +78,8 @@ impl Case {
         Self::all(|layer| !layer.is_plain())
     }
 
-    fn engine(&self, options: EngineOptions) -> Engine {
-        start(&self.checkpoint, options, ExecutorKind::Tuned)
+    fn engine(&self, settings: EngineSettings) -> Engine {
+        start(&self.checkpoint, settings, ExecutorKind::Tuned)
     }
 
     /// The logits after the first `end` tokens.
@@ -99,7 +100,7 @@ impl Case {
 #[test]
 fn chunks_batches_and_the_prefix_cache_change_no_bit() {
     for case in Case::new_families() {
-        let engine = case.engine(options());
+        let engine = case.engine(settings());
         case.check(&mut engine.open_session(LENGTH).unwrap(), [85]);
         let (mut session, rows) = (engine.open_session(LENGTH).unwrap(), engine.activity().rows);
         case.check(&mut session, [86]);
@@ -108,7 +109,7 @@ fn chunks_batches_and_the_prefix_cache_change_no_bit() {
         case.check(&mut session, [87]);
 
         // Run more sessions than there are state slots for, in chunks shorter than the convolution kernel.
-        let engine = case.engine(EngineOptions { kv_tokens: 256, page_tokens: 4, rows_max: 19, ..options() });
+        let engine = case.engine(EngineSettings { kv_tokens: 256, page_tokens: 4, rows_max: 19, ..settings() });
         thread::scope(|scope| {
             for first in 1..=4 {
                 let (case, mut session) = (&case, engine.open_session(LENGTH).unwrap());
@@ -123,9 +124,8 @@ fn reserved_cache_memory_matches_the_footprint() {
     for (name, checkpoint) in checkpoints(|layer| !layer.is_plain()) {
         let (spec, kv) = (checkpoint.spec(), KvPrecision::F32);
         for (index, layer) in spec.layers().iter().enumerate() {
-            let setup = EngineSetup::default().with_layers(index..index + 1);
-            let options = EngineOptions { kv_tokens: 4096, kv, ..options() };
-            let engine = Engine::start_with(Device::Cpu, spec.clone(), options, setup).unwrap();
+            let settings = EngineSettings { layers: Some(index..index + 1), kv_tokens: 4096, kv, ..settings() };
+            let engine = Engine::launch(Device::Cpu, spec.clone(), settings).unwrap();
             let footprint = engine.footprint();
             assert_eq!(engine.memory().kv_bytes_reserved, footprint.kv_bytes(kv, 4096), "{name}, layer {index}");
             assert_eq!(footprint.state_bytes(4096), 12 * 4 * layer.state_per_sequence() as u64);
@@ -147,12 +147,12 @@ fn reserved_cache_memory_matches_the_footprint() {
 /// While a layer waits for its experts, lookahead runs the next layer on incomplete rows.
 #[test]
 fn prefetching_from_disk_does_not_advance_the_state() {
-    for case in Case::new_families().filter(|case| case.checkpoint.config().sparse_layers().count() > 1) {
+    for case in Case::new_families().filter(|case| case.checkpoint.spec().sparse_layers().count() > 1) {
         let checkpoint = &case.checkpoint;
-        let options = EngineOptions { disk_cache_bytes: 128 << 10, measure_recall: true, ..options() };
-        let engine = Engine::start_with_spec(Device::Cpu, checkpoint.spec().clone(), options).unwrap();
+        let settings = EngineSettings { disk_cache_bytes: 128 << 10, predictor: PredictorMode::Lookahead, measure_recall: true, ..settings() };
+        let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
         block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
-        for id in layout::experts(checkpoint.config()) {
+        for id in checkpoint.spec().experts() {
             block_on(engine.load_expert_tensors_on_disk(id, checkpoint.expert(id))).unwrap();
         }
         case.check(&mut engine.open_session(LENGTH).unwrap(), 60..70);
@@ -165,10 +165,10 @@ fn prefetching_from_disk_does_not_advance_the_state() {
 #[test]
 fn a_failed_step_can_be_retried() {
     for case in Case::all(|layer| has_state(layer) && layer.experts().is_some()) {
-        let (engine, config) = (case.engine(options()), case.checkpoint.config());
+        let (engine, spec) = (case.engine(settings()), case.checkpoint.spec());
         let mut session = engine.open_session(LENGTH).unwrap();
         case.check(&mut session, [20]);
-        let lost = || layout::experts(config).filter(|id| usize::from(id.layer) + 1 == config.num_hidden_layers);
+        let lost = || spec.experts().filter(|id| usize::from(id.layer) + 1 == spec.num_hidden_layers());
         lost().for_each(|id| assert!(block_on(engine.drop_expert(id)).unwrap()));
         let failed = block_on(session.advance(&case.tokens[20..23], Want::Last));
         assert_matches!(failed, Err(EngineError::NotHeld(_)));
@@ -184,7 +184,7 @@ fn a_failed_step_can_be_retried() {
 fn truncating_rolls_back_the_state() {
     for case in Case::new_families() {
         for executor in [ExecutorKind::Tuned, ExecutorKind::Burn] {
-            let mut session = start(&case.checkpoint, options(), executor).open_session(128).unwrap();
+            let mut session = start(&case.checkpoint, settings(), executor).open_session(128).unwrap();
             last(&mut session, &case.tokens[..83]);
             // The truncation points are: the start of the last batch, one token earlier, a page with a snapshot, a
             // position before any snapshot, and 0.
@@ -206,7 +206,7 @@ fn truncating_rolls_back_the_state() {
 fn surviving_stages_repeat_one_step_while_a_lost_one_is_rebuilt() {
     for case in Case::new_families() {
         let splits = every_boundary(&case.checkpoint);
-        let chain = Chain::on(Device::Cpu, ExecutorKind::Tuned, &case.checkpoint, &splits, &options());
+        let chain = Chain::on(Device::Cpu, ExecutorKind::Tuned, &case.checkpoint, &splits, &settings());
         let mut route = chain.open();
         advance(&mut route, 0, &case.tokens[..70], Want::Last);
         for (lost, engine) in chain.0.iter().enumerate() {
@@ -226,7 +226,7 @@ fn surviving_stages_repeat_one_step_while_a_lost_one_is_rebuilt() {
 #[test]
 fn a_running_session_offers_its_last_page_to_a_standby() {
     for case in Case::all(has_state) {
-        let chain = Chain::on(Device::Cpu, ExecutorKind::Tuned, &case.checkpoint, &[1], &options());
+        let chain = Chain::on(Device::Cpu, ExecutorKind::Tuned, &case.checkpoint, &[1], &settings());
         let mut route = chain.open();
         advance(&mut route, 0, &case.tokens[..60], Want::Last);
         (60..70).for_each(|at| _ = advance(&mut route, at, &case.tokens[at..=at], Want::Last));
@@ -253,9 +253,9 @@ fn with_long_context(name: &str, folder: &Path) -> Checkpoint {
 fn side_caches_keep_the_end_of_a_prompt_after_a_long_reply() {
     for name in ["qwen4-exp", "deepseek-v4"] {
         let folder = tempfile::tempdir().unwrap();
-        let (checkpoint, options) =
-            (with_long_context(name, folder.path()), EngineOptions { kv_tokens: 1280, ..options() });
-        let [engine, uncached] = [(); 2].map(|()| start(&checkpoint, options.clone(), ExecutorKind::Tuned));
+        let (checkpoint, settings) =
+            (with_long_context(name, folder.path()), EngineSettings { kv_tokens: 1280, ..settings() });
+        let [engine, uncached] = [(); 2].map(|()| start(&checkpoint, settings.clone(), ExecutorKind::Tuned));
         let (prompt, mut session) = (tokens(150, 1), engine.open_session(900).unwrap());
         last(&mut session, &prompt);
         tokens(640, 2).chunks(8).for_each(|tokens| _ = last(&mut session, tokens));
@@ -272,13 +272,13 @@ fn side_caches_keep_the_end_of_a_prompt_after_a_long_reply() {
 fn the_second_turn_of_a_4k_chat_recomputes_at_most_256_tokens() {
     let folder = tempfile::tempdir().unwrap();
     let checkpoint = with_long_context("qwen3_5-moe", folder.path());
-    let options = EngineOptions { kv_tokens: 8160, ..options() };
+    let settings = EngineSettings { kv_tokens: 8160, ..settings() };
     let (prompt, reply, question) = (tokens(3700, 1), tokens(300, 2), tokens(40, 3));
     // The prefixes that three kinds of second turn reuse: one keeps the reply, one strips its reasoning, and one asks
     // something else.
     let olds = [[&prompt[..], &reply].concat(), prompt[..3697].to_vec(), prompt[..3500].to_vec()];
     let [whole, staged] = [&[][..], &[1]].map(|splits| {
-        let chain = Chain::on(Device::Cpu, ExecutorKind::Tuned, &checkpoint, splits, &options);
+        let chain = Chain::on(Device::Cpu, ExecutorKind::Tuned, &checkpoint, splits, &settings);
         let open = || Route::open(&chain.0, 4200, 0);
         let mut route = open();
         advance(&mut route, 0, &prompt, Want::Last);
@@ -292,6 +292,6 @@ fn the_second_turn_of_a_4k_chat_recomputes_at_most_256_tokens() {
             logits
         })
     });
-    let mut uncached = start(&checkpoint, options, ExecutorKind::Tuned).open_session(4200).unwrap();
+    let mut uncached = start(&checkpoint, settings, ExecutorKind::Tuned).open_session(4200).unwrap();
     assert!(whole == staged && whole[0] == last(&mut uncached, &[&olds[0], &question[..]].concat()));
 }

@@ -8,8 +8,7 @@ use std::{
 };
 
 use coel_model::{
-    internal::{
-        ImageLayout, ImageReply, ImageRows, ImageSource, ImageSpan, ImageStyle, cache_tokens,
+    internal::{EngineSettings, ImageLayout, ImageReply, ImageRows, ImageSource, ImageSpan, ImageStyle, cache_tokens,
         disk::PromptCache,
         encoder::{
             Cpu,
@@ -18,9 +17,10 @@ use coel_model::{
         image::Image,
     },
     nn::batch::Want,
+    offload::trained::PredictorMode,
     serve::{
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
+        engine::{Engine, block_on},
         session::{Session, SessionOptions},
         setup::ExecutorKind,
         stage::Lineage,
@@ -30,7 +30,7 @@ use coel_model::{
         checkpoint::Checkpoint,
         config::ModelSpec,
         internal::exported_name,
-        layout::{self, trunk_tensors},
+        layout::trunk_tensors,
         memory::WeightBytes,
         tensors::Tensors,
     },
@@ -160,8 +160,8 @@ impl Case {
     }
 
     fn start(&self, device: Device, executor: ExecutorKind, splits: &[usize]) -> Vec<Engine> {
-        let options = EngineOptions { kv_tokens: 3 * CONTEXT, threads: 1, ..EngineOptions::default() };
-        Chain::on(device, executor, &self.model, splits, &options).0
+        let settings = EngineSettings { kv_tokens: 3 * CONTEXT, threads: 1, predictor: PredictorMode::Lookahead, ..EngineSettings::default() };
+        Chain::on(device, executor, &self.model, splits, &settings).0
     }
 
     fn engine(&self) -> Engine {
@@ -192,7 +192,7 @@ impl Case {
     }
 
     fn compare(&self, device: Device, executor: ExecutorKind) {
-        let (engine, vocab) = (self.start(device, executor, &[]).remove(0), self.model.config().vocab_size);
+        let (engine, vocab) = (self.start(device, executor, &[]).remove(0), self.model.spec().vocab_size());
         let (mut session, mut expected) = (self.session(&engine), self.expected.floats("logits").unwrap().1);
         let (start, end) = self.tokens.split_at(self.tokens.len() - expected.len() / vocab);
         expected.extend(&self.expected.floats("greedy_logits").unwrap().1[vocab..]);
@@ -220,7 +220,8 @@ fn dense_text_models_have_the_names_and_defaults_of_their_wrappers() {
         }
     }
     let spec = ModelSpec::parse(r#"{"model_type": "qwen3_vl", "text_config": {}}"#).unwrap();
-    assert_eq!((spec.config().rope_theta, spec.config().max_position_embeddings), (5e5, 128_000));
+    let (rotary, _) = spec.layers()[0].rotary().unwrap();
+    assert_eq!((rotary.theta, spec.max_position_embeddings()), (5e5, 128_000));
     let other = ModelSpec::parse(r#"{"model_type": "idefics3", "text_config": {"model_type": "granite"}}"#);
     assert!(other.unwrap_err().to_string().contains("text_config.model_type"));
 }
@@ -238,7 +239,7 @@ fn with_experts_on_disk_a_prompt_and_its_images_are_one_chunk() {
     for case in ["qwen3.5-moe", "qwen3-vl-moe", "gemma4"].map(Case::named) {
         let paged = case.engine();
         block_on(paged.set_disk_cache_bytes(64 << 20)).unwrap();
-        for id in layout::experts(case.model.config()) {
+        for id in case.model.spec().experts() {
             block_on(paged.load_expert_tensors_on_disk(id, case.model.expert(id))).unwrap();
         }
         let tokens = Vec::from_iter(case.long_prompt().into_iter().chain(10..60));

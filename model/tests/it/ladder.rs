@@ -7,14 +7,15 @@ use bytes::BytesMut;
 use coel_model::{
     internal::EngineSettings,
     nn::{batch::Want, codec::RowFormat, expert_call::ExpertCall, router::Route, sums::SumStep},
+    offload::trained::PredictorMode,
     serve::{
         device::Device,
-        engine::{Engine, EngineError, EngineOptions, block_on},
+        engine::{Engine, EngineError, block_on},
         setup::ExecutorKind,
     },
     weights::{
         checkpoint::Checkpoint,
-        layout::{self, ExpertId},
+        layout::ExpertId,
         packed::Encoding,
         slices::Precision::{self, Exact, Q4, Q8},
         tensors::Tensors,
@@ -36,8 +37,8 @@ pub fn rung(dir: &TempDir, encoding: Option<Encoding>) -> Checkpoint {
 }
 
 fn start(file: &Checkpoint) -> Engine {
-    let options = EngineOptions { kv_tokens: 256, page_tokens: 16, disk_cache_bytes: 1 << 20, ..Default::default() };
-    Engine::start_with_spec(Device::Cpu, file.spec().clone(), options).unwrap()
+    let settings = EngineSettings { kv_tokens: 256, page_tokens: 16, disk_cache_bytes: 1 << 20, predictor: PredictorMode::Lookahead, ..Default::default() };
+    Engine::launch(Device::Cpu, file.spec().clone(), settings).unwrap()
 }
 
 fn load(engine: &Engine, id: ExpertId, tensors: Tensors, is_paged: bool) {
@@ -52,7 +53,7 @@ fn rungs_are_swapped_paged_and_reported_under_their_labels() {
     let dir = tempfile::tempdir().unwrap();
     let rungs = [Some(Encoding::Q4_0), Some(Encoding::Q8_0), None].map(|encoding| rung(&dir, encoding));
     let expert = |id, at: Precision| rungs[at as usize].expert(id).labelled(at);
-    let ids = || layout::experts(rungs[0].config());
+    let ids = || rungs[0].spec().experts();
     let prompt: Vec<u32> = (100..120).collect();
     let run = |engine: &Engine| block_on(engine.open_session(32).unwrap().advance(&prompt, Want::Last)).unwrap();
 
@@ -88,7 +89,7 @@ fn rungs_are_swapped_paged_and_reported_under_their_labels() {
 fn an_expert_takes_int8_rows_only_if_they_change_no_result() {
     let dir = tempfile::tempdir().unwrap();
     let [packed, floats] = [Some(Encoding::Q4_0), None].map(|encoding| rung(&dir, encoding));
-    let hidden = packed.config().hidden_size;
+    let hidden = packed.spec().hidden_size();
     let id = ExpertId { layer: 0, index: 0 };
     let row = rows(1, hidden, &mut rng(1));
     let call = |engine: &Engine, format: RowFormat| {

@@ -7,28 +7,28 @@ use std::{
 };
 
 use coel_model::{
-    internal::{LocalSettings, Purpose},
+    internal::{EngineSettings, LocalSettings, Purpose},
     nn::batch::Want,
     serve::{
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
+        engine::{Engine, block_on},
         setup::ExecutorKind,
         stage::Lineage,
         verify::Verify,
     },
-    tools::local::{LocalModel, LocalOptions},
+    tools::local::LocalModel,
     weights::{checkpoint::Checkpoint, layout, parts::parts, tensors::Tensors},
 };
 use safetensors::{SafeTensors, tensor::TensorView};
 use tempfile::TempDir;
 
-use crate::{families::family, part_blobs::blob, stages::Chain};
+use crate::{families::family, part_blobs::blob, stages::Chain, whole};
 
 const MODELS: [&str; 3] = ["qwen3_5-moe", "glm4-moe.gguf", "glm4-moe-lite"];
 const NEXT: u32 = 9;
 
-pub(crate) fn open_with_mtp(dir: &Path, options: &LocalOptions, executor: ExecutorKind) -> LocalModel {
-    let mut settings = LocalSettings { loads_mtp: true, ..options.into() };
+pub(crate) fn open_with_mtp(dir: &Path, settings: &LocalSettings, executor: ExecutorKind) -> LocalModel {
+    let mut settings = LocalSettings { loads_mtp: true, ..settings.clone() };
     settings.engine.executor = executor;
     LocalModel::load(dir, &settings, Purpose::Any).unwrap()
 }
@@ -42,7 +42,7 @@ pub(crate) fn indexed_models() -> [TempDir; 2] {
     ["deepseek-v32", "glm-moe-dsa"].map(|model| {
         let (source, copy) = (family(model), tempfile::tempdir().unwrap());
         let checkpoint = Checkpoint::open(&source).unwrap();
-        let (layers, width) = (checkpoint.spec().layers().len(), checkpoint.config().hidden_size);
+        let (layers, width) = (checkpoint.spec().layers().len(), checkpoint.spec().hidden_size());
         let [last, own] = [layers - 1, layers].map(|layer| format!("model.layers.{layer}."));
         let bytes = fs::read(source.join("model.safetensors")).unwrap();
         let file = SafeTensors::deserialize(&bytes).unwrap();
@@ -71,8 +71,8 @@ pub(crate) fn indexed_models() -> [TempDir; 2] {
 /// A chain whose last engine has the MTP layer, loaded as a node loads it.
 fn engines(name: &str, splits: &[usize]) -> Vec<Engine> {
     let model = Checkpoint::open(&path(name)).unwrap();
-    let options = EngineOptions { kv_tokens: 512, page_tokens: 4, threads: 1, ..EngineOptions::default() };
-    let Chain(engines) = Chain::on(Device::Cpu, ExecutorKind::Tuned, &model, splits, &options);
+    let settings = EngineSettings { kv_tokens: 512, page_tokens: 4, threads: 1, ..EngineSettings::default() };
+    let Chain(engines) = Chain::on(Device::Cpu, ExecutorKind::Tuned, &model, splits, &settings);
     let layer = Tensors::parse(blob(&model.mtp_part().unwrap(), &model).into(), name).unwrap();
     let tensors = Tensors::merge([layer, model.tensors().select(splits.first().map(|_| layout::EMBED))]).unwrap();
     block_on(engines[splits.len()].set_mtp(Some(tensors))).unwrap();
@@ -126,8 +126,8 @@ fn drafts_are_the_same_from_the_prefix_cache_after_a_rejection_and_on_a_last_sta
 #[test]
 fn resizing_the_pool_frees_the_mtp_layers_memory_and_changes_no_logit() {
     for name in MODELS {
-        let options = LocalOptions { device: Device::Cpu, threads: 1, ..LocalOptions::default() };
-        let engine = open_with_mtp(&path(name), &options, ExecutorKind::Tuned).engine;
+        let settings = LocalSettings { device: Device::Cpu, engine: whole::one_thread(), ..LocalSettings::default() };
+        let engine = open_with_mtp(&path(name), &settings, ExecutorKind::Tuned).engine;
         let logits = || {
             let mut session = engine.open_session(64).unwrap();
             block_on(session.advance(&prompt(40), Want::Last)).unwrap();

@@ -3,13 +3,14 @@
 use std::fs;
 
 use coel_model::{
+    internal::{EngineSettings, LocalSettings, Purpose},
     budget::inventory::Inventory,
     nn::batch::Want,
     serve::{
         device::Device,
-        engine::{Engine, EngineError, EngineOptions, block_on},
+        engine::{Engine, EngineError, block_on},
     },
-    tools::local::{LocalModel, LocalOptions},
+    tools::local::LocalModel,
     weights::{
         checkpoint::Checkpoint,
         folder::ModelFolder,
@@ -22,15 +23,15 @@ use coel_model::{
     },
 };
 
-use crate::{families::family, part_blobs::blob, stages::tokens};
+use crate::{families::family, part_blobs::blob, stages::tokens, whole};
 
 fn logits(engine: &Engine, salt: u32) -> Result<Vec<f32>, EngineError> {
     Ok(block_on(engine.open_session(40)?.advance(&tokens(40, salt), Want::Last))?.logits)
 }
 
 fn local(trunk: Precision) -> LocalModel {
-    let options = LocalOptions { trunk, device: Device::Cpu, threads: 1, ..LocalOptions::default() };
-    LocalModel::open_with(&family("qwen4-exp"), &options).unwrap()
+    let settings = LocalSettings { trunk, device: Device::Cpu, engine: whole::one_thread(), ..LocalSettings::default() };
+    LocalModel::load(&family("qwen4-exp"), &settings, Purpose::Any).unwrap()
 }
 
 #[test]
@@ -40,7 +41,7 @@ fn memory_accounting_excludes_ngram_tables() {
         layout::trunk_tensors(folder.spec()).iter().map(|tensor| tensor.shape.iter().product::<usize>() as u64).sum();
     assert_eq!(folder.trunk(Precision::Exact).unwrap().iter().filter(|(name, _)| is_on_disk(name)).count(), 4);
     assert_eq!([engine.memory().trunk_bytes, Inventory::of(&folder).trunk.exact], [2 * values; 2]);
-    assert_eq!(engine.footprint().trunk_bytes, values * folder.config().dtype.size() as u64);
+    assert_eq!(engine.footprint().trunk_bytes, values * folder.spec().dtype().size() as u64);
 }
 
 /// Loads the parts as a node does: the table's exact blobs are mapped, and the other parts are in memory.
@@ -49,8 +50,8 @@ fn rows_are_read_from_blobs_as_they_are_needed() {
     let checkpoint = Checkpoint::open(&family("qwen4-exp")).unwrap();
     for precision in [Precision::Exact, Precision::Q8] {
         let (dir, mut trunk) = (tempfile::tempdir().unwrap(), Vec::new());
-        let options = EngineOptions { kv_tokens: 128, threads: 1, ..EngineOptions::default() };
-        let engine = Engine::start_with_spec(Device::Cpu, checkpoint.spec().clone(), options).unwrap();
+        let settings = EngineSettings { kv_tokens: 128, threads: 1, ..EngineSettings::default() };
+        let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
         for part in parts(&checkpoint) {
             let (name, bytes) = (part.kind.to_string(), blob(&part, &checkpoint));
             if let Some(id) = part.expert() {

@@ -8,7 +8,7 @@ use coel_model::{
     nn::batch::Want,
     weights::{
         checkpoint::Checkpoint,
-        layout::{self, ExpertId},
+        layout::ExpertId,
         memory::WeightBytes,
         parts::{Part, PartKind, parts},
         slicing::{ReadAt, part_slices::write_part},
@@ -40,9 +40,9 @@ fn parts_cover_every_tensor_once() {
     // embeddings, 6 layers, head, 6 x 24 experts
     assert_eq!(parts.len(), 1 + 6 + 1 + 144);
     let experts: Vec<ExpertId> = parts.iter().filter_map(Part::expert).collect();
-    assert!(experts.iter().copied().eq(layout::experts(checkpoint.config())));
+    assert!(experts.iter().copied().eq(checkpoint.spec().experts()));
 
-    let footprint = Footprint::of(checkpoint.config(), checkpoint.config().dtype);
+    let footprint = Footprint::of_spec(checkpoint.spec());
     let trunk = parts.iter().filter(|part| matches!(part.kind, PartKind::Trunk { .. }));
     assert_eq!(trunk.map(Part::data_bytes).sum::<u64>(), footprint.trunk_bytes);
     assert!(

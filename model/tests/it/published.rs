@@ -9,11 +9,12 @@
 use std::{env, fs, path::Path};
 
 use coel_model::{
+    internal::{EngineSettings, LocalSettings, Purpose},
     kernels::kv::KvPrecision,
     serve::{device::Device, setup::ExecutorKind},
     tools::{
         eval::{WINDOW_TOKENS, eval_text_against},
-        generate::{LocalModel, LocalOptions},
+        generate::LocalModel,
     },
     weights::checkpoint::Checkpoint,
 };
@@ -62,8 +63,9 @@ fn f16_attention_has_a_small_kl_divergence() {
     const TEXT_CHARS: usize = 2000;
     let dir = env::var_os("COEL_TEST_MODEL").expect("COEL_TEST_MODEL names a model's folder");
     let open = |device, kv| {
-        let options = LocalOptions { device, kv, kv_tokens: Some(2 * WINDOW_TOKENS), ..LocalOptions::default() };
-        LocalModel::open_with(Path::new(&dir), &options).unwrap()
+        let engine = EngineSettings { kv, ..EngineSettings::default() };
+        let settings = LocalSettings { device, engine, kv_tokens: Some(2 * WINDOW_TOKENS), ..LocalSettings::default() };
+        LocalModel::load(Path::new(&dir), &settings, Purpose::Any).unwrap()
     };
     let whole_text = fs::read_to_string(whole::fixture().join("golden/encyclopedia.txt")).unwrap();
     let text = tempfile::NamedTempFile::new().unwrap();

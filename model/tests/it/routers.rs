@@ -3,6 +3,7 @@
 use std::{fs, path::Path};
 
 use coel_model::{
+    internal::EngineSettings,
     gate::Fitter,
     nn::{
         batch::Want,
@@ -11,11 +12,11 @@ use coel_model::{
     offload::trained::{Horizon, PredictorMode},
     serve::{
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
+        engine::{Engine, block_on},
         session::SessionOptions,
-        setup::{EngineSetup, ExecutorKind},
+        setup::ExecutorKind,
     },
-    weights::{checkpoint::Checkpoint, layout},
+    weights::checkpoint::Checkpoint,
 };
 
 use crate::stages::tokens;
@@ -26,10 +27,9 @@ fn open(path: &str) -> Checkpoint {
     Checkpoint::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(path)).unwrap()
 }
 
-fn start(checkpoint: &Checkpoint, executor: ExecutorKind, options: EngineOptions) -> Engine {
-    let options = EngineOptions { kv_tokens: 128, threads: 1, ..options };
-    let setup = EngineSetup::default().with_executor(executor);
-    Engine::start_with(Device::Cpu, checkpoint.spec().clone(), options, setup).unwrap()
+fn start(checkpoint: &Checkpoint, executor: ExecutorKind, settings: EngineSettings) -> Engine {
+    let settings = EngineSettings { executor, kv_tokens: 128, threads: 1, predictor: PredictorMode::Lookahead, ..settings };
+    Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap()
 }
 
 /// The logits, and how many routes go to odd experts.
@@ -43,11 +43,11 @@ fn run(engine: &Engine) -> (Vec<f32>, usize) {
 fn a_gate_bias_favors_near_experts_and_keeps_router_weights() {
     for name in ["gpt-oss", "gemma4", "deepseek-v3", "deepseek-v4"] {
         let checkpoint = open(&format!("families/{name}"));
-        let config = checkpoint.config();
+        let spec = checkpoint.spec();
         let near =
-            vec![Vec::from_iter((0..config.num_experts).map(|expert| expert % 2 == 1)); config.num_hidden_layers];
+            vec![Vec::from_iter((0..spec.num_experts()).map(|expert| expert % 2 == 1)); spec.num_hidden_layers()];
         for executor in [ExecutorKind::Tuned, ExecutorKind::Burn] {
-            let engine = start(&checkpoint, executor, EngineOptions::default());
+            let engine = start(&checkpoint, executor, EngineSettings::default());
             block_on(engine.load_checkpoint(&checkpoint)).unwrap();
             let [plain, faint, strong] = [None, Some(1e-12), Some(3.0)].map(|strength| {
                 engine
@@ -64,9 +64,9 @@ fn a_gate_bias_favors_near_experts_and_keeps_router_weights() {
 #[test]
 fn hashed_routes_are_predicted_exactly_and_no_gate_changes_them() {
     let checkpoint = open("families/deepseek-v4");
-    let (config, tokens) = (checkpoint.config(), tokens(LENGTH, 1));
+    let (spec, tokens) = (checkpoint.spec(), tokens(LENGTH, 1));
     let engine =
-        start(&checkpoint, ExecutorKind::Tuned, EngineOptions { measure_recall: true, ..EngineOptions::default() });
+        start(&checkpoint, ExecutorKind::Tuned, EngineSettings { measure_recall: true, ..EngineSettings::default() });
     block_on(engine.load_checkpoint(&checkpoint)).unwrap();
     let routes = |gate| {
         let mut session = engine.open_session_with(LENGTH, SessionOptions::default().with_gate(gate)).unwrap();
@@ -76,7 +76,7 @@ fn hashed_routes_are_predicted_exactly_and_no_gate_changes_them() {
     assert!(recall.pairs > 0 && recall.found == recall.pairs, "{recall:?}");
 
     let costs =
-        vec![Vec::from_iter((0..config.num_experts).map(|expert| (expert % 2) as f32)); config.num_hidden_layers];
+        vec![Vec::from_iter((0..spec.num_experts()).map(|expert| (expert % 2) as f32)); spec.num_hidden_layers()];
     let near = costs.iter().map(|layer| layer.iter().map(|cost| *cost == 0.0).collect()).collect();
     let fitter = block_on(Fitter::new(&engine, std::slice::from_ref(&tokens), costs, ())).unwrap();
     let gated = routes(block_on(fitter.fit(10.0)).unwrap().gate);
@@ -100,7 +100,7 @@ fn a_token_may_have_the_same_expert_twice() {
     assert_eq!([0, 1].map(repeats), [true, false]);
     let scale = checkpoint.spec().layers()[0].experts().unwrap().router.scale;
     for executor in [ExecutorKind::Tuned, ExecutorKind::Burn] {
-        let engine = start(&checkpoint, executor, EngineOptions::default());
+        let engine = start(&checkpoint, executor, EngineSettings::default());
         block_on(engine.load_checkpoint(&checkpoint)).unwrap();
         let (_, routes) = block_on(engine.open_session(2).unwrap().advance_watched(&[5, 9], Want::All)).unwrap();
         let found = Vec::from_iter(routes[0].iter().flatten().map(|route| (route.expert, route.weight)));
@@ -126,17 +126,17 @@ fn packed_and_biased_experts_on_disk_have_the_same_bits_and_are_predicted() {
         "gguf/gemma4.gguf",
     ] {
         let checkpoint = open(path);
-        let whole = start(&checkpoint, ExecutorKind::Tuned, EngineOptions::default());
+        let whole = start(&checkpoint, ExecutorKind::Tuned, EngineSettings::default());
         block_on(whole.load_checkpoint(&checkpoint)).unwrap();
-        let options = EngineOptions { disk_cache_bytes: 16 << 20, measure_recall: true, ..EngineOptions::default() };
-        let engine = start(&checkpoint, ExecutorKind::Tuned, options);
+        let settings = EngineSettings { disk_cache_bytes: 16 << 20, measure_recall: true, ..EngineSettings::default() };
+        let engine = start(&checkpoint, ExecutorKind::Tuned, settings);
         engine.predictor().select(PredictorMode::Trained);
         block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
-        for id in layout::experts(checkpoint.config()) {
+        for id in checkpoint.spec().experts() {
             block_on(engine.load_expert_tensors_on_disk(id, checkpoint.expert(id))).unwrap();
         }
         assert!(run(&engine) == run(&whole), "{path}");
-        if checkpoint.config().sparse_layers().count() < 2 {
+        if checkpoint.spec().sparse_layers().count() < 2 {
             continue;
         }
         // With every expert in memory by now, the prior is computed from the next router's real input, so it must match

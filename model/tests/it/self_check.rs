@@ -12,22 +12,22 @@ use std::{
 
 use coel_gpu::internal::{TEST_SPEEDUP, plant};
 use coel_model::{
-    internal::{DraftModel, DraftRequest, DraftSetup, Drafter, Yields, recorded_verdicts},
+    internal::{EngineSettings, LocalSettings, Purpose, DraftModel, DraftRequest, DraftSetup, Drafter, Yields, recorded_verdicts},
     kernels::kv::KvPrecision,
     nn::batch::Want,
     serve::{
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
-        setup::{EngineSetup, ExecutorKind},
+        engine::{Engine, block_on},
+        setup::ExecutorKind,
     },
     text::model::TextModel,
     tools::{
-        generate::{LocalModel, LocalOptions},
+        generate::LocalModel,
         report::DeviceReport,
     },
     weights::{
         checkpoint::Checkpoint,
-        layout::{self, ExpertId},
+        layout::ExpertId,
         matrix::DType,
         slices::Precision,
     },
@@ -71,12 +71,13 @@ fn path(model: impl AsRef<Path>) -> PathBuf {
     whole::fixture().join("../tests").join(model)
 }
 
-fn options() -> LocalOptions {
-    LocalOptions { device: device(), kv: KvPrecision::F16, kv_tokens: Some(64), threads: 1, ..LocalOptions::default() }
+fn settings() -> LocalSettings {
+    let engine = EngineSettings { kv: KvPrecision::F16, ..whole::one_thread() };
+    LocalSettings { device: device(), kv_tokens: Some(64), engine, ..LocalSettings::default() }
 }
 
-fn open(model: impl AsRef<Path>, options: &LocalOptions) -> Result<Engine, String> {
-    LocalModel::open_with(&path(model), options).map(|model| model.engine).map_err(|error| error.to_string())
+fn open(model: impl AsRef<Path>, settings: &LocalSettings) -> Result<Engine, String> {
+    LocalModel::load(&path(model), settings, Purpose::Any).map(|model| model.engine).map_err(|error| error.to_string())
 }
 
 fn logits(engine: &Engine) -> Vec<f32> {
@@ -86,9 +87,9 @@ fn logits(engine: &Engine) -> Vec<f32> {
 /// Loads an MXFP4 expert under `fault` into an engine without layers. Returns its note about simpler kernels.
 fn load_expert(fault: Option<&str>) -> Result<Option<String>, String> {
     let (model, id) = (Checkpoint::open(&path(MXFP4)).unwrap(), ExpertId { layer: 1, index: 2 });
-    let (options, setup) = (EngineOptions::default(), EngineSetup::default().without_layers());
+    let settings = EngineSettings { layers: Some(0..0), ..EngineSettings::default() };
     plant(None);
-    let engine = Engine::start_with(device(), model.spec().clone(), options, setup).unwrap();
+    let engine = Engine::launch(device(), model.spec().clone(), settings).unwrap();
     plant(fault);
     let loaded = block_on(engine.load_expert_tensors(id, model.expert(id)));
     assert_eq!(engine.held().len(), usize::from(loaded.is_ok()));
@@ -128,8 +129,8 @@ fn broken_background_copies_are_replaced_by_blocking_ones() {
     let model = whole::checkpoint();
     let tokens = Vec::from_iter(5..45);
     let prefill = |device: Device, device_expert_bytes: Option<u64>| {
-        let options = EngineOptions { kv_tokens: 64, device_expert_bytes, ..EngineOptions::default() };
-        let engine = Engine::start(device, model.config().clone(), options).unwrap();
+        let settings = EngineSettings { kv_tokens: 64, device_expert_bytes, ..EngineSettings::default() };
+        let engine = Engine::launch(device, model.spec().clone(), settings).unwrap();
         block_on(engine.load_checkpoint(&model)).unwrap();
         let advanced = block_on(engine.open_session(tokens.len()).unwrap().advance(&tokens, Want::Last)).unwrap();
         (advanced.logits, engine.offload_stats().device.promoted)
@@ -149,19 +150,19 @@ fn broken_background_copies_are_replaced_by_blocking_ones() {
 fn a_model_runs_on_simpler_kernels_or_else_on_the_cpu() {
     let Some(_) = child("a_model_runs_on_simpler_kernels_or_else_on_the_cpu", 1) else { return };
     let launches = |engine: &Engine| engine.activity().device.launches;
-    let [checked, cached] = [(); 2].map(|()| open(MXFP4, &options()).unwrap());
+    let [checked, cached] = [(); 2].map(|()| open(MXFP4, &settings()).unwrap());
     let expected = logits(&checked);
     assert!(logits(&cached) == expected && launches(&cached) < launches(&checked));
     // A second load takes the variant from the cache.
     for fault in ["wrong:subgroups", "wrong:subgroups", "fail:subgroups", "nan:mma"] {
         plant(Some(fault));
-        assert!(logits(&open(MXFP4, &options()).unwrap()) == expected, "{fault}");
+        assert!(logits(&open(MXFP4, &settings()).unwrap()) == expected, "{fault}");
     }
     plant(Some("wrong:packed"));
-    let auto = LocalOptions { device: Device::Auto, ..options() };
+    let auto = LocalSettings { device: Device::Auto, ..settings() };
     assert_eq!(open(MXFP4, &auto).unwrap().device(), Device::Cpu);
     assert_eq!(open("families/gpt-oss", &auto).unwrap().device(), device());
-    assert!(open(MXFP4, &options()).is_err());
+    assert!(open(MXFP4, &settings()).is_err());
 }
 
 #[test]
@@ -176,14 +177,14 @@ fn f16_attention_is_a_class_of_its_own_and_falls_back() {
     synth::write_checkpoint(folder.path(), &synth::config(sizes), DType::BF16, 7);
     let model = Checkpoint::open(folder.path()).unwrap();
     let load_trunk = |device: Device, kv: KvPrecision| {
-        let options = EngineOptions { kv, kv_tokens: 64, threads: 1, ..EngineOptions::default() };
-        let engine = Engine::start_with_spec(device, model.spec().clone(), options).unwrap();
+        let settings = EngineSettings { kv, kv_tokens: 64, threads: 1, ..EngineSettings::default() };
+        let engine = Engine::launch(device, model.spec().clone(), settings).unwrap();
         block_on(engine.load_trunk_tensors(model.trunk())).unwrap();
         engine
     };
     let load = |device: Device| {
         let engine = load_trunk(device, KvPrecision::F16);
-        for id in layout::experts(model.config()) {
+        for id in model.spec().experts() {
             block_on(engine.load_expert_tensors(id, model.expert(id))).unwrap();
         }
         engine
@@ -227,7 +228,7 @@ fn f16_attention_is_a_class_of_its_own_and_falls_back() {
 fn an_engine_started_with_auto_avoids_a_gpu_that_fails_on_any_test_model() {
     let Some(_) = child("an_engine_started_with_auto_avoids_a_gpu_that_fails_on_any_test_model", 1) else { return };
     let model = Checkpoint::open(&whole::fixture()).unwrap();
-    let start = |asked| Engine::start(asked, model.config().clone(), EngineOptions::default()).unwrap().device();
+    let start = |asked| Engine::launch(asked, model.spec().clone(), EngineSettings::default()).unwrap().device();
     assert_eq!(start(Device::Auto), device());
     // Device selection does not check this kernel.
     plant(Some("wrong:append_latent"));
@@ -300,8 +301,8 @@ fn finite_but_wrong_values_are_found_in_every_kernel() {
         // CUDA uploads without a kernel.
         for kernel in kernels.split(' ').filter(|kernel| *kernel != "copy" || !matches!(device(), Device::Cuda(_))) {
             plant(None);
-            let options = EngineOptions { kv_tokens: 64, threads: 1, ..EngineOptions::default() };
-            let engine = Engine::start_with_spec(device(), model.spec().clone(), options).unwrap();
+            let settings = EngineSettings { kv_tokens: 64, threads: 1, ..EngineSettings::default() };
+            let engine = Engine::launch(device(), model.spec().clone(), settings).unwrap();
             // These names alone would select a module with further kernels.
             let module = if ["quantize", "route"].contains(&kernel) { format!("{kernel}.") } else { String::new() };
             plant(Some(&format!("wrong:{module}{kernel}")));
@@ -329,7 +330,8 @@ fn every_family_passes_in_each_format() {
     let files = ["gguf", "quantized"].into_iter().flat_map(|folder| fs::read_dir(path(folder)).unwrap());
     let models = BTreeSet::from_iter(files.map(|file| file.unwrap().path()).filter(|it| !it.ends_with("README.md")));
     for (model, kv) in models.iter().zip(KvPrecision::ALL.into_iter().cycle()) {
-        let note = open(model, &LocalOptions { kv, ..options() }).map(|engine| engine.simpler_kernels());
+        let settings = LocalSettings { engine: EngineSettings { kv, ..whole::one_thread() }, ..settings() };
+        let note = open(model, &settings).map(|engine| engine.simpler_kernels());
         assert_eq!(note, Ok(None), "{}, {kv}", model.display());
     }
 }
@@ -339,7 +341,7 @@ fn every_family_passes_in_each_format() {
 fn a_report_says_what_works_and_what_does_not() {
     let Some(_) = child("a_report_says_what_works_and_what_does_not", 1) else { return };
     plant(Some("wrong:append_latent"));
-    let start = |_, _| open("families/deepseek-v3", &options());
+    let start = |_, _| open("families/deepseek-v3", &settings());
     let report = DeviceReport::measure("1", device(), ExecutorKind::Tuned, 1, "a model", start);
     println!("{report}");
     assert!(report.error().unwrap().contains("the self-check failed"));
@@ -352,7 +354,7 @@ fn a_report_says_what_works_and_what_does_not() {
     }
 
     // A failed check is an error, and so the command's exit code is 1, even if the measured model runs.
-    let start = |_, tokens| open("../fixture", &LocalOptions { kv_tokens: Some(tokens), ..options() });
+    let start = |_, tokens| open("../fixture", &LocalSettings { kv_tokens: Some(tokens), ..settings() });
     let report = DeviceReport::measure("1", device(), ExecutorKind::Tuned, 1, "a model", start);
     assert!(serde_json::to_value(&report).unwrap()["speed"].is_object(), "{report}");
     assert!(report.error().unwrap().starts_with(&format!("{} cannot run ", device())), "{report}");

@@ -12,6 +12,7 @@ use std::{
 };
 
 use coel_model::{
+    internal::EngineSettings,
     kernels::{
         DeviceWork, Gated,
         kv::{CacheShape, KvPrecision},
@@ -19,8 +20,8 @@ use coel_model::{
     nn::batch::Want,
     serve::{
         device::{self, Device},
-        engine::{Engine, EngineOptions, block_on},
-        setup::{EngineSetup, ExecutorKind},
+        engine::{Engine, block_on},
+        setup::ExecutorKind,
         stage::Lineage,
     },
     weights::{
@@ -54,9 +55,8 @@ fn two_devices(test: &str) -> Option<[Device; 2]> {
 }
 
 fn start(model: &Checkpoint, device: Device, layers: Range<usize>) -> Engine {
-    let options = EngineOptions { kv_tokens: 64, threads: 1, ..EngineOptions::default() };
-    let setup = EngineSetup::default().with_layers(layers);
-    let engine = Engine::start_with(device, model.spec().clone(), options, setup).unwrap();
+    let settings = EngineSettings { layers: Some(layers), kv_tokens: 64, threads: 1, ..EngineSettings::default() };
+    let engine = Engine::launch(device, model.spec().clone(), settings).unwrap();
     block_on(engine.load_checkpoint(model)).unwrap();
     engine
 }
@@ -87,7 +87,7 @@ fn a_chain_over_two_gpus_has_the_bits_of_one_and_returns_its_memory() {
 
     let one = [start(&model, devices[0], 0..layers)];
     let expected = [0, 1].map(|request| logits(&one, request));
-    assert!(expected[0].len() == 2 * model.config().vocab_size && expected[0] != expected[1]);
+    assert!(expected[0].len() == 2 * model.spec().vocab_size() && expected[0] != expected[1]);
     block_on(one[0].shut_down());
 
     // The first device is used again, for other layers, while the handle of its former engine still exists.

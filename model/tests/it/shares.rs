@@ -11,6 +11,7 @@ use std::{
 };
 
 use coel_model::{
+    internal::EngineSettings,
     internal::shares::{
         HelpRefusal, HelperLink, HelperLost, HelperPeer, HelperSource, MatmulPart, PartCall, PartOutcome, PartOutputs,
         PartReply,
@@ -18,9 +19,8 @@ use coel_model::{
     nn::{batch::Want, codec::RowFormat},
     serve::{
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
+        engine::{Engine, block_on},
         expert_source::{Arrangement, ExpertRequest, ExpertSource},
-        setup::EngineSetup,
         verify::Verify,
     },
     weights::{checkpoint::Checkpoint, layout::ExpertId, slices::Precision, tensors::Tensors},
@@ -35,8 +35,8 @@ const LENGTH: usize = 32;
 const WRONG: u32 = 318;
 
 fn engine_at(checkpoint: &Checkpoint, precision: Precision) -> Engine {
-    let options = EngineOptions { kv_tokens: 256, threads: 1, ..EngineOptions::default() };
-    let engine = Engine::start_with(Device::Cpu, checkpoint.spec().clone(), options, EngineSetup::default()).unwrap();
+    let settings = EngineSettings { kv_tokens: 256, threads: 1, ..EngineSettings::default() };
+    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
     let at =
         |tensors: Tensors| if precision == Precision::Exact { tensors } else { tensors.sliced(precision).unwrap() };
     block_on(engine.load_trunk_tensors(at(checkpoint.trunk()))).unwrap();

@@ -3,11 +3,12 @@
 use std::{fs, path::PathBuf};
 
 use coel_model::{
+    internal::EngineSettings,
     kernels::cpu::CpuKernels,
     nn::batch::Want,
     serve::{
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
+        engine::{Engine, block_on},
     },
     weights::{
         layout::ExpertId,
@@ -356,7 +357,7 @@ fn sliced_parts() -> Vec<(Part, PartBlobs)> {
 fn an_engine_loads_experts_at_every_precision() {
     let checkpoint = checkpoint();
     let parts = sliced_parts();
-    let engine = Engine::start(Device::Cpu, checkpoint.config().clone(), EngineOptions::default()).unwrap();
+    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), EngineSettings::default()).unwrap();
     let trunk = parts.iter().filter(|(part, _)| part.expert().is_none()).map(|(_, blobs)| blobs.clone());
     block_on(engine.load_trunk(trunk.collect())).unwrap();
     let id = ExpertId { layer: 1, index: 7 };

@@ -13,7 +13,7 @@ use std::{
 use coel_adapters::{Adapter, Lora, Target};
 use coel_model::{
     generation::{Driver, Guide, generate},
-    internal::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window, generate_speculating},
+    internal::{EngineSettings, LocalSettings, DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window, generate_speculating},
     nn::{
         adapter::{LoadedAdapter, RowAdapter},
         batch::Want,
@@ -21,7 +21,7 @@ use coel_model::{
     serve::{
         Advanced,
         device::Device,
-        engine::{EngineOptions, block_on},
+        engine::block_on,
         session::SessionOptions,
         setup::ExecutorKind,
         stage::{Lineage, StageSession},
@@ -34,13 +34,13 @@ use coel_model::{
         sampling::SamplingParams,
         sequence::{Emitted, GenerateParams, Sequence},
     },
-    tools::local::{LocalModel, LocalOptions},
+    tools::local::LocalModel,
     weights::{checkpoint::Checkpoint, config::ModelSpec},
 };
 use rand::{Rng, RngExt};
 use serde_json::json;
 
-use crate::{families::family, mtp::indexed_models, stages::Chain, support::rng};
+use crate::{families::family, mtp::indexed_models, stages::Chain, support::rng, whole};
 
 type Failure = Box<dyn Error + Send + Sync>;
 
@@ -238,9 +238,9 @@ fn check_families(requests: usize) {
     for (seed, folder) in (0..).zip(&folders) {
         let (checkpoint, mut random) = (Checkpoint::open(folder).unwrap(), rng(seed));
         let (text, adapter) = (TextModel::open(&checkpoint).unwrap(), adapter(checkpoint.spec(), &mut random));
-        let options = EngineOptions { kv_tokens: 512, page_tokens: 4, threads: 1, ..EngineOptions::default() };
+        let settings = EngineSettings { kv_tokens: 512, page_tokens: 4, threads: 1, ..EngineSettings::default() };
         let [reference, whole, staged] = [&[][..], &[], &[1]]
-            .map(|splits| Chain::on(Device::Cpu, ExecutorKind::Tuned, &checkpoint, splits, &options));
+            .map(|splits| Chain::on(Device::Cpu, ExecutorKind::Tuned, &checkpoint, splits, &settings));
         let (mut counts, mut previous) = (DraftCounts::default(), [Vec::new(), Vec::new()]);
         for request in 0..requests.div_ceil(folders.len()) {
             let (kind, mut params) = (request % 3, params(&mut random));
@@ -307,8 +307,8 @@ fn speculation_changes_no_token_in_1000_requests() {
 
 /// Compares a greedy reply with and without the default drafters, and returns their counts.
 fn check_local(dir: &Path, executor: ExecutorKind, bias: f32) -> DraftCounts {
-    let options = LocalOptions { device: Device::Cpu, threads: 1, kv_tokens: Some(CONTEXT), ..LocalOptions::default() };
-    let model = crate::mtp::open_with_mtp(dir, &options, executor);
+    let settings = LocalSettings { device: Device::Cpu, engine: whole::one_thread(), kv_tokens: Some(CONTEXT), ..LocalSettings::default() };
+    let model = crate::mtp::open_with_mtp(dir, &settings, executor);
     let sampling = SamplingParams { logit_bias: [(70, bias)].into(), ..SamplingParams::greedy() };
     let params = GenerateParams { max_tokens: Some(30), sampling, ignore_eos: true, ..GenerateParams::default() };
     let sequence = || Sequence::new(vec![5, 6, 7], params.clone(), CONTEXT, model.text.tokenizer.clone()).unwrap();

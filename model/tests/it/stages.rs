@@ -4,17 +4,18 @@ use std::assert_matches;
 use std::{fs, ops::Range, thread};
 
 use coel_model::{
+    internal::EngineSettings,
     budget::inventory::range_needs,
     nn::batch::Want,
     serve::{
         device::Device,
-        engine::{Engine, EngineError, EngineOptions, Ledger, block_on},
-        setup::{EngineSetup, ExecutorKind},
+        engine::{Engine, EngineError, Ledger, block_on},
+        setup::ExecutorKind,
         stage::{Lineage, StageError, StageSession},
     },
     weights::{
         checkpoint::Checkpoint,
-        layout::{self, ExpertId},
+        layout::ExpertId,
         memory::WeightBytes,
         parts::parts,
         slices::Precision,
@@ -29,14 +30,14 @@ mod route;
 /// Engines for consecutive ranges of layers.
 pub struct Chain(pub Vec<Engine>);
 
-fn options(kv_tokens: usize) -> EngineOptions {
-    EngineOptions { kv_tokens, page_tokens: 4, threads: 1, ..EngineOptions::default() }
+fn settings(kv_tokens: usize) -> EngineSettings {
+    EngineSettings { kv_tokens, page_tokens: 4, threads: 1, ..EngineSettings::default() }
 }
 
 impl Chain {
     /// A chain on the CPU, with a stage boundary at each of `splits`.
     fn new(checkpoint: &Checkpoint, splits: &[usize], kv_tokens: usize) -> Self {
-        Self::on(Device::Cpu, ExecutorKind::Tuned, checkpoint, splits, &options(kv_tokens))
+        Self::on(Device::Cpu, ExecutorKind::Tuned, checkpoint, splits, &settings(kv_tokens))
     }
 
     pub fn on(
@@ -44,12 +45,12 @@ impl Chain {
         kind: ExecutorKind,
         model: &Checkpoint,
         splits: &[usize],
-        options: &EngineOptions,
+        settings: &EngineSettings,
     ) -> Self {
         let bounds = [&[0], splits, &[model.spec().layers().len()]].concat();
         let engines = bounds.windows(2).map(|pair| {
-            let setup = EngineSetup::default().with_executor(kind).with_layers(pair[0]..pair[1]);
-            let engine = Engine::start_with(device, model.spec().clone(), options.clone(), setup).unwrap();
+            let settings = EngineSettings { executor: kind, layers: Some(pair[0]..pair[1]), ..settings.clone() };
+            let engine = Engine::launch(device, model.spec().clone(), settings).unwrap();
             block_on(engine.load_checkpoint(model)).unwrap();
             engine
         });
@@ -91,11 +92,11 @@ pub fn advance(route: &mut Route, position: usize, tokens: &[u32], want: Want) -
 fn reference(checkpoint: &Checkpoint, tokens: &[u32]) -> Vec<Vec<f32>> {
     let mut session = Chain::new(checkpoint, &[], 128).0[0].open_session(128).unwrap();
     let logits = block_on(session.advance(tokens, Want::All)).unwrap().logits;
-    logits.chunks(checkpoint.config().vocab_size).map(<[f32]>::to_vec).collect()
+    logits.chunks(checkpoint.spec().vocab_size()).map(<[f32]>::to_vec).collect()
 }
 
 fn start(checkpoint: &Checkpoint, layers: Range<usize>) -> Result<Engine, EngineError> {
-    Engine::start_with(Device::Cpu, checkpoint.spec().clone(), options(128), EngineSetup::default().with_layers(layers))
+    Engine::launch(Device::Cpu, checkpoint.spec().clone(), EngineSettings { layers: Some(layers), ..settings(128) })
 }
 
 pub fn tokens(count: usize, salt: u32) -> Vec<u32> {
@@ -122,7 +123,7 @@ fn any_split_of_any_family_is_bit_identical_to_one_engine() {
     for folder in folders {
         let checkpoint = Checkpoint::open(&folder).unwrap();
         let (expected, all) = (Chain::new(&checkpoint, &[], 256).converse(1), every_boundary(&checkpoint));
-        let vocab = checkpoint.config().vocab_size;
+        let vocab = checkpoint.spec().vocab_size();
         assert!(
             expected.len() == 51 * vocab
                 && expected.starts_with(&reference(&checkpoint, &tokens(53, 1))[..41].concat())
@@ -145,7 +146,7 @@ fn a_chain_on_a_gpu_is_bit_identical_to_one_engine() {
         return;
     }
     let checkpoint = open("qwen3-moe-dense-first");
-    let chain = |splits: &[usize]| Chain::on(gpu::device(), ExecutorKind::Tuned, &checkpoint, splits, &options(256));
+    let chain = |splits: &[usize]| Chain::on(gpu::device(), ExecutorKind::Tuned, &checkpoint, splits, &settings(256));
     assert!(chain(&every_boundary(&checkpoint)).converse(1) == chain(&[]).converse(1));
 }
 
@@ -156,7 +157,7 @@ fn the_executors_can_share_a_chain() {
         let expected = Chain::new(&checkpoint, &[], 256).converse(1);
         let largest = expected.iter().fold(0.0f32, |most, logit| most.max(logit.abs()));
         let [mut tuned, mut burn] = [ExecutorKind::Tuned, ExecutorKind::Burn]
-            .map(|kind| Chain::on(Device::Cpu, kind, &checkpoint, &[1], &options(256)));
+            .map(|kind| Chain::on(Device::Cpu, kind, &checkpoint, &[1], &settings(256)));
         std::mem::swap(&mut tuned.0[1], &mut burn.0[1]);
         for found in [tuned.converse(1), burn.converse(1)] {
             assert_eq!(found.len(), expected.len());
@@ -172,8 +173,8 @@ fn the_executors_can_share_a_chain() {
 fn concurrent_sequences_and_predictions_change_no_bit() {
     let checkpoint = open("qwen2-moe-windows");
     let whole = Chain::new(&checkpoint, &[], 256);
-    let options = EngineOptions { measure_recall: true, ..options(1024) };
-    let chain = Chain::on(Device::Cpu, ExecutorKind::Tuned, &checkpoint, &[2], &options);
+    let settings = EngineSettings { measure_recall: true, ..settings(1024) };
+    let chain = Chain::on(Device::Cpu, ExecutorKind::Tuned, &checkpoint, &[2], &settings);
     thread::scope(|scope| {
         for salt in [1, 1, 2, 3] {
             let (chain, expected) = (&chain, whole.converse(salt));
@@ -267,7 +268,7 @@ fn a_live_session_is_resumed_with_its_partial_page_and_shares_its_full_ones() {
     };
     assert_eq!([resume(&mut last, 12), resume(&mut last, 10)], [(11, 0), (10, 0)]);
 
-    let (mut other, width) = (chain.0[0].open_stage(64, 0).unwrap(), checkpoint.config().hidden_size);
+    let (mut other, width) = (chain.0[0].open_stage(64, 0).unwrap(), checkpoint.spec().hidden_size());
     assert_eq!((resume(&mut other, 11), other.lineage()), ((8, 8), ran.lineage));
     assert!(block_on(other.saved(3..8)).unwrap() == ran.rows[3 * width..8 * width]);
 
@@ -323,7 +324,7 @@ fn a_range_is_loaded_from_the_blobs_of_its_parts() {
             Chain(engines.collect()).prefill(&tokens(9, 1)).0 == reference(&checkpoint, &tokens(9, 1))[8],
             "{name}"
         );
-        checkpoint.config().tie_word_embeddings
+        checkpoint.spec().tie_word_embeddings()
     });
     assert!(tied.contains(&true) && tied.contains(&false));
 }
@@ -331,13 +332,13 @@ fn a_range_is_loaded_from_the_blobs_of_its_parts() {
 #[test]
 fn any_engine_serves_experts_of_any_layer() {
     let checkpoint = open("mixtral");
-    let rows: Vec<f32> = (0..2 * checkpoint.config().hidden_size).map(|index| (index % 7) as f32 - 3.0).collect();
+    let rows: Vec<f32> = (0..2 * checkpoint.spec().hidden_size()).map(|index| (index % 7) as f32 - 3.0).collect();
     let call = |engine: &Engine| block_on(engine.run_experts(1, rows.clone(), vec![(0, vec![0, 1]), (2, vec![1])]));
     let expected = call(&Chain::new(&checkpoint, &[], 128).0[0]).unwrap();
     let bare = start(&checkpoint, 0..0).unwrap();
     for engine in [&bare, &Chain::new(&checkpoint, &[1], 128).0[0]] {
         check_refused(call(engine), "is not held here");
-        for id in layout::experts(checkpoint.config()).filter(|id| id.layer == 1) {
+        for id in checkpoint.spec().experts().filter(|id| id.layer == 1) {
             block_on(engine.load_expert_tensors(id, checkpoint.expert(id))).unwrap();
         }
         assert!(call(engine).unwrap() == expected);
@@ -374,17 +375,17 @@ fn an_engine_loads_only_its_layers() {
     let checkpoint = open("qwen2-moe-windows");
     let (whole, chain) = (Chain::new(&checkpoint, &[], 128).0[0].memory(), Chain::new(&checkpoint, &[1], 128));
     let sum = |of: fn(Ledger) -> u64| chain.0.iter().map(|engine| of(engine.memory())).sum::<u64>();
-    let config = checkpoint.config();
-    let table = config.vocab_size * config.hidden_size * config.dtype.size();
-    let twice = if config.tie_word_embeddings { table as u64 } else { 0 };
+    let spec = checkpoint.spec();
+    let table = spec.vocab_size() * spec.hidden_size() * spec.dtype().size();
+    let twice = if spec.tie_word_embeddings() { table as u64 } else { 0 };
     assert_eq!(sum(|ledger| ledger.trunk_bytes), whole.trunk_bytes + twice);
     assert_eq!(sum(|ledger| ledger.expert_bytes), whole.expert_bytes);
-    let saved_rows = 128 * 4 * config.hidden_size as u64;
+    let saved_rows = 128 * 4 * spec.hidden_size() as u64;
     assert_eq!(sum(|ledger| ledger.kv_bytes_reserved), whole.kv_bytes_reserved + saved_rows);
     for engine in &chain.0 {
         assert!(engine.held().keys().all(|id| engine.layers().contains(&id.layer.into())));
         assert_eq!(engine.memory().trunk_bytes, engine.footprint().trunk_bytes);
-        assert_eq!(engine.memory().kv_bytes_reserved, engine.footprint().kv_bytes(options(128).kv, 128));
+        assert_eq!(engine.memory().kv_bytes_reserved, engine.footprint().kv_bytes(settings(128).kv, 128));
     }
 }
 
@@ -403,7 +404,7 @@ fn bad_ranges_and_inputs_are_refused_by_name() {
     }
     check_refused(block_on(start(1..2).unwrap().load_trunk_tensors(checkpoint.trunk())), "model.");
 
-    let (chain, d) = (Chain::new(&checkpoint, &[1], 128), checkpoint.config().hidden_size);
+    let (chain, d) = (Chain::new(&checkpoint, &[1], 128), checkpoint.spec().hidden_size());
     check_refused(chain.0[0].open_session(1), "layers 0..1 are only a part of the model");
     check_refused(chain.0[1].open_stage(129, 0), "129 tokens of cache are needed");
     let mut route = chain.open();
@@ -423,20 +424,20 @@ fn bad_ranges_and_inputs_are_refused_by_name() {
     check_refused(block_on(last.saved(0..0)), "save no rows");
     assert_eq!(
         advance(&mut route, 0, &[1], Want::Last).len(),
-        checkpoint.config().vocab_size,
+        checkpoint.spec().vocab_size(),
         "refused calls leave the sessions usable"
     );
 }
 
 #[test]
 fn a_dense_engine_measures_its_speed_and_routes_nothing() {
-    let options = EngineOptions { measure_recall: true, ..options(128) };
-    let engine = &Chain::on(Device::Cpu, ExecutorKind::Tuned, &open("llama"), &[], &options).0[0];
+    let settings = EngineSettings { measure_recall: true, ..settings(128) };
+    let engine = &Chain::on(Device::Cpu, ExecutorKind::Tuned, &open("llama"), &[], &settings).0[0];
     let speed = block_on(engine.measure_speed()).unwrap();
     assert!(speed.bytes_s.iter().chain([&speed.rows_s]).all(|rate| rate.is_normal()), "{speed:?}");
     let mut session = engine.open_session(50).unwrap();
     let (advanced, routes) = block_on(session.advance_watched(&tokens(50, 1), Want::Last)).unwrap();
-    assert_eq!((advanced.logits.len(), advanced.pairs_here), (engine.config().vocab_size, 0));
+    assert_eq!((advanced.logits.len(), advanced.pairs_here), (engine.spec().vocab_size(), 0));
     assert!(routes.iter().all(Vec::is_empty) && engine.take_routed_rows().rows.iter().all(Vec::is_empty));
     assert_eq!((engine.speed(), engine.offload_stats().recall), (Some(speed), Vec::new()));
 }

@@ -4,17 +4,18 @@ use std::assert_matches;
 use std::collections::BTreeSet;
 
 use coel_model::{
+    internal::EngineSettings,
     kernels::kv::KvPrecision,
     lossy::LossySettings,
     nn::batch::Want,
     serve::{
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
+        engine::{Engine, block_on},
     },
     text::model::TextModel,
     tools::{
         popularity::{CALIBRATION_TEXT, WINDOW_TOKENS, route_popularity},
-        survey::{Calibration, Survey, SurveyError, SurveySource, survey, survey_with_spec},
+        survey::{Calibration, Survey, SurveyError, SurveySource, survey_with_spec},
     },
     weights::{
         checkpoint::Checkpoint, error::LoadError, layout::ExpertId, packed::Encoding, slices::Precision,
@@ -62,7 +63,7 @@ fn tokens(checkpoint: &Checkpoint) -> Vec<u32> {
 
 fn run(source: &mut Slicing<'_>, tokens: &[u32], threads: usize) -> Result<Survey, SurveyError> {
     let checkpoint = source.checkpoint;
-    survey(checkpoint.config(), &checkpoint.trunk(), tokens, threads, source)
+    survey_with_spec(checkpoint.spec(), &checkpoint.trunk(), tokens, threads, source)
 }
 
 #[test]
@@ -72,8 +73,8 @@ fn a_survey_counts_what_an_engine_routes_and_asks_for_each_expert_once() {
     assert!(tokens.len() > 2 * WINDOW_TOKENS, "the text must span several concurrent windows");
     let mut source = Slicing::of(&checkpoint);
     let found = run(&mut source, &tokens, 2).unwrap();
-    let options = EngineOptions { kv_tokens: WINDOW_TOKENS, ..EngineOptions::default() };
-    let engine = Engine::start(Device::Cpu, checkpoint.config().clone(), options).unwrap();
+    let settings = EngineSettings { kv_tokens: WINDOW_TOKENS, ..EngineSettings::default() };
+    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
     block_on(engine.load_checkpoint(&checkpoint)).unwrap();
     let counted = block_on(route_popularity(&engine, "text", &tokens)).unwrap();
     assert_eq!((found.tokens, &found.counts), (counted.tokens, &counted.counts));
@@ -106,8 +107,8 @@ fn models_with_several_streams_or_latent_experts_are_calibrated_on_the_routes_of
         let found = Calibration::measure(spec.clone(), &checkpoint.trunk(), tokens, 1, &mut Slicing::of(&checkpoint))
             .unwrap()
             .survey;
-        let options = EngineOptions { kv_tokens: WINDOW_TOKENS, kv: KvPrecision::F32, ..EngineOptions::default() };
-        let engine = Engine::start_with_spec(Device::Cpu, spec.clone(), options).unwrap();
+        let settings = EngineSettings { kv_tokens: WINDOW_TOKENS, kv: KvPrecision::F32, ..EngineSettings::default() };
+        let engine = Engine::launch(Device::Cpu, spec.clone(), settings).unwrap();
         block_on(engine.load_checkpoint(&checkpoint)).unwrap();
         assert_eq!(found.counts, block_on(route_popularity(&engine, "text", tokens)).unwrap().counts, "{name}");
         for (count, loss) in found.counts.iter().flatten().zip(found.losses.iter().flatten()) {
@@ -181,7 +182,7 @@ fn overflowing_weights_give_no_non_finite_loss() {
     std::fs::write(dir.path().join("model.safetensors"), weights).unwrap();
 
     let checkpoint = Checkpoint::open(dir.path()).unwrap();
-    let found = survey(checkpoint.config(), &checkpoint.trunk(), tokens, 2, &mut Exactly(&checkpoint)).unwrap();
+    let found = survey_with_spec(checkpoint.spec(), &checkpoint.trunk(), tokens, 2, &mut Exactly(&checkpoint)).unwrap();
     assert_eq!(found.losses[0][chosen], None);
     let measured = || found.losses.iter().flatten().flatten();
     assert!(measured().all(|loss| loss.q4.is_finite() && loss.q8.is_finite()), "{:?}", found.losses);
@@ -194,7 +195,7 @@ fn calibration_can_be_cancelled() {
     let ended = run(&mut source, &tokens(&checkpoint), 1);
     assert_matches!(ended, Err(SurveyError::Stopped));
     assert_eq!(source.asked.iter().map(|(id, _)| id.layer).max(), Some(1));
-    let vocab = checkpoint.config().vocab_size as u32;
+    let vocab = checkpoint.spec().vocab_size() as u32;
     let beyond = run(&mut Slicing::of(&checkpoint), &[1, vocab], 1).unwrap_err();
     assert!(beyond.to_string().contains(&vocab.to_string()), "{beyond}");
 }
@@ -204,7 +205,7 @@ fn calibrate_matches_survey_and_measures_wire_costs() {
     let checkpoint = checkpoint();
     let tokens = &tokens(&checkpoint)[..300];
     let Calibration { survey: found, wire: costs, lossy, .. } =
-        Calibration::measure(checkpoint.config(), &checkpoint.trunk(), tokens, 2, &mut Slicing::of(&checkpoint))
+        Calibration::measure(checkpoint.spec().clone(), &checkpoint.trunk(), tokens, 2, &mut Slicing::of(&checkpoint))
             .unwrap();
     assert_eq!(found, run(&mut Slicing::of(&checkpoint), tokens, 2).unwrap());
     let nats = costs.to_map();
@@ -224,10 +225,10 @@ fn calibrate_matches_survey_and_measures_wire_costs() {
 #[test]
 fn an_engine_counts_the_same_rows_and_gate_weights_in_prefill_and_decode() {
     let checkpoint = checkpoint();
-    let (config, tokens) = (checkpoint.config(), &tokens(&checkpoint)[..40]);
-    let found = Calibration::measure(config, &checkpoint.trunk(), tokens, 2, &mut Slicing::of(&checkpoint)).unwrap();
-    let options = EngineOptions { kv_tokens: WINDOW_TOKENS, ..EngineOptions::default() };
-    let engine = Engine::start(Device::Cpu, config.clone(), options).unwrap();
+    let (spec, tokens) = (checkpoint.spec(), &tokens(&checkpoint)[..40]);
+    let found = Calibration::measure(spec.clone(), &checkpoint.trunk(), tokens, 2, &mut Slicing::of(&checkpoint)).unwrap();
+    let settings = EngineSettings { kv_tokens: WINDOW_TOKENS, ..EngineSettings::default() };
+    let engine = Engine::launch(Device::Cpu, spec.clone(), settings).unwrap();
     block_on(engine.load_checkpoint(&checkpoint)).unwrap();
     let mut session = engine.open_session(tokens.len()).unwrap();
     for tokens in [&tokens[..39], &tokens[39..]] {

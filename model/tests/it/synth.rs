@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use coel_model::weights::{
-    config::{ModelConfig, ModelSpec},
+    config::ModelSpec,
     layout::{self, TensorSpec},
     matrix::DType,
 };
@@ -37,11 +37,11 @@ pub fn config(changes: Value) -> Value {
     config
 }
 
-/// Weights for a configuration, from a seed.
-pub fn weights(config: &ModelConfig, dtype: DType, seed: u64) -> Vec<Stored> {
+/// Weights for a model, from a seed.
+pub fn weights(spec: &ModelSpec, dtype: DType, seed: u64) -> Vec<Stored> {
     let mut random = ChaCha8Rng::seed_from_u64(seed);
-    let experts = layout::experts(config).flat_map(|id| layout::expert(config, id));
-    layout::trunk(config).into_iter().chain(experts).map(|spec| stored(spec, dtype, &mut random)).collect()
+    let experts = spec.experts().flat_map(|id| layout::expert_tensors(spec, id));
+    layout::trunk_tensors(spec).into_iter().chain(experts).map(|tensor| stored(tensor, dtype, &mut random)).collect()
 }
 
 fn stored(spec: TensorSpec, dtype: DType, random: &mut ChaCha8Rng) -> Stored {
@@ -72,5 +72,5 @@ pub fn write_tensors<'a>(path: &Path, tensors: impl IntoIterator<Item = &'a Stor
 pub fn write_checkpoint(dir: &Path, config: &Value, dtype: DType, seed: u64) {
     let parsed = ModelSpec::parse(&config.to_string()).expect("a valid configuration");
     fs::write(dir.join("config.json"), config.to_string()).expect("a writable folder");
-    write_tensors(&dir.join("model.safetensors"), &weights(parsed.config(), dtype, seed));
+    write_tensors(&dir.join("model.safetensors"), &weights(&parsed, dtype, seed));
 }

@@ -1,21 +1,25 @@
-//! Test helpers: the bundled checkpoint, and a forward pass that runs without an engine.
+//! Test helpers: the bundled checkpoint, local models, and a forward pass that runs without an engine.
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    path::PathBuf,
+    path::{Path, PathBuf},
 };
 
 use coel_model::{
-    kernels::{DeviceExpert, DeviceWork, DynKernels, kv::KvPrecision},
+    internal::{EngineSettings, LocalSettings, Purpose},
+    kernels::{DeviceExpert, DeviceWork, DynKernels, kv::{CacheShape, KvPrecision}},
     nn::{
         batch::{CHUNK_ROWS, SequenceChunk, Step, Want},
         expert_call::{ExpertCall, by_expert},
         forward::{ForwardContext, KvCache},
-        trunk::{Trunk, expert_weights},
+        trunk::{Trunk, expert_weights_with_spec},
     },
+    serve::device::Device,
+    tools::local::LocalModel,
     weights::{
         checkpoint::Checkpoint,
-        layout::{self, ExpertId},
+        config::LayerSpec,
+        layout::ExpertId,
         tensors::Tensors,
     },
 };
@@ -28,7 +32,17 @@ pub fn checkpoint() -> Checkpoint {
     Checkpoint::open(&fixture()).expect("the bundled checkpoint opens")
 }
 
-/// A whole model on one set of kernels, with all experts local.
+/// The model in `dir` at exact precision and without a budget.
+pub fn local_model(dir: &Path, device: Device) -> LocalModel {
+    let settings = LocalSettings { device, ..LocalSettings::default() };
+    LocalModel::load(dir, &settings, Purpose::Any).expect("the model loads")
+}
+
+pub fn one_thread() -> EngineSettings {
+    EngineSettings { threads: 1, ..EngineSettings::default() }
+}
+
+/// A whole model on one set of kernels, with all experts local. Its layers must all have the same attention heads.
 pub struct Whole {
     pub kernels: Box<dyn DynKernels>,
     pub trunk: Trunk,
@@ -80,13 +94,22 @@ impl Whole {
         trunk: Tensors,
         expert: impl Fn(ExpertId) -> Tensors,
     ) -> Self {
-        let config = checkpoint.config();
-        let trunk = Trunk::load_with_spec(&*kernels, checkpoint.spec(), &trunk).expect("the trunk loads");
-        let experts = layout::experts(config)
-            .map(|id| (id, kernels.expert(expert_weights(config, id, &expert(id)).expect("the expert loads"))));
-        let experts = experts.collect();
+        let spec = checkpoint.spec();
+        let trunk = Trunk::load_with_spec(&*kernels, spec, &trunk).expect("the trunk loads");
+        let weights = |id| expert_weights_with_spec(spec, id, &expert(id)).expect("the expert loads");
+        let experts = spec.experts().map(|id| (id, kernels.expert(weights(id)))).collect();
         let pages = 4096 / page_tokens;
-        let cache = KvCache::new(&*kernels, config, pages, page_tokens, KvPrecision::F32);
+        let attention = spec.layers().iter().find_map(LayerSpec::attention).expect("a layer with attention");
+        let shape = CacheShape {
+            layers: spec.layers().len(),
+            pages,
+            page_tokens,
+            heads: attention.heads,
+            kv_heads: attention.kv_heads,
+            head_dim: attention.head_dim,
+            precision: KvPrecision::F32,
+        };
+        let cache = KvCache::uniform(&*kernels, shape);
         Self { experts, cache, page_tokens, pages: (0..pages as u32).collect(), kernels, trunk }
     }
 

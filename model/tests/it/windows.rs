@@ -4,12 +4,13 @@
 use std::fs;
 
 use coel_model::{
+    internal::EngineSettings,
     kernels::{DynKernels, cpu::CpuKernels, kv::KvPrecision},
     nn::batch::Want,
     serve::{
         device::Device,
-        engine::{Engine, EngineOptions, block_on},
-        setup::{EngineSetup, ExecutorKind},
+        engine::{Engine, block_on},
+        setup::ExecutorKind,
     },
     weights::checkpoint::Checkpoint,
 };
@@ -27,9 +28,9 @@ fn lengthened(name: &str) -> (Checkpoint, tempfile::TempDir) {
     (Checkpoint::open(dir.path()).unwrap(), dir)
 }
 
-fn start(device: Device, executor: ExecutorKind, checkpoint: &Checkpoint, options: EngineOptions) -> Engine {
-    let (spec, setup) = (checkpoint.spec().clone(), EngineSetup::default().with_executor(executor));
-    let engine = Engine::start_with(device, spec, EngineOptions { threads: 1, ..options }, setup).unwrap();
+fn start(device: Device, executor: ExecutorKind, checkpoint: &Checkpoint, settings: EngineSettings) -> Engine {
+    let settings = EngineSettings { executor, threads: 1, ..settings };
+    let engine = Engine::launch(device, checkpoint.spec().clone(), settings).unwrap();
     block_on(engine.load_checkpoint(checkpoint)).unwrap();
     engine
 }
@@ -46,9 +47,9 @@ fn a_session_longer_than_its_window_pool_matches_a_full_cache() {
     for (name, page_tokens) in [("mixtral-window", 32), ("qwen2-moe-windows", 3), ("qwen2-windows", 16)] {
         let ((checkpoint, _dir), tokens) = (lengthened(name), tokens(1200, 1));
         let expected = reference(Box::new(CpuKernels::default()), &checkpoint, &tokens);
-        let vocab = checkpoint.config().vocab_size;
-        let options = EngineOptions { kv_tokens: 1200, page_tokens, measure_recall: true, ..EngineOptions::default() };
-        let engine = start(Device::Cpu, ExecutorKind::Tuned, &checkpoint, options);
+        let vocab = checkpoint.spec().vocab_size();
+        let settings = EngineSettings { kv_tokens: 1200, page_tokens, measure_recall: true, ..EngineSettings::default() };
+        let engine = start(Device::Cpu, ExecutorKind::Tuned, &checkpoint, settings);
         let mut session = engine.open_session(1200).unwrap();
         let mut check = |from: usize, to: usize| {
             session.truncate(from).unwrap();
@@ -73,8 +74,8 @@ fn a_session_longer_than_its_window_pool_matches_a_full_cache() {
 fn a_gpu_reads_no_page_before_the_window() {
     let Some(kernels) = gpu::gpu() else { return };
     let ((checkpoint, _dir), tokens) = (lengthened("mixtral-window"), tokens(520, 1));
-    let options = EngineOptions { kv_tokens: 520, ..EngineOptions::default() };
-    let engine = start(gpu::device(), ExecutorKind::Tuned, &checkpoint, options);
+    let settings = EngineSettings { kv_tokens: 520, ..EngineSettings::default() };
+    let engine = start(gpu::device(), ExecutorKind::Tuned, &checkpoint, settings);
     let logits = block_on(engine.open_session(520).unwrap().advance(&tokens, Want::All)).unwrap().logits;
     assert!(logits == reference(kernels, &checkpoint, &tokens));
 }
@@ -82,8 +83,8 @@ fn a_gpu_reads_no_page_before_the_window() {
 #[test]
 fn burn_reads_no_page_before_the_window() {
     let ((checkpoint, _dir), tokens) = (lengthened("qwen2-windows"), tokens(700, 1));
-    let options = EngineOptions { kv_tokens: 700, ..EngineOptions::default() };
-    let engine = start(Device::Cpu, ExecutorKind::Burn, &checkpoint, options);
+    let settings = EngineSettings { kv_tokens: 700, ..EngineSettings::default() };
+    let engine = start(Device::Cpu, ExecutorKind::Burn, &checkpoint, settings);
     let logits = block_on(engine.open_session(700).unwrap().advance(&tokens, Want::All)).unwrap().logits;
     let expected = reference(Box::new(CpuKernels::default()), &checkpoint, &tokens);
     let largest = expected.iter().fold(0.0f32, |most, logit| most.max(logit.abs()));
@@ -94,7 +95,7 @@ fn burn_reads_no_page_before_the_window() {
 #[test]
 fn ledger_and_footprint_count_the_smaller_window_pool() {
     let (checkpoint, _dir) = lengthened("mixtral-window");
-    let engine = start(Device::Cpu, ExecutorKind::Tuned, &checkpoint, EngineOptions::default());
+    let engine = start(Device::Cpu, ExecutorKind::Tuned, &checkpoint, EngineSettings::default());
     let per_token = engine.footprint().kv_bytes_per_token(KvPrecision::F32);
     // A session needs one page for the window of 7 tokens and nine for a batch. The pool has those ten and a quarter of
     // the remaining pages.

@@ -25,7 +25,7 @@ impl Route {
             evictions: 0,
             tokens: Vec::new(),
             width: spec.residual_width(),
-            vocab: spec.config().vocab_size,
+            vocab: spec.vocab_size(),
         }
     }
 
