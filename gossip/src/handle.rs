@@ -49,10 +49,6 @@ pub struct Handle {
     commands: mpsc::Sender<Command>,
 }
 
-// The released API requires `Handle` to be unwind safe. The TLS configuration hides that it is, but never changes.
-impl std::panic::UnwindSafe for Handle {}
-impl std::panic::RefUnwindSafe for Handle {}
-
 /// Listens on every address of `config` and starts the node on the current tokio runtime. It has no members yet.
 ///
 /// # Errors
@@ -150,7 +146,6 @@ impl Handle {
     }
 
     /// The status updates that this process has sent and suppressed.
-    #[doc(hidden)]
     pub fn update_counts(&self) -> UpdateCounts {
         *lock(&self.endpoint.update_counts)
     }
@@ -215,7 +210,6 @@ impl Handle {
     }
 
     /// The speed at which large frames from `peer` have arrived, up to the latest one.
-    #[doc(hidden)]
     pub fn inbound_bytes_s(&self, peer: PeerId) -> Option<f64> {
         self.endpoint.link(&peer)?.throughput().map(|(bytes_s, _)| bytes_s)
     }

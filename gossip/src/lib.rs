@@ -27,16 +27,13 @@
 //! The crate knows nothing about models, weights, the log or the meaning of payloads.
 
 mod beat;
-mod compat;
 mod config;
 mod direct;
 mod driver;
 mod error;
-#[doc(hidden)]
 pub mod fuzzing;
 mod handle;
 mod identity;
-#[doc(hidden)]
 pub mod internal;
 pub mod membership;
 mod polled;
@@ -45,9 +42,6 @@ mod transport;
 /// Name of the gossip stream protocol.
 pub const GOSSIP_PROTOCOL: &str = driver::neighbours::GOSSIP.name;
 
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use compat::IdentityError;
 pub use config::Config;
 pub use error::{DialError, Duplicate, FactsTooLarge, OpenError, RequestError, ServeError, StartError, StreamError};
 pub use handle::{Handle, start, start_as};

@@ -16,7 +16,6 @@ const PROTOCOLS_MAX: usize = 64;
 
 /// The latest identify message of a member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Identified {
     /// Its agent version: at most 200 characters, with control characters replaced by U+FFFD.
     pub agent: String,

@@ -1,7 +1,7 @@
 //! Simulates several processes with one identity, with delayed, lost, duplicated and reordered messages.
 
 use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert, prop_assert_eq, proptest};
-use rand::SeedableRng;
+use rand::{RngExt, SeedableRng};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 

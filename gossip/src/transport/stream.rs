@@ -84,7 +84,6 @@ impl FrameStream {
     }
 
     /// Whether the stream has a socket of its own, which the task that uses the stream reads and writes.
-    #[doc(hidden)]
     pub fn is_direct(&self) -> bool {
         is_direct(self.framed.io_ref())
     }
@@ -93,7 +92,6 @@ impl FrameStream {
     ///
     /// # Errors
     /// [`StreamError::Io`]; the stream is unusable afterwards.
-    #[doc(hidden)]
     pub fn move_here(&mut self) -> Result<(), StreamError> {
         let Either::Right(tls) = self.framed.io() else { return Ok(()) };
         let (buffered, _) = tls.get_mut();

@@ -24,7 +24,6 @@ use coel_store::{ExpertId, NodeId, NodeLabels, Placement, Precision};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-pub use crate::compat::in_dispatch::*;
 use crate::hosts::HostTable;
 
 /// The speedup that justifies contacting one more host, which costs a frame. Estimates within this factor count as
@@ -62,7 +61,7 @@ pub struct LayerReplicas {
 
 impl LayerReplicas {
     /// The replicas of `experts`: from the committed placement for peers, and from `held` for this node.
-    pub(crate) fn from_placement(
+    pub fn from_placement(
         home: NodeId,
         layer: u16,
         experts: impl IntoIterator<Item = u16>,
@@ -175,7 +174,6 @@ pub struct MissingExperts {
 
 impl MissingExperts {
     /// The error message, with node names in place of ids.
-    #[doc(hidden)]
     pub fn describe(&self, labels: &NodeLabels) -> String {
         let experts = &self.experts;
         let each = experts.iter().map(|(expert, nodes)| {
@@ -345,8 +343,6 @@ mod tests {
     use rand::rngs::SmallRng;
 
     use super::super::hosts::Answered;
-    use coel_store::State;
-
     use super::*;
 
     /// A test fixture of replicas and hosts. The home is node 1.
@@ -646,7 +642,7 @@ mod tests {
     fn replicas_include_locally_held_experts() {
         let held = BTreeMap::from([(ExpertId::new(2, 0), Precision::Q8), (ExpertId::new(3, 0), Precision::Q4)]);
         let live = BTreeMap::from([(NodeId(2), None)]);
-        let replicas = LayerReplicas::new(NodeId(1), 2, [0, 1], &State::default(), &held, live);
+        let replicas = LayerReplicas::from_placement(NodeId(1), 2, [0, 1], None, &held, live);
         assert_eq!(replicas.of(0).collect::<Vec<_>>(), [(NodeId(1), Precision::Q8)]);
         assert_eq!(replicas.of(1).count(), 0);
         assert!(replicas.is_live(NodeId(1)) && replicas.is_live(NodeId(2)) && !replicas.is_live(NodeId(3)));
@@ -663,11 +659,10 @@ mod tests {
             replicas: [(ExpertId::new(2, 0), nodes.into())].into(),
             trunk_ready: BTreeSet::new(),
         };
-        let state = State { placement: Some(placement), ..State::default() };
         let seen = |held: &[(u16, Precision)], live: &[u64]| {
             let held = held.iter().map(|&(index, precision)| (ExpertId::new(2, index), precision)).collect();
             let live = live.iter().map(|&node| (NodeId(node), None)).collect();
-            LayerReplicas::new(NodeId(1), 2, [0], &state, &held, live)
+            LayerReplicas::from_placement(NodeId(1), 2, [0], Some(&placement), &held, live)
         };
         let replicas = seen(&[], &[3]);
         assert_eq!((replicas.of(0).collect(), replicas.placed(0).count()), (vec![(NodeId(2), Precision::Q8)], 3));

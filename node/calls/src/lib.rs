@@ -20,8 +20,6 @@
 //! | `shares` | calls for part of any matmul, to idle peers with the same weights |
 //! | `driver` | the I/O of homes and hosts |
 //!
-//! The supported paths of its items are those that `coel-node` re-exports.
-//!
 //! The decoder sees none of this: it only requests experts and receives their outputs.
 //!
 //! Invariants:
@@ -37,12 +35,10 @@ pub mod auto;
 mod buffers;
 pub mod call;
 pub mod class;
-mod compat;
 mod disks;
 pub mod dispatch;
 mod driver;
 pub mod hosts;
-#[doc(hidden)]
 pub mod internal;
 pub mod loopback;
 mod paging;

@@ -28,7 +28,6 @@ use router::{Needs, Router};
 
 /// Tokens to compute, and a query on the result.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Advance<'a> {
     /// The position of the first token. The request's existing tokens from there on are dropped.
     pub position: usize,
@@ -52,7 +51,6 @@ impl<'a> Advance<'a> {
 
 /// The result of an advance.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Reply {
     /// The last stage's answer to the query.
     pub answer: Vec<u8>,
@@ -68,7 +66,6 @@ pub struct Reply {
 
 /// Why an advance has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Failure {
     /// No route worked in time.
     #[error("timed out after {} s: {why}", waited.as_secs())]
@@ -100,7 +97,6 @@ pub enum Failure {
 
 /// An action for the driver of an [`Entry`]. Effects must be executed in order.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum EntryEffect {
     /// Sends a message to a stage, which may be on this node.
     Send {
@@ -124,7 +120,6 @@ pub enum EntryEffect {
         cause: String,
     },
     /// A request would finish much sooner on another route. The caller may close and reopen it to move it there.
-    #[non_exhaustive]
     Outdone {
         /// The request.
         request: RequestId,
@@ -133,7 +128,6 @@ pub enum EntryEffect {
 
 /// Counts since the entry was created.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct EntryStats {
     /// Attempts that failed.
     pub retries: u64,
@@ -208,7 +202,6 @@ impl Entry {
     }
 
     /// Records how many tokens of a new request these stages have cached, before it is [placed](Self::place).
-    #[doc(hidden)]
     pub fn note_held(&mut self, request: RequestId, held: BTreeMap<Slot, usize>) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.held = held;
@@ -216,7 +209,6 @@ impl Entry {
     }
 
     /// Makes a new request take these stages if they are idle, whatever their predicted speed.
-    #[doc(hidden)]
     pub fn prefer(&mut self, request: RequestId, slots: Vec<Slot>) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.preferred = slots;
@@ -224,7 +216,6 @@ impl Entry {
     }
 
     /// Forbids the stages and standbys of a new request to cache it on disk.
-    #[doc(hidden)]
     pub fn keep_off_disk(&mut self, request: RequestId) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.keep_off_disk();
@@ -232,7 +223,6 @@ impl Entry {
     }
 
     /// Lets the stages of a new request round the rows between them.
-    #[doc(hidden)]
     pub fn set_quality(&mut self, request: RequestId, quality: WireMode) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.set_quality(quality);
@@ -240,7 +230,6 @@ impl Entry {
     }
 
     /// Lets the stages of a request shrink their KV pools below its capacity. Call it before the first advance.
-    #[doc(hidden)]
     pub fn set_open_ended(&mut self, request: RequestId) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.set_open_ended();
@@ -248,7 +237,6 @@ impl Entry {
     }
 
     /// Gives a new request its images, before it is [placed](Self::place).
-    #[doc(hidden)]
     pub fn set_images(&mut self, request: RequestId, images: Arc<Images>) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.set_images(images);
@@ -256,7 +244,6 @@ impl Entry {
     }
 
     /// The positions of a request that every stage has computed or found in its cache. `None` until that is known.
-    #[doc(hidden)]
     pub fn position(&self, request: RequestId) -> Option<usize> {
         self.clients.get(&request)?.position()
     }
@@ -264,13 +251,11 @@ impl Entry {
     /// Chooses the route of a new request before its first advance, and counts the request as load there. From then on it
     /// may be [outdone](crate::EntryEffect::Outdone). Nothing is sent, so if the route is on this node, the caller may run
     /// it directly. `moves` is the number of times that the caller has already reopened it for being outdone.
-    #[doc(hidden)]
     pub fn place(&mut self, request: RequestId, tokens: &[u32], moves: u32, now: Instant) -> Option<Route> {
         self.clients.get_mut(&request)?.place(tokens, moves, &mut self.router, now)
     }
 
     /// Records how far the caller has got with a prefill of a [placed](Self::place) request that it runs itself.
-    #[doc(hidden)]
     pub fn note_position(&mut self, request: RequestId, position: usize) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.local_position = position;
@@ -278,7 +263,6 @@ impl Entry {
     }
 
     /// Records that the caller has itself computed `tokens` of a [placed](Self::place) request, from `position` on.
-    #[doc(hidden)]
     pub fn note_computed(&mut self, request: RequestId, position: usize, tokens: &[u32]) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.note_computed(position, tokens);

@@ -23,7 +23,6 @@ const CLOSED_MAX: usize = 256;
 
 /// The model and layers that a slot's engine runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Serving {
     /// Identifies the model.
     pub model: u64,
@@ -44,7 +43,6 @@ impl Serving {
 
 /// An action for the driver of a [`Host`]. Effects must be executed in order.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 #[expect(clippy::large_enum_variant, reason = "its fields are released")]
 pub enum HostEffect {
     /// Sends a message to a stage or an entry, which may be on this node.
@@ -67,13 +65,11 @@ pub enum HostEffect {
         session: SessionKey,
     },
     /// Stops a stale job early, if possible. It is still reported to [`Host::finished`], with any result.
-    #[non_exhaustive]
     Cancel {
         /// The session.
         session: SessionKey,
     },
     /// Lets accepted drafts enter the prefix cache before the session is released.
-    #[non_exhaustive]
     Confirm {
         /// The session.
         session: SessionKey,
@@ -221,7 +217,6 @@ impl Host {
     }
 
     /// Records how many positions a session's engine has computed. The entry learns it with the next heartbeat.
-    #[doc(hidden)]
     pub fn note_progress(&mut self, session: SessionKey, position: usize) {
         if let Some(session) = self.requests.get(&session).and_then(|request| self.sessions.get_mut(request)) {
             session.position = position;

@@ -10,11 +10,9 @@
 //! those of one request in order, because every gap costs a new attempt.
 
 mod entry;
-#[doc(hidden)]
 pub mod fuzzing;
 mod host;
 mod images;
-#[doc(hidden)]
 pub mod internal;
 mod message;
 mod rounding;

@@ -20,7 +20,6 @@ pub type AdapterVersion = [u8; 32];
 
 /// Identifies a request in the whole mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[non_exhaustive]
 pub struct RequestId {
     /// The node that owns it.
     pub entry: NodeId,
@@ -51,7 +50,6 @@ impl fmt::Display for RequestId {
 
 /// One message. The transport supplies the sender's identity.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Message {
     /// The request.
     pub request: RequestId,
@@ -67,7 +65,6 @@ pub struct Message {
 /// The payload of a [`Message`]. On every link, `Open` is number 0 of an attempt, and each `Forward` has the next
 /// number.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Body {
     /// Along the route: begins an attempt.
     Open(Open),
@@ -99,20 +96,16 @@ pub enum Body {
     /// Any stage to entry: the attempt is over.
     Failed(Fault),
     /// Along the route, without waiting for computation: drops stale chunks. It has no reply.
-    #[non_exhaustive]
     Cancel {
         /// The number of the next chunk. Earlier chunks are treated as already forwarded.
         next: u32,
     },
     /// Entry to one stage, before `Close`: reports the drafts that were accepted after the last chunk was sent.
-    #[non_exhaustive]
     Confirm {
         /// The number of leading positions that are final.
         rows: u32,
     },
     /// Stage to next stage: leading rows of a chunk that exceeds one message. Its `Forward` has the rest.
-    #[doc(hidden)]
-    #[non_exhaustive]
     Rows {
         /// The chunk's number.
         number: u32,
@@ -122,14 +115,11 @@ pub enum Body {
         packing: Packing,
     },
     /// Any stage to entry: its progress within a chunk.
-    #[doc(hidden)]
-    #[non_exhaustive]
     Progress { position: u32 },
 }
 
 /// Begins an attempt.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Open {
     /// Identifies the model.
     pub model: u64,
@@ -163,7 +153,6 @@ pub struct Open {
 
 impl Open {
     /// Whether the receiver will choose a precision by the speed of the link.
-    #[doc(hidden)]
     pub fn needs_link_speed(&self) -> bool {
         let follows_stage = !self.held.is_empty();
         follows_stage && matches!(self.quality, WireMode::Auto(coarsest) if coarsest != WirePrecision::Exact)
@@ -172,7 +161,6 @@ impl Open {
 
 /// A chunk of a prompt, a decode step, or a window of drafts.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Forward {
     /// Its number within the attempt.
     pub number: u32,
@@ -205,7 +193,6 @@ pub struct Forward {
 
 /// Acknowledges a chunk.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Done {
     /// The chunk's number.
     pub number: u32,
@@ -217,7 +204,6 @@ pub struct Done {
 
 /// Work done for a request, for its usage record.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Tally {
     /// (row, expert) pairs that stages of the entry node computed themselves.
     pub pairs_local: u64,
@@ -227,14 +213,11 @@ pub struct Tally {
     pub classes: Vec<String>,
     /// The profile of the latest chunk only.
     pub profile: Profile,
-    #[doc(hidden)]
     pub reuse: Reuse,
     pub(crate) joining: Joining,
     /// The coarsest precision to which rows were rounded, between stages or in expert calls.
-    #[doc(hidden)]
     pub rounded: WirePrecision,
     /// The nodes that have shared a stage's matmuls, each once.
-    #[doc(hidden)]
     pub helpers: Vec<NodeId>,
     /// The precision of each stage's input. Stages append theirs to `Open`, and chunks carry the whole list. It is
     /// empty for a lossless request.
@@ -276,7 +259,6 @@ impl Reuse {
 
 /// The timing and load that stages report with a chunk, so that the entry can decide how far to speculate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Profile {
     /// The time of all stages, without the wait behind the request's earlier chunks.
     pub compute: Duration,
@@ -330,7 +312,6 @@ impl Tally {
 
 /// Why a stage ends an attempt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Fault {
     /// Its pages, or an expert that it was about to use, were dropped. Another attempt recomputes what is missing.
     #[error("it had to free memory")]

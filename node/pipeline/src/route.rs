@@ -16,7 +16,6 @@ const EXPERT_LOSS_ALIKE: u16 = 7;
 
 /// One stage of a route.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Hop {
     /// The node and device.
     pub slot: Slot,
@@ -33,7 +32,6 @@ impl Hop {
 
 /// A chain of stages that covers every layer once.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Route {
     /// From layer 0 on.
     pub hops: Vec<Hop>,
@@ -43,7 +41,6 @@ pub struct Route {
 
 /// A stage that is deployed, whether or not it can be used now.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Candidate {
     /// Its slot and layers.
     pub hop: Hop,
@@ -72,13 +69,11 @@ pub struct Candidate {
     /// The bits of a value in its KV cache.
     pub kv_bits: u8,
     /// Like `prefill`, but timed on real prompts.
-    #[doc(hidden)]
     pub timed_prefill: Option<Duration>,
 }
 
 /// The load that some requests put on a stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Occupancy {
     /// Number of sessions.
     pub sessions: usize,
@@ -132,7 +127,6 @@ impl Candidate {
 
 /// An entry node's view of the mesh. The default has no model.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Topology {
     /// Identifies the model that is served.
     pub model: Option<u64>,
@@ -147,25 +141,19 @@ pub struct Topology {
     /// Whether higher precision is worth a slower route.
     pub prefers_exact: bool,
     /// The size of a row between stages. If it is 0, chunks are bounded only by their number of rows.
-    #[doc(hidden)]
     pub row_bytes: usize,
     /// The fixed cost of a chunk, as the number of rows that take equally long.
-    #[doc(hidden)]
     pub pass_rows: usize,
     /// The most rows that a CPU computes in one pass over its experts, if that is more than an ordinary chunk.
-    #[doc(hidden)]
     pub long_chunk_rows: usize,
     /// Set if stages end a batch for a state snapshot, at the last page boundary this far before a prompt's end.
-    #[doc(hidden)]
     pub snapshot_margin: Option<usize>,
     /// Stages skip a snapshot that is fewer tokens after the previous one.
-    #[doc(hidden)]
     pub snapshot_gain_min: usize,
 }
 
 /// Layers that no usable stage runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Gap {
     /// The layers.
     pub layers: Range<u16>,
@@ -175,7 +163,6 @@ pub struct Gap {
 
 /// No chain of usable stages covers the model.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NoRoute {
     /// Empty only if no model is served.
     pub gaps: Vec<Gap>,
@@ -225,7 +212,6 @@ impl Topology {
     }
 
     /// The largest context, in tokens, that any chain supports.
-    #[doc(hidden)]
     pub fn context(&self) -> Option<usize> {
         let pools: BTreeSet<_> = self.stages.iter().map(|stage| stage.kv_tokens).collect();
         pools.into_iter().rfind(|&tokens| {

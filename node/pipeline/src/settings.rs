@@ -24,7 +24,6 @@ pub(crate) const fn window(hops: usize, has_drafts: bool) -> usize {
 
 /// Timeouts and sizes. The defaults are those of a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Settings {
     /// A route that has sent nothing for this long gets a heartbeat.
     pub heartbeat: Duration,

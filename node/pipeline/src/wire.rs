@@ -60,7 +60,6 @@ mod fault_tag {
 
 /// A malformed message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum WireError {
     /// The bytes end within a message.
     #[error("a stage message is truncated")]

@@ -16,7 +16,6 @@ use coel_store::{NodeId, Resident};
 
 /// A model's load state in the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Residence {
     /// Not loaded, or no longer registered.
     #[default]
@@ -54,7 +53,6 @@ pub struct Ticket(u64);
 
 /// The state of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Turn {
     /// Waiting for the next load.
     Queued,
@@ -66,7 +64,6 @@ pub enum Turn {
 
 /// The driver's next action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Duty {
     /// Start hosting, and call [`Admission::hosting_started`].
     Start { load: u64 },
@@ -78,7 +75,6 @@ pub enum Duty {
 
 /// Counters of a node's own requests for a model.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Counts {
     /// Requests that wait for a load.
     pub waiting: u32,

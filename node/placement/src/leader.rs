@@ -83,7 +83,6 @@ pub enum Effect {
 
 /// The result of one [`Leader::step`].
 #[derive(Debug, Clone, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Decisions {
     /// The actions for the driver.
     pub effects: Vec<Effect>,
@@ -169,13 +168,11 @@ impl PartialEq for Idle {
 
 impl Leader {
     /// A leader that averages the load over windows of this length, which must not be zero. For tests and the tour.
-    #[doc(hidden)]
     pub fn with_load_window(window: Duration) -> Self {
         Self { load: SustainedLoad::with_window(window), ..Self::default() }
     }
 
     /// Returns the actions to take now. Call it whenever the facts change, and periodically on the leader.
-    #[doc(hidden)]
     pub fn decide(&mut self, facts: &PlanFacts, now: Instant) -> Decisions {
         let steady = self.disks.apply(facts, now);
         let facts: &PlanFacts = &steady;
@@ -255,13 +252,11 @@ impl Leader {
     }
 
     /// Describes the stage planner's latest decision and its inputs, once.
-    #[doc(hidden)]
     pub fn take_explanation(&mut self) -> Option<String> {
         self.staging.explanation.take()
     }
 
     /// Updates the timers without planning, and returns whether [`Self::decide`] would return only membership effects.
-    #[doc(hidden)]
     pub fn stays_idle(&mut self, facts: &PlanFacts, now: Instant) -> bool {
         let steady = self.disks.apply(facts, now);
         let facts: &PlanFacts = &steady;
@@ -310,7 +305,6 @@ impl Leader {
 
     /// Returns only the model-independent effects: [`Effect::Forget`] and [`Effect::ReconcileVoters`]. With several
     /// models, one `Leader` handles these, and each loaded model has another for its placement.
-    #[doc(hidden)]
     pub fn decide_membership(&mut self, facts: &MembershipFacts, now: Instant) -> Vec<Effect> {
         let incompatible = &facts.incompatible;
         self.up_since.update(&facts.up, now);

@@ -2,7 +2,7 @@
 //!
 //! The planner ([`plan`]) takes plain values and returns a complete table of replicas, or the reason why none exists.
 //! The [`Leader`] decides when to plan, which part of a plan to propose next, and which members to wait for. It takes
-//! [`MeshFacts`] and the time, and returns [`Effect`]s.
+//! [`PlanFacts`](facts::inputs::PlanFacts) and the time, and returns [`Effect`]s.
 //!
 //! Lossless plans come first: if every expert fits once at the checkpoint's precision, all are exact. Otherwise every
 //! expert starts at the lowest accepted precision, hot experts get a second replica, and the remaining memory goes
@@ -40,14 +40,11 @@
 
 mod admission;
 pub mod budget;
-#[doc(hidden)]
-pub mod compat;
 mod cost;
 mod encoders;
 mod experts;
 mod facts;
 pub mod ids;
-#[doc(hidden)]
 pub mod internal;
 mod leader;
 pub mod models;
@@ -61,7 +58,6 @@ mod usage;
 
 pub use admission::{Admission, Counts, Duty, Residence, Ticket, Turn};
 pub use budget::speed_report::SpeedReport;
-pub use compat::facts::{MeshContext, MeshFacts, can_hold, can_spare, model_to_serve};
 pub use cost::evidence::Evidence;
 pub use cost::queueing::Load;
 pub use cost::report::{HomeReport, WayReport};

@@ -1,7 +1,8 @@
 //! Decides which of a mesh's models are loaded, and each one's share of every node's memory.
 //!
-//! The [`ModelPlanner`] decides from [`Facts`] and the time. Within its shares, each model is placed by its own
-//! [`Leader`](crate::Leader) as if it were alone. Any node can use its `Facts` to explain why a model cannot be loaded.
+//! The [`ModelPlanner`] decides from [`ResidencyFacts`](facts::ResidencyFacts) and the time. Within its shares, each
+//! model is placed by its own [`Leader`](crate::Leader) as if it were alone. Any node can use its facts to explain why
+//! a model cannot be loaded.
 //!
 //! Invariants, checked over random meshes:
 //! - the shares of a node add up to at most its budget, and a model that is loaded alone gets every node's whole
@@ -27,7 +28,6 @@ mod planner;
 mod round;
 mod shortage;
 
-pub use crate::compat::models::Facts;
 pub use demand::Demand;
 pub use facts::NodeFacts;
 pub use node_budget::NodeBudget;

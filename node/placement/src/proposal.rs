@@ -128,7 +128,6 @@ impl Proposal {
 
     /// Plans with the members that are up. Placements are evaluated on the tokens of `trace` and at a concurrency of
     /// `answers` requests. Both default to recent traffic. `split` overrides the mesh's setting.
-    #[doc(hidden)]
     pub fn plan(
         facts: &PlanFacts,
         trace: Option<&RouteTrace>,

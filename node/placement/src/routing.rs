@@ -39,7 +39,6 @@ const IMPORT_WEIGHT: f64 = 0.1;
 
 /// The latest committed routing shares of a model, or the import's if there are none.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct RoutingBase {
     id: BaseId,
     /// `[layers][experts]`. Each layer adds up to 1.
@@ -55,7 +54,6 @@ struct BaseId(ModelId, u64);
 
 /// The requests that one node has served since a base was committed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct RoutingWindow {
     base: Option<BaseId>,
     /// An exponential moving average that starts at zero, `[layers][experts]`. A layer's sum approaches [`ONE`] with
@@ -165,10 +163,10 @@ impl RoutingWindow {
             }
             _ => vec![0; shares.len()],
         };
-        let mut routed = RoutedRows::default();
-        routed.rows = base.shares.iter().enumerate().map(step).collect();
+        let rows = base.shares.iter().enumerate().map(step).collect();
         // Without gate weights, every row counts the same.
-        routed.gate_energy = base.shares.iter().map(|shares| vec![0.0; shares.len()]).collect();
+        let gate_energy = base.shares.iter().map(|shares| vec![0.0; shares.len()]).collect();
+        let routed = RoutedRows { rows, gate_energy };
         if routed.rows.iter().flatten().any(|rows| *rows > 0) {
             for _ in 0..steps {
                 self.record(base, &routed, experts_per_token);

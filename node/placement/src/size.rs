@@ -1,7 +1,6 @@
 //! Parses and formats human-readable sizes and rates: `8G`, `1.5 GB`, `4096`, `100Mbps`. `docs/values.md` lists the
 //! spellings.
 
-#[doc(hidden)]
 pub mod number;
 
 use std::fmt;

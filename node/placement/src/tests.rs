@@ -15,6 +15,7 @@ use crate::search::outlook::PlannerInput;
 
 mod best;
 pub(crate) mod replicas;
+pub(crate) mod state;
 mod worlds;
 
 /// An expert takes 16 bytes at exact precision, 9 at Q8 and 5 at Q4, in proportion to a BF16 one.

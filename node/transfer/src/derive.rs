@@ -104,7 +104,6 @@ impl Deriver {
     }
 
     /// Like [`start`](Self::start), but gives slicing a fair share of the CPU while `foreground` is active.
-    #[doc(hidden)]
     pub fn start_with(blobs: Arc<Blobs>, foreground: Foreground) -> Self {
         Self { foreground: Some((spawn(blobs.clone(), true), foreground)), ..Self::start(blobs) }
     }

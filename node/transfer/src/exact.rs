@@ -76,7 +76,6 @@ fn map_blob(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, Map
 ///
 /// # Errors
 /// As [`Blobs::verify`].
-#[doc(hidden)]
 pub fn verify_if_changed(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobError> {
     let starts_intact = || blobs.read_chunk(&entry.id, 0).is_ok_and(|chunk| entry.chunk_matches(0, &chunk));
     if is_unmodified(blobs, entry)? && starts_intact() { Ok(()) } else { verify_and_note(blobs, entry) }
@@ -84,7 +83,6 @@ pub fn verify_if_changed(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobErr
 
 /// Like [`verify_if_changed`], but reads nothing of an unmodified blob. The first chunks of a model's experts would be
 /// most of the model.
-#[doc(hidden)]
 pub fn verify_if_modified(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobError> {
     if is_unmodified(blobs, entry)? { Ok(()) } else { verify_and_note(blobs, entry) }
 }

@@ -25,7 +25,6 @@ use super::pacing::Pacer;
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::watch::{CloudClaim, DownloadWatch};
 use super::wire::{Ask, BLOBS_MAX, ChunkReply, HELD, PROTOCOL, READ, WANTED, ask_held, decode_header, request};
-pub use crate::compat::in_fetch::*;
 use coel_base::metrics::Metrics;
 use coel_base::system::run_blocking;
 
@@ -380,13 +379,11 @@ impl Fetcher {
     }
 
     /// The blobs that were found damaged and are not repaired yet.
-    #[doc(hidden)]
     pub fn damaged_ids(&self) -> Vec<BlobId> {
         self.damaged().keys().copied().collect()
     }
 
     /// Suspends the pacing of low-priority downloads until the result is dropped, for a command that waits for them.
-    #[doc(hidden)]
     pub fn unpaced(&self) -> impl Send + Sync + use<> {
         self.pacer.commands.clone()
     }
@@ -423,7 +420,6 @@ impl Fetcher {
     }
 
     /// Like [`Self::verified_by`], but the peer promises to keep the blobs only if `is_promised` is set.
-    #[doc(hidden)]
     pub async fn checked_by(&self, peer: PeerId, blobs: &[BlobId], is_promised: bool) -> BTreeSet<BlobId> {
         let mut verified = BTreeSet::new();
         let Ok(mut stream) = self.gossip.open(peer, PROTOCOL).await else { return verified };

@@ -13,7 +13,6 @@
 // These macros panic if the write fails.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-mod compat;
 pub mod derive;
 pub mod downloads;
 pub mod exact;
@@ -32,7 +31,6 @@ pub mod wire;
 mod tests;
 
 /// Items that other crates of this workspace need. They are unsupported and may change in any release.
-#[doc(hidden)]
 pub mod internal {
     pub use crate::tally::SourceTally;
     use crate::{downloads::Downloads, uploads::Uploads};

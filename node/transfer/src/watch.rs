@@ -72,7 +72,6 @@ impl DownloadWatch {
     }
 
     /// Starts counting where the chunks of `blobs` come from.
-    #[doc(hidden)]
     pub fn tally(&self, blobs: BTreeSet<BlobId>) -> Arc<SourceTally> {
         let tally = Arc::new(SourceTally { blobs, bytes: Mutex::default() });
         let mut seen = self.seen();

@@ -2,7 +2,6 @@
 
 use std::ops::Range;
 
-pub use crate::compat::in_wire::*;
 use bytes::Bytes;
 use coel_gossip::{Frame, Protocol};
 use coel_store::cbor::{self, CborError};

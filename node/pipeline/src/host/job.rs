@@ -15,7 +15,6 @@ pub struct SessionKey(pub(super) u64);
 
 /// Work on one session. A session has one job at a time, and its first is a [`Resume`].
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum Job {
     /// Finds out how much of a sequence is cached, without computing.
     Resume(Resume),
@@ -26,7 +25,6 @@ pub enum Job {
 /// Keeps the longest prefix of `tokens` that the session or the prefix cache has, and drops the session's other
 /// positions.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Resume {
     /// The maximum length of the session, in tokens.
     pub capacity: usize,
@@ -41,30 +39,23 @@ pub struct Resume {
     /// The previous stage's [lineage](crate::Open::lineage); `None` at the first stage.
     pub upstream: Option<u64>,
     /// The previous stage's [`Outcome::provenance`], or empty.
-    #[doc(hidden)]
     pub provenance: Vec<u8>,
     /// Whether the session's pages may be written to disk.
-    #[doc(hidden)]
     pub may_store: bool,
     /// Whether only the context limits the length of the reply.
     pub(crate) is_open_ended: bool,
     /// The session's images, which are the same in all of its jobs.
-    #[doc(hidden)]
     pub images: Arc<Images>,
     /// The node that supplies the images' rows.
-    #[doc(hidden)]
     pub entry: NodeId,
     /// The node that sends the input.
-    #[doc(hidden)]
     pub sender: NodeId,
     /// The limit for [`Outcome::input`].
-    #[doc(hidden)]
     pub quality: WireMode,
 }
 
 impl Resume {
     /// Whether the stage's KV pool may shrink below the job's capacity.
-    #[doc(hidden)]
     pub fn is_open_ended(&self) -> bool {
         self.is_open_ended
     }
@@ -72,7 +63,6 @@ impl Resume {
 
 /// One chunk. Its outcome has the output rows of `saved`, followed by those of `compute`.
 #[derive(Clone, Debug, PartialEq)]
-#[non_exhaustive]
 pub struct Run {
     /// The session's tokens. If anything is computed, they end where `compute` does.
     pub tokens: Arc<Vec<u32>>,
@@ -85,13 +75,10 @@ pub struct Run {
     /// The previous stage's [lineage](crate::Open::lineage); `None` at the first stage.
     pub upstream: Option<u64>,
     /// The previous stage's [`Outcome::provenance`], or empty.
-    #[doc(hidden)]
     pub provenance: Vec<u8>,
     /// The precision to which `rows` were rounded.
-    #[doc(hidden)]
     pub input: WirePrecision,
     /// The precision to which the outcome's rows must be rounded.
-    #[doc(hidden)]
     pub output: WirePrecision,
     /// Whether a stage follows. If none does, the outcome's rows are ignored.
     pub has_next: bool,
@@ -105,28 +92,21 @@ pub struct Run {
 
 /// The result of a [`Job`].
 #[derive(Clone, Debug, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Outcome {
     /// For a `Resume`: the number of positions held.
     pub held: usize,
     /// For a `Resume`: the prompt rows that take as long as reading the absent experts once, or 0 if it pages none.
-    #[doc(hidden)]
     pub paged_rows: usize,
     /// For a `Resume`: the precision in which this stage wants its input.
-    #[doc(hidden)]
     pub input: WirePrecision,
     /// For a `Run`: the coarsest precision of its input and its expert calls.
-    #[doc(hidden)]
     pub rounded: WirePrecision,
     /// For a `Run`: the nodes that have shared its matmuls.
-    #[doc(hidden)]
     pub helpers: Vec<NodeId>,
     /// This stage's [lineage](crate::Open::lineage), or `None` if it is unchanged.
     pub lineage: Option<u64>,
     /// The engine's 256-bit form of `lineage`, or empty if there is none.
-    #[doc(hidden)]
     pub provenance: Vec<u8>,
-    #[doc(hidden)]
     pub reuse: Reuse,
     /// For a `Run`: the output, `[saved + compute, width]`.
     pub rows: Vec<f32>,

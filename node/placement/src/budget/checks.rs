@@ -66,7 +66,6 @@ impl ModelSizes {
     }
 
     /// The error's message, with a ladder's rung name in place of the precision.
-    #[doc(hidden)]
     pub fn describe(&self, error: &TooSmall) -> String {
         let TooSmall::Disk { model, trunk, budget_bytes, needed_bytes } = error else { return error.to_string() };
         disk_message(model, self.rungs.name(*trunk), *budget_bytes, *needed_bytes)

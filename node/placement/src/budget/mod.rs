@@ -54,7 +54,6 @@ pub use coel_store::Holdings;
 pub use limits::Limits;
 pub use offer::Offer;
 pub use quantized::Unmet;
-#[doc(hidden)]
 pub use stage_offer::StageTimes;
 pub use stage_offer::{DeviceOffer, StageOffer};
 
@@ -379,7 +378,6 @@ impl ModelSizes {
     }
 
     /// See [`Footprint::long_chunk_rows`].
-    #[doc(hidden)]
     pub fn long_chunk_rows(&self) -> usize {
         self.footprint.long_chunk_rows()
     }
@@ -407,7 +405,6 @@ impl ModelSizes {
     }
 
     /// The expert's position in the manifest.
-    #[doc(hidden)]
     pub fn expert_position(&self, expert: ExpertId) -> Option<usize> {
         self.experts.find(expert).map(|(position, _)| position)
     }
@@ -433,13 +430,11 @@ impl ModelSizes {
     }
 
     /// Bytes of the n-gram tables for a trunk at this precision. They stay on disk.
-    #[doc(hidden)]
     pub fn table_bytes(&self, precision: Precision) -> u64 {
         self.tables.iter().map(|(_, shard)| shard.nearest(precision)).sum()
     }
 
     /// Bytes of the trunk on disk, with its n-gram tables.
-    #[doc(hidden)]
     pub fn stored_trunk_bytes(&self, precision: Precision) -> u64 {
         self.trunk_bytes(precision) + self.table_bytes(precision)
     }

@@ -11,7 +11,6 @@ use crate::ids;
 
 /// The reason that a quantized model cannot meet precision bounds.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Unmet {
     /// The bounds ask for more bits than the model has.
     #[error("{0}")]

@@ -7,20 +7,17 @@ use super::ModelSizes;
 
 impl ModelSizes {
     /// Attaches the names, errors and sources of the rungs.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_rungs(self, rungs: Rungs) -> Self {
         Self { rungs, ..self }
     }
 
     /// The rung that each precision stands for.
-    #[doc(hidden)]
     pub fn rungs(&self) -> &Rungs {
         &self.rungs
     }
 
     /// Whether each precision comes from a separate file.
-    #[doc(hidden)]
     pub fn is_ladder(&self) -> bool {
         !self.rungs.is_empty()
     }

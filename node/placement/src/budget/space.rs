@@ -126,7 +126,6 @@ pub fn trunk_in_space(sizes: &ModelSizes, limits: &Limits, space_bytes: u64) -> 
 impl ModelSizes {
     /// The disk space to offer, given that the model's files and `held_bytes` of its weights are already stored.
     /// Returns the `last` offer if that is still within the margin.
-    #[doc(hidden)]
     pub fn space_to_offer(&self, free_bytes: u64, held_bytes: u64, last: Option<u64>) -> u64 {
         // Add `files_bytes` back, since the planner subtracts it. That size is an estimate until the manifest lists the
         // slices.
@@ -140,7 +139,6 @@ impl ModelSizes {
     ///
     /// The check includes the experts that fit the node's memory, at their lowest precision. A node that fails it can
     /// still run a stage. Under `--split experts` there are no stages, and the experts are not included.
-    #[doc(hidden)]
     pub fn check_space(&self, space_bytes: u64, limits: &Limits, trunk: Precision, split: Split) -> Result<(), String> {
         let experts = self.expert_room(limits, trunk).min(self.experts_bytes(limits.experts.lowest()));
         let needed = self.disk_fixed_bytes(trunk) + if split == Split::Experts { 0 } else { experts };

@@ -8,7 +8,6 @@ use super::speed_report::{OffloadSpeeds, SpeedReport};
 
 /// A node's devices. This is the gossip format, so fields are only ever added, with a default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct StageOffer {
     /// In the order of `--device`; never empty.
     pub devices: Vec<DeviceOffer>,
@@ -27,7 +26,6 @@ pub struct StageOffer {
 
 /// One device's resources for a stage.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DeviceOffer {
     /// Its name, such as `cpu` or `cuda:1`.
     pub name: String,
@@ -42,15 +40,12 @@ pub struct DeviceOffer {
     #[serde(default)]
     pub prefill_percent: Option<[u32; 2]>,
     /// The two parts of `speed`, on a GPU with CPU offload.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub offload: Option<OffloadSpeeds>,
     /// Whether the benchmark competed for the CPU and has yet to be repeated. The speeds are then only lower bounds.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_disturbed: bool,
     /// The timings of its latest stage.
-    #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub times: Option<StageTimes>,
 }

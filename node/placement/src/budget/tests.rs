@@ -4,7 +4,7 @@ use coel_store::internal::Rounded;
 use coel_store::manifest::FORMAT;
 use coel_store::{BlobEntry, PartEntry};
 use coel_weights::checkpoint::Checkpoint;
-use coel_weights::config::ModelConfig;
+use coel_weights::config::ModelSpec;
 
 use super::*;
 
@@ -25,7 +25,7 @@ fn sizes() -> ModelSizes {
         trunk: vec![PartEntry { name: "head".into(), slices: slices(1000, 300, 200) }],
         experts: (0..4).map(|index| (ExpertId::new(0, index), slices(160, 50, 40))).collect(),
     };
-    ModelSizes::of_manifest(&manifest, 10, &ModelConfig::parse(&config).unwrap())
+    ModelSizes::of_spec(&manifest, 10, &ModelSpec::parse(&config).unwrap())
 }
 
 fn offer(disk_bytes: Option<u64>, trunk: Precision) -> Offer {

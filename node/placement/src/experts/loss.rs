@@ -88,7 +88,6 @@ impl ExpectedLoss {
     }
 
     /// Scales the loss by the weight errors of these rungs.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_rungs(self, rungs: &Rungs) -> Self {
         Self { rungs: RungErrors::of(rungs), ..self }

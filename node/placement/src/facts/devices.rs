@@ -135,7 +135,6 @@ impl PlanFacts {
 
     /// An error message if the model has no placement because disk space is short. Works on any member, not only the
     /// leader.
-    #[doc(hidden)]
     pub fn lack_of_space(&self) -> Option<String> {
         let (_, model) = self.served()?;
         let is_placed = self.state.placement_of(model.id).is_some();

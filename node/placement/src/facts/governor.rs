@@ -43,7 +43,6 @@ const RELAPSE_WITHIN: Duration = Duration::from_secs(300);
 /// A node's reduced offer under outside load. The default is a node without outside load.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Allowance {
     /// Bytes that the node may use instead of its whole memory budget.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -5,17 +5,19 @@ use std::assert_matches;
 use std::sync::Arc;
 
 use coel_kernels::kv::KvPrecision;
+use coel_store::internal::{MeshState, ModelRecord};
 use coel_store::manifest::FORMAT;
 use coel_store::{
     BlobEntry, BlobId, Bounds, Epoch, ExpertId, Manifest, Member, Model, ModelId, PartEntry, Peer, Placement,
-    Precision, Replica, Slices, State,
+    Precision, Replica, Slices,
 };
-use coel_weights::config::ModelConfig;
+use coel_weights::config::ModelSpec;
 
 use super::*;
 use crate::Traffic;
 use crate::budget::{ModelSizes, Offer};
-use crate::{Liveness, MemberFacts, MeshContext, MeshFacts, ModelFacts, Unplaceable, can_hold, can_spare};
+use crate::tests::state::{record_mut, with_model};
+use crate::{Liveness, MemberFacts, ModelFacts, Unplaceable};
 
 const MODEL: ModelId = ModelId([7; 32]);
 const EXPERTS: u16 = 4;
@@ -24,7 +26,7 @@ const EXACT: u64 = 160;
 /// Experts of 160 bytes, 90 at Q8 and 50 at Q4, beside a small trunk, with the configuration of the bundled model.
 fn model(experts: u16) -> ModelFacts {
     let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../model/fixture");
-    let config = ModelConfig::parse(&std::fs::read_to_string(dir.join("config.json")).unwrap()).unwrap();
+    let config = ModelSpec::parse(&std::fs::read_to_string(dir.join("config.json")).unwrap()).unwrap();
     let blob = |name: String, bytes| BlobEntry { id: BlobId::of(name.as_bytes()), bytes, chunks: Vec::new() };
     let slices = |name: &str, [exact, base, refine]: [u64; 3]| Slices {
         exact: blob(format!("{name} exact"), exact),
@@ -39,13 +41,13 @@ fn model(experts: u16) -> ModelFacts {
         trunk: vec![PartEntry { name: "head".into(), slices: slices("head", [1000, 300, 200]) }],
         experts: (0..experts).map(expert).collect(),
     };
-    let sizes = ModelSizes::of_manifest(&manifest, 10, &config);
+    let sizes = ModelSizes::of_spec(&manifest, 10, &config);
     ModelFacts { id: MODEL, manifest: Arc::new(manifest), sizes: Arc::new(sizes) }
 }
 
 /// A mesh as seen by node 1, its leader.
 struct World {
-    facts: MeshFacts,
+    facts: PlanFacts,
     leader: Leader,
     start: Instant,
 }
@@ -57,15 +59,13 @@ impl World {
     }
 
     fn of(model: ModelFacts, rooms: &[u64]) -> Self {
-        let mut state = State::default();
-        state.models.insert(MODEL, Model { name: "test".into(), ..Model::default() });
-        let mut facts = MeshFacts {
+        let mut facts = PlanFacts {
             node: NodeId(1),
             leader: Some(NodeId(1)),
-            state: Arc::default(),
-            members: BTreeMap::new(),
+            state: with_model(MODEL, Model { name: "test".into(), ..Model::default() }),
             model: Some(model),
             reports: Arc::new(BTreeMap::from([(NodeId(1), HomeReport::default())])),
+            ..PlanFacts::default()
         };
         for (id, room) in (1..).zip(rooms) {
             let member = Member {
@@ -74,16 +74,24 @@ impl World {
                 addresses: vec![],
                 ..Member::default()
             };
-            state.members.insert(NodeId(id), member);
+            Arc::make_mut(&mut facts.state.whole).members.insert(NodeId(id), member);
             let offer = offer(facts.model.as_ref().unwrap(), *room, id == 1);
             facts.members.insert(NodeId(id), MemberFacts { liveness: Liveness::Up, offer: Some(Arc::new(offer)) });
         }
-        facts.state = Arc::new(state);
         Self { facts, leader: Leader::default(), start: Instant::now() }
     }
 
-    fn state(&mut self) -> &mut State {
-        Arc::make_mut(&mut self.facts.state)
+    fn state(&mut self) -> &mut MeshState {
+        Arc::make_mut(&mut self.facts.state.whole)
+    }
+
+    fn record(&mut self) -> &mut ModelRecord {
+        record_mut(&mut self.facts.state)
+    }
+
+    /// The effects at time `seconds`.
+    fn effects(&mut self, seconds: u64) -> Vec<Effect> {
+        self.leader.decide(&self.facts, self.start + Duration::from_secs(seconds)).effects
     }
 
     fn set(&mut self, node: u64, liveness: Liveness) {
@@ -92,14 +100,14 @@ impl World {
 
     /// The effects at time `seconds`, without voter reconciliation.
     fn at(&mut self, seconds: u64) -> Vec<Effect> {
-        let mut effects = self.leader.handle(&self.facts, self.start + Duration::from_secs(seconds));
+        let mut effects = self.effects(seconds);
         effects.retain(|effect| !matches!(effect, Effect::ReconcileVoters(_)));
         effects
     }
 
     /// The presence used to reconcile voters at time `seconds`.
     fn presence(&mut self, seconds: u64) -> Presence {
-        let effects = self.leader.handle(&self.facts, self.start + Duration::from_secs(seconds));
+        let effects = self.effects(seconds);
         let found = effects.into_iter().find_map(|effect| match effect {
             Effect::ReconcileVoters(presence) => Some(presence),
             _ => None,
@@ -120,7 +128,7 @@ impl World {
         let epoch = Epoch(self.facts.state.epoch().0 + 1);
         let ready = |(&node, &precision): (&NodeId, &Precision)| (node, Replica { precision, ready: Some(precision) });
         let replicas = replicas.iter().map(|(&expert, nodes)| (expert, nodes.iter().map(ready).collect())).collect();
-        self.state().placement = Some(Placement { epoch, model: MODEL, replicas, trunk_ready: BTreeSet::new() });
+        self.record().placement = Some(Placement { epoch, model: MODEL, replicas, trunk_ready: BTreeSet::new() });
     }
 
     /// A mesh whose placement has converged.
@@ -138,7 +146,7 @@ impl World {
     }
 
     fn has(&self, node: u64, experts: std::ops::Range<u16>) -> bool {
-        let replicas = &self.facts.state.placement.as_ref().unwrap().replicas;
+        let replicas = &self.facts.state.placement().unwrap().replicas;
         experts.into_iter().all(|index| replicas[&ExpertId::new(0, index)].contains_key(&NodeId(node)))
     }
 }
@@ -193,7 +201,7 @@ fn follows(room: u64) {
     assert!(world.has(1, 8..16) && world.has(2, 0..8), "{room}");
     need(&mut world, [0, 8]);
     assert_eq!(world.at(60), vec![], "the previous reports are under a minute old");
-    let awaited = PlanFacts { has_waiting_command: true, ..world.facts.plain() };
+    let awaited = PlanFacts { has_waiting_command: true, ..world.facts.clone() };
     let effects = world.leader.decide(&awaited, world.start + Duration::from_secs(61)).effects;
     assert!(!effects.iter().any(|effect| matches!(effect, Effect::Propose { .. })), "a command is waiting");
     world.settle(61);
@@ -203,9 +211,9 @@ fn follows(room: u64) {
     let mut moves = 0;
     for minute in 4..124 {
         need(&mut world, if minute % 2 == 0 { [8, 0] } else { [0, 8] });
-        let before = world.facts.state.placement.clone();
+        let before = world.facts.state.placement().cloned();
         world.settle(minute * 60);
-        moves += usize::from(world.facts.state.placement != before);
+        moves += usize::from(world.facts.state.placement() != before.as_ref());
     }
     assert!((10..=12).contains(&moves), "{moves} in two hours");
 }
@@ -215,9 +223,7 @@ fn followers_emit_nothing_but_track_downtime() {
     let mut world = World::settled(&[4, 4, 4]);
     world.facts.leader = Some(NodeId(2));
     world.set(3, Liveness::Down);
-    let follower =
-        |world: &mut World, seconds| world.leader.handle(&world.facts, world.start + Duration::from_secs(seconds));
-    assert_eq!((follower(&mut world, 1), follower(&mut world, 40)), (vec![], vec![]));
+    assert_eq!((world.effects(1), world.effects(40)), (vec![], vec![]));
     world.facts.leader = Some(NodeId(1));
     let without = world.proposed(41).unwrap();
     assert!(!holders(&without).contains(&3), "{without:?}");
@@ -273,14 +279,14 @@ fn a_member_may_vote_once_it_has_been_up_for_a_while() {
 #[test]
 fn a_member_that_is_down_is_awaited_then_given_up_and_loses_its_vote() {
     let mut world = World::settled(&[4, 4, 4]);
-    let placed = world.facts.state.placement.clone().unwrap();
+    let placed = world.facts.state.placement().cloned().unwrap();
     let victim = placed.replicas.values().flat_map(BTreeMap::keys).find(|node| node.0 != 1).unwrap().0;
     world.set(victim, Liveness::Down);
     assert_eq!(world.at(1), vec![], "just lost");
     let awaited = LeaderReport { awaited: BTreeSet::from([NodeId(victim)]), ..LeaderReport::default() };
     assert_eq!(world.at(3), vec![Effect::Report(awaited)], "every expert has another holder, so nothing moves");
     assert_eq!(world.at(29), vec![]);
-    let effects = world.leader.handle(&world.facts, world.start + Duration::from_secs(31));
+    let effects = world.effects(31);
     let presence = world.presence(31);
     assert_eq!(presence.lost, BTreeSet::from([NodeId(victim)]));
     assert!(!presence.up.contains(&NodeId(victim)) && presence.up.len() == 2, "{presence:?}");
@@ -296,12 +302,12 @@ fn a_member_that_is_down_is_awaited_then_given_up_and_loses_its_vote() {
 #[test]
 fn a_member_on_another_release_keeps_its_vote_and_its_experts() {
     let mut world = World::settled(&[4, 4, 4]);
-    let placed = world.facts.state.placement.clone().unwrap();
+    let placed = world.facts.state.placement().cloned().unwrap();
     let old = *placed.replicas.values().flat_map(BTreeMap::keys).find(|node| node.0 != 1).unwrap();
     world.set(old.0, Liveness::Down);
+    world.facts.incompatible.insert(old);
     for seconds in [1, 3, 31, 3600] {
-        let now = world.start + Duration::from_secs(seconds);
-        for effect in world.leader.handle_during_upgrade(&world.facts, &BTreeSet::from([old]), now) {
+        for effect in world.effects(seconds) {
             match effect {
                 Effect::ReconcileVoters(presence) => assert!(presence.lost.is_empty(), "{presence:?}"),
                 Effect::Report(report) => assert_eq!(report.awaited, BTreeSet::from([old])),
@@ -310,6 +316,7 @@ fn a_member_on_another_release_keeps_its_vote_and_its_experts() {
         }
     }
     // Once it is stopped for its upgrade, the normal restart timeout applies.
+    world.facts.incompatible.clear();
     assert!(world.presence(3601).lost.is_empty() && world.presence(3630).lost.is_empty());
     assert_eq!(world.presence(3631).lost, BTreeSet::from([old]));
 }
@@ -364,17 +371,17 @@ fn a_leaving_member_hands_over_before_it_is_emptied() {
 #[test]
 fn a_member_can_be_spared_if_the_others_have_the_memory() {
     let world = World::settled(&[4, 4]);
-    assert_eq!(can_spare(&world.facts, NodeId(2)), Ok(()));
+    assert_eq!(world.facts.can_spare(NodeId(2)), Ok(()));
     let mut small = World::settled(&[1, 4]);
-    let Err(Unplaceable::Short(why)) = can_spare(&small.facts, NodeId(2)) else { panic!("node 1 has no room") };
+    let Err(Unplaceable::Short(why)) = small.facts.can_spare(NodeId(2)) else { panic!("node 1 has no room") };
     assert!(why.starts_with("without this node, ") && why.contains("B is missing"), "{why}");
-    assert_eq!(can_hold(&small.facts, Bounds::only(Precision::Q8)), Ok(()));
+    assert_eq!(small.facts.can_hold(Bounds::only(Precision::Q8)), Ok(()));
     small.facts.members.get_mut(&NodeId(2)).unwrap().offer = None;
-    assert_matches!(can_hold(&small.facts, Bounds::AUTO), Err(Unplaceable::NotYet(_)));
+    assert_matches!(small.facts.can_hold(Bounds::AUTO), Err(Unplaceable::NotYet(_)));
     small.facts.model = None;
-    assert_matches!(can_spare(&small.facts, NodeId(2)), Err(Unplaceable::NotYet(_)));
+    assert_matches!(small.facts.can_spare(NodeId(2)), Err(Unplaceable::NotYet(_)));
     small.state().models.clear();
-    assert_eq!(can_spare(&small.facts, NodeId(2)), Ok(()), "there is nothing to hold");
+    assert_eq!(small.facts.can_spare(NodeId(2)), Ok(()), "there is nothing to hold");
 }
 
 #[test]
@@ -403,7 +410,7 @@ fn the_same_facts_at_the_same_times_give_the_same_effects() {
 fn skipping_idle_steps_delays_no_decision() {
     let run = |skips: bool| {
         let mut world = World::settled(&[2, 4, 4]);
-        let mut facts = world.facts.with(&MeshContext::default());
+        let mut facts = world.facts.clone();
         let (mut decided, mut steps) = (Vec::new(), 0);
         for second in 1..100 {
             let now = world.start + Duration::from_secs(second);
@@ -417,8 +424,7 @@ fn skipping_idle_steps_delays_no_decision() {
             let mut decisions = world.leader.decide(&facts, now);
             decisions.effects.retain(|effect| !matches!(effect, Effect::ReconcileVoters(_)));
             if let Some(Update::Considered { offers, .. }) = decisions.update.clone() {
-                let record = Arc::make_mut(&mut facts.state.whole).models.get_mut(&MODEL).unwrap();
-                Arc::make_mut(record).deployment.considered = offers;
+                record_mut(&mut facts.state).deployment.considered = offers;
             }
             if decisions != Decisions::default() {
                 decided.push((second, decisions));

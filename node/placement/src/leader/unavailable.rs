@@ -217,9 +217,13 @@ mod tests {
         assignment.values().flat_map(BTreeMap::values).copied().collect()
     }
 
+    fn holds_in(placement: &Placement) -> impl Fn(&NodeId) -> bool {
+        |node| placement.of(*node).next().is_some()
+    }
+
     /// The placement at `now`, computed as the leader does.
     fn step(down: &Since, placement: &Placement, candidates: &[Candidate], now: Instant) -> Assignment {
-        let Unavailable { waited_for, gone } = down.unavailable(Some(placement), now);
+        let Unavailable { waited_for, gone } = down.unavailable_if(holds_in(placement), now);
         let away: BTreeSet<_> = waited_for.union(&gone).copied().collect();
         let there: Vec<_> = candidates.iter().filter(|c| !away.contains(&c.node)).cloned().collect();
         if waited_for.is_empty() {
@@ -244,12 +248,12 @@ mod tests {
         let (mut down, start) = (Since::default(), Instant::now());
         let placement = placed(&[candidate(A, 48), candidate(B, 48)]);
         down.update(&set(&[B, C]), start);
-        let away = |seconds| down.unavailable(Some(&placement), at(start, seconds));
+        let away = |seconds| down.unavailable_if(holds_in(&placement), at(start, seconds));
         assert_eq!(away(1), Unavailable::default());
         assert_eq!(away(2), Unavailable { waited_for: set(&[B]), gone: set(&[C]) });
         assert_eq!(away(29), away(2));
         assert_eq!(away(30), Unavailable { waited_for: set(&[]), gone: set(&[B, C]) });
-        assert_eq!(down.unavailable(None, at(start, 2)), Unavailable { waited_for: set(&[]), gone: set(&[B, C]) });
+        assert_eq!(down.unavailable_if(|_| false, at(start, 2)), Unavailable { waited_for: set(&[]), gone: set(&[B, C]) });
     }
 
     #[test]

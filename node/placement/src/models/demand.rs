@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 /// One node's use of one model. This is the gossip format, so fields are only ever added, with a default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct Demand {
     /// Requests that wait for the model to be loaded.
     pub waiting: u32,
@@ -38,12 +37,10 @@ pub struct Demand {
     /// Bytes that unloading the other models would add to `space_bytes`.
     pub space_taken_bytes: u64,
     /// The context length of its recent requests, if they were long.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub context_tokens: Option<u32>,
     /// The decode bandwidths of its GPU and of the host, if it has run the model with CPU offload. Unlike its stage
     /// offer, they remain after the model is unloaded.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offload_bytes_s: Option<[NonZeroU64; 2]>,
 }

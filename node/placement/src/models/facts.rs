@@ -19,7 +19,6 @@ use crate::facts::inputs::{Liveness, is_serving};
 
 /// One node's view of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NodeFacts {
     /// Whether it is reachable.
     pub liveness: Liveness,

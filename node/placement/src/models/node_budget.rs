@@ -10,7 +10,6 @@ use crate::budget::Limits;
 /// `Default` is a node that computes nothing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct NodeBudget {
     /// The memory of all its devices, scratch included. The shares of its models add up to at most this.
     pub memory_bytes: u64,

@@ -84,7 +84,6 @@ impl ResidencyFacts {
     }
 
     /// Whether this node could serve a model from a file on its disk, while its peers download their parts.
-    #[doc(hidden)]
     pub fn can_serve_alone_in_place(&self, sizes: &ModelSizes) -> bool {
         let mut own = self.rooms();
         own.retain(|node, _| *node == self.node);

@@ -22,7 +22,6 @@ const RETURN_WITHIN: Duration = Duration::from_secs(600);
 
 /// The result of one [`ModelPlanner::step`].
 #[derive(Debug, Clone, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Step {
     /// The update to propose. If the log rejects it, the facts were outdated.
     pub update: Option<Update>,
@@ -85,7 +84,6 @@ pub(super) struct Missing {
 
 impl ModelPlanner {
     /// Returns the update to propose now, if any. Call it whenever the log or a member's advert changes.
-    #[doc(hidden)]
     pub fn decide(&mut self, facts: &ResidencyFacts, now: Instant) -> Step {
         let residency = facts.state.residency();
         let missing = self.note_missing(facts, &residency, now);

@@ -18,7 +18,6 @@ const UNLIMITED: u64 = 1 << 60;
 
 /// The reason that a model cannot be loaded, or that this is not known yet.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum Unloadable {
     /// Some inputs are not available yet; retry shortly.
     #[error("{0}")]
@@ -30,7 +29,6 @@ pub enum Unloadable {
 
 /// A model's required and available bytes. `Display` names both numbers and the remedy.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Shortage {
     /// The model's name.
     pub model: String,

@@ -15,7 +15,6 @@ use crate::stages::{Device, Forecast, StageInput, StagedPlan, replicas_of};
 /// The split of a [`Proposal`] by layers. It has no stages if every node runs all layers.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct PipelinePlan {
     /// The `--split` setting that it was planned with.
     pub split: Split,
@@ -40,7 +39,6 @@ pub struct PipelinePlan {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub missing_bytes: Option<u64>,
     /// A message about the replicas that concurrent requests get.
-    #[doc(hidden)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replication: Option<String>,
     /// The decode speed of one request while the other complete copies are idle and share its matmuls. It lists only
@@ -51,7 +49,6 @@ pub struct PipelinePlan {
 
 /// A range of layers on one device.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct StagePlan {
     /// The node.
     pub node: NodeId,
@@ -69,7 +66,6 @@ pub struct StagePlan {
 
 /// The route of the requests from one entry node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct RoutePlan {
     /// The entry node.
     pub entry: NodeId,

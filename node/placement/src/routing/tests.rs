@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_store::{
-    Assignment, Bounds, Epoch, ExpertId, Extensions, Model, NodeId, Placement, Precision, Replica, Update,
+    Assignment, Bounds, Epoch, ExpertId, Model, ModelDetails, NodeId, Placement, Precision, Replica, Update,
 };
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -296,15 +296,16 @@ fn windows_of_peers_are_bounded_or_ignored() {
 #[test]
 fn rows_count_by_their_gate_weights_relative_to_the_import() {
     let even = vec![vec![1000; EXPERTS]; LAYERS];
-    let registered = Model { popularity: even.clone(), ..Model::default() };
+    let registration = Arc::new(Model { popularity: even.clone(), ..Model::default() });
     // The share of expert 0 over that of expert 1, whose squared gate weights were 0.2 and 0.1 at import.
     let ratio = |is_measured: bool, gate: f32| {
         let gates = |first| move |index: usize| if index == 0 { first } else { 0.1 };
-        let (mut extensions, mut window) = (Extensions::default(), RoutingWindow::default());
+        let (mut details, mut window) = (ModelDetails::default(), RoutingWindow::default());
         if is_measured {
-            extensions.details.entry(MODEL).or_default().gate_energy = routed(&even, gates(0.2)).gate_energy;
+            details.gate_energy = routed(&even, gates(0.2)).gate_energy;
         }
-        window.record(&RoutingBase::new(MODEL, &registered, &extensions), &routed(&even, gates(gate)), TOP_K);
+        let record = ModelRecord { registration: registration.clone(), details: Arc::new(details), ..ModelRecord::default() };
+        window.record(&RoutingBase::of(MODEL, &record), &routed(&even, gates(gate)), TOP_K);
         (f64::from(window.shares[0][0]) / f64::from(window.shares[0][1]) * 100.0).round() / 100.0
     };
     assert_eq!([ratio(true, 0.2), ratio(true, 0.6)], [1.0, 3.0]);

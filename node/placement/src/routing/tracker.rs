@@ -32,7 +32,6 @@ const CHECKPOINT_AFTER: Duration = Duration::from_secs(300);
 /// The leader's timers for routing updates. The counts are in the log and the nodes' windows, so a change of leader
 /// loses none.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct RoutingTracker {
     /// The replans of the last hour, oldest first.
     replans: Vec<Instant>,
@@ -53,7 +52,6 @@ pub(super) struct Inputs<'a> {
 impl RoutingTracker {
     /// The update to propose now, if any. `windows` has the latest window of each member. Outdated and malformed ones
     /// are ignored.
-    #[doc(hidden)]
     pub fn propose(&mut self, facts: &PlanFacts, windows: &[&RoutingWindow], now: Instant) -> Option<Update> {
         if !facts.leads() {
             return None;
@@ -96,7 +94,6 @@ impl RoutingTracker {
     }
 
     /// Whether the passage of time alone may lead to a proposal.
-    #[doc(hidden)]
     pub fn is_timed(&mut self, now: Instant) -> bool {
         self.unsaved_since.is_some() || !self.may_replan(now)
     }

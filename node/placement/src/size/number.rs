@@ -21,7 +21,6 @@ pub fn is_blank(c: char) -> bool {
 
 /// The reason that a text does not start with a usable number.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum BadNumber {
     /// There are no digits, or the separators follow no convention.
     #[error("it does not start with a number")]

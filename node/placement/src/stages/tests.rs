@@ -21,10 +21,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coel_store::internal::{MeshState, ModelRecord};
 use coel_store::manifest::FORMAT;
 use coel_store::{
-    BlobEntry, Cause, ExpertId, Extensions, Layout, Manifest, Member, Model, ModelId, Move, Outcome, PartEntry, Peer,
-    RunningStage, Slices, State, Update, apply_update,
+    BlobEntry, Cause, ExpertId, Layout, Manifest, Member, Model, ModelId, Move, Outcome, PartEntry, Peer,
+    RunningStage, Slices, Update,
 };
 use coel_weights::config::ModelSpec;
 
@@ -35,8 +36,9 @@ use crate::budget::space::trunk_in_space;
 use crate::budget::speed_report::OffloadSpeeds;
 use crate::budget::{DeviceOffer, Limits, Offer, StageOffer};
 use crate::facts::inputs::PlanFacts;
+use crate::tests::state::{record_mut, with_model};
 use crate::{
-    Decisions, Effect, HomeReport, Leader, LeaderReport, Liveness, MemberFacts, MeshContext, MeshFacts, ModelFacts,
+    Decisions, Effect, HomeReport, Leader, LeaderReport, Liveness, MemberFacts, ModelFacts,
     PipelinePlan, Proposal, SpeedReport,
 };
 
@@ -204,8 +206,7 @@ fn holding(shape: Shape, share: f64) -> Node {
 
 /// A mesh as seen by node 1, which leads it and has every blob.
 struct Mesh {
-    facts: MeshFacts,
-    context: MeshContext,
+    facts: PlanFacts,
     nodes: BTreeMap<NodeId, Node>,
     leader: Leader,
     now: Instant,
@@ -225,21 +226,12 @@ struct Mesh {
 
 impl Mesh {
     fn new(shape: Shape, nodes: impl IntoIterator<Item = Node>) -> Self {
-        let mut state = State::default();
         let popularity = vec![(1..=u32::from(shape.experts[0])).collect(); usize::from(shape.layers)];
-        state.models.insert(MODEL, Model { name: "test".into(), popularity, ..Model::default() });
+        let state = with_model(MODEL, Model { name: "test".into(), popularity, ..Model::default() });
         let (node, model) = (NodeId(1), Some(shape.model()));
-        let facts = MeshFacts {
-            node,
-            leader: Some(node),
-            state: Arc::new(state),
-            members: BTreeMap::new(),
-            model,
-            reports: Arc::default(),
-        };
+        let facts = PlanFacts { node, leader: Some(node), state, model, ..PlanFacts::default() };
         let mut mesh = Self {
             facts,
-            context: MeshContext::default(),
             nodes: BTreeMap::new(),
             leader: Leader::default(),
             now: Instant::now(),
@@ -271,7 +263,7 @@ impl Mesh {
         let complete_models = if id.0 == 1 { vec![MODEL] } else { Vec::new() };
         let first = Offer { complete_models: complete_models.clone(), ..sizes.offer(&limits, Precision::Exact) };
         self.facts.members.insert(id, MemberFacts { liveness: Liveness::Up, offer: Some(Arc::new(first)) });
-        let view = PlanFacts { node: id, ..self.facts.with(&self.context) };
+        let view = PlanFacts { node: id, ..self.facts.clone() };
         if node.grows_kv {
             limits.kv_tokens = view.reserved_kv_tokens(&limits, view.state.settings.split, &BTreeSet::new());
         }
@@ -315,7 +307,7 @@ impl Mesh {
             space_bytes: node.space_bytes,
             disk_bytes_s: None,
         };
-        self.context.stage_offers.insert(id, Arc::new(stage_offer));
+        self.facts.stage_offers.insert(id, Arc::new(stage_offer));
         self.nodes.insert(id, node);
         self.measure();
     }
@@ -340,28 +332,28 @@ impl Mesh {
         PlanFacts {
             recent_context: self.recent_context,
             running: self.running.clone(),
-            ..self.facts.with(&self.context)
+            ..self.facts.clone()
         }
     }
 
     fn device(&mut self, id: u64) -> &mut DeviceOffer {
-        &mut Arc::make_mut(self.context.stage_offers.get_mut(&NodeId(id)).unwrap()).devices[0]
+        &mut Arc::make_mut(self.facts.stage_offers.get_mut(&NodeId(id)).unwrap()).devices[0]
     }
 
     fn sizes(&self) -> Arc<ModelSizes> {
         self.facts.model.as_ref().unwrap().sizes.clone()
     }
 
-    fn state(&mut self) -> &mut State {
-        Arc::make_mut(&mut self.facts.state)
+    fn state(&mut self) -> &mut MeshState {
+        Arc::make_mut(&mut self.facts.state.whole)
     }
 
-    fn extensions(&mut self) -> &mut Extensions {
-        Arc::make_mut(&mut self.context.extensions)
+    fn record(&mut self) -> &mut ModelRecord {
+        record_mut(&mut self.facts.state)
     }
 
     fn with(mut self, split: Split, replicas: u8) -> Self {
-        (self.extensions().split, self.extensions().replicas) = (split, Some(replicas));
+        (self.state().settings.split, self.state().settings.replicas) = (split, Some(replicas));
         self.settle();
         self
     }
@@ -371,8 +363,7 @@ impl Mesh {
     }
 
     fn update(&mut self, update: &Update) {
-        let (state, extensions) = (Arc::make_mut(&mut self.facts.state), Arc::make_mut(&mut self.context.extensions));
-        apply_update(state, extensions, update, None).unwrap();
+        self.state().apply_update(update, None).unwrap();
     }
 
     /// Runs one step of the leader, and returns whether it changed the log.
@@ -392,7 +383,7 @@ impl Mesh {
         for effect in effects {
             match effect {
                 Effect::Propose { command, .. } => {
-                    assert_matches!(coel_store::apply(self.state(), &command, None), Outcome::Epoch(_));
+                    assert_matches!(self.state().apply_command(&command, None), Ok(Outcome::Epoch(_)));
                     self.log.push("place");
                 }
                 Effect::Report(report) => self.report = report,
@@ -404,7 +395,7 @@ impl Mesh {
 
     /// Lets the live nodes download and load their assignments.
     fn work(&mut self) {
-        let deployment = self.context.extensions.deployment(MODEL).clone();
+        let deployment = self.facts.state.deployment(MODEL).clone();
         for node in &self.facts.up() - &self.stuck {
             if let Some(pending) = &deployment.pending {
                 self.update(&Update::Fetched { model: MODEL, node, revision: pending.revision });
@@ -414,7 +405,7 @@ impl Mesh {
             self.update(&Update::Running { model: MODEL, node, stages: stages.collect() });
             let is_whole = !deployment.is_staged()
                 && self.facts.members[&node].offer.as_ref().is_some_and(|offer| offer.trunk.is_some());
-            let Some(placed) = &mut self.state().placement else { continue };
+            let Some(placed) = &mut self.record().placement else { continue };
             placed.trunk_ready.extend(is_whole.then_some(node));
             let own = placed.replicas.values_mut().filter_map(|hosts| hosts.get_mut(&node));
             own.for_each(|replica| replica.ready = Some(replica.precision));
@@ -438,8 +429,8 @@ impl Mesh {
     }
 
     fn layout(&self) -> Layout {
-        let replicas = self.facts.state.placement.as_ref().map(|placed| crate::plan::assignment(&placed.replicas));
-        Layout::new(self.context.extensions.deployment(MODEL).stages.clone(), replicas.unwrap_or_default())
+        let replicas = self.facts.state.placement().map(|placed| crate::plan::assignment(&placed.replicas));
+        Layout::new(self.facts.state.deployment(MODEL).stages.clone(), replicas.unwrap_or_default())
     }
 
     /// The node and the layers of each stage, by first layer.
@@ -468,7 +459,7 @@ impl Mesh {
             let tokens = reached[&stage.layers.start].min(KV_TOKENS.max(stage.reserved_tokens as usize));
             reached.entry(stage.layers.end).and_modify(|most| *most = tokens.max(*most)).or_insert(tokens);
         }
-        let floor = self.context.extensions.deployment(MODEL).context_floor as usize;
+        let floor = self.facts.state.deployment(MODEL).context_floor as usize;
         let lent = |node: &Node| {
             let lends = node.grows_kv && node.disk_bytes.is_some();
             if lends { paging_kv_tokens(&self.sizes(), &node.limits(), floor) } else { 0 }
@@ -493,7 +484,7 @@ impl Mesh {
     }
 
     fn plan(&self, split: Option<Split>) -> (Proposal, PipelinePlan) {
-        Proposal::with_stages(&self.facts, &self.context, None, None, split).unwrap()
+        Proposal::plan(&self.facts, None, None, split).unwrap()
     }
 
     /// Checks that the deployed stages fit each node's budgets and cover the whole model.
@@ -551,7 +542,7 @@ impl Mesh {
             );
             assert_eq!(hosts.values().collect::<BTreeSet<_>>().len(), 1, "{expert}: {hosts:?}");
             assert_eq!(hosts.len(), stages.count(), "{expert}: {hosts:?}");
-            assert!(self.has_demand || hosts.len() <= self.context.extensions.replicas(), "{expert}: {hosts:?}");
+            assert!(self.has_demand || hosts.len() <= self.facts.state.settings.replicas(), "{expert}: {hosts:?}");
         }
         assert_eq!(layout.replicas.len(), sizes.experts().len());
     }

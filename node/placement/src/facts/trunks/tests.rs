@@ -1,9 +1,10 @@
 use coel_store::manifest::FORMAT;
-use coel_store::{BlobEntry, ExpertId, Manifest, Member, Model, ModelId, PartEntry, Slices, State};
+use coel_store::{BlobEntry, ExpertId, Manifest, Member, Model, ModelId, PartEntry, Slices};
 use coel_weights::config::ModelSpec;
 
 use super::*;
-use crate::{Liveness, MemberFacts, MeshContext, MeshFacts};
+use crate::tests::state::with_model;
+use crate::{Liveness, MemberFacts};
 use Precision::{Exact, Q4, Q8};
 
 const MIB: u64 = 1 << 20;
@@ -89,7 +90,7 @@ fn kv_cache_grows_into_memory_unused_by_experts() {
 }
 
 /// Node 1's view of nodes 1, 2, ..., which have exact trunks and `weights_mib` of memory for weights.
-fn mesh(weights_mib: &[u64], change: impl Fn(NodeId, &mut Offer)) -> MeshFacts {
+fn mesh(weights_mib: &[u64], change: impl Fn(NodeId, &mut Offer)) -> PlanFacts {
     let model = model();
     let member = |(id, mib): (NodeId, &u64)| {
         let mut offer = model.sizes.offer(&node(&model.sizes, *mib), Exact);
@@ -98,34 +99,23 @@ fn mesh(weights_mib: &[u64], change: impl Fn(NodeId, &mut Offer)) -> MeshFacts {
         (id, MemberFacts { liveness: Liveness::Up, offer: Some(Arc::new(offer)) })
     };
     let members: std::collections::BTreeMap<_, _> = (1..).map(NodeId).zip(weights_mib).map(member).collect();
-    let state = State {
-        members: members.keys().map(|id| (*id, Member::default())).collect(),
-        models: [(model.id, Model::default())].into(),
-        ..State::default()
-    };
-    MeshFacts {
-        node: NodeId(1),
-        leader: None,
-        state: Arc::new(state),
-        members,
-        model: Some(model),
-        reports: Arc::default(),
-    }
+    let mut state = with_model(model.id, Model::default());
+    Arc::make_mut(&mut state.whole).members = members.keys().map(|id| (*id, Member::default())).collect();
+    PlanFacts { node: NodeId(1), state, members, model: Some(model), ..PlanFacts::default() }
 }
 
-/// A mesh in which these nodes accept any trunk.
-fn flexible(nodes: &[u64]) -> MeshContext {
-    let trunk_accepts = nodes.iter().map(|node| (NodeId(*node), Bounds::AUTO)).collect();
-    MeshContext { trunk_accepts, ..MeshContext::default() }
+/// The same mesh, in which these nodes accept any trunk.
+fn flexible(nodes: &[u64], facts: PlanFacts) -> PlanFacts {
+    PlanFacts { trunk_accepts: nodes.iter().map(|node| (NodeId(*node), Bounds::AUTO)).collect(), ..facts }
 }
 
-fn own_trunk(facts: &MeshFacts, gone: &[u64]) -> Precision {
-    own_trunk_in(&flexible(&[1, 2, 3]), facts, gone)
+fn own_trunk(facts: &PlanFacts, gone: &[u64]) -> Precision {
+    own_trunk_in(&flexible(&[1, 2, 3], facts.clone()), gone)
 }
 
-fn own_trunk_in(context: &MeshContext, facts: &MeshFacts, gone: &[u64]) -> Precision {
-    let limits = limits_of(facts.plain().offer(NodeId(1)).unwrap(), Some(Bounds::AUTO));
-    facts.trunk_precision_in(context, &limits, &gone.iter().copied().map(NodeId).collect()).unwrap()
+fn own_trunk_in(facts: &PlanFacts, gone: &[u64]) -> Precision {
+    let limits = limits_of(facts.offer(NodeId(1)).unwrap(), Some(Bounds::AUTO));
+    facts.trunk_precision(&limits, &gone.iter().copied().map(NodeId).collect()).unwrap()
 }
 
 #[test]
@@ -137,7 +127,7 @@ fn trunk_precision_drops_after_a_member_loss_only_if_the_rest_can_then_serve() {
 #[test]
 fn trunk_precision_depends_on_other_members_limits() {
     assert_eq!(own_trunk(&mesh(&[420, 500], |_, _| {}), &[]), Q8);
-    assert_eq!(own_trunk_in(&flexible(&[1]), &mesh(&[480, 500], |_, _| {}), &[]), Q4, "node 2 keeps its trunk");
+    assert_eq!(own_trunk_in(&flexible(&[1], mesh(&[480, 500], |_, _| {})), &[]), Q4, "node 2 keeps its trunk");
     let exact_only =
         |id, offer: &mut Offer| offer.accepts = if id == NodeId(1) { Bounds::AUTO } else { Bounds::only(Exact) };
     assert_eq!(own_trunk(&mesh(&[600, 500], exact_only), &[]), Q4);
@@ -145,6 +135,6 @@ fn trunk_precision_depends_on_other_members_limits() {
 
 #[test]
 fn a_precision_is_accepted_if_experts_and_trunk_both_fit_at_it() {
-    assert_eq!(flexible(&[1]).can_hold(&mesh(&[1400], |_, _| {}), Bounds::only(Q8)), Ok(()));
-    assert!(flexible(&[1]).can_hold(&mesh(&[2500], |_, _| {}), Bounds::only(Exact)).is_err());
+    assert_eq!(flexible(&[1], mesh(&[1400], |_, _| {})).can_hold(Bounds::only(Q8)), Ok(()));
+    assert!(flexible(&[1], mesh(&[2500], |_, _| {})).can_hold(Bounds::only(Exact)).is_err());
 }

@@ -1,7 +1,5 @@
 //! Planning for a model without experts.
 
-use coel_weights::config::ModelSpec;
-
 use super::*;
 use crate::budget::Limits;
 use crate::{Machine, Proposal, SpeedReport};
@@ -33,7 +31,7 @@ fn a_dense_model_keeps_its_empty_placement_when_nodes_are_lost() {
     let first = world.proposed(0).unwrap();
     assert!(first.is_empty());
     world.apply(&first);
-    assert_eq!(can_spare(&world.facts, NodeId(2)), Ok(()));
+    assert_eq!(world.facts.can_spare(NodeId(2)), Ok(()));
     world.set(2, Liveness::Down);
     assert_eq!([1, 5, 60].map(|seconds| world.at(seconds)), [vec![], vec![], vec![]]);
 }
@@ -46,7 +44,7 @@ fn dense_speed_follows_the_precision_of_each_node() {
         let offer = Arc::make_mut(member.offer.as_mut().unwrap());
         (offer.speed, offer.trunk) = (Some(speed), Some(trunk));
     }
-    let proposal = Proposal::of(&world.facts, None, None).unwrap();
+    let proposal = Proposal::plan(&world.facts, None, None, None).unwrap().0;
     assert_eq!((proposal.layers, &proposal.problem, proposal.alternatives.len()), (0, &None, 0));
     let rates = proposal.homes.iter().map(|home| [home.planned.tokens_s, home.planned.prompt_tokens_s]);
     let rates: Vec<_> = rates.map(|rates| rates.map(|rate| rate.unwrap().round())).collect();

@@ -12,7 +12,6 @@ const LAPTOP: NodeId = NodeId(2);
 /// A [`World`] whose nodes have allowances, and whose replicas take one step to become ready.
 struct Mesh {
     world: World,
-    context: MeshContext,
     second: u64,
 }
 
@@ -23,7 +22,7 @@ impl Mesh {
     }
 
     fn with(rooms: &[u64], prepare: impl FnOnce(&mut Self)) -> Self {
-        let mut mesh = Self { world: World::of(model(12), rooms), context: MeshContext::default(), second: 0 };
+        let mut mesh = Self { world: World::of(model(12), rooms), second: 0 };
         prepare(&mut mesh);
         mesh.settle();
         mesh
@@ -37,22 +36,22 @@ impl Mesh {
     /// Limits the node's allowance to `room` exact experts.
     fn limit(&mut self, node: NodeId, room: u64) -> Vec<Move> {
         let memory_bytes = Some(offer(self.world.facts.model.as_ref().unwrap(), room, false).memory_bytes);
-        self.context.allowances.entry(node).or_default().memory_bytes = memory_bytes;
+        self.world.facts.allowances.entry(node).or_default().memory_bytes = memory_bytes;
         self.settle()
     }
 
     fn busy(&mut self, node: NodeId) -> Vec<Move> {
-        self.context.allowances.insert(node, Allowance { busy: true, ..Allowance::default() });
+        self.world.facts.allowances.insert(node, Allowance { busy: true, ..Allowance::default() });
         self.settle()
     }
 
     fn release(&mut self) -> Vec<Move> {
-        self.context.allowances.clear();
+        self.world.facts.allowances.clear();
         self.settle()
     }
 
     fn placed(&self) -> Assignment {
-        let placed = self.world.facts.state.placement.iter().flat_map(|placed| &placed.replicas);
+        let placed = self.world.facts.state.placement().into_iter().flat_map(|placed| &placed.replicas);
         placed
             .map(|(&expert, nodes)| (expert, nodes.iter().map(|(&node, held)| (node, held.precision)).collect()))
             .collect()
@@ -73,7 +72,7 @@ impl Mesh {
         for _ in 0..100 {
             self.second += 1;
             let now = self.world.start + Duration::from_secs(self.second);
-            let decisions = self.world.leader.step(&self.world.facts, &self.context, now);
+            let decisions = self.world.leader.decide(&self.world.facts, now);
             let proposed = decisions.effects.into_iter().find_map(|effect| match effect {
                 Effect::Propose { command: Command::Place { replicas, .. }, .. } => Some(replicas),
                 _ => None,
@@ -151,13 +150,13 @@ fn precision_is_lowered_last_and_restored() {
 
 #[test]
 fn last_replicas_stay_when_nothing_else_helps() {
-    let mut mesh = Mesh::with(&[6, 6], |mesh| mesh.world.state().precisions = Bounds::only(Precision::Exact));
+    let mut mesh = Mesh::with(&[6, 6], |mesh| mesh.world.record().precision.bounds = Bounds::only(Precision::Exact));
     let before = mesh.placed();
     assert_eq!(only(mesh.limit(LAPTOP, 0)).replicas_changed(), 0);
     assert_eq!(mesh.placed(), before);
     let mut frozen = Mesh::new(&[6, 6]);
     let exact = before.keys().map(|&expert| (expert, Precision::Exact)).collect();
-    Arc::make_mut(&mut frozen.context.extensions).frozen = Some((MODEL, exact));
+    frozen.world.record().precision.frozen = Some(exact);
     frozen.limit(LAPTOP, 0);
     assert_eq!(frozen.placed(), before);
     let mut alone = Mesh::new(&[12]);
@@ -174,7 +173,7 @@ fn a_sufficient_allowance_moves_nothing() {
 #[test]
 fn idle_nodes_take_over_the_sole_replicas_of_a_busy_node() {
     for replicas in [1, 2] {
-        let set = |mesh: &mut Mesh| Arc::make_mut(&mut mesh.context.extensions).replicas = Some(replicas);
+        let set = |mesh: &mut Mesh| mesh.world.state().settings.replicas = Some(replicas);
         let mut mesh = Mesh::with(&[7, 7, 7], set);
         let before = mesh.placed();
         let node = *before.values().find(|nodes| nodes.len() == 1).unwrap().keys().next().unwrap();
@@ -206,7 +205,7 @@ fn a_node_under_pressure_covers_for_a_peer_that_is_down() {
     mesh.settle();
     mesh.second += 2;
     let covering =
-        mesh.world.leader.step(&mesh.world.facts, &mesh.context, mesh.world.start + Duration::from_secs(mesh.second));
+        mesh.world.leader.decide(&mesh.world.facts, mesh.world.start + Duration::from_secs(mesh.second));
     let is_covered = |effect: &Effect| {
         let Effect::Propose { command: Command::Place { replicas, .. }, .. } = effect else { return false };
         replicas.values().all(|nodes| nodes.keys().any(|node| node.0 != 3))
@@ -224,7 +223,7 @@ fn latencies_measured_under_load_are_ignored() {
     };
     let planned_with = |mesh: &mut Mesh, round_trip_us, compute| {
         mesh.world.facts.reports = report(round_trip_us);
-        mesh.context.compute.insert(LAPTOP, compute);
+        mesh.world.facts.compute.insert(LAPTOP, compute);
         mesh.second += 70;
         mesh.settle();
         mesh.world.leader.reports[&NodeId(1)].round_trip_us[&LAPTOP]
@@ -239,7 +238,7 @@ fn lowering_the_replica_setting_frees_copies() {
     // With room for two experts no node can compute a token alone, so extra copies gain no speed.
     let mut mesh = Mesh::new(&[2; 24]);
     let copies = [4, 2, 1].map(|replicas| {
-        Arc::make_mut(&mut mesh.context.extensions).replicas = Some(replicas);
+        mesh.world.state().settings.replicas = Some(replicas);
         mesh.settle();
         mesh.placed().values().map(BTreeMap::len).sum::<usize>()
     });
@@ -249,13 +248,13 @@ fn lowering_the_replica_setting_frees_copies() {
 #[test]
 fn membership_and_setting_changes_record_their_causes() {
     let causes = |moves: Vec<Move>| moves.into_iter().map(|record| (record.node.0, record.cause)).collect::<Vec<_>>();
-    let mut mesh = Mesh { world: World::of(model(12), &[8, 8, 8]), context: MeshContext::default(), second: 0 };
+    let mut mesh = Mesh { world: World::of(model(12), &[8, 8, 8]), second: 0 };
     assert_eq!(causes(mesh.settle()), [1, 2, 3].map(|node| (node, Cause::FirstPlacement)));
     mesh.world.state().members.get_mut(&LAPTOP).unwrap().leaving = true;
     assert_eq!(causes(mesh.settle()), [(2, Cause::Left)]);
     mesh.world.state().members.get_mut(&LAPTOP).unwrap().leaving = false;
     assert_eq!(causes(mesh.settle()), [(2, Cause::Joined)]);
-    Arc::make_mut(&mut mesh.context.extensions).replicas = Some(1);
+    mesh.world.state().settings.replicas = Some(1);
     let changed = causes(mesh.settle());
     assert!(!changed.is_empty() && changed.iter().all(|(_, cause)| *cause == Cause::Setting), "{changed:?}");
 }
@@ -280,7 +279,7 @@ fn any_sequence_of_loads_settles_and_the_mesh_recovers() {
             // experts.
             let allowed = |(index, room): (usize, &u64)| {
                 let sizes = &mesh.world.facts.model.as_ref().unwrap().sizes;
-                let allowance = mesh.context.allowances.get(&NodeId(index as u64 + 1)).and_then(|a| a.memory_bytes);
+                let allowance = mesh.world.facts.allowances.get(&NodeId(index as u64 + 1)).and_then(|a| a.memory_bytes);
                 allowance.map_or(room * EXACT, |bytes| bytes - sizes.fixed_bytes(16, Precision::Exact))
             };
             let fitting: u64 = rooms.iter().enumerate().map(allowed).map(|bytes| bytes.saturating_sub(90) / 50).sum();

@@ -85,7 +85,7 @@ fn split_experts_plans_as_a_mesh_without_stage_offers_does() {
     for share in [0.3, 0.7] {
         let nodes = vec![holding(SMALL, share); 3];
         let mut plain = Mesh::new(SMALL, nodes.clone());
-        plain.context.stage_offers.clear();
+        plain.facts.stage_offers.clear();
         plain.settle();
         assert_eq!(Mesh::new(SMALL, nodes).with(Split::Experts, 2).layout(), plain.layout());
         assert!(plain.stages().is_empty() && !plain.layout().replicas.is_empty());
@@ -115,7 +115,7 @@ fn precision_comes_before_replicas_and_before_speed() {
     let lossless = Mesh::settled(SMALL, vec![holding(SMALL, 0.3); 4]);
     assert_eq!((lossless.stages().len(), lossless.precisions()), (4, [Exact].into()));
     let mut fast = Mesh::new(SMALL, vec![holding(SMALL, 0.3); 4]);
-    fast.state().preference = Preference::Speed;
+    fast.record().precision.preference = Preference::Speed;
     let fast = fast.with(Split::Layers, 2);
     assert!(fast.layout().replicas.values().flat_map(BTreeMap::values).all(|held| *held == Q4));
     fast.check();
@@ -131,7 +131,7 @@ fn frozen_and_preferred_precisions_hold_within_stages() {
     let (wanted, best) =
         (ExpertId::new(5, 0), |mesh: &Mesh, expert| mesh.layout().replicas[&expert].values().copied().max());
     assert_eq!((mesh.stages().len(), best(&mesh, wanted)), (2, Some(Q4)));
-    mesh.state().preferred.insert(wanted, Exact);
+    mesh.record().precision.preferred.insert(wanted, Exact);
     assert_eq!((mesh.settle(), best(&mesh, wanted)), (vec!["place"], Some(Exact)));
     let precisions = |mesh: &Mesh| mesh.sizes().experts().keys().map(|&expert| best(mesh, expert)).collect::<Vec<_>>();
     let frozen = precisions(&mesh);
@@ -332,8 +332,8 @@ fn lack_of_disk_space_is_reported_only_if_more_would_help() {
     for nodes in [1, 2] {
         let mut mesh = with_table(vec![with_space(2.0, 60); nodes]);
         let why = mesh.report.problem.clone().unwrap();
-        assert!(why.contains("too little free disk space") && mesh.facts.state.placement.is_none(), "{why}");
-        let planned = Proposal::plan(&mesh.facts.with(&mesh.context), None, None, None);
+        assert!(why.contains("too little free disk space") && mesh.facts.state.placement().is_none(), "{why}");
+        let planned = Proposal::plan(&mesh.facts, None, None, None);
         assert_eq!(planned.unwrap().0.problem, Some(why));
         mesh.start(2, with_space(2.0, 110));
         mesh.settle();

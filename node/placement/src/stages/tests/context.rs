@@ -86,7 +86,7 @@ fn a_gpu_with_offload_reserves_what_fits_beside_the_trunk() {
             kv_tokens: 4096,
             ..Default::default()
         };
-        mesh.facts.with(&mesh.context).reserved_kv_tokens(&budget.limits(u64::MAX), Split::Auto, &BTreeSet::new())
+        mesh.facts.reserved_kv_tokens(&budget.limits(u64::MAX), Split::Auto, &BTreeSet::new())
     };
     assert_eq!([GB, mesh.sizes().fixed_bytes(16_384, Q4)].map(reserved), [32_768, 16_384]);
 }

@@ -32,9 +32,9 @@ fn mesh(files: &[File], is_in_cloud: bool) -> Mesh {
     // which halves the trunk's share of the loss.
     let sizes = Arc::new(ModelSizes::of_spec(&manifest, 1000, plain.sizes.spec()).with_rungs(ladder.rungs()));
     mesh.facts.model = Some(ModelFacts { id: MODEL, manifest, sizes });
-    mesh.extensions().details.entry(MODEL).or_default().ladder = Some(Arc::new(ladder));
+    Arc::make_mut(&mut mesh.record().details).ladder = Some(Arc::new(ladder));
     let layer = (1..=32u8).map(|index| Loss { q4: index.into(), q8: 0.0 }).collect();
-    mesh.state().models.get_mut(&MODEL).unwrap().sensitivity = vec![layer; 24];
+    Arc::make_mut(&mut mesh.record().registration).sensitivity = vec![layer; 24];
     mesh
 }
 
@@ -47,7 +47,7 @@ impl Mesh {
     /// The expected loss of the layout relative to that of a single file.
     fn loss_over(&self, file: Precision) -> f64 {
         let (facts, sizes, Layout { stages, replicas, .. }) =
-            (self.facts.with(&self.context), self.sizes(), self.layout());
+            (&self.facts, self.sizes(), self.layout());
         let trunk = stages.values().map(|stage| stage.trunk).min().or(facts.offer(NodeId(1)).unwrap().trunk).unwrap();
         let loss = facts.expected_loss();
         let uniform: f64 = sizes.experts().keys().map(|expert| loss.of(*expert, file)).sum();
@@ -61,7 +61,7 @@ impl Mesh {
         let holds = Holdings::of(MODEL, manifest, |id| *id == BlobEntry::default().id || more.contains(id));
         let offer = Arc::make_mut(self.facts.members.get_mut(&NodeId(1)).unwrap().offer.as_mut().unwrap());
         (offer.complete_models, offer.holds) = (Vec::new(), holds);
-        self.facts.with(&self.context)
+        self.facts.clone()
     }
 
     /// The blobs of the experts that are assigned one of `rungs`.
@@ -80,7 +80,7 @@ impl Mesh {
         for _ in 0..10 {
             self.work();
             let replicas =
-                self.state().placement.as_mut().unwrap().replicas.values_mut().flat_map(BTreeMap::values_mut);
+                self.record().placement.as_mut().unwrap().replicas.values_mut().flat_map(BTreeMap::values_mut);
             replicas.filter(|replica| replica.precision == Q8).for_each(|replica| replica.ready = Some(Q4));
             self.step();
         }
@@ -103,7 +103,7 @@ fn each_level_has_more_bytes_and_lower_loss() {
     for files in [&THREE[..], &TWO] {
         let mut mesh = mesh(files, true);
         mesh.start(1, node(10 * GB));
-        let facts = mesh.facts.with(&mesh.context);
+        let facts = mesh.facts.clone();
         let (model, loss) = (facts.model.as_ref().unwrap(), facts.expected_loss());
         let resources = facts.resources(model, &BTreeSet::new(), Bounds::AUTO).unwrap();
         let input = facts.stage_input(model, &resources, &loss, &BTreeMap::new());
@@ -124,7 +124,7 @@ fn rungs_follow_the_machines_and_their_free_memory_in_every_split() {
     for (files, split) in [(&THREE[..], Split::Auto), (&THREE, Split::Experts), (&TWO, Split::Layers)] {
         let mut mesh = mesh(files, true);
         let each = mesh.file_bytes(Q4) / 10 * 9;
-        mesh.extensions().split = split;
+        mesh.state().settings.split = split;
         (1..=2).for_each(|id| mesh.start(id, node(each)));
         mesh.settle();
         let two = mesh.loss_over(Q4);
@@ -142,7 +142,7 @@ fn rungs_follow_the_machines_and_their_free_memory_in_every_split() {
         assert!(is_covered && mesh.loss_over(Q4) > three && mesh.report.problem.is_none(), "{split}");
 
         let before = mesh.loss_over(Q4);
-        mesh.context
+        mesh.facts
             .allowances
             .insert(NodeId(2), Allowance { memory_bytes: Some(each / 5 * 4), ..Allowance::default() });
         mesh.after(60);
@@ -192,7 +192,7 @@ fn rungs_on_disk_replace_planned_ones_while_the_cloud_is_unreachable() {
         // Slow downloads do not count as a stall.
         mesh.without_middle_rung(0);
         mesh.without_middle_rung(600);
-        mesh.context.cannot_raise = true;
+        mesh.facts.cannot_raise = true;
         mesh.without_middle_rung(0);
         mesh.without_middle_rung(100);
         let [middle, highest] = counts(&mesh);
@@ -218,7 +218,7 @@ fn only_a_large_shift_of_traffic_is_worth_downloads() {
             let fetched = mesh.assigned(&[Q8, Exact]);
             mesh.listing(if is_listed { &fetched[..] } else { &[] });
             let layer = (2..=33).map(|count| count * (100 + count % 2 * percent) - 1).collect();
-            mesh.extensions().routing.insert(MODEL, vec![layer; 24]);
+            mesh.record().routing = Some(Arc::new(vec![layer; 24]));
             mesh.settle();
             mesh.assigned(&[Q8, Exact]).iter().filter(|blob| !fetched.contains(blob)).count()
         };

@@ -27,7 +27,7 @@ impl Service {
 }
 
 pub(super) fn service(mesh: &Mesh) -> Option<Service> {
-    let facts = mesh.facts.with(&mesh.context);
+    let facts = &mesh.facts;
     let (model, loss) = (facts.model.as_ref().filter(|_| mesh.report.problem.is_none())?, facts.expected_loss());
     let resources = facts.resources(model, &facts.down(), Bounds::AUTO)?;
     let input = facts.stage_input(model, &resources, &loss, &facts.reports);

@@ -35,7 +35,7 @@ fn precision_settings_do_not_lift_the_hysteresis() {
         assert_eq!(mesh.stages(), before, "frozen: {is_frozen}");
     }
     for bounds in [Bounds::only(Precision::Q8), Bounds::AUTO] {
-        mesh.state().precisions = bounds;
+        mesh.record().precision.bounds = bounds;
         assert!(!mesh.settle().is_empty(), "the precisions change at once");
         assert_eq!(mesh.stages(), before, "{bounds:?}");
     }

@@ -15,7 +15,7 @@ fn pager(ping_us: u32) -> Node {
 
 fn with_disks(ping_us: u32, rates: &[u64]) -> Mesh {
     let mut mesh = Mesh::new(GRANITE, vec![pager(ping_us); rates.len()]);
-    for (offer, &bytes_s) in mesh.context.stage_offers.values_mut().zip(rates) {
+    for (offer, &bytes_s) in mesh.facts.stage_offers.values_mut().zip(rates) {
         Arc::make_mut(offer).disk_bytes_s = Some(bytes_s);
     }
     mesh
@@ -57,7 +57,7 @@ fn two_paging_nodes_share_the_layers_on_a_slow_link() {
 fn noise_in_speeds_and_disk_rates_does_not_change_the_shares() {
     let percent = |speed: f64, first_disk: u64| {
         let mut mesh = Mesh::new(GRANITE, [Node { speed, ..pager(20_000) }, pager(20_000)]);
-        for (offer, bytes_s) in mesh.context.stage_offers.values_mut().zip([first_disk, 2 * GB]) {
+        for (offer, bytes_s) in mesh.facts.stage_offers.values_mut().zip([first_disk, 2 * GB]) {
             Arc::make_mut(offer).disk_bytes_s = Some(bytes_s);
         }
         percent_on_second(&mesh.with(Split::Auto, 2), 0..24)
@@ -69,7 +69,7 @@ fn noise_in_speeds_and_disk_rates_does_not_change_the_shares() {
 fn a_disturbed_benchmark_does_not_change_the_shares_of_a_disk_bound_mesh() {
     let percent = |speed: f64, is_disturbed: bool| {
         let mut mesh = Mesh::new(GRANITE, [pager(20_000), Node { speed, ..pager(20_000) }]);
-        for offer in mesh.context.stage_offers.values_mut() {
+        for offer in mesh.facts.stage_offers.values_mut() {
             Arc::make_mut(offer).disk_bytes_s = Some(GB);
         }
         mesh.device(2).is_disturbed = is_disturbed;
@@ -105,7 +105,7 @@ fn slow_disks_on_a_fast_link_read_each_layer_together() {
 #[test]
 fn paged_experts_follow_only_a_lasting_change_of_disk_rates() {
     let advertise = |mesh: &mut Mesh, node: u64, bytes_s: u64| {
-        Arc::make_mut(mesh.context.stage_offers.get_mut(&NodeId(node)).unwrap()).disk_bytes_s = Some(bytes_s);
+        Arc::make_mut(mesh.facts.stage_offers.get_mut(&NodeId(node)).unwrap()).disk_bytes_s = Some(bytes_s);
         mesh.settle();
     };
     let mut mesh = with_disks(100, &[GB / 10; 2]).with(Split::Experts, 2);
@@ -154,14 +154,14 @@ fn a_distant_node_stays_out_of_the_split_by_experts() {
     let memory_bytes = sizes.fixed_bytes(KV_TOKENS, Precision::Exact) + sizes.experts_bytes(Precision::Exact) / 10;
     let nodes = [100, 100, 1_000_000].map(|ping_us| Node { devices: vec![memory_bytes], ..pager(ping_us) });
     let mut mesh = Mesh::new(GRANITE, nodes);
-    for offer in mesh.context.stage_offers.values_mut() {
+    for offer in mesh.facts.stage_offers.values_mut() {
         Arc::make_mut(offer).disk_bytes_s = Some(GB / 2);
     }
     let mut mesh = mesh.with(Split::Auto, 2);
     assert!(mesh.stages().is_empty(), "{:?}", mesh.stages());
     assert!((40..=60).contains(&percent_on_second(&mesh, 0..24)));
     assert!(mesh.layout().replicas.values().all(|hosts| !hosts.contains_key(&NodeId(3))));
-    let considered = &mesh.context.extensions.deployment(MODEL).considered;
+    let considered = &mesh.facts.state.deployment(MODEL).considered;
     assert!(considered.contains_key(&NodeId(3)), "it must not keep waiting for an assignment");
     check_stable(&mut mesh);
 }
@@ -276,7 +276,7 @@ fn two_gpus_share_a_model_that_each_could_hold_with_its_host() {
 fn exact_weights_obey_the_limit_on_slowdown_unless_they_are_asked_for() {
     let mut mesh = Mesh::settled(GRANITE, vec![Node { ping_us: 200_000, ..holding(GRANITE, 0.6) }; 2]);
     assert_eq!(mesh.stages(), []);
-    mesh.state().precisions = Bounds::only(Precision::Exact);
+    mesh.record().precision.bounds = Bounds::only(Precision::Exact);
     mesh.settle();
     assert_eq!(mesh.staged_nodes(), [1, 2].into());
 }
@@ -309,12 +309,12 @@ fn only_the_importer_of_a_large_model_serves_before_every_offer_has_arrived() {
     let large = Node { disk_bytes: Some(100 * GB), accepts: Bounds::only(Precision::Exact), ..node(36 * GB) };
     for (shape, node, serves_early) in [(QWEN3_30B, large, true), (GRANITE, pager(300), false)] {
         let mut mesh = Mesh::new(shape, vec![node.clone(); 2]);
-        let late = mesh.context.stage_offers.remove(&NodeId(2)).unwrap();
+        let late = mesh.facts.stage_offers.remove(&NodeId(2)).unwrap();
         mesh.settle();
         let early = if serves_early { vec![(1, 0..shape.layers)] } else { Vec::new() };
         assert_eq!((mesh.stages(), mesh.layout().replicas.is_empty()), (early, !serves_early));
 
-        mesh.context.stage_offers.insert(NodeId(2), late);
+        mesh.facts.stage_offers.insert(NodeId(2), late);
         mesh.settle();
         assert_eq!(mesh.stages(), Mesh::settled(shape, vec![node; 2]).stages());
     }

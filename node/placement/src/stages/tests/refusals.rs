@@ -58,7 +58,7 @@ fn the_amount_for_a_split_by_experts_works() {
     for share in [0.22, 0.25] {
         let small = holding(DENSE, share);
         let mut mesh = Mesh::settled(DENSE, vec![small.clone(); 2]);
-        mesh.extensions().split = Split::Experts;
+        mesh.state().settings.split = Split::Experts;
         mesh.settle();
         let more = amount_after(mesh.report.problem.as_ref().unwrap(), "on a node by ");
         mesh.start(1, node(small.devices[0] + more));

@@ -86,15 +86,14 @@ fn absent_nodes_layers_move_to_an_idle_node_and_are_replanned_after_the_timeout(
 fn a_leaving_node_hands_its_stage_over_and_a_former_member_loses_it() {
     for shape in [SMALL, DENSE] {
         let mut mesh = Mesh::new(shape, vec![holding(shape, 0.55); 4]).with(Split::Layers, 1);
-        assert_eq!((mesh.staged_nodes().len(), mesh.context.can_spare(&mesh.facts, NodeId(2))), (4, Ok(())));
+        assert_eq!((mesh.staged_nodes().len(), mesh.facts.can_spare(NodeId(2))), (4, Ok(())));
         mesh.causes();
         mesh.state().members.get_mut(&NodeId(2)).unwrap().leaving = true;
         assert_eq!((mesh.settle(), mesh.causes()), (vec!["prepare", "deploy"], [Cause::Left].into()));
         assert!(mesh.layout().nodes().all(|node| node.0 != 2));
-        coel_store::apply(mesh.state(), &coel_store::Command::Leave { node: NodeId(3) }, None);
+        mesh.state().apply_command(&coel_store::Command::Leave { node: NodeId(3) }, None).unwrap();
         mesh.facts.members.remove(&NodeId(3));
-        mesh.context.stage_offers.remove(&NodeId(3));
-        mesh.extensions().deployments.get_mut(&MODEL).unwrap().running.retain(|slot, _| slot.node.0 != 3);
+        mesh.facts.stage_offers.remove(&NodeId(3));
         assert_eq!((mesh.settle(), mesh.staged_nodes()), (vec!["deploy"], [1, 4].into()));
         mesh.check();
     }
@@ -108,26 +107,26 @@ fn a_model_that_fits_no_chain_is_reported_and_its_nodes_cannot_be_spared() {
     assert_eq!(mesh.plan(None).0.problem, Some(why));
     mesh.start(2, holding(DENSE, 0.25));
     assert_eq!((mesh.settle(), mesh.report.problem.take()), (vec!["deploy"], None));
-    assert_matches!(mesh.context.can_spare(&mesh.facts, NodeId(2)), Err(Unplaceable::Short(_)));
-    mesh.extensions().split = Split::Experts;
+    assert_matches!(mesh.facts.can_spare(NodeId(2)), Err(Unplaceable::Short(_)));
+    mesh.state().settings.split = Split::Experts;
     assert!(
         mesh.settle().is_empty()
             && mesh.report.problem.is_some_and(|why| why.contains("the model stays split by layers"))
     );
 
     let mesh = benchmark_pair(100).with(Split::Auto, 2);
-    assert!(mesh.context.can_hold(&mesh.facts, Bounds::AUTO).is_ok());
-    assert!(mesh.context.can_hold(&mesh.facts, Bounds::only(Precision::Exact)).is_err());
+    assert!(mesh.facts.can_hold(Bounds::AUTO).is_ok());
+    assert!(mesh.facts.can_hold(Bounds::only(Precision::Exact)).is_err());
 }
 
 #[test]
 fn the_split_setting_switches_modes() {
     let mut mesh = halves(SMALL, 2);
     assert!(mesh.plan(Some(Split::Experts)).1.stages.is_empty() && mesh.plan(None).1.stages.len() == 2);
-    mesh.extensions().split = Split::Experts;
+    mesh.state().settings.split = Split::Experts;
     assert_eq!((&mesh.settle()[..2], mesh.stages()), (&["prepare", "deploy"][..], vec![]));
     assert!(mesh.causes().contains(&Cause::Setting) && mesh.layout().replicas.values().all(|hosts| !hosts.is_empty()));
-    mesh.extensions().split = Split::Layers;
+    mesh.state().settings.split = Split::Layers;
     assert_eq!((mesh.settle(), mesh.causes()), (vec!["prepare", "deploy"], [Cause::Setting].into()));
 }
 
@@ -177,7 +176,7 @@ fn measurements_move_layers_only_for_a_lasting_gain() {
 #[test]
 fn cpu_load_moves_layers_no_sooner_than_measurements_do() {
     let make_busy = |mesh: &mut Mesh, id: u64| {
-        mesh.context.allowances = [(NodeId(id), Allowance { busy: true, ..Allowance::default() })].into();
+        mesh.facts.allowances = [(NodeId(id), Allowance { busy: true, ..Allowance::default() })].into();
         mesh.settle();
     };
     let mut mesh = Mesh::new(GRANITE, vec![node(8 * GB); 2]).with(Split::Layers, 2);
@@ -195,7 +194,7 @@ fn cpu_load_moves_layers_no_sooner_than_measurements_do() {
 fn memory_pressure_moves_layers_or_pages_and_is_undone_when_it_ends() {
     let press = |mesh: &mut Mesh, share: Option<f64>| {
         let memory_bytes = share.map(|share| holding(SMALL, share).devices[0]);
-        mesh.context.allowances.insert(NodeId(2), Allowance { memory_bytes, ..Allowance::default() });
+        mesh.facts.allowances.insert(NodeId(2), Allowance { memory_bytes, ..Allowance::default() });
         mesh.settle()
     };
     let mut roomy = Mesh::new(SMALL, vec![holding(SMALL, 1.1); 2]).with(Split::Layers, 2);
@@ -221,10 +220,10 @@ fn memory_pressure_moves_layers_or_pages_and_is_undone_when_it_ends() {
 #[test]
 fn leader_waits_for_expected_stage_offers_and_briefly_for_a_ping() {
     let mut mesh = benchmark_pair(100);
-    mesh.context.expects_stage_offers = true;
-    let offers = std::mem::take(&mut mesh.context.stage_offers);
+    mesh.facts.expects_stage_offers = true;
+    let offers = std::mem::take(&mut mesh.facts.stage_offers);
     assert!(mesh.settle().is_empty());
-    mesh.context.stage_offers = offers;
+    mesh.facts.stage_offers = offers;
     assert_eq!([mesh.settle(), mesh.after(2)], [vec![], vec!["deploy"]]);
 }
 
@@ -263,7 +262,7 @@ fn the_only_node_with_the_whole_model_is_waited_for() {
 
 #[test]
 fn an_offer_is_recorded_once_the_plan_for_it_is_deployed() {
-    let considered = |mesh: &Mesh| mesh.context.extensions.deployment(MODEL).considered.get(&NodeId(2)).copied();
+    let considered = |mesh: &Mesh| mesh.facts.state.deployment(MODEL).considered.get(&NodeId(2)).copied();
     for shape in [SMALL, DENSE] {
         let mut mesh = Mesh::settled(shape, [holding(shape, 1.2)]);
         for joiner in [node(MIB), holding(shape, 1.2), holding(shape, 1.3)] {
@@ -292,9 +291,9 @@ fn stopped_node_is_replaced_at_once_from_disk_and_its_restart_restores_the_layou
         let mut mesh = Mesh::new(shape, vec![holding(shape, 0.7); 2]).with(split, 2);
         let before = mesh.layout();
         mesh.set(2, Liveness::Down);
-        mesh.context.stopped.insert(NodeId(2));
+        mesh.facts.stopped.insert(NodeId(2));
         assert!(!mesh.settle().is_empty() && mesh.layout().nodes().all(|node| node.0 == 1));
-        mesh.context.stopped.clear();
+        mesh.facts.stopped.clear();
         mesh.start(2, Node { speed: 1.2, ..holding(shape, 0.7) });
         mesh.after(5);
         assert_eq!(mesh.layout(), before);
@@ -307,7 +306,7 @@ fn stopped_node_is_awaited_if_others_would_download_or_are_too_small() {
         let mut mesh = Mesh::new(DENSE, nodes).with(Split::Layers, 1);
         assert_eq!(mesh.staged_nodes().len(), mesh.nodes.len());
         mesh.set(2, Liveness::Down);
-        mesh.context.stopped.insert(NodeId(2));
+        mesh.facts.stopped.insert(NodeId(2));
         assert_eq!(([mesh.settle(), mesh.after(29)].concat(), mesh.report.awaited), (vec![], [NodeId(2)].into()));
     }
 }

@@ -79,7 +79,7 @@ fn layers_avoid_a_small_disk() {
         let crowded = Node { space_bytes: Some(part(shape, 1)), ..holding(shape, 2.0) };
         let mesh = Mesh::settled(shape, [holding(shape, 0.8), crowded, holding(shape, 0.8)]);
         assert_eq!(mesh.staged_nodes(), [1, 3].into());
-        assert!(mesh.facts.with(&mesh.context).small_disks().unwrap().contains(" on node-2; free some"));
+        assert!(mesh.facts.small_disks().unwrap().contains(" on node-2; free some"));
     }
 }
 
@@ -88,7 +88,7 @@ fn experts_fit_the_disk_with_or_without_a_larger_quota() {
     for disk_bytes in [None, Some(1 << 40)] {
         let crowded = Node { space_bytes: Some(part(GRANITE, 50)), disk_bytes, ..holding(GRANITE, 2.0) };
         let mesh = Mesh::new(GRANITE, [holding(GRANITE, 0.8), crowded]).with(Split::Experts, 2);
-        let (sizes, placed) = (mesh.sizes(), mesh.facts.state.placement.as_ref().unwrap());
+        let (sizes, placed) = (mesh.sizes(), mesh.facts.state.placement().unwrap());
         let bytes: u64 = placed.of(NodeId(2)).map(|(expert, it)| sizes.expert_bytes(expert, it.precision)).sum();
         assert!((1..=part(GRANITE, 50) - sizes.disk_fixed_bytes(Exact)).contains(&bytes), "{bytes}");
     }
@@ -97,13 +97,13 @@ fn experts_fit_the_disk_with_or_without_a_larger_quota() {
 #[test]
 fn a_full_disk_keeps_its_experts_but_has_no_space_to_change_their_precision() {
     let mut mesh = Mesh::new(SMALL, [holding(SMALL, 2.0)]).with(Split::Experts, 1);
-    Arc::make_mut(mesh.context.stage_offers.get_mut(&NodeId(1)).unwrap()).space_bytes = Some(0);
+    Arc::make_mut(mesh.facts.stage_offers.get_mut(&NodeId(1)).unwrap()).space_bytes = Some(0);
     let capacity = |mesh: &Mesh| {
-        let candidates = mesh.facts.with(&mesh.context).candidates(&SMALL.model(), &BTreeSet::new(), Bounds::AUTO);
+        let candidates = mesh.facts.candidates(&SMALL.model(), &BTreeSet::new(), Bounds::AUTO);
         candidates.unwrap()[0].expert_bytes_max
     };
     assert_eq!(capacity(&mesh), mesh.sizes().experts_bytes(Exact));
-    let replicas = mesh.state().placement.as_mut().unwrap().replicas.values_mut();
+    let replicas = mesh.record().placement.as_mut().unwrap().replicas.values_mut();
     replicas.flat_map(BTreeMap::values_mut).for_each(|replica| replica.precision = Q4);
     assert_eq!(capacity(&mesh), 0);
 }
@@ -114,7 +114,7 @@ fn trunks_make_room_for_the_experts_that_a_peer_cannot_store() {
     let memory_bytes = sizes.fixed_bytes(KV_TOKENS, Exact) + sizes.experts_bytes(Q4) / 20 * 19;
     let trunk = |space_bytes| {
         let mesh = Mesh::new(GRANITE, [node(memory_bytes), holding(GRANITE, 2.0)]);
-        let mut facts = mesh.facts.with(&mesh.context);
+        let mut facts = mesh.facts.clone();
         Arc::make_mut(facts.stage_offers.get_mut(&NodeId(2)).unwrap()).space_bytes = space_bytes;
         facts.own_trunk(&Limits { memory_bytes, kv_tokens: KV_TOKENS, ..limits() }, Split::Experts, &BTreeSet::new())
     };

@@ -29,7 +29,7 @@ fn random_mesh(seed: u64) -> (Mesh, Shape, StdRng) {
     let shape = Shape { context: 131_072, ..shape };
     let nodes: Vec<_> = (0..random.random_range(2..7)).map(|_| random_node(shape, &mut random)).collect();
     let mut mesh = Mesh::new(shape, nodes);
-    mesh.state().preference = if random.random_bool(0.2) { Preference::Speed } else { Preference::Exact };
+    mesh.record().precision.preference = if random.random_bool(0.2) { Preference::Speed } else { Preference::Exact };
     let split = if random.random_bool(0.4) { Split::Layers } else { Split::Auto };
     (mesh.with(split, random.random_range(1..4)), shape, random)
 }
@@ -71,7 +71,7 @@ fn layouts_fit_cover_the_model_and_are_stable() {
         mesh.settle();
         is_sound_and_stable(&mut mesh, seed, &mut refined);
         mesh.state().members.get_mut(&NodeId(2)).unwrap().leaving = true;
-        let can_spare = mesh.context.can_spare(&mesh.facts, NodeId(2)).is_ok();
+        let can_spare = mesh.facts.can_spare(NodeId(2)).is_ok();
         mesh.settle();
         if is_sound_and_stable(&mut mesh, seed, &mut refined) || can_spare {
             assert!(can_spare && mesh.layout().nodes().all(|node| node.0 != 2), "seed {seed}: {:?}", mesh.report);
