@@ -1,7 +1,6 @@
 //! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
 
 pub use crate::catalog::inventory::leaving::last_copies;
-pub use crate::compat::requests::add_model;
 pub use crate::control::handover::Takeover;
 pub use crate::control::leave::order::{LeaveSteps, leave_in_order};
 pub use crate::control::models::{await_model, locate_model};

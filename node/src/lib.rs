@@ -29,18 +29,15 @@
 
 mod catalog;
 pub mod cli;
-mod compat;
 pub mod config;
 pub mod control;
 mod deployment;
 pub mod import;
-#[doc(hidden)]
 pub mod internal;
 pub mod mesh;
 mod monitor;
 pub mod perception;
 pub mod runtime;
-#[doc(hidden)]
 pub mod training;
 mod util;
 
@@ -53,7 +50,6 @@ pub use util::{ids, lifecycle, metrics, system};
 
 /// Requests, from a prompt to a completion.
 pub mod generation {
-    pub use crate::compat::generator::{Generator, GeneratorHandles};
     pub use crate::deployment::generation::*;
 }
 
@@ -61,8 +57,6 @@ pub mod generation {
 pub mod placement {
     #[doc(inline)]
     pub use coel_placement::*;
-
-    pub use crate::compat::in_placement::*;
 }
 
 /// The crate `coel-transfer`, and the decision logic of `coel weights`.
@@ -74,4 +68,3 @@ pub mod weights {
 }
 
 pub use coel_placement::budget;
-pub use compat::*;

@@ -33,7 +33,6 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-pub use crate::compat::in_runtime::*;
 use crate::config::{Limits, NodeConfig, Size, TlsFiles};
 use crate::control::data_folder::no_mesh;
 use crate::control::former_member::LEFT_MARKER;
@@ -56,7 +55,6 @@ use crate::util::workers::spawn_for_clients;
 use crate::util::{beat, test_variables};
 use coel_api::http;
 use coel_api::internal::{Protection, Tls, api_url, serve_protected};
-#[doc(hidden)]
 pub use coel_base::signals;
 
 use open::{open, open_log};
@@ -187,7 +185,11 @@ pub(crate) fn has_left(data: &Path) -> bool {
     data.join(LEFT_MARKER).exists()
 }
 
-/// Like [`run`], with control over what stops the node. `started` also gets the limits on the selected device.
+/// Runs a node until `shutdown`, `coel leave` or a fatal error stops it. Once the node listens, calls `started` with
+/// the limits on the selected device.
+///
+/// # Errors
+/// [`RunError`]. Everything that was started has been stopped.
 pub(crate) async fn run_until(
     mut config: NodeConfig,
     origin: Origin,
@@ -565,8 +567,8 @@ async fn supervise(node: &Node, running: &mut Running, control: &mut Listener, s
             () = signals.received() => lifecycle.stop(),
             conversation = control.next() => {
                 let handles = running.commands.clone();
-                let training = Some(running.training.clone());
-                spawn_for_clients(dispatch::converse_with(conversation, handles, training));
+                let training = running.training.clone();
+                spawn_for_clients(dispatch::converse(conversation, handles, training));
             }
             Some(why) = running.tasks.next_end() => lifecycle.fail(why),
         }

@@ -10,7 +10,6 @@ pub mod http;
 pub mod service;
 
 /// Items that other crates of this workspace need. They are unsupported and may change in any release.
-#[doc(hidden)]
 pub mod internal {
     pub use crate::http::auth::requires_key;
     pub use crate::http::ignored::reports_omitted_image;

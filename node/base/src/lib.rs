@@ -11,7 +11,6 @@ pub mod system;
 pub mod text;
 
 /// Items that other crates of this workspace need. They are unsupported and may change in any release.
-#[doc(hidden)]
 pub mod internal {
     pub use crate::memory::{Balances, Charge, MemoryLedger, MemoryUse};
     pub use crate::metrics::memory::MemoryMetrics;

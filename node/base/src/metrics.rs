@@ -75,13 +75,10 @@ pub struct Metrics {
     /// (row, expert) pairs computed for other homes.
     pub rows_served: Counter,
     /// Parts of matmuls that helpers computed for this node.
-    #[doc(hidden)]
     pub matmul_parts_received: Counter,
     /// Parts that this node computed itself, because a helper's reply was late.
-    #[doc(hidden)]
     pub matmul_parts_late: Counter,
     /// Parts that this node computed for others.
-    #[doc(hidden)]
     pub matmul_parts_served: Counter,
     /// Expert calls that failed or timed out.
     pub expert_calls_failed: Counter,
@@ -166,17 +163,11 @@ pub struct Metrics {
     pub gate: GateMetrics,
     /// Load from other programs, and mesh settings.
     pub load: LoadMetrics,
-    #[doc(hidden)]
     pub prompts: PromptMetrics,
-    #[doc(hidden)]
     pub images_encoded: Counter,
-    #[doc(hidden)]
     pub embedding_inputs: Counter,
-    #[doc(hidden)]
     pub encoder_bytes: Gauge,
-    #[doc(hidden)]
     pub ledger: MemoryLedger,
-    #[doc(hidden)]
     pub memory: MemoryMetrics,
     /// Replicas changed in the whole mesh since it was created.
     moves: Family<ByCause, Counter>,
@@ -430,17 +421,11 @@ impl Metrics {
     }
 }
 
-#[doc(hidden)]
 impl Metrics {
-    #[deprecated(note = "renamed to `note_offload`")]
-    pub fn note_tiers(&self, stats: &OffloadStats) {
-        self.note_offload(stats);
-    }
 }
 
 /// Load from other programs on this node, and the mesh settings that affect placement.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct LoadMetrics {
     pub memory_headroom: Gauge<f64, AtomicU64>,
     pub compute_headroom: Gauge<f64, AtomicU64>,
@@ -451,9 +436,7 @@ pub struct LoadMetrics {
     pub frozen: Gauge,
     pub paged_bytes: Counter,
     pub prefix_cache_bytes: Counter,
-    #[doc(hidden)]
     pub updates_sent: Counter,
-    #[doc(hidden)]
     pub updates_suppressed: Counter,
 }
 
@@ -492,7 +475,6 @@ impl LoadMetrics {
 
 /// The stages that this node hosts, and its requests that run on stages.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct StageMetrics {
     pub sessions: Gauge,
     pub positions_computed: Counter,
@@ -529,7 +511,6 @@ impl StageMetrics {
 
 /// The effect of the routing bias that `--gate-kl` fits, on the requests that it was fitted on.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct GateMetrics {
     pub fits: Counter,
     pub kl: Gauge<f64, AtomicU64>,
@@ -554,7 +535,6 @@ impl GateMetrics {
 
 /// This node's part in fine-tuning.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct TrainingMetrics {
     pub layers: Gauge,
     pub memory_bytes: Gauge,

@@ -16,7 +16,6 @@ pub use coel_model::system::resident_bytes;
 pub use coel_os::clock::process_cpu_time as cpu_time;
 pub use coel_os::process::{open_files_max, raise_open_files, trim_heap};
 pub use coel_os::signals::end_on_closed_pipe;
-#[doc(hidden)]
 pub use coel_os::terminal::TerminalMode;
 pub use coel_store::free_disk_bytes;
 
@@ -35,9 +34,6 @@ pub fn set_commit(commit: Option<&str>) {
 pub fn release() -> &'static str {
     RELEASE.get().map_or(env!("CARGO_PKG_VERSION"), String::as_str)
 }
-
-/// The released name of [`ProcessLimits`].
-pub use ProcessLimits as Allowance;
 
 /// The resource limits of this process. In a container or service, they may be lower than the machine's.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,7 +1,6 @@
 //! Saves, restores and sets up the mode of the terminal or console.
 
 /// The mode of the terminal on stdin, which is restored on drop.
-#[doc(hidden)]
 pub struct TerminalMode(Option<system::Mode>);
 
 impl TerminalMode {

@@ -21,7 +21,6 @@ pub(crate) fn rungs_path(data: &Path, model: ModelId) -> PathBuf {
 
 /// The progress of an import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(into = "ProgressJson", try_from = "ProgressJson")]
 pub struct ImportProgress {
     /// The checkpoint's location.
     pub source: String,
@@ -34,30 +33,6 @@ pub struct ImportProgress {
 impl ImportProgress {
     fn of(source: String, step: &Step) -> Self {
         Self { source, what: step.what.to_string(), done: step.done, total: step.total }
-    }
-}
-
-/// [`ImportProgress`] in JSON. `dir` is the older name of `source`: both are written, and either is read.
-#[derive(Serialize, Deserialize)]
-struct ProgressJson {
-    source: Option<String>,
-    dir: Option<String>,
-    what: String,
-    done: u64,
-    total: u64,
-}
-
-impl From<ImportProgress> for ProgressJson {
-    fn from(ImportProgress { source, what, done, total }: ImportProgress) -> Self {
-        Self { dir: Some(source.clone()), source: Some(source), what, done, total }
-    }
-}
-
-impl TryFrom<ProgressJson> for ImportProgress {
-    type Error = &'static str;
-
-    fn try_from(ProgressJson { source, dir, what, done, total }: ProgressJson) -> Result<Self, Self::Error> {
-        Ok(Self { source: source.or(dir).ok_or("missing field `source`")?, what, done, total })
     }
 }
 

@@ -1,6 +1,6 @@
 //! The reports of long work, and the text that stands for them between processes. Pure.
 //!
-//! Adverts, the control socket and the released callbacks carry a report as text. Only this module writes and reads
+//! Adverts and the control socket carry a report as text. Only this module writes and reads
 //! that text.
 
 use std::borrow::Cow;
@@ -15,7 +15,7 @@ const UNIT_SEPARATOR: &str = ", ";
 /// The unit that a phase counts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Unit {
+pub enum Unit {
     Bytes,
     Layers,
     Tokens,
@@ -42,7 +42,7 @@ impl Unit {
 
 /// A phase of long work. Its text is the name, followed by a comma and the unit if it has one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Phase {
+pub struct Phase {
     /// An activity, such as `hashing weights`.
     pub name: Cow<'static, str>,
     pub unit: Option<Unit>,
@@ -105,7 +105,7 @@ impl<'de> Deserialize<'de> for Phase {
 
 /// What long work tells the command that waits for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Report {
+pub enum Report {
     /// `done` of `total` units. The total is 0 if it is not known.
     Step { phase: Phase, done: u64, total: u64 },
     /// A remark about the result, which no later report repeats.
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_keeps_its_released_text_and_its_kind() {
+    fn a_report_keeps_its_text_and_its_kind() {
         let retry = "Waiting 2.0 s to retry (attempt 2 of 5): it sent headers, bytes";
         for (report, text) in [
             (Report::step(&Phase::bytes("pulling a, b"), 1, 2), "pulling a, b, bytes"),

@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use coel_base::internal::{MemoryLedger, MemoryUse};
 use coel_model::internal::USER_TEMPLATE;
 use coel_model::text::model::{TextError, TextModel};
-use coel_model::weights::config::{ConfigError, ModelConfig, ModelSpec};
+use coel_model::weights::config::{ConfigError, ModelSpec};
 use coel_model::weights::model_files::is_extra;
 use coel_os::sync::lock;
 use coel_store::internal::{Ladder, MeshState};
@@ -52,8 +52,6 @@ pub struct ModelMeta {
     pub manifest_bytes: u64,
     /// Its memory and disk requirements, including precisions that are not attached yet.
     pub sizes: Arc<ModelSizes>,
-    /// The fields of `config.json` that a [`ModelConfig`] holds. [`ModelSizes::spec`] has all of them.
-    pub config: Arc<ModelConfig>,
     /// Tokenizer and chat template.
     pub text: TextModel,
     /// Length in bytes of the longest token. A text longer than `token_bytes_max * context length` cannot fit.
@@ -129,7 +127,7 @@ impl ModelMeta {
         let token_bytes_max = tokens.map(|token| text.tokenizer.token_bytes(token).len()).max().unwrap_or(1);
         let sizes = Arc::new(ModelSizes::of_spec(&manifest, manifest_bytes, &spec));
         let manifest = Arc::new(manifest);
-        Ok(Self { id, manifest, manifest_bytes, sizes, config: Arc::clone(spec.config()), text, token_bytes_max })
+        Ok(Self { id, manifest, manifest_bytes, sizes, text, token_bytes_max })
     }
 
     /// Includes the source manifest, the attached manifest and the announced slices in the sizes, so that plans do not
@@ -180,7 +178,7 @@ impl ModelMeta {
 
     /// The same model with another chat template.
     pub(crate) fn with_text(&self, text: TextModel) -> Self {
-        Self { text, manifest: self.manifest.clone(), sizes: self.sizes.clone(), config: self.config.clone(), ..*self }
+        Self { text, manifest: self.manifest.clone(), sizes: self.sizes.clone(), ..*self }
     }
 }
 

@@ -149,9 +149,11 @@ impl Unregistered {
             return None;
         }
         let frame = self.details.frame.clone()?;
-        let mut details = ModelDetails::default();
-        details.frame = Some(frame);
-        details.embedder.clone_from(&known.embedder);
+        let details = ModelDetails {
+            frame: Some(frame),
+            embedder: known.embedder.clone(),
+            ..ModelDetails::default()
+        };
         Some(Update::RegisterModel { id: self.id, model: Model { name: name.into(), ..self.model.clone() }, details })
     }
 

@@ -233,9 +233,10 @@ impl Merge {
             inputs.push(Self::read(source, &spec, mesh, &published).await?);
         }
         let weights = self.weights.iter().copied().chain(std::iter::repeat(1.0));
-        let mut options = MergeOptions::default();
-        options.rank = self.rank.map(|rank| rank as usize);
-        options.sum = self.sum;
+        let options = MergeOptions {
+            rank: self.rank.map(|rank| rank as usize),
+            sum: self.sum,
+        };
         let merged = merge(&inputs.iter().zip(weights).collect::<Vec<_>>(), &options)?;
         if inputs.iter().any(|input| input.metadata.chat_format != merged.adapter.metadata.chat_format) {
             note(
@@ -292,8 +293,7 @@ impl Merge {
     }
 }
 
-/// Whether a node is running and its mesh has the scope's model. Checks `selected_model`, because a node of an older
-/// release ignores the model name.
+/// Whether a node is running and its mesh has the scope's model.
 async fn has_model(scope: Scope<'_>) -> bool {
     scope.status().await.is_ok_and(|status| status.selected_model.is_some())
 }

@@ -389,7 +389,7 @@ mod tests {
             ("up --store-only=YES", "store_only", "true"),
             ("up --wire INT8", "quality", "int8"),
             ("up --name \"status\"", "name", "\"status\""),
-            ("invite --ttl 1 hour 30 min --uses 1,000", "expires", "1 hour 30 min"),
+            ("invite --expires 1 hour 30 min --uses 1,000", "expires", "1 hour 30 min"),
             ("weights ls --layer 1, 2 4 - 5 --json", "layer", "1, 2 4 - 5"),
             ("weights push --layer 1, 2 3", "node", "3"),
             ("weights export --shard 5000000 gb", "dir", "gb"),

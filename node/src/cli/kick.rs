@@ -39,9 +39,7 @@ impl Kick {
 /// Asks the user if the member `name` has a last copy. Returns its id, so that the answer cannot apply to another.
 async fn confirmed(data: &Path, name: &str) -> Result<String, Failure> {
     let request = ControlRequest::KickPreview { node: name.to_owned() };
-    let Some(preview) = Scope::from(data).ask_if_known::<KickPreview>(request).await? else {
-        return Ok(name.to_owned());
-    };
+    let preview: KickPreview = Scope::from(data).ask(request).await?;
     if preview.losses.is_empty() {
         return Ok(preview.node.to_string());
     }

@@ -5,7 +5,6 @@
 
 mod adapter;
 mod adapter_files;
-#[doc(hidden)]
 pub mod arguments;
 mod bench;
 mod cache;
@@ -138,7 +137,7 @@ enum Command {
         #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..))]
         uses: u32,
         /// Time until it expires, in seconds or with a unit: 90s, 30m, 24h, 7d.
-        #[arg(long, alias = "ttl", value_name = "TIME", default_value = "24h", value_parser = lifetime)]
+        #[arg(long, value_name = "TIME", default_value = "24h", value_parser = lifetime)]
         expires: Duration,
         /// Also show it as a QR code.
         #[arg(long)]

@@ -24,7 +24,7 @@ use crate::config::toml_file::{self, Document};
 use crate::config::{KV_TOKENS, Rate, Size, keys, size, spelling};
 use crate::control::{ControlRequest, Scope, request};
 use crate::import::ladder_sizes;
-use crate::monitor::status::{Extended, FullPlan, ModelState};
+use crate::monitor::status::{ModelState, PlanDocument};
 use crate::placement::{Machine, PipelinePlan, Proposal};
 use crate::util::rung_names::{self, RungNames};
 
@@ -58,18 +58,18 @@ pub struct PlanArgs {
     split: Option<Split>,
 }
 
-/// The part of a plan's JSON that describes stages and routes.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Stages {
-    #[serde(default)]
-    pub pipeline: PipelinePlan,
-}
-
-/// The part of a plan's JSON that names a ladder's precisions.
+/// The document of `coel plan --nodes FILE --json`.
 #[derive(Serialize)]
-struct Rungs<'a> {
+struct MachinesPlan<'a> {
+    #[serde(flatten)]
+    proposal: Proposal,
+    pipeline: PipelinePlan,
+    /// The names of a ladder's precisions.
     #[serde(skip_serializing_if = "RungNames::is_empty")]
     rungs: &'a RungNames,
+    /// A quantized model's source type, which is its `exact` precision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    source_type: Option<&'a str>,
 }
 
 /// The contents of a `--nodes` file.
@@ -165,12 +165,11 @@ impl PlanArgs {
         let trace = trace_file.as_ref().map(|file| file.path.clone());
         let plan = request::Plan { trace, answers: self.answers.map(f64::from), split: self.split };
         let scope = Scope { data, model: self.model.as_deref() };
-        let reply: Extended<FullPlan, Stages> = scope.ask(ControlRequest::Plan(plan)).await?;
+        let reply: PlanDocument = scope.ask(ControlRequest::Plan(plan)).await?;
         if self.client.output.json {
-            return print::json(&reply);
+            return print::json(&serde_json::to_value(reply)?);
         }
-        let Extended { base: plan, extra: Stages { mut pipeline } } = reply;
-        let Extended { base: mut proposal, extra: mut details } = plan;
+        let PlanDocument { mut proposal, mut details, mut pipeline } = reply;
 
         let status = scope.status().await?;
         if status.selected_summary().is_some_and(|model| model.state == ModelState::Unloaded) {
@@ -227,9 +226,7 @@ impl PlanArgs {
         let planned = plan_machines(model, &sizes, &machines, trace.as_ref(), answers, &settings);
         let (proposal, pipeline) = planned.map_err(Failure::new)?;
         if self.client.output.json {
-            let plan = Extended { base: proposal, extra: Stages { pipeline } };
-            let plan = Extended { base: plan, extra: Rungs { rungs } };
-            return print::json(&Extended { base: plan, extra: print::Source { source_type } });
+            return print::json(&serde_json::to_value(MachinesPlan { proposal, pipeline, rungs, source_type })?);
         }
         let missing_bytes = pipeline.missing_bytes;
         writeln!(print::stdout(), "{}", verdict(proposal.problem.is_some(), missing_bytes))?;

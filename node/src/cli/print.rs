@@ -79,13 +79,6 @@ pub fn placement_details(out: &mut impl Write, details: &PlacementDetails, is_de
     Ok(moves(out, details, now_ms())?)
 }
 
-/// The JSON field with a quantized model's source type, which is its `exact` precision.
-#[derive(serde::Serialize)]
-pub(super) struct Source<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub source_type: Option<&'a str>,
-}
-
 /// Prints a ladder's rungs, or the source type of another quantized model.
 pub(super) fn source_type(out: &mut impl Write, source_type: Option<&str>, rungs: &RungNames) -> std::io::Result<()> {
     if let Some(list) = rungs.list() {

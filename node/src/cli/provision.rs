@@ -192,22 +192,16 @@ async fn find_or_add(
     let text = wanted.to_string();
     let alias_owner = status.model_details.iter().find(|model| model.aliases.contains(&text));
     let aliased = status.models.iter().find(|model| alias_owner.is_some_and(|owner| owner.id == model.id));
-    // A node of an older release has one model, and would accept any name for it.
-    let is_older_release = status.selected_model.is_none();
     let until_leader = || interruptible(wait_until_ready(data.into(), gives_up, takes_imports));
     let registered = aliased.or_else(|| matching(Match::Same).next());
     // Only local files get past this match. The mesh may have them under another name.
     let dir = match (wanted, registered) {
-        (WantedModel::Name(name), _) if !is_older_release => match named(data, name).await {
+        (WantedModel::Name(name), _) => match named(data, name).await {
             Err(_) if paths::in_ollama(name.as_ref())?.is_some() => ollama_file(name)?,
             Err(_) if is_kept(data, name) => return restore(data, name).await,
             found => return found,
         },
         (_, Some(model)) => return Ok(model.clone()),
-        (WantedModel::Name(name), None) => return Err(unknown_model(name)),
-        (WantedModel::Folder(folder), None) if is_older_release => {
-            return client::pull_model(folder.clone().into(), data, false).await;
-        }
         (WantedModel::Folder(folder), None) => folder.clone(),
         (WantedModel::Remote(location), None) => {
             until_leader().await?;

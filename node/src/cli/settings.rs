@@ -10,8 +10,8 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::console::{note, single_line};
-use super::plan::Stages;
 use super::{ClientArgs, Failure, ScopedArgs, print};
+use crate::monitor::status::PlanDocument;
 use crate::config::spelling;
 use crate::control::request::Plan;
 use crate::control::settings::SettingsReply;
@@ -73,8 +73,7 @@ impl Precision {
             // it.
             false
         } else {
-            // A node of an older release does not support freezing.
-            scope.ask_if_known(ControlRequest::Settings).await?.is_some_and(|settings: SettingsReply| settings.frozen)
+            send(scope, ControlRequest::Settings).await?.frozen
         };
         let mut settings = PrecisionSettings { bounds: current_bounds, preference, frozen, rungs };
         if sets_bounds {
@@ -136,7 +135,7 @@ impl Context {
         let stored_floor = send(scope, request).await?.context_floor as usize;
         let floor = (stored_floor > 0).then_some(stored_floor);
         // The setting is already stored, so a failure to plan is not an error.
-        let plan: Option<Stages> = scope.ask(ControlRequest::Plan(Plan::default())).await.ok();
+        let plan: Option<PlanDocument> = scope.ask(ControlRequest::Plan(Plan::default())).await.ok();
         let plan = plan.map(|plan| plan.pipeline).unwrap_or_default();
         if self.client.output.json {
             print::json(&json!({ "floor": floor, "context_tokens": plan.context_tokens }))?;
@@ -201,8 +200,7 @@ impl Replicas {
 }
 
 async fn send(scope: Scope<'_>, request: ControlRequest) -> Result<SettingsReply, Failure> {
-    let settings = scope.ask_if_known(request).await?;
-    settings.ok_or_else(|| Failure::new("the node runs an older release without this setting; restart it to upgrade"))
+    Ok(scope.ask(request).await?)
 }
 
 fn replica_count(text: &str) -> anyhow::Result<ReplicaCount> {

@@ -29,37 +29,6 @@ const PLAIN_NODE_FILTER: &str = "off,coel=warn";
 
 static IS_PLAIN: OnceLock<bool> = OnceLock::new();
 
-/// Log targets of earlier releases, each with its current target.
-const MOVED: [(&str, &str); 27] = [
-    ("coel_node", "coel_api"),
-    ("coel_node", "coel_base"),
-    ("coel_node", "coel_pipeline"),
-    ("coel_node", "coel_transfer"),
-    ("coel_node::base", "coel_node::util"),
-    ("coel_node::cloud", "coel_node::catalog::cloud"),
-    ("coel_node::dashboard", "coel_node::monitor::dashboard"),
-    ("coel_node::experts", "coel_node::deployment::experts"),
-    ("coel_node::generation", "coel_node::deployment::generation"),
-    ("coel_node::hosting", "coel_node::deployment::hosting"),
-    ("coel_node::http", "coel_api::http"),
-    ("coel_node::lifecycle", "coel_node::util::lifecycle"),
-    ("coel_node::mesh::attachments", "coel_node::mesh::weights::attachments"),
-    ("coel_node::mesh::census", "coel_node::mesh::weights::census"),
-    ("coel_node::mesh::disk", "coel_node::mesh::weights::quota"),
-    ("coel_node::mesh::exclusion", "coel_node::mesh::membership::exclusion"),
-    ("coel_node::mesh::leader", "coel_node::mesh::planning::leader"),
-    ("coel_node::mesh::members", "coel_node::mesh::membership::members"),
-    ("coel_node::mesh::original", "coel_node::mesh::membership::duplicate"),
-    ("coel_node::mesh::orphan", "coel_node::mesh::membership::orphan"),
-    ("coel_node::mesh::raft_network", "coel_node::mesh::consensus::raft_network"),
-    ("coel_node::mesh::readmission", "coel_node::mesh::membership::readmission"),
-    ("coel_node::mesh::residency", "coel_node::mesh::planning::residency"),
-    ("coel_node::mesh::routing", "coel_node::mesh::planning::routing"),
-    ("coel_node::mesh::split", "coel_node::mesh::planning::split"),
-    ("coel_node::registry", "coel_node::catalog::registry"),
-    ("coel_node::weights", "coel_transfer"),
-];
-
 /// The format of log lines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum LogFormat {
@@ -93,9 +62,9 @@ fn without_false_errors(filter: EnvFilter) -> EnvFilter {
     filter.add_directive("cubecl_common::cache_file=off".parse().expect("a valid directive"))
 }
 
-/// Like [`init_for_user`], but always writes log records.
-pub fn init(format: LogFormat, default_filter: &str) {
-    let filter = match std::env::var("RUST_LOG").map(|text| with_moved_targets(&text)) {
+/// Starts writing log records.
+fn init(format: LogFormat, default_filter: &str) {
+    let filter = match std::env::var("RUST_LOG") {
         // `EnvFilter::new` would report invalid directives with `eprintln!`, which can panic.
         Ok(text) if !text.is_empty() => EnvFilter::try_new(&text).unwrap_or_else(|error| {
             note(format_args!("ignoring invalid directives in RUST_LOG: {error}"));
@@ -112,42 +81,4 @@ pub fn init(format: LogFormat, default_filter: &str) {
         }
         LogFormat::Json => subscriber.json().with_writer(|| JsonLines(LogWriter)).try_init(),
     };
-}
-
-/// Prepends directives to `filter`, so that log targets of earlier releases still match code that has moved.
-fn with_moved_targets(filter: &str) -> String {
-    let mut directives = Vec::new();
-    for (old, new) in MOVED {
-        for directive in filter.split(',') {
-            let Some(rest) = directive.trim().strip_prefix(old) else { continue };
-            // An alias for a whole crate does not cover its modules: `coel_node::x` must not enable `coel_api::x`.
-            if old.contains("::") || !rest.starts_with("::") {
-                directives.push(format!("{new}{rest}"));
-            }
-        }
-    }
-    directives.push(filter.to_owned());
-    directives.join(",")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn filters_of_earlier_releases_match_the_code_that_moved() {
-        for (given, added) in [
-            ("", ""),
-            ("warn,coel=debug,coel_node::mesh=trace", ""),
-            ("coel_node::weights::fetch=debug", "coel_transfer::fetch=debug,"),
-            ("coel_node::mesh::leader=debug", "coel_node::mesh::planning::leader=debug,"),
-            ("info,coel_node::hosting", "coel_node::deployment::hosting,"),
-            (
-                "coel_node::weights=off,coel_node=info",
-                "coel_api=info,coel_base=info,coel_pipeline=info,coel_transfer=info,coel_transfer=off,",
-            ),
-        ] {
-            assert_eq!(with_moved_targets(given), format!("{added}{given}"));
-        }
-    }
 }

@@ -28,12 +28,11 @@ use crate::catalog::progress::Report as Progress;
 use crate::config::Size;
 use crate::control::data_folder::unusable_folder;
 use crate::control::weights::{
-    Details, Did, ExportFiles, FetchFrom, FullListing, Report, Step, Talk, Task, leftover_notice, precision_named,
+    Did, ExportFiles, FetchFrom, FullListing, Report, Step, Talk, Task, leftover_notice, precision_named,
     run_stopped,
 };
 use crate::control::{ControlError, ControlRequest, Reply, Scope};
 use crate::mesh::now_ms;
-use crate::monitor::status::Extended;
 use crate::runtime::{self, RunError};
 use summary::Totals;
 use which::Which;
@@ -241,9 +240,9 @@ impl Weights {
         let mut screen = Screen::new(client.output.json);
         screen.lists_drops = lists_drops;
         let outcome = run_task(client.scope(), task, files, &mut screen).await;
-        let report: Extended<Report, Details> = outcome.inspect_err(|failure| screen.fail(failure))?;
+        let report: Report = outcome.inspect_err(|failure| screen.fail(failure))?;
         screen.end(&report)?;
-        match report.base.fault {
+        match report.fault {
             Some(message) => Err(Failure { message, code: 1 }),
             None => Ok(()),
         }
@@ -454,7 +453,7 @@ impl Screen {
     }
 
     /// Prints the final report.
-    fn end(&mut self, report: &Extended<Report, Details>) -> Result<(), Failure> {
+    fn end(&mut self, report: &Report) -> Result<(), Failure> {
         match &self.style {
             Style::Json { .. } => return Ok(event("done", json!(report))?),
             Style::Terminal(bar) => bar.finish_and_clear(),
@@ -463,7 +462,7 @@ impl Screen {
         if self.failures > FAILURES_LISTED {
             note(format_args!("{} more failed; --json lists them all.", self.failures - FAILURES_LISTED));
         }
-        for line in self.totals.lines(&report.base, &report.extra) {
+        for line in self.totals.lines(report) {
             writeln!(std::io::stdout(), "{}", single_line(&line))?;
         }
         if let Some(outcome) = &report.outcome {

@@ -9,12 +9,10 @@ mod invalid;
 pub(crate) mod keys;
 mod remembered;
 mod secrets;
-#[doc(hidden)]
 pub mod spelling;
 mod startup;
 pub(crate) mod stored_formats;
 mod tls;
-#[doc(hidden)]
 pub mod toml_file;
 
 use std::net::SocketAddr;
@@ -39,7 +37,6 @@ use toml::de::DeTable;
 use coel_api::http::{self, Auth, Cors};
 use coel_base::system;
 
-pub use crate::compat::in_config::*;
 pub use coel_os::folders::user_folder;
 pub use coel_placement::budget::Limits;
 pub use coel_placement::size::{BadRate, BadSize, Rate, Size};
@@ -48,7 +45,7 @@ pub(crate) use flags::Flags;
 use invalid::InvalidSetting;
 pub(crate) use remembered::{Settings, remember_has_api_key};
 pub(crate) use startup::{StartArgs, Startup};
-pub(crate) use tls::TlsFiles;
+pub use tls::TlsFiles;
 use toml_file::Document;
 
 /// Name of the configuration file in the data folder.
@@ -106,7 +103,7 @@ impl Priority {
 
 /// A validated configuration.
 #[derive(Debug, Clone)]
-pub(crate) struct NodeConfig {
+pub struct NodeConfig {
     /// Data folder, absolute.
     pub data: PathBuf,
     /// Listen addresses for peers.
@@ -453,22 +450,22 @@ mod tests {
     use coel_model::kernels::kv::KvPrecision;
     use coel_store::Bounds;
 
-    fn resolve(file: &str, args: NodeArgs) -> Result<Config, ConfigError> {
+    fn resolve(file: &str, args: Flags) -> Result<NodeConfig, ConfigError> {
         let data = tempfile::tempdir().unwrap();
         std::fs::write(data.path().join(FILE_NAME), file).unwrap();
-        args.resolve(data.path())
+        Ok(args.over(Flags::in_file(data.path())?).check(data.path().into())?)
     }
 
     #[test]
     fn flags_override_the_file_which_overrides_defaults() {
-        let flags = NodeArgs { name: Some("flag".into()), ..NodeArgs::default() };
+        let flags = Flags { name: Some("flag".into()), ..Flags::default() };
         let file = "name = 'file'\nmemory = '70MiB'\ndisk = '2GiB'\nkv_tokens = 128\nkv = 'f32'\npriority = 'normal'\ntrunk = '..q8'\nupload_limit = '2MB/s'";
         let config = resolve(file, flags).unwrap();
         assert_eq!(
             (config.name.as_str(), config.limits.memory_bytes, config.limits.kv_tokens),
             ("flag", 70 << 20, 128)
         );
-        assert_eq!((config.priority, config.limits.kv), (Priority::Normal, KvPrecision::F32));
+        assert_eq!((config.engine.yields, config.limits.kv), (Yields::Never, KvPrecision::F32));
         assert_eq!((config.limits.disk_bytes, config.limits.vram_bytes), (Some(2 << 30), None));
         assert_eq!((config.limits.experts, config.limits.trunk.to_string().as_str()), (Bounds::AUTO, "..q8"));
         assert_eq!((config.api.to_string().as_str(), config.upload_limit), ("127.0.0.1:4680", Some(Rate(2_000_000))));
@@ -483,11 +480,11 @@ mod tests {
 
     #[test]
     fn unknown_keys_and_bad_values_are_named() {
-        let error = resolve("memmory = '70MiB'", NodeArgs::default()).unwrap_err().to_string();
+        let error = resolve("memmory = '70MiB'", Flags::default()).unwrap_err().to_string();
         assert!(error.contains("coel.toml") && error.contains("memmory") && error.contains("`shed`"), "{error}");
-        let error = resolve("memory = 'much'", NodeArgs::default()).unwrap_err().to_string();
+        let error = resolve("memory = 'much'", Flags::default()).unwrap_err().to_string();
         assert!(error.contains("'much' is not a size"), "{error}");
-        let error = resolve("precision = 'q5'", NodeArgs::default()).unwrap_err().to_string();
+        let error = resolve("precision = 'q5'", Flags::default()).unwrap_err().to_string();
         assert!(error.contains("q5") && error.contains("q4, q8, exact"), "{error}");
     }
 
@@ -495,7 +492,7 @@ mod tests {
     fn keys_accept_the_spellings_of_their_flags() {
         let file = "\u{feff}memory = “1,5 G”\r\ndisk = 8e9\r\nkv_tokens = '32k'\r\nmdns = 'no'\r\nrelay = 0\r\nkv = 'Q8'\r\n\
                     api = 'localhost:81'\r\npeer = '/ip4/10.0.0.1/tcp/1, /ip4/10.0.0.2/tcp/1'\r\ngate_bias = 1\r\n";
-        let config = resolve(file, NodeArgs::default()).unwrap();
+        let config = resolve(file, Flags::default()).unwrap();
         let Limits { memory_bytes, disk_bytes, kv_tokens, kv, .. } = config.limits;
         assert_eq!((memory_bytes, disk_bytes, kv_tokens, kv), (3 << 29, Some(8_000_000_000), 32768, KvPrecision::Q8));
         assert_eq!((config.mdns, config.relay, config.peers.len(), config.gate_bias), (false, false, 2, vec![1.0]));
@@ -508,7 +505,7 @@ mod tests {
         for key in remembered::keys() {
             for value in ["-7.5", "-1", "true", "'a b'", "[]", "[[1]]", "{}", "{ a = 1 }", "2026-01-01"] {
                 let line = format!("{key} = {value}");
-                let Err(ConfigError::File { message, .. }) = resolve(&line, NodeArgs::default()) else { continue };
+                let Err(ConfigError::File { message, .. }) = resolve(&line, Flags::default()) else { continue };
                 let jargon = ["invalid ", "enum", "struct", "variant", "u8", "usize", "sequence", "map", "wanted", "$"];
                 let cause = message.strip_prefix(&format!("line 1: {line}: ")).unwrap_or_else(|| panic!("{message}"));
                 assert!(!jargon.iter().any(|word| cause.contains(word)), "{message}");
@@ -520,7 +517,7 @@ mod tests {
 
     #[test]
     fn load_threshold_must_not_be_zero() {
-        let threshold = |file| resolve(file, NodeArgs::default()).map(|config| config.load_threshold);
+        let threshold = |file| resolve(file, Flags::default()).map(|config| config.load_threshold);
         assert_eq!((threshold("").unwrap(), threshold("load_threshold = 20").unwrap()), (8, 20));
         assert!(threshold("load_threshold = 0").unwrap_err().to_string().contains("between 1 and 255"));
     }
@@ -530,28 +527,27 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("notes.txt");
         std::fs::write(&file, "").unwrap();
-        let error = NodeArgs::default().resolve(&file).unwrap_err().to_string();
+        let error = data_folder(&file).unwrap_err().to_string();
         assert!(error.contains("--data") && error.contains("notes.txt is a file"), "{error}");
     }
 
     #[test]
     fn a_non_loopback_api_requires_a_key() {
-        let open = NodeArgs { api: Some("0.0.0.0:4680".parse().unwrap()), ..NodeArgs::default() };
+        let open = Flags { api: Some("0.0.0.0:4680".parse().unwrap()), ..Flags::default() };
         let error = resolve("", open.clone()).unwrap_err().to_string();
         assert!(error.contains("0.0.0.0:4680") && error.contains("--api-key"), "{error}");
-        assert!(resolve("", NodeArgs { api_key: Some("secret".into()), ..open }).is_ok());
+        assert!(resolve("", Flags { api_key: Some("secret".into()), ..open }).is_ok());
     }
 
     #[test]
     fn values_out_of_range_are_named() {
         for (args, named) in [
-            (NodeArgs { name: Some(String::new()), ..NodeArgs::default() }, "--name"),
-            (NodeArgs { kv_tokens: Some(0), ..NodeArgs::default() }, "--kv-tokens"),
-            (NodeArgs { device: Some("tpu".into()), ..NodeArgs::default() }, "--device"),
-            (NodeArgs { device: Some("cuda:0,cuda:1".into()), ..NodeArgs::default() }, "several devices"),
-            (NodeArgs { api_key: Some(String::new()), ..NodeArgs::default() }, "--api-key"),
-            (NodeArgs { disk: Some(Size(0)), ..NodeArgs::default() }, "--disk"),
-            (NodeArgs { cors: vec!["localhost".into()], ..NodeArgs::default() }, "--cors localhost"),
+            (Flags { name: Some(String::new()), ..Flags::default() }, "--name"),
+            (Flags { kv_tokens: Some(0), ..Flags::default() }, "--kv-tokens"),
+            (Flags { device: Some("tpu".into()), ..Flags::default() }, "--device"),
+            (Flags { api_key: Some(String::new()), ..Flags::default() }, "--api-key"),
+            (Flags { disk: Some(Size(0)), ..Flags::default() }, "--disk"),
+            (Flags { cors: vec!["localhost".into()], ..Flags::default() }, "--cors localhost"),
         ] {
             let error = resolve("", args).unwrap_err().to_string();
             assert!(error.contains(named), "{error}");
@@ -561,23 +557,23 @@ mod tests {
     #[test]
     fn values_that_conflict_are_both_named() {
         let vram =
-            |device: &str| resolve("vram = '4GiB'", NodeArgs { device: Some(device.into()), ..NodeArgs::default() });
+            |device: &str| resolve("vram = '4GiB'", Flags { device: Some(device.into()), ..Flags::default() });
         let error = vram("cpu").unwrap_err().to_string();
         assert!(error.contains("--vram 4") && error.contains("--device cpu"), "{error}");
-        let error = resolve("vram = '4GiB'\nstore_only = true", NodeArgs::default()).unwrap_err().to_string();
+        let error = resolve("vram = '4GiB'\nstore_only = true", Flags::default()).unwrap_err().to_string();
         assert!(error.contains("--vram 4") && error.contains("--store-only"), "{error}");
         assert_eq!(vram("cuda:0").unwrap().limits.vram_bytes, Some(4 << 30));
     }
 
     #[test]
     fn vram_is_the_whole_budget_unless_memory_is_set_too() {
-        let config = resolve("vram = '1MiB'", NodeArgs::default()).unwrap();
+        let config = resolve("vram = '1MiB'", Flags::default()).unwrap();
         assert_eq!((config.limits.memory_bytes, config.limits.offload_bytes), (1 << 20, None));
         assert_eq!(config.limits.fixed_budget(), ("--vram", 1 << 20));
-        let config = resolve("vram = '1MiB'\nmemory = '3MiB'", NodeArgs::default()).unwrap();
+        let config = resolve("vram = '1MiB'\nmemory = '3MiB'", Flags::default()).unwrap();
         assert_eq!((config.limits.memory_bytes, config.limits.offload_bytes), (4 << 20, Some(3 << 20)));
         assert_eq!(config.limits.fixed_budget(), ("--vram", 1 << 20));
-        let config = resolve("memory = '3MiB'", NodeArgs::default()).unwrap();
+        let config = resolve("memory = '3MiB'", Flags::default()).unwrap();
         assert_eq!((config.limits.memory_bytes, config.limits.offload_bytes), (3 << 20, None));
     }
 }

@@ -15,13 +15,13 @@ const CERT_FLAG: &str = "--tls-cert";
 const KEY_FLAG: &str = "--tls-key";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct TlsFiles {
+pub struct TlsFiles {
     pub cert: PathBuf,
     pub key: PathBuf,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum TlsFileError {
+pub enum TlsFileError {
     /// `cause` names the file.
     #[error("{flag} {cause}; if HTTPS is remembered and no longer wanted, pass `--reset tls-cert,tls-key`")]
     Unreadable { flag: &'static str, cause: io::Error },

@@ -47,14 +47,6 @@ impl Scope<'_> {
         self.converse(request, drop).await
     }
 
-    /// Like [`Self::ask`], but `None` if the node runs a release without this request.
-    pub async fn ask_if_known<T: DeserializeOwned>(self, request: ControlRequest) -> Result<Option<T>, ControlError> {
-        match self.exchange(request, drop).await {
-            Err(ControlError::Refused(reason)) if is_unknown_request(&reason) => Ok(None),
-            reply => reply.map(Some),
-        }
-    }
-
     /// Like [`Self::ask`], but `show` receives the progress reports.
     pub async fn follow<T: DeserializeOwned>(
         self,

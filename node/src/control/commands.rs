@@ -18,8 +18,6 @@ use super::paging_notice::paging_notice;
 use super::progress::{self, Reporter};
 use super::{Conversation, Reply, invites, losses, settings, weights};
 use crate::catalog::progress::Report;
-pub use crate::compat::commands::{CommandHandles, converse};
-pub use crate::compat::views::member_named;
 use crate::mesh::membership::members::FAREWELL;
 use crate::mesh::view::Changes;
 use crate::mesh::{MeshView, ModelView, PROPOSE_DEADLINE, ProposalError, now_ms};
@@ -306,7 +304,7 @@ pub(super) async fn precision(
 ) -> anyhow::Result<()> {
     check_quorum(mesh)?;
     let command = Command::Precisions { bounds, preference };
-    let Some(ModelHandles { view, deployment, .. }) = &model else { return propose(mesh, command).await };
+    let Some(ModelHandles { view, .. }) = &model else { return propose(mesh, command).await };
     settings::check_has_experts(view)?;
     settings::check_not_frozen(view, bounds, preference)?;
     if let Some(meta) = view.meta() {
@@ -314,7 +312,7 @@ pub(super) async fn precision(
     }
     // An unloaded model has no memory share, and the share of one among several can change. In both cases, check
     // against the memory that the model could get.
-    if deployment.is_some() && view.resident().is_none_or(|resident| resident.shares.is_some()) {
+    if view.resident().is_none_or(|resident| resident.shares.is_some()) {
         once_known(view, view.changes(), || view.model_inputs().can_hold(view.id(), bounds).map_err(unplaceable))
             .await?;
     } else {

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::adapters::AdapterCommands;
 use super::commands::{self, json, with_losses};
 use super::error::NoLogYet;
-use super::handles::{ModelHandles, Models, NodeHandles};
+use super::handles::{ModelHandles, NodeHandles};
 use super::models::ModelCommands;
 use super::request::{ControlRequest, RequestLine};
 use super::weights::{ExportFiles, Task};
@@ -20,7 +20,6 @@ use crate::import::restore::brought;
 use crate::mesh::prompt_cache::Caches;
 use crate::mesh::{ModelView, now_ms};
 use crate::monitor::dashboard::stats::clock_offsets;
-use crate::monitor::status::Selected;
 use crate::training::Training;
 
 const NO_MODEL: &str = "no model is registered; import or pull one first";
@@ -76,7 +75,7 @@ struct Target {
 }
 
 /// Handles one control connection.
-pub(crate) async fn converse_with(mut conversation: Conversation, node: NodeHandles, training: Option<Training>) {
+pub(crate) async fn converse(mut conversation: Conversation, node: NodeHandles, training: Training) {
     let Some(RequestLine { request, model }) = conversation.read().await else { return };
     let target = Target { node, asked: model };
     let precondition = Precondition::of(&request);
@@ -108,7 +107,7 @@ impl Target {
             self.node.view.until_joined().await;
         }
         // Another member may just have registered the model.
-        if self.node.models.find(self.asked.as_deref()).is_err() {
+        if self.node.find_model(self.asked.as_deref()).is_err() {
             self.node.view.until_level_with_peers().await;
         }
     }
@@ -177,20 +176,20 @@ impl Target {
                 commands::run_weights_task(client, node, self.asked.as_deref(), task, ExportFiles::Gguf).await
             }
 
-            ModelLoad { pin } => json(&self.models()?.load(client, pin).await?),
-            ModelUnload => json(&self.models()?.unload(client).await?),
-            ModelRemove => json(&self.models()?.remove(client).await?),
-            ModelDefault => json(&self.models()?.make_default().await?),
-            ModelAlias { alias } => json(&self.models()?.add_alias(alias).await?),
-            ModelUnalias { alias } => json(&self.models()?.remove_alias(alias).await?),
-            ModelTemplate { source } => json(&self.models()?.template(source).await?),
-            ModelIdentify { dir } => json(&registered_as(self.models()?.importer, &dir).await?),
-            ModelPull { location } => adding::pull_for_node(client, self.models()?.importer, location).await,
-            ModelShow => json(&self.models()?.describe()?),
-            ModelQ8Gain => json(&self.models()?.q8_gain()?),
-            ModelAwait => json(&self.models()?.prioritize(client).await?),
-            ModelLocate => json(&self.models()?.locate().await?),
-            ModelBrought => json(&brought(self.models()?.importer).await),
+            ModelLoad { pin } => json(&self.models().load(client, pin).await?),
+            ModelUnload => json(&self.models().unload(client).await?),
+            ModelRemove => json(&self.models().remove(client).await?),
+            ModelDefault => json(&self.models().make_default().await?),
+            ModelAlias { alias } => json(&self.models().add_alias(alias).await?),
+            ModelUnalias { alias } => json(&self.models().remove_alias(alias).await?),
+            ModelTemplate { source } => json(&self.models().template(source).await?),
+            ModelIdentify { dir } => json(&registered_as(self.models().importer, &dir).await?),
+            ModelPull { location } => adding::pull_for_node(client, self.models().importer, location).await,
+            ModelShow => json(&self.models().describe()?),
+            ModelQ8Gain => json(&self.models().q8_gain()?),
+            ModelAwait => json(&self.models().prioritize(client).await?),
+            ModelLocate => json(&self.models().locate().await?),
+            ModelBrought => json(&brought(self.models().importer).await),
 
             AdapterList { only } => self.list_adapters(only).await,
             AdapterModel => json(&self.adapters()?.model_config().await?),
@@ -207,11 +206,8 @@ impl Target {
     }
 
     fn status(&self) -> anyhow::Result<Value> {
-        let status = &self.node.status;
-        json(&match &self.node.models {
-            Models::All(all) => status.document(all, all.find_or_default(self.asked.as_deref())?.as_ref()),
-            Models::One(only) => status.document_of_one(only().as_ref().map(|model| Selected::from(&model.readiness))),
-        })
+        let NodeHandles { status, deployments, .. } = &self.node;
+        json(&status.document(deployments, deployments.find_or_default(self.asked.as_deref())?.as_ref()))
     }
 
     /// The adapter called `only`, or else those of the model that the request names, or else those of every model.
@@ -219,14 +215,14 @@ impl Target {
         let state = self.node.view.mesh();
         let has_other_models = state.models.keys().any(|id| Some(*id) != state.default);
         if only.is_none() && self.asked.is_none() && has_other_models {
-            return json(&adapters::list_all(&self.node.models.all()).await?);
+            return json(&adapters::list_all(&self.node.models()).await?);
         }
         json(&self.adapters()?.list(only.as_deref()).await?)
     }
 
     /// The chat model that the request names, or else the default model if there is one.
     fn chat_model(&self) -> anyhow::Result<Option<ModelHandles>> {
-        let model = self.node.models.find(self.asked.as_deref())?;
+        let model = self.node.find_model(self.asked.as_deref())?;
         if let Some(model) = &model {
             self.node.view.mesh().check_chat_model(model.view.id())?;
         }
@@ -243,9 +239,9 @@ impl Target {
         Ok(AdapterCommands { importer: &self.node.importer, model })
     }
 
-    fn models(&self) -> anyhow::Result<ModelCommands<'_>> {
-        let deployments = self.node.models.deployments().context("this node does not support several models")?;
-        Ok(ModelCommands { importer: &self.node.importer, deployments, asked: self.asked.as_deref() })
+    fn models(&self) -> ModelCommands<'_> {
+        let NodeHandles { importer, deployments, .. } = &self.node;
+        ModelCommands { importer, deployments, asked: self.asked.as_deref() }
     }
 
     fn caches(&self) -> Caches {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use coel_os::channel::Stream;
 use coel_store::Log;
-use coel_store::internal::{LogItem, LogReader, mesh_state};
+use coel_store::internal::{LogItem, LogReader};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 
@@ -27,7 +27,7 @@ pub(crate) enum HistoryItem {
 enum HistoryReply {
     Item(HistoryItem),
     End,
-    /// Encoded like [`Reply::Failed`](super::Reply::Failed), which an older node sends.
+    /// Encoded like [`Reply::Failed`](super::Reply::Failed), with which the node refuses a request.
     Failed(String),
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct HistoryStream(Lines<BufReader<Stream>>);
 
 /// Reads an entry only once the previous one is sent, so nothing queues up for a slow client.
 pub(super) async fn send(mut conversation: Conversation, log: &Log, follow: bool) {
-    let mut state = mesh_state(log);
+    let mut state = log.state();
     let mut reader = LogReader::new(log);
     let mut history = History::default();
     loop {

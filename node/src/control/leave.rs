@@ -127,8 +127,8 @@ impl LeaveSteps for Leaving<'_> {
 
     fn check_can_be_spared(&self) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {
-            let NodeHandles { view, models, importer, .. } = self.handles;
-            check_capacity(view, &models.all()).await?;
+            let NodeHandles { view, importer, .. } = self.handles;
+            check_capacity(view, &self.handles.models()).await?;
             // The others may need lower precisions to take over, and slicing can take longer than the handover may.
             if importer.limits.memory_bytes > 0 {
                 for model in view.mesh().residency().into_keys() {
@@ -143,7 +143,7 @@ impl LeaveSteps for Leaving<'_> {
 
     fn hand_over_last_copies<'a>(&'a self, checks: &'a mut Checks) -> BoxFuture<'a, anyhow::Result<()>> {
         Box::pin(async move {
-            for model in &self.handles.models.all() {
+            for model in &self.handles.models() {
                 if let Ok(adapters) = model.loaded.adapters().registry() {
                     adapters.hand_over().await?;
                 }
@@ -156,7 +156,7 @@ impl LeaveSteps for Leaving<'_> {
     fn hand_over_placement(&self) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {
             let node = self.handles.view.node();
-            let models = self.handles.models.all();
+            let models = self.handles.models();
             let mut handovers = Vec::new();
             for ModelHandles { view, .. } in &models {
                 handovers.push(handed_over(view, Takeover::new(&view.mesh(), node, view.id())));

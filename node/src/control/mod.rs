@@ -6,7 +6,7 @@
 //! which may hold secrets and are never stored or logged. A request about one model may name it in a `model` field;
 //! otherwise it applies to the default model. Access is controlled by the socket's file permissions (owner only).
 //!
-//! `request` lists the requests, `Scope` sends them, and `dispatch` calls their handlers.
+//! [`ControlRequest`] lists the requests, [`Scope`] sends them, and `dispatch` calls their handlers.
 
 pub(crate) mod adapters;
 mod adding;
@@ -44,11 +44,11 @@ mod tests;
 pub(crate) mod training;
 pub mod weights;
 
-pub use crate::compat::requests::{Request, ask, converse};
+pub use crate::catalog::progress::{Phase, Report};
 pub use client::ControlError;
 use client::explain_older;
 pub use node_file::NodeFile;
 pub use protocol::{InviteInfo, Reply};
-pub(crate) use request::ControlRequest;
-pub(crate) use scope::Scope;
+pub use request::{ControlRequest, Import, Plan, Pull};
+pub use scope::Scope;
 pub use server::{Conversation, Listener};

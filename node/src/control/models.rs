@@ -42,7 +42,7 @@ pub(crate) struct Removed {
 }
 
 /// Tells the node on `data` that a command is waiting for `model` to load, until the result is dropped. The load then
-/// runs at foreground priority. Older nodes refuse the request, which is harmless.
+/// runs at foreground priority.
 pub async fn await_model(data: &Path, model: &str) -> impl Send + use<> {
     Scope::new(data, model).connect(ControlRequest::ModelAwait).await.ok()
 }

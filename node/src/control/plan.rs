@@ -7,13 +7,13 @@ use anyhow::{Context, bail};
 use coel_model::tools::trace::RouteTrace;
 use coel_placement::internal::{MachineSettings, PlanFacts, plan_machines};
 use coel_store::{NodeId, Split};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use super::handles::ModelHandles;
 use super::request::Plan;
 use crate::mesh::ModelView;
 use crate::mesh::planning::reports::gather_for;
-use crate::monitor::status::{Extended, PlacementDetails};
+use crate::monitor::status::{PlacementDetails, PlanDocument};
 use crate::placement::{Liveness, Machine, PipelinePlan, Proposal};
 use crate::util::system::run_blocking;
 
@@ -22,8 +22,7 @@ pub(super) async fn plan(model: Option<ModelHandles>, Plan { trace, answers, spl
     let model = model.context("no model is registered, or this node does not know it yet")?;
     let view = model.view.clone();
     view.offer().until_disk_probed().await;
-    let is_deployed = model.deployment.is_some();
-    let is_unloaded = is_deployed && view.resident().is_none();
+    let is_unloaded = view.resident().is_none();
     let reports = Arc::new(if is_unloaded { Default::default() } else { gather_for(&model.measurements).await });
     let planned = run_blocking(move || {
         let trace = trace.map(|file| RouteTrace::read(&file)).transpose()?;
@@ -33,14 +32,13 @@ pub(super) async fn plan(model: Option<ModelHandles>, Plan { trace, answers, spl
         let facts = PlanFacts { reports, ..view.plan_facts() };
         let (proposal, mut pipeline) =
             Proposal::plan(&view.for_planning(facts), trace.as_ref(), answers, split).map_err(anyhow::Error::msg)?;
-        let forecast = if is_deployed { view.model_inputs().paging_forecast_of(view.id()) } else { None };
+        let forecast = view.model_inputs().paging_forecast_of(view.id());
         pipeline.missing_bytes = forecast.filter(|_| proposal.problem.is_none()).map(|it| it.missing_bytes);
         Ok((proposal, pipeline))
     });
     let (proposal, pipeline) = planned.await?;
-    let placed = Extended { base: proposal, extra: PlacementDetails::of(&model.view, Some(model.view.id())) };
-    let plan = Extended { base: placed, extra: json!({ "pipeline": pipeline }) };
-    Ok(serde_json::to_value(plan)?)
+    let details = PlacementDetails::of(&model.view, Some(model.view.id()));
+    Ok(serde_json::to_value(PlanDocument { proposal, details, pipeline })?)
 }
 
 /// Plans an unloaded model. Nodes make no offers for it, so the plan uses the whole budget of every live node.

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::weights;
 use crate::catalog::progress::Report;
 
-/// The start of the reply to a line that does not parse. Released commands depend on it.
+/// The start of the reply to a line that does not parse. Commands of every release depend on it.
 pub(super) const NOT_A_REQUEST: &str = "not a request: ";
 
 /// Whether the text of a [`Reply::Failed`] means that the node does not know the request's tag. Older nodes have no

@@ -1,7 +1,7 @@
 //! The requests of the control socket, and their encoding as a line.
 //!
-//! Invariant: commands and nodes of different releases understand each other. A new field has a default, and older
-//! nodes ignore it. A request whose new field must not be ignored gets a new tag, which they refuse.
+//! Invariant: `coel status` and `coel stop` reach a node of an older release, so their requests keep their encoding.
+//! Nodes ignore unknown fields, so a request whose new field must not be ignored gets a new tag, which they refuse.
 
 use std::path::PathBuf;
 
@@ -19,7 +19,7 @@ use crate::import::Until;
 pub(crate) struct RequestLine {
     #[serde(flatten)]
     pub request: ControlRequest,
-    /// A name, id or alias; `None` is the default model. Nodes that have only one model ignore it.
+    /// A name, id or alias; `None` is the default model.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model: Option<String>,
 }
@@ -36,7 +36,7 @@ impl RequestLine {
 /// is a member's id or name, and a `reference` is an adapter's `NAME` or `NAME@VERSION`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "do", rename_all = "snake_case")]
-pub(crate) enum ControlRequest {
+pub enum ControlRequest {
     /// Returns the status document.
     Status,
     /// Returns a lower bound for each member, in milliseconds, on how far its clock is ahead.
@@ -181,7 +181,7 @@ impl ControlRequest {
 
 /// The arguments of an import.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Import {
+pub struct Import {
     pub dir: PathBuf,
     pub name: Option<String>,
     /// The further files of a ladder.
@@ -193,7 +193,7 @@ pub(crate) struct Import {
 
 /// The arguments of a pull.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Pull {
+pub struct Pull {
     pub location: Location,
     pub name: Option<String>,
     /// The command's cloud variables. They may hold secrets, and are never stored or logged.
@@ -211,7 +211,7 @@ pub(crate) struct Pull {
 
 /// The arguments of a plan.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Plan {
+pub struct Plan {
     /// The routes to evaluate placements on.
     pub trace: Option<PathBuf>,
     /// The number of concurrent requests. Defaults to the recent load.

@@ -4,7 +4,7 @@ use std::path::Path;
 
 /// A node and a model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Scope<'a> {
+pub struct Scope<'a> {
     /// The node's data folder.
     pub data: &'a Path,
     /// A name, id or alias; `None` is the default model.

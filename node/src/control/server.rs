@@ -91,8 +91,3 @@ impl Listener {
         }
     }
 }
-
-// Kept because the released type implements `Drop`. A field's own `Drop` removes the socket.
-impl Drop for Listener {
-    fn drop(&mut self) {}
-}

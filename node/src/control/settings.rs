@@ -8,9 +8,7 @@ use coel_store::{Bounds, Preference, Update};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
-pub use self::SettingsReply as MeshSettings;
 use super::error::NoLogYet;
-pub use crate::compat::requests::SettingsRequest;
 use crate::mesh::{MeshView, ModelView};
 use crate::monitor::status::record_of;
 use crate::util::ids;
@@ -20,7 +18,6 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The reply to a request that reads or changes a setting.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SettingsReply {
     /// The target number of replicas per expert.
     pub replicas: usize,
@@ -29,10 +26,8 @@ pub struct SettingsReply {
     /// Whether the precision assignment is frozen.
     pub frozen: bool,
     /// The model's minimum context length in tokens, or 0 if none is set.
-    #[serde(default)]
     pub context_floor: u32,
-    /// Whether demand may raise the number of replicas. It never does in older releases.
-    #[serde(default)]
+    /// Whether demand may raise the number of replicas.
     pub(crate) is_replication_auto: bool,
 }
 

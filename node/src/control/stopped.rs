@@ -9,8 +9,8 @@ use std::sync::Arc;
 use coel_api::service::ModelDetails;
 use coel_model::text::model::TextModel;
 use coel_model::weights::config::ModelSpec;
-use coel_store::internal::{MeshState, Recovery};
-use coel_store::{BlobError, Blobs, Log, LogError, Manifest, ModelId, NodeId, Wish};
+use coel_store::internal::MeshState;
+use coel_store::{Recovery, BlobError, Blobs, Log, LogError, Manifest, ModelId, NodeId, Wish};
 
 use super::description::{Description, Holder};
 use crate::budget::ModelSizes;

@@ -4,9 +4,8 @@ use std::assert_matches;
 use std::path::{Path, PathBuf};
 
 use super::request::{Import, RequestLine};
-use super::settings::SettingsReply;
-use super::{ControlError, ControlRequest, Listener, NodeFile, Reply, Request, Scope, ask};
-use crate::catalog::progress::Report;
+use super::{ControlError, ControlRequest, Listener, NodeFile, Reply, Scope};
+use crate::catalog::progress::{Phase, Report};
 use crate::import::Until;
 
 fn listen(data: &Path) -> Listener {
@@ -18,12 +17,12 @@ fn listen(data: &Path) -> Listener {
     listener
 }
 
-/// A node that knows only the released requests.
-async fn node(data: &Path, replies: Vec<Reply>) -> tokio::task::JoinHandle<Option<Request>> {
+/// A node that reads one request and sends `replies`.
+async fn node(data: &Path, replies: Vec<Reply>) -> tokio::task::JoinHandle<Option<ControlRequest>> {
     let mut listener = listen(data);
     tokio::spawn(async move {
         let mut conversation = listener.next().await;
-        let request = conversation.request().await;
+        let request = conversation.read().await;
         for reply in replies {
             conversation.say(&reply).await;
         }
@@ -37,33 +36,30 @@ async fn progress_comes_before_the_result() {
     let progress = Reply::Progress { what: "experts".into(), done: 3, total: 9 };
     let node = node(data.path(), vec![progress, Reply::Done("coel1abc".into())]).await;
     let mut seen = Vec::new();
-    let request = Request::Invite { uses: 2, ttl_s: 60 };
-    let line: String =
-        ask(data.path(), &request, |what, done, total| seen.push((what.to_owned(), done, total))).await.unwrap();
-    assert_eq!((line.as_str(), seen), ("coel1abc", vec![("experts".to_owned(), 3, 9)]));
-    assert_eq!(node.await.unwrap(), Some(request));
+    let request = ControlRequest::Invite { uses: 2, ttl_s: 60 };
+    let line: String = Scope::from(data.path()).follow(request, |report| seen.push(report)).await.unwrap();
+    assert_eq!((line.as_str(), seen), ("coel1abc", vec![Report::step(&Phase::new("experts"), 3, 9)]));
+    assert_matches!(node.await.unwrap(), Some(ControlRequest::Invite { uses: 2, ttl_s: 60 }));
 }
 
 #[tokio::test]
 async fn a_refusal_is_distinguished_from_a_closed_connection() {
     let data = tempfile::tempdir().unwrap();
     let refused = node(data.path(), vec![Reply::Failed("no quorum".into())]).await;
-    let error = ask::<String>(data.path(), &Request::Leave, |_, _, _| ()).await.unwrap_err();
+    let error = Scope::from(data.path()).ask::<String>(ControlRequest::Leave).await.unwrap_err();
     assert_matches!(error, ControlError::Refused(reason) if reason == "no quorum");
     refused.await.unwrap();
     let silent = node(data.path(), vec![]).await;
-    let error = ask::<String>(data.path(), &Request::Leave, |_, _, _| ()).await.unwrap_err();
+    let error = Scope::from(data.path()).ask::<String>(ControlRequest::Leave).await.unwrap_err();
     assert!(matches!(error, ControlError::Broken(_)), "{error}");
     silent.await.unwrap();
 }
 
-#[tokio::test]
-async fn a_node_without_settings_requests_is_recognized() {
-    let data = tempfile::tempdir().unwrap();
-    let older = node(data.path(), vec![]).await;
-    let settings = Scope::from(data.path()).ask_if_known::<SettingsReply>(ControlRequest::Settings).await;
-    assert_eq!(settings.unwrap(), None);
-    assert_eq!(older.await.unwrap(), None);
+/// The requests of a node that has no ladders.
+#[derive(serde::Deserialize)]
+#[serde(tag = "do", rename_all = "snake_case")]
+enum OlderRequest {
+    Import,
 }
 
 #[tokio::test]
@@ -72,10 +68,10 @@ async fn rungs_reach_the_node_and_an_older_one_refuses_them() {
     let rungs = vec![PathBuf::from("/b.gguf")];
     let import = Import { dir: "/a.gguf".into(), name: None, rungs: rungs.clone(), until: Until::Servable };
     let ask = || Scope::new(data.path(), "tiny").ask::<()>(ControlRequest::import(import.clone()));
-    let older = node(data.path(), vec![]).await;
-    assert!(ask().await.unwrap_err().to_string().contains("older release"));
-    older.await.unwrap();
     let mut listener = listen(data.path());
+    let older = async { listener.next().await.read::<OlderRequest>().await };
+    let (read, refused) = tokio::join!(older, ask());
+    assert!(read.is_none() && refused.unwrap_err().to_string().contains("older release"));
     let read = async { listener.next().await.read::<RequestLine>().await.unwrap() };
     let (RequestLine { request, model }, _) = tokio::join!(read, ask());
     assert_matches!(&request, ControlRequest::ImportLadder(read) if read.rungs == rungs);
@@ -108,6 +104,6 @@ async fn a_node_in_this_process_has_logged_its_retries_but_not_why_a_load_waits(
 #[tokio::test]
 async fn a_missing_node_is_reported_with_the_remedy() {
     let data = tempfile::tempdir().unwrap();
-    let error = ask::<String>(data.path(), &Request::Status, |_, _, _| ()).await.unwrap_err();
+    let error = Scope::from(data.path()).ask::<String>(ControlRequest::Status).await.unwrap_err();
     assert!(error.to_string().contains("coel up --data"), "{error}");
 }

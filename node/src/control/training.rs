@@ -9,10 +9,7 @@ use crate::mesh::foreground::Need;
 use crate::training::Training;
 use crate::training::link::Link;
 
-pub(super) async fn converse(mut conversation: Conversation, training: Option<Training>) {
-    let Some(training) = training else {
-        return conversation.say(&Reply::Failed("this node does not support training".into())).await;
-    };
+pub(super) async fn converse(mut conversation: Conversation, training: Training) {
     conversation.say(&Reply::Done(serde_json::Value::Null)).await;
     let _waiter = training.waiters().wait_for(Need::Training);
     let process = coel_os::channel::peer_pid(&conversation.stream);

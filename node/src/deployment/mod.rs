@@ -119,7 +119,6 @@ impl LocalDeployment {
         });
         let hosting = ModelHosting {
             limits: *limits,
-            device: config.device,
             low_priority: config.engine.yields != Yields::Never,
             view: view.clone(),
             registry: node.registry.clone(),
@@ -134,7 +133,6 @@ impl LocalDeployment {
             metrics: metrics.clone(),
             lifecycle: lifecycle.clone(),
             newcomer: node.newcomer,
-            remote_experts: caller.clone(),
             rows_max: experts::wire::rows_max,
         };
         let readiness = ModelReadiness {

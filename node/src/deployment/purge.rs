@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::internal::{MeshState, import_note, mesh_state};
+use coel_store::internal::{MeshState, import_note};
 use coel_store::{BlobError, BlobId, Blobs, Manifest, ModelId, Removed, Update};
 use coel_transfer::fetch::Fetcher;
 use tokio::time::{sleep, timeout};
@@ -278,7 +278,7 @@ impl PurgeHandles {
         let view = self.deployments.view();
         // A log that is being replayed shows models that are long gone.
         view.until_joined().await;
-        let mut state = mesh_state(view.log());
+        let mut state = view.log().state();
         let mut written = None;
         loop {
             let log = state.borrow_and_update().clone();

@@ -71,7 +71,7 @@ impl LocalDeployment {
                 Arc::new(if shares_matmuls { caller.with_helpers() } else { caller })
             }),
             broker: self.wiring.broker.clone(),
-            caches: Some(Caches { view: self.view.whole().clone(), data: config.data.clone() }),
+            caches: Caches { view: self.view.whole().clone(), data: config.data.clone() },
         };
         Box::pin(hosting::run_until(self.hosting(), settings, stop))
     }

@@ -152,10 +152,12 @@ pub(super) async fn register_embedder(
         importer.imports.drain(retired).await;
     }
     let model = Model { name: name.clone(), manifest_bytes, source, ..Model::default() };
-    let mut details = ModelDetails::default();
-    details.embedder = Some(entry.into());
-    details.provenance = context.provenance_of(importer, id);
-    details.frame = frame;
+    let mut details = ModelDetails {
+        embedder: Some(entry.into()),
+        provenance: context.provenance_of(importer, id),
+        frame,
+        ..ModelDetails::default()
+    };
     context.drop_foreign_frame(&importer.view.mesh(), id, &mut details);
     let movable = context.movable_alias.clone();
     Box::pin(names::commit_registration(importer, id, model, details, movable, turn)).await?;

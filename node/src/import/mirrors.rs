@@ -97,10 +97,11 @@ mod tests {
     use super::*;
 
     fn details(has_frame: bool, has_tower: bool) -> ModelDetails {
-        let mut details = ModelDetails::default();
-        details.frame = has_frame.then(|| BlobEntry::of(b"frame").into());
-        details.tower = has_tower.then(|| EncoderEntry::default().into());
-        details
+        ModelDetails {
+            frame: has_frame.then(|| BlobEntry::of(b"frame").into()),
+            tower: has_tower.then(|| EncoderEntry::default().into()),
+            ..ModelDetails::default()
+        }
     }
 
     #[test]

@@ -46,8 +46,6 @@ use tracing::instrument;
 
 pub use crate::catalog::imports::{ImportProgress, Imports};
 use crate::catalog::progress::{Phase, Report};
-pub use crate::compat::in_import::*;
-pub use crate::compat::reports::{Progress, import};
 pub use calibration::measurements;
 pub(crate) use error::{ImportError, ImportFailure};
 pub(crate) use ladder::listing::ladder_sizes;
@@ -74,7 +72,7 @@ use turn::Turn;
 
 /// The work that an import completes before it registers the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Until {
+pub enum Until {
     /// Like `Servable`, but a pull makes no slices even if members help. For a mesh that is known to have enough memory
     /// for the exact weights.
     Exact,

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use coel_api::internal::{KeyScope, NamedKeys};
 use coel_gossip::{Incoming, Protocol};
 use coel_os::sync::lock;
-use coel_store::internal::{Access, KEYS_MAX, MeshState, mesh_state};
+use coel_store::internal::{Access, KEYS_MAX, MeshState};
 use coel_store::{NodeId, TokenHash, cbor, replace_file};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
@@ -70,7 +70,7 @@ pub(crate) struct MeshKeys {
 
 impl MeshKeys {
     pub fn new(view: MeshView) -> Self {
-        Self { state: mesh_state(view.log()), view }
+        Self { state: view.log().state(), view }
     }
 
     pub fn access(&self) -> Arc<Access> {

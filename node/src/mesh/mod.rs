@@ -34,7 +34,6 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use coel_store::{NodeLabels, ProposeError, Refusal};
 
-pub use crate::compat::in_mesh::*;
 pub(crate) use advert::ModelOffer;
 pub use advert::OwnOffer;
 pub use consensus::quorum::Quorum;
@@ -42,7 +41,7 @@ pub use view::MeshView;
 pub(crate) use view::model::ModelView;
 pub(crate) use view::models::ModelMember;
 
-// The released public paths of modules that are in private folders. Code in this crate uses the folder paths.
+// The public paths of modules that are in private folders. Code in this crate uses the folder paths.
 pub use consensus::{divergence as standing, leader_failure as suspicion, quorum, raft_network, updates};
 pub use membership::{bootstrap as welcome, duplicate as original, exclusion, identity, members, readmission};
 pub use planning::{churn as flips, leader, reports};

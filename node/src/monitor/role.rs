@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum RoleKind {
+pub enum RoleKind {
     Down,
     /// It stores weights, and computes nothing.
     Storage,
@@ -31,7 +31,7 @@ pub(crate) enum RoleKind {
 
 /// What gossip adds to the log about a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Condition {
+pub enum Condition {
     /// It is up, or only the log is known.
     Computing,
     Down,
@@ -40,7 +40,7 @@ pub(crate) enum Condition {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Role {
+pub struct Role {
     pub kind: RoleKind,
     /// The half-open range of each stage that it runs. Empty unless the kind is [`RoleKind::Layers`].
     pub layers: Vec<[u16; 2]>,

@@ -43,7 +43,6 @@ pub fn reserve_bytes(limit_bytes: u64) -> u64 {
 
 /// The memory and CPU that other programs leave to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Headroom {
     /// The two bytes to gossip.
     pub status: Status,

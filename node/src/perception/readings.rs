@@ -2,7 +2,6 @@
 
 /// One sample of the machine. The default sets no limits.
 #[derive(Debug, Clone, Default, PartialEq)]
-#[non_exhaustive]
 pub struct Readings {
     /// One reading of system memory for the machine, and one for each cgroup with a limit. The tightest one counts.
     pub memory: Vec<Memory>,
@@ -16,7 +15,6 @@ pub struct Readings {
 
 /// Memory that this process shares with others.
 #[derive(Debug, Clone, Copy, PartialEq)]
-#[non_exhaustive]
 pub struct Memory {
     /// Its size.
     pub limit_bytes: u64,
@@ -39,7 +37,6 @@ impl Memory {
 
 /// CPU time that this process shares with others, in cores.
 #[derive(Debug, Clone, Copy, PartialEq)]
-#[non_exhaustive]
 pub struct Cpu {
     /// The number of cores, or the quota.
     pub cores: f64,
@@ -56,7 +53,6 @@ impl Cpu {
 
 /// The node's budgets, and how much of them its ledger accounts for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Usage {
     /// The budget in system memory.
     pub host_budget_bytes: u64,

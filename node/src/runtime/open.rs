@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::Handle;
-use coel_store::internal::{Recovery, mesh_state};
-use coel_store::{Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Peer, Timing, replace_file};
+use coel_store::{Recovery, Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Peer, Timing, replace_file};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
@@ -190,7 +189,7 @@ async fn create_joined(
 /// Whether this node, whose log may be outdated, would accept Raft RPCs from the invite's `issuer`. Also true if the
 /// issuer is not among the current `members`.
 async fn can_follow(log: &Log, gossip: &Handle, issuer: &Peer, members: &[Greeted]) -> bool {
-    let state = mesh_state(log).borrow().clone();
+    let state = log.state().borrow().clone();
     let is_issuer_unknown = state.members.contains_key(&log.node_id()) && state.node_of(issuer).is_none();
     if !is_issuer_unknown || members.iter().all(|member| member.peer != *issuer) {
         return true;
@@ -236,7 +235,7 @@ async fn open_existing(
     }
     let log = Log::open(data, transport, timing).await?;
     remove_note(&joining_path(data)).map_err(io("the join record"))?;
-    let state = mesh_state(&log).borrow().clone();
+    let state = log.state().borrow().clone();
     let node = log.node_id();
     let own_peer = ids::peer_key(gossip.local_peer_id());
     let is_listed = state.members.contains_key(&node);

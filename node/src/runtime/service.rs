@@ -6,15 +6,15 @@ use std::sync::Arc;
 
 use coel_api::internal::{EmbedRequest, Embeddings, ModelKind, RequestError, SubmittedRequest, Tokenizing};
 use coel_api::service::{
-    AdapterInfo, Event, GenerateRequest, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull,
-    PullRefusal, Readiness, Selected, Service, ServiceError, SubmitOptions, TracedAnswer,
+    AdapterInfo, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull,
+    PullRefusal, Readiness, Selected, Service, ServiceError, TracedAnswer,
 };
 use coel_base::internal::{MemoryLedger, shell_operand};
 use coel_model::internal::ChatImages;
 use coel_model::serve::device::Device;
 use futures::future::BoxFuture;
-use futures::{FutureExt, TryFutureExt};
-use tokio::sync::{mpsc, watch};
+use futures::FutureExt;
+use tokio::sync::watch;
 
 use super::api_pull::ApiPuller;
 use crate::config::NodeConfig;
@@ -237,11 +237,6 @@ impl Service for NodeService {
         self.deployment(model)?.requests.source_type()
     }
 
-    fn submit(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<mpsc::Receiver<Event>>, ServiceError>> {
-        let submitted = SubmittedRequest { request, options: SubmitOptions::default(), images: ChatImages::default() };
-        self.generate(submitted).map_ok(|all| all.into_iter().map(|answer| answer.events).collect()).err_into().boxed()
-    }
-
     fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, RequestError>> {
         self.call_current(submitted.request.model.clone(), move |model| {
             let mut submitted = submitted.clone();
@@ -288,13 +283,8 @@ impl Service for NodeService {
         self.puller.as_ref().ok_or(PullRefusal::Disabled)?.start(name)
     }
 
-    fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {
-        self.count_with_images(model, model, prompt, ChatImages::default())
-    }
-
-    fn count_with_images(
+    fn count(
         &self,
-        _model: &str,
         pinned_id: &str,
         prompt: Prompt,
         images: ChatImages,
@@ -305,15 +295,6 @@ impl Service for NodeService {
             async move { self.requests(&model)?.count(&model, prompt, images).await }
         })
         .boxed()
-    }
-
-    fn count_pinned(
-        &self,
-        _model: &str,
-        pinned_id: &str,
-        prompt: Prompt,
-    ) -> BoxFuture<'_, Result<usize, ServiceError>> {
-        Service::count(self, pinned_id, prompt)
     }
 
     fn keeps_reasoning(&self) -> bool {

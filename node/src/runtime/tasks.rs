@@ -160,7 +160,7 @@ impl Starter<'_> {
         self.tasks.spawn("progress", readmission::hear_others(self.view.clone()));
         self.tasks.spawn("readmission", readmission::follow(self.view.clone(), data.clone(), lifecycle.clone()));
         self.tasks.spawn("ballast", keep_ballast(data.clone()));
-        let exclusion = exclusion::follow_and_mark(self.view.clone(), lifecycle.clone(), Some(data.clone()));
+        let exclusion = exclusion::follow(self.view.clone(), lifecycle.clone(), data.clone());
         self.tasks.spawn("exclusion", exclusion);
         self.tasks.spawn("members", members::follow(gossip.clone(), log.clone()));
         let log = log.clone();
@@ -260,7 +260,7 @@ impl Starter<'_> {
         self.tasks.spawn("repairs", repair::follow(repairs, damaged));
         self.serve_members("weights", weight_wire::PROTOCOL, |calls| weights::serve::serve(calls, serving));
         let commands = self.commands.clone();
-        self.serve_members("pushes", pushing::PROTOCOL, |calls| pushing::accept(calls, move || commands.clone()));
+        self.serve_members("pushes", pushing::PROTOCOL, |calls| pushing::accept(calls, commands));
     }
 
     fn start_planning(&mut self) {

@@ -15,7 +15,7 @@ use super::service::NodeService;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::registry::ModelRegistry;
 use crate::config::{Limits, NodeConfig};
-use crate::control::handles::{Models, NodeHandles};
+use crate::control::handles::NodeHandles;
 use crate::deployment::encoders::Encoders;
 use crate::deployment::generation::AnswerGate;
 use crate::deployment::hosting::repair::RepairHandles;
@@ -109,7 +109,7 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
     let (complain, damaged) = mpsc::channel(DAMAGE_REPORTS_MAX);
     let commands = NodeHandles {
         complain,
-        models: Models::All(deployments.clone()),
+        deployments: deployments.clone(),
         view: shared.view.clone(),
         status,
         importer,

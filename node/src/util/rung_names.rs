@@ -13,7 +13,7 @@ use crate::budget::ModelSizes;
 
 /// The name of the rung in each precision slot. Empty for a model without a ladder.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RungNames(pub BTreeMap<Precision, String>);
+pub struct RungNames(pub BTreeMap<Precision, String>);
 
 /// Text that names no precision bounds of a model.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +57,7 @@ impl RungNames {
     }
 
     /// Parses bounds whose ends are rung names (case-insensitive), or `q4`, `q8` and `exact`.
-    pub fn parse(&self, text: &str) -> Result<Bounds, BadBounds> {
+    pub(crate) fn parse(&self, text: &str) -> Result<Bounds, BadBounds> {
         let slot = |end: &str| self.0.iter().find(|(_, name)| name.eq_ignore_ascii_case(end)).map(|(at, _)| at.name());
         let bounds = map_ends(text, slot).parse::<Bounds>();
         let Some(rungs) = self.list() else { return Ok(bounds?) };

@@ -196,7 +196,7 @@ async fn keep_reasoning(app: &App, target: &Target, asked: &mut ParsedRequest) {
     }
     let [short, long] =
         ["So.", "So, I will think about it first."].map(|reasoning| Prompt::Chat(probe(chat, reasoning)));
-    let count = |prompt| until_closing(app, app.service.count_pinned(&target.id, &target.pinned_id, prompt));
+    let count = |prompt| until_closing(app, app.service.count(&target.pinned_id, prompt, ChatImages::default()));
     if let Ok(short_tokens) = count(short).await
         && count(long).await.is_ok_and(|long_tokens| long_tokens == short_tokens)
     {
@@ -372,7 +372,7 @@ pub(super) async fn count(
     images.omit(&mut asked, excess);
     let mut tokens = 0;
     for prompt in asked.prompts {
-        let counted = app.service.count_with_images(&target.id, &target.pinned_id, prompt, images.files.clone()).await;
+        let counted = app.service.count(&target.pinned_id, prompt, images.files.clone()).await;
         tokens += counted.map_err(|error| target.refusal(app, &error))?;
     }
     let mut reply = json!({ "input_tokens": tokens });

@@ -18,7 +18,6 @@ use crate::service::CONTINUE_FINAL_MESSAGE;
 pub(super) use billing::without_billing_line;
 use content::Chat;
 
-pub use super::compat::messages;
 
 /// Fields that label a request or configure Anthropic's servers.
 const LABELS: &[&str] =

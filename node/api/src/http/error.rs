@@ -113,7 +113,9 @@ impl ApiError {
             },
             ServiceError::NotReady(_) => {
                 let readiness = readiness();
-                let cause = if readiness.is_quoted_in(&message) { String::new() } else { format!("{readiness}; ") };
+                // The service may have built its message from the same readiness.
+                let is_quoted = message.contains(&readiness.to_string());
+                let cause = if is_quoted { String::new() } else { format!("{readiness}; ") };
                 Self::not_ready(with_progress(message, &cause, &readiness))
             }
             ServiceError::Busy(_) => Self::busy(message),

@@ -8,7 +8,7 @@
 //! | Modules | Job |
 //! |---|---|
 //! | [`openai`], [`responses`], [`anthropic`], `ollama` | Parse and validate each dialect's requests |
-//! | `request`, `compat` | The parsed request, and its released form |
+//! | `request` | The parsed request |
 //! | `thinking`, `truncation` | Reasoning settings in every dialect; chats that exceed the context |
 //! | `tokens`, `unserved` | The routes for tokenizing; errors for other servers' routes |
 //! | `models`, `answer` | Resolve the model, and submit the request |
@@ -27,7 +27,6 @@ mod answer;
 pub mod anthropic;
 pub(crate) mod auth;
 mod body;
-mod compat;
 mod connections;
 mod cors;
 mod embeddings;

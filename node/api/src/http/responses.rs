@@ -24,10 +24,9 @@ use super::request::Submission;
 use super::thinking::Thinking;
 use items::History;
 use references::References;
-use store::{CONVERSATION_BYTES_MAX, IMAGE_BYTES_MAX, Item, Store};
+use store::{CONVERSATION_BYTES_MAX, IMAGE_BYTES_MAX, Item};
 use tools::Offer;
 
-pub use super::compat::responses;
 pub(super) use names::{Names, Target};
 pub(super) use store::Keeper;
 
@@ -65,9 +64,10 @@ struct Input {
 }
 
 /// Reads a body for a model that reads only text, and finds no stored responses.
+#[cfg(test)]
 pub(super) fn read_without_store(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
     let body = super::json::parse(body)?;
-    let references = References::find(&body, &Store::default())?;
+    let references = References::find(&body, &store::Store::default())?;
     Ok(read(body, references, seed, &|_| false)?.submission)
 }
 

@@ -106,8 +106,7 @@ impl Search<'_> {
         let Conversation { messages, tools, variables } = self.chat;
         let chat =
             Conversation { messages: kept(messages, cut.start), tools: tools.clone(), variables: variables.clone() };
-        let Target { id, pinned_id, .. } = self.target;
-        match self.service.count_with_images(id, pinned_id, Prompt::Chat(chat), self.images.clone()).await {
+        match self.service.count(&self.target.pinned_id, Prompt::Chat(chat), self.images.clone()).await {
             Ok(tokens) => Some(tokens <= limit),
             // A template may fail on a long chat because it exceeds the limits of rendering.
             Err(ServiceError::Invalid { .. }) if cut.bytes_after > limit => Some(false),

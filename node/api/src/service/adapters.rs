@@ -10,7 +10,6 @@ const ID_PREFIX_MIN: usize = 6;
 
 /// A published adapter.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct AdapterInfo {
     /// The id of the model that it adapts.
     pub model: String,
@@ -39,7 +38,6 @@ impl AdapterInfo {
 
 /// The version of an adapter that computed a reply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct AdapterUsage {
     /// The adapter's name.
     pub name: String,
@@ -58,7 +56,6 @@ impl AdapterUsage {
 
 /// The model and adapter that a request's `model` selects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Selected<'a> {
     /// The base model.
     pub model: &'a ModelInfo,

@@ -18,7 +18,6 @@ const INFILL_MARKERS: [[&str; 3]; 3] = [
 /// Whether a registered model is in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum ModelState {
     /// Not in memory. A request triggers a load.
     Unloaded,
@@ -32,7 +31,6 @@ pub enum ModelState {
 
 /// The shape, size and abilities of a model.
 #[derive(Debug, Clone, Default, PartialEq)]
-#[non_exhaustive]
 pub struct ModelDetails {
     /// The architecture in lower case, such as `qwen3moe`.
     pub family: String,

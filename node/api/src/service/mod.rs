@@ -31,9 +31,8 @@ use coel_model::text::sampling::{Logprobs, SamplingPreferences};
 use coel_model::text::sequence::{Emitted, FinishReason, GenerateParams};
 use coel_store::Precision;
 use futures::future::BoxFuture;
-use futures::{FutureExt, TryFutureExt};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 pub use adapters::{AdapterInfo, AdapterUsage, Selected};
 pub use details::{ModelDetails, ModelState};
@@ -84,7 +83,6 @@ pub struct GenerateRequest {
 
 /// Further settings of a [`GenerateRequest`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct SubmitOptions {
     /// See [`Sequence::with_penalty_window`](coel_model::text::sequence::Sequence::with_penalty_window).
     pub penalty_window: Option<usize>,
@@ -267,233 +265,107 @@ pub trait Service: Send + Sync + 'static {
 
     /// The id of the model that serves requests without a `model`. If this is `None`, such requests are served only if
     /// exactly one model is registered.
-    fn default_model(&self) -> Option<String> {
-        None
-    }
+    fn default_model(&self) -> Option<String>;
 
     /// Other names of models, each with the id that it stands for.
-    fn aliases(&self) -> BTreeMap<String, String> {
-        BTreeMap::new()
-    }
+    fn aliases(&self) -> BTreeMap<String, String>;
 
     /// Further ids that select models and are not listed, each with the id that it stands for.
-    fn other_ids(&self) -> BTreeMap<String, String> {
-        BTreeMap::new()
-    }
+    fn other_ids(&self) -> BTreeMap<String, String>;
 
-    /// The state of the model with this id. [`Self::submit`] may wait for a load in any state but
+    /// The state of the model with this id. [`Self::generate`] may wait for a load in any state but
     /// [`ModelState::Loaded`].
-    fn model_state(&self, _model: &str) -> ModelState {
-        ModelState::Loaded
-    }
+    fn model_state(&self, model: &str) -> ModelState;
 
     /// The details of the model with this id, once it is known here, whether or not it is loaded.
-    fn model_details(&self, _model: &str) -> Option<ModelDetails> {
-        None
-    }
+    fn model_details(&self, model: &str) -> Option<ModelDetails>;
 
     /// The kind of the model with this id. It is called for every request, so it must be cheap.
-    #[doc(hidden)]
-    fn model_kind(&self, _model: &str) -> ModelKind {
-        ModelKind::Text
-    }
+    fn model_kind(&self, model: &str) -> ModelKind;
 
     /// Gives the work on this model a fair share of the CPU, instead of the node's usual low priority, until the
     /// returned guard is dropped.
-    #[doc(hidden)]
-    fn prioritize(&self, _model: &str) -> Option<Arc<dyn std::any::Any + Send + Sync>> {
-        None
-    }
+    fn prioritize(&self, model: &str) -> Option<Arc<dyn std::any::Any + Send + Sync>>;
 
-    /// The ledger that request bodies and stored responses are charged to. The default has no limit.
-    #[doc(hidden)]
-    fn memory_ledger(&self) -> MemoryLedger {
-        MemoryLedger::default()
-    }
+    /// The ledger that request bodies and stored responses are charged to.
+    fn memory_ledger(&self) -> MemoryLedger;
 
     /// Whether no node has the memory to run this model's tower on an image that takes `decode_bytes` to decode.
-    #[doc(hidden)]
-    fn refuses_image(&self, _model: &str, _decode_bytes: u64) -> BoxFuture<'_, bool> {
-        std::future::ready(false).boxed()
-    }
+    fn refuses_image(&self, model: &str, decode_bytes: u64) -> BoxFuture<'_, bool>;
 
-    /// Loads the model with this id as a request would, and resolves once it serves. By default all models are always
-    /// loaded.
+    /// Loads the model with this id as a request would, and resolves once it serves.
     ///
     /// # Errors
     /// The model cannot be loaded, or the node does not serve.
-    fn load(&self, _model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
-        let readiness = self.readiness();
-        let loaded = if readiness.ready { Ok(()) } else { Err(ServiceError::NotReady(readiness.to_string())) };
-        std::future::ready(loaded).boxed()
-    }
+    fn load(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>>;
 
     /// Unloads the model with this id once its running requests have ended, and resolves then.
     ///
     /// # Errors
-    /// The model is pinned, or the service does not unload models, which is the default.
-    fn unload(&self, _model: &str) -> BoxFuture<'_, Result<(), ServiceError>> {
-        let message = "this node does not unload models".into();
-        std::future::ready(Err(ServiceError::Invalid { param: Some("model"), message })).boxed()
-    }
+    /// The model is unknown or pinned, or the mesh cannot record the change.
+    fn unload(&self, model: &str) -> BoxFuture<'_, Result<(), ServiceError>>;
 
-    /// Adapters that can be named in a request. By default there are none.
-    fn adapters(&self) -> Vec<AdapterInfo> {
-        Vec::new()
-    }
+    /// Adapters that can be named in a request.
+    fn adapters(&self) -> Vec<AdapterInfo>;
 
     /// Most tokens of a prompt and its completion together on this node, once the model is known here.
-    fn max_model_len(&self, _model: &str) -> Option<usize> {
-        None
-    }
+    fn max_model_len(&self, model: &str) -> Option<usize>;
 
     /// The quantization type of the model's checkpoint, such as `Q4_K_M` or `MXFP4`, if it is quantized and known here.
-    fn source_type(&self, _model: &str) -> Option<String> {
-        None
-    }
+    fn source_type(&self, model: &str) -> Option<String>;
 
     /// The quantization type at each precision, for a model with a precision ladder (several GGUF files). Empty for any
     /// other model.
-    fn rungs(&self, _model: &str) -> BTreeMap<Precision, String> {
-        BTreeMap::new()
-    }
+    fn rungs(&self, model: &str) -> BTreeMap<Precision, String>;
 
     /// Whether a request would be served now, and otherwise the node's progress.
     fn readiness(&self) -> Readiness;
 
-    /// Starts the completions of a prompt, each with its own receiver. Dropping a receiver cancels that completion.
+    /// Starts the completions of a prompt, each with its own receiver and route. Dropping a receiver cancels that
+    /// completion.
     ///
     /// The future may wait for the model to load, for any length of time. Dropping it cancels the request.
     ///
     /// # Errors
     /// Any error before the first token: an invalid request, an unknown model, or a node that is busy or not serving.
-    fn submit(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<mpsc::Receiver<Event>>, ServiceError>>;
-
-    /// Like [`Self::submit`], and also reports the route of each completion. By default there is none.
-    ///
-    /// # Errors
-    /// Those of [`Self::submit`].
-    fn submit_traced(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        self.submit(request).map_ok(|receivers| receivers.into_iter().map(Into::into).collect()).boxed()
-    }
-
-    /// Like [`Self::submit_traced`], with options. By default they have no effect.
-    ///
-    /// # Errors
-    /// Those of [`Self::submit`].
-    fn submit_with(
-        &self,
-        request: GenerateRequest,
-        _options: SubmitOptions,
-    ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        self.submit_traced(request)
-    }
-
-    /// Like [`Self::submit_with`], with the images that the prompt refers to. Only a vision model gets any.
-    #[doc(hidden)]
-    fn submit_with_images(
-        &self,
-        request: GenerateRequest,
-        options: SubmitOptions,
-        _images: ChatImages,
-    ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        self.submit_with(request, options)
-    }
-
-    /// Starts the completions of a prompt. The server calls only this method. Its default adapts the released
-    /// `submit` methods, each of which drops something and calls the one before.
-    ///
-    /// # Errors
-    /// Those of [`Self::submit`].
-    #[doc(hidden)]
-    fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, RequestError>> {
-        self.submit_with_images(submitted.request, submitted.options, submitted.images).err_into().boxed()
-    }
+    fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, RequestError>>;
 
     /// Runs a batch on an embedding model or a reranker, which is loaded if necessary. Dropping the future cancels it.
     ///
     /// # Errors
-    /// [`ServiceError::ContextExceeded`] for a long input that may not be truncated, and those of [`Self::submit`].
-    #[doc(hidden)]
-    fn embed(&self, _request: EmbedRequest) -> BoxFuture<'_, Result<Embeddings, ServiceError>> {
-        let message = "this node does not compute embeddings".into();
-        std::future::ready(Err(ServiceError::Invalid { param: Some("model"), message })).boxed()
-    }
+    /// [`ServiceError::ContextExceeded`] for a long input that may not be truncated, and those of [`Self::generate`].
+    fn embed(&self, request: EmbedRequest) -> BoxFuture<'_, Result<Embeddings, ServiceError>>;
 
     /// Downloads the model `name` from the Hugging Face Hub, and registers it so that requests can use that name.
     ///
     /// # Errors
-    /// [`PullRefusal::Disabled`] by default.
-    fn pull(&self, _name: &str) -> Result<Pull, PullRefusal> {
-        Err(PullRefusal::Disabled)
-    }
+    /// [`PullRefusal`].
+    fn pull(&self, name: &str) -> Result<Pull, PullRefusal>;
 
     /// Waits briefly if [`Self::models`] is known to be out of date. It is called before a name is refused as unknown.
-    fn refresh_models(&self) -> BoxFuture<'_, ()> {
-        async {}.boxed()
-    }
+    fn refresh_models(&self) -> BoxFuture<'_, ()>;
 
-    /// The progress of an import that may register the still unknown `_model`. A request for it then gets 503, not 404.
-    fn import_progress(&self, _model: Option<&str>) -> Option<String> {
-        None
-    }
+    /// The progress of an import that may register the still unknown `model`. A request for it then gets 503, not 404.
+    fn import_progress(&self, model: Option<&str>) -> Option<String>;
 
     /// The other nodes that a client can fail over to, nearest first.
-    fn other_nodes(&self) -> Vec<NodeApi> {
-        Vec::new()
-    }
+    fn other_nodes(&self) -> Vec<NodeApi>;
 
-    /// Counts a prompt's tokens for this model, even if they exceed its context.
+    /// Counts a prompt's tokens, even if they exceed the context. It uses the chat template of the model or adapter that
+    /// the [pinned id](Selected::pinned_id) names. None of the images that the prompt refers to is decoded.
     ///
     /// # Errors
     /// The same errors that a generation would return for this prompt.
-    fn count(&self, model: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>>;
-
-    /// Like [`Self::count`], with the chat template of the adapter that a [pinned id](Selected::pinned_id) names, if it
-    /// names one. By default it counts for the base `model`.
-    ///
-    /// # Errors
-    /// Those of [`Self::count`].
-    fn count_pinned(
-        &self,
-        model: &str,
-        _pinned_id: &str,
-        prompt: Prompt,
-    ) -> BoxFuture<'_, Result<usize, ServiceError>> {
-        self.count(model, prompt)
-    }
-
-    /// Like [`Self::count_pinned`], with the images that the prompt refers to. None of them is decoded.
-    #[doc(hidden)]
-    fn count_with_images(
-        &self,
-        model: &str,
-        pinned_id: &str,
-        prompt: Prompt,
-        _images: ChatImages,
-    ) -> BoxFuture<'_, Result<usize, ServiceError>> {
-        self.count_pinned(model, pinned_id, prompt)
-    }
+    fn count(&self, pinned_id: &str, prompt: Prompt, images: ChatImages) -> BoxFuture<'_, Result<usize, ServiceError>>;
 
     /// Whether a chat with tools keeps the reasoning of earlier turns, unless its request says otherwise.
-    #[doc(hidden)]
-    fn keeps_reasoning(&self) -> bool {
-        true
-    }
+    fn keeps_reasoning(&self) -> bool;
 
     /// The tokens of a text. The model need not be loaded.
-    #[doc(hidden)]
-    fn tokenize(&self, _model: &str, _text: Tokenizing) -> BoxFuture<'_, Result<Vec<u32>, ServiceError>> {
-        let message = "this node does not tokenize texts".into();
-        std::future::ready(Err(ServiceError::Invalid { param: Some("model"), message })).boxed()
-    }
+    fn tokenize(&self, model: &str, text: Tokenizing) -> BoxFuture<'_, Result<Vec<u32>, ServiceError>>;
 
     /// The text of `tokens`, with the names of the special ones.
-    #[doc(hidden)]
-    fn detokenize(&self, model: &str, tokens: Vec<u32>) -> BoxFuture<'_, Result<String, ServiceError>> {
-        let bytes: Vec<u8> = tokens.into_iter().flat_map(|token| self.token_bytes(model, token)).collect();
-        std::future::ready(Ok(String::from_utf8_lossy(&bytes).into_owned())).boxed()
-    }
+    fn detokenize(&self, model: &str, tokens: Vec<u32>) -> BoxFuture<'_, Result<String, ServiceError>>;
 
     /// The bytes of `token` in the vocabulary of `model` (an id or a name). They may be part of a character, and are
     /// empty for an unknown token or model.
@@ -506,7 +378,5 @@ pub trait Service: Send + Sync + 'static {
     fn overview(&self) -> watch::Receiver<Arc<Overview>>;
 
     /// Like [`Self::overview`], about the model with this id instead of the default one.
-    fn overview_of(&self, _model: &str) -> watch::Receiver<Arc<Overview>> {
-        self.overview()
-    }
+    fn overview_of(&self, model: &str) -> watch::Receiver<Arc<Overview>>;
 }

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 
 /// The progress of a running prefill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PrefillProgress {
     /// Tokens that are cached or computed.
     pub done: u64,
@@ -53,7 +52,6 @@ impl PromptUsage {
     }
 
     /// `None` means that no prefill is running.
-    #[doc(hidden)]
     pub fn set_progress(&self, progress: Option<PrefillProgress>) {
         *lock(&self.progress) = progress;
     }

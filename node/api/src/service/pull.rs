@@ -6,7 +6,6 @@ use tokio::sync::watch;
 use super::{ModelInfo, ServiceError};
 
 /// A download of a model.
-#[non_exhaustive]
 pub struct Pull {
     /// Resolves once the model is registered. Dropping it cancels the download.
     pub outcome: BoxFuture<'static, Result<ModelInfo, ServiceError>>,
@@ -26,7 +25,6 @@ impl Pull {
 
 /// The progress of a [`Pull`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct PullProgress {
     /// The current step, in words. Empty at the start.
     pub step: String,
@@ -38,7 +36,6 @@ pub struct PullProgress {
 
 /// Why a [`Pull`] was not started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PullRefusal {
     /// Clients may not start downloads.
     Disabled,

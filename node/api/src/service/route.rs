@@ -12,7 +12,6 @@ use super::{AdapterUsage, Event, PromptUsage};
 
 /// One stage of a route.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct RouteStage {
     /// The node's name, or `NAME#ID` if another member has the same name.
     pub node: String,
@@ -31,7 +30,6 @@ impl RouteStage {
 
 /// Usage data that is not in [`Usage`](super::Usage): the route, failovers, speculation and adapter.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct RouteUsage {
     /// The stages that computed the last token, in order.
     pub route: Vec<RouteStage>,
@@ -123,7 +121,6 @@ impl fmt::Display for RouteUsage {
 
 /// The events of one completion, and its route.
 #[derive(Debug)]
-#[non_exhaustive]
 pub struct TracedAnswer {
     /// Dropping the receiver cancels the completion.
     pub events: mpsc::Receiver<Event>,
@@ -141,14 +138,12 @@ impl From<mpsc::Receiver<Event>> for TracedAnswer {
 
 /// The API of another node of the mesh.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct NodeApi {
     /// The node's name, or `NAME#ID` if another member has the same name.
     pub name: String,
     /// The address, as reachable from this node's machine.
     pub address: SocketAddr,
     /// Whether it serves HTTPS.
-    #[doc(hidden)]
     pub is_https: bool,
 }
 

@@ -27,7 +27,6 @@ struct ByState {
 
 /// One model's figures on this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ModelFigures {
     pub name: String,
     /// `unloaded`, `loading`, `loaded`, `unloading` or `removing`.

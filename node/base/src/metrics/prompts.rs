@@ -8,7 +8,6 @@ use prometheus_client::registry::Registry;
 
 /// Why a long part of a prompt was not in the prefix cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum MissReason {
     New,
     Changed,

@@ -31,7 +31,6 @@ impl Stamp {
 
 /// A file's stamp, length and modification time.
 #[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
 pub struct Stat {
     pub stamp: Stamp,
     pub bytes: u64,

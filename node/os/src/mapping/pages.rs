@@ -44,7 +44,6 @@ impl Pages {
 
     /// Changes the size and keeps the pages that remain, which may move. Returns false, and changes nothing, if the
     /// system cannot do that. Only Linux can.
-    #[doc(hidden)]
     pub fn resize(&mut self, bytes: usize) -> bool {
         #[cfg(target_os = "linux")]
         if bytes != self.bytes && bytes.min(self.bytes) > 0 && !self.is_split {

@@ -12,10 +12,8 @@ mod uncached;
 pub use uncached::{read as read_uncached, write as write_uncached};
 
 #[cfg(not(target_os = "linux"))]
-#[doc(hidden)]
 pub use read_uncached as read_resident;
 #[cfg(target_os = "linux")]
-#[doc(hidden)]
 pub use uncached::read_resident;
 
 /// A stub that makes callers fall back to an ordinary read, because only Linux reports what is cached.

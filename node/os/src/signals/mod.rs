@@ -11,7 +11,6 @@ pub use system::{end_on_closed_pipe, is_stdout_closed};
 
 /// A signal that ends a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Stop {
     /// SIGINT, or Ctrl-C on Windows.
     Interrupt,

@@ -221,18 +221,13 @@ impl CloudModels {
         lock(&self.client.opened)
     }
 
-    /// Records a registered model's origin, from which its blobs can then be read.
-    pub fn serve_from(&self, location: Location, manifest: &Manifest) {
-        self.set_origins(Some(location), manifest, None);
-    }
-
-    /// Like [`Self::serve_from`], for a tower or an embedding model.
+    /// Like [`Self::set_origins`], for a tower or an embedding model.
     pub(crate) fn serve_encoder(&self, entry: &EncoderEntry) {
         self.set_origins(entry.source.as_ref().and_then(|source| source.parse().ok()), &entry.manifest(), None);
     }
 
-    /// Like [`Self::serve_from`], but also records the origin of each rung's hashed ranges. `manifest` is the
-    /// registered manifest, without rungs.
+    /// Records the origin of a registered model and of each rung's hashed ranges, from which its blobs can then be read.
+    /// `manifest` is the registered manifest, without rungs.
     pub(crate) fn set_origins(&self, source: Option<Location>, manifest: &Manifest, ladder: Option<&Ladder>) {
         let model_at = |location: Location, rung: Option<&Rung>| {
             let model = CloudModel::new(self.client.clone(), location, manifest, rung);

@@ -198,6 +198,11 @@ pub(super) mod tests {
         ids.map(NodeId).into()
     }
 
+    /// The holders of a model that is not split by layers.
+    pub(in crate::catalog::inventory) fn holders<'a>(copies: &Copies<'a>) -> Holders<'a> {
+        Holders { copies: copies.clone(), stages: None, lost: BTreeMap::new() }
+    }
+
     #[test]
     fn copies_include_served_listed_and_complete_models() {
         let (manifest, placement) = (manifest(), placement());
@@ -242,15 +247,15 @@ pub(super) mod tests {
             ("0.0", Slice::Exact, Way::Lost, None),
         ] {
             let part = ModelPart::all(&manifest).into_iter().find(|part| part.name.to_string() == name).unwrap();
-            let found = Way::to(&part, slice, |blob| here.contains(&blob.id), &copies);
+            let found = holders(&copies).way(&part, slice, copies.cloud, |blob| here.contains(&blob.id));
             assert_eq!((found.fetched_bytes(&part, slice), &found), (bytes, &way), "{name} {slice:?}");
         }
         copies.cloud = true;
         let part = &ModelPart::all(&manifest)[6];
-        let ways = [Slice::Exact, Slice::Refine].map(|slice| Way::to(part, slice, |_| false, &copies));
+        let ways = [Slice::Exact, Slice::Refine].map(|slice| holders(&copies).way(part, slice, copies.cloud, |_| false));
         assert_eq!(ways, [Way::Fetched(nodes([3])), Way::Fetched(nodes([3]))], "peers come first");
         copies.others.clear();
-        assert_eq!(Way::to(part, Slice::Refine, |_| false, &copies).fetched_bytes(part, Slice::Refine), Some(16));
+        assert_eq!(holders(&copies).way(part, Slice::Refine, copies.cloud, |_| false).fetched_bytes(part, Slice::Refine), Some(16));
     }
 
     #[test]
@@ -259,7 +264,7 @@ pub(super) mod tests {
         let others = others(&manifest, &["layer.0 highest"]);
         let copies = Copies { model: MODEL, placement: Some(&placement), others, cloud: true };
         let part = &ModelPart::all(&manifest)[1];
-        let way = Way::to(part, Slice::Refine, |blob| blob.id == id("layer.0 highest"), &copies);
+        let way = holders(&copies).way(part, Slice::Refine, copies.cloud, |blob| blob.id == id("layer.0 highest"));
         assert_eq!((way.fetched_bytes(part, Slice::Refine), way), (Some("layer.0 middle".len() as u64), Way::Cloud));
     }
 }

@@ -61,9 +61,11 @@ mod tests {
 
     /// Registers an embedding model, which is removed without a planner.
     fn register(state: &mut MeshState, id: ModelId, replaces: Option<ModelId>) {
-        let mut details = ModelDetails::default();
-        details.provenance = Some(Provenance { replaces, ..Provenance::default() }.into());
-        details.embedder = Some(Arc::new(EncoderEntry { weights: BlobEntry::of(&id.0), ..EncoderEntry::default() }));
+        let details = ModelDetails {
+            provenance: Some(Provenance { replaces, ..Provenance::default() }.into()),
+            embedder: Some(Arc::new(EncoderEntry { weights: BlobEntry::of(&id.0), ..EncoderEntry::default() })),
+            ..ModelDetails::default()
+        };
         let model = Model { name: "m".into(), ..Model::default() };
         state.apply_update(&Update::RegisterModel { id, model, details }, None).unwrap();
     }

@@ -93,8 +93,7 @@ impl<'a> ModelPart<'a> {
         self.blobs.iter().find_map(|(one, blob)| (*one == slice).then_some(*blob))
     }
 
-    /// Whether its blobs are the rungs of a ladder. This is inferred from their order, because this released type
-    /// cannot gain a field.
+    /// Whether its blobs are the rungs of a ladder. This is inferred from their order.
     pub(crate) fn has_rungs(&self) -> bool {
         matches!(self.blobs.first(), Some((Slice::Base, _)))
     }
@@ -313,7 +312,7 @@ pub(super) mod tests {
     /// The selected slices, as `part:slice+slice`.
     fn chosen(selection: &Selection, precision: Option<Precision>) -> Vec<String> {
         let (manifest, assigned) = (manifest(), assigned(&[("0.1", Precision::Q8)], Precision::Q4));
-        let parts = selection.choose(&manifest, &assigned, precision).unwrap();
+        let parts = selection.choose_for(&manifest, &DiskShare::whole(&manifest, &assigned), precision).unwrap();
         let slices = |part: &ModelPart<'_>, precision| {
             let names: Vec<_> = part.at(precision).map(|(slice, _)| slice_name(slice)).collect();
             format!("{}:{}", part.name, names.join("+"))
@@ -347,7 +346,8 @@ pub(super) mod tests {
     #[test]
     fn unknown_expert_or_layer_is_named_in_the_error() {
         let (manifest, assigned) = (manifest(), assigned(&[], Precision::Q4));
-        let refused = |selection: Selection| selection.choose(&manifest, &assigned, None).unwrap_err();
+        let share = DiskShare::whole(&manifest, &assigned);
+        let refused = |selection: Selection| selection.choose_for(&manifest, &share, None).unwrap_err().to_string();
         let expert = refused(Selection::These { experts: vec!["1.2".parse().unwrap()], layers: vec![] });
         assert!(expert.contains("no expert 1.2") && expert.contains("last one is 1.1"), "{expert}");
         assert!(refused(Selection::These { experts: vec![], layers: vec![2] }).ends_with("2; the last one is 1"));

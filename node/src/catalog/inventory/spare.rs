@@ -2,8 +2,6 @@
 
 use coel_store::BlobId;
 
-pub use crate::compat::inventory::{Disk, judge};
-
 /// A file of weights on this node's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WeightFile {
@@ -55,7 +53,7 @@ mod tests {
 
     use coel_store::{Manifest, NodeId, Precision, Stage};
 
-    use super::super::copies::tests::{MODEL, others, placement};
+    use super::super::copies::tests::{MODEL, holders, others, placement};
     use super::super::copies::{Copies, Holders};
     use super::super::ledger::{DiskLedger, Tenant};
     use super::super::parts::tests::{assigned, id, manifest};
@@ -81,12 +79,15 @@ mod tests {
         needed: &DiskShare,
         others: &Holders<'_>,
         files: &[WeightFile],
+        is_importing: bool,
     ) -> Vec<(WeightFile, Verdict)> {
         let tenants = vec![Tenant { manifest, ladder: None, needed: needed.clone(), used_at: 0 }];
-        let mut ledger = DiskLedger { tenants, ..DiskLedger::default() };
+        let here = files.iter().filter(|file| file.is_whole).map(|file| file.id).collect();
+        let mut ledger = DiskLedger { tenants, is_importing, here, ..DiskLedger::default() };
         others.add_claims(manifest, &mut ledger.claims);
         let mut judged = ledger.judge(files);
         judged.iter_mut().for_each(|it| it.keep_replicas(None, 1));
+        judged.sort_by_key(|it| it.verdict);
         judged.into_iter().map(|it| (it.file, it.verdict)).collect()
     }
 
@@ -96,27 +97,22 @@ mod tests {
 
     /// The files that node 5 would delete. It is assigned 1.0 at exact precision and serves 0.1 at Q4. Node 3 also has
     /// the exact 1.1.
-    fn dropped(change: impl FnOnce(&mut Disk<'_>, &mut Vec<WeightFile>), keep_bytes: u64) -> Vec<String> {
+    fn dropped(files: &[WeightFile], is_importing: bool, keep_bytes: u64) -> Vec<String> {
         let (manifest, placement) = (manifest(), placement());
         let others = others(&manifest, &["1.1 exact"]);
         let copies = Copies { model: MODEL, placement: Some(&placement), others, cloud: false };
-        let (assigned, serves) = (
-            assigned(&[("1.0", Precision::Exact)], Precision::Q4),
-            BTreeMap::from([("0.1".parse().unwrap(), Precision::Q4)]),
-        );
-        let mut disk =
-            Disk { manifest: &manifest, assigned: &assigned, serves: &serves, copies: &copies, importing: false };
-        let mut files = FILES.map(file).to_vec();
-        change(&mut disk, &mut files);
+        let mut needed = DiskShare::whole(&manifest, &assigned(&[("1.0", Precision::Exact)], Precision::Q4));
+        needed.add_experts([("0.1".parse().unwrap(), Precision::Q4)]);
+        let judged = judge_for(&manifest, &needed, &holders(&copies), files, is_importing);
         let name = |file: WeightFile| FILES.iter().find(|name| id(name) == file.id).unwrap().to_string();
-        spare(&judge(&disk, &files), keep_bytes).into_iter().map(name).collect()
+        spare(&judged, keep_bytes).into_iter().map(name).collect()
     }
 
     #[test]
     fn needed_blobs_and_last_copies_are_kept() {
         // Node 2 serves 0.0 at Q4; nobody else has 0.0's refine slice or the exact trunk.
-        assert_eq!(dropped(|_, _| (), 0), ["another model's", "1.1 exact", "0.0 base"]);
-        assert_eq!(dropped(|disk, _| disk.importing = true, 0), ["1.1 exact", "0.0 base"]);
+        assert_eq!(dropped(&FILES.map(file), false, 0), ["another model's", "1.1 exact", "0.0 base"]);
+        assert_eq!(dropped(&FILES.map(file), true, 0), ["1.1 exact", "0.0 base"]);
     }
 
     #[test]
@@ -128,12 +124,11 @@ mod tests {
             others: others(&manifest, &["1.1 exact"]),
             cloud: false,
         };
-        let (assigned, serves) = (assigned(&[("1.0", Precision::Exact)], Precision::Q4), BTreeMap::new());
-        let disk =
-            Disk { manifest: &manifest, assigned: &assigned, serves: &serves, copies: &copies, importing: false };
+        let needed = DiskShare::whole(&manifest, &assigned(&[("1.0", Precision::Exact)], Precision::Q4));
         let verdicts = |names: &[&str]| -> BTreeMap<BlobId, Verdict> {
             let files: Vec<_> = names.iter().map(|name| file(name)).collect();
-            judge(&disk, &files).into_iter().map(|(file, verdict)| (file.id, verdict)).collect()
+            let judged = judge_for(&manifest, &needed, &holders(&copies), &files, false);
+            judged.into_iter().map(|(file, verdict)| (file.id, verdict)).collect()
         };
         let elsewhere = verdicts(&["1.1 refine", "1.0 base", "1.0 exact"]);
         assert_eq!([elsewhere[&id("1.1 refine")], elsewhere[&id("1.0 base")]], [Verdict::Elsewhere; 2]);
@@ -155,7 +150,7 @@ mod tests {
             let stages = Some(running.map(|share| (NodeId(2), share)).into_iter().collect());
             let names = ["layer.0 base", "layer.1 base", "layer.1 refine", "head exact"];
             let others = Holders { copies: copies.clone(), stages, lost: BTreeMap::new() };
-            let judged = judge_for(&manifest, &share(0..1, Precision::Q4), &others, &names.map(file));
+            let judged = judge_for(&manifest, &share(0..1, Precision::Q4), &others, &names.map(file), false);
             let going = spare(&judged, 0);
             names.into_iter().filter(|name| going.contains(&file(name))).collect::<Vec<_>>()
         };
@@ -167,18 +162,15 @@ mod tests {
     #[test]
     fn deletion_stops_at_keep_bytes() {
         let all: u64 = FILES.iter().map(|name| name.len() as u64).sum();
-        assert_eq!(dropped(|_, _| (), all), Vec::<String>::new());
-        assert_eq!(dropped(|_, _| (), all - 1), ["another model's"]);
-        assert_eq!(dropped(|_, _| (), all - 16), ["another model's", "1.1 exact"]);
+        assert_eq!(dropped(&FILES.map(file), false, all), Vec::<String>::new());
+        assert_eq!(dropped(&FILES.map(file), false, all - 1), ["another model's"]);
+        assert_eq!(dropped(&FILES.map(file), false, all - 16), ["another model's", "1.1 exact"]);
     }
 
     #[test]
     fn partial_download_is_not_a_last_copy() {
-        let begun = |_: &mut Disk<'_>, files: &mut Vec<WeightFile>| {
-            files.retain(|file| [id("0.0 refine"), id("1.0 exact")].contains(&file.id));
-            files.iter_mut().for_each(|file| file.is_whole = false);
-        };
-        assert_eq!(dropped(begun, 0), ["0.0 refine"]);
+        let begun = ["0.0 refine", "1.0 exact"].map(|name| WeightFile { is_whole: false, ..file(name) });
+        assert_eq!(dropped(&begun, false, 0), ["0.0 refine"]);
     }
 
     #[test]
@@ -188,7 +180,7 @@ mod tests {
         let copies = Copies { model: MODEL, placement: None, others, cloud: true };
         let needs = DiskShare::whole(&manifest, &assigned(&[("0.0", Precision::Exact)], Precision::Q4));
         let files = ["0.0 low", "0.0 highest", "0.1 low", "0.1 highest", "1.0 low"].map(file);
-        let judged = judge_for(&manifest, &needs, &Holders::from(&copies), &files);
+        let judged = judge_for(&manifest, &needs, &holders(&copies), &files, false);
         assert_eq!(spare(&judged, 0), ["0.1 highest", "1.0 low"].map(file));
     }
 }

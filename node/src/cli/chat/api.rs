@@ -165,9 +165,6 @@ pub enum ReplyError {
     /// The node cannot serve the request now, but a retry may succeed.
     #[error("{0}")]
     Unavailable(String),
-    /// The node does not know `stream_options.include_progress`. [`ChatApi::send`] then retries without it.
-    #[error("{0}")]
-    ProgressUnknown(String),
     /// The node returned another error.
     #[error("{0}")]
     Refused(String),
@@ -237,20 +234,6 @@ impl ChatApi {
     /// Starts a streamed reply. [`SILENCE_TIMEOUT`] applies only if there is another node to try (`has_alternative`).
     pub async fn send(&self, node: &Node, body: &Value, has_alternative: bool) -> Result<ReplyStream, ReplyError> {
         let silence_max = if has_alternative { SILENCE_TIMEOUT } else { Duration::MAX };
-        match self.post(node, body, silence_max).await {
-            // In strict mode, a node of an older release refuses this option as unknown.
-            Err(ReplyError::ProgressUnknown(_)) => {
-                let mut body = body.clone();
-                if let Some(options) = body["stream_options"].as_object_mut() {
-                    options.remove("include_progress");
-                }
-                self.post(node, &body, silence_max).await
-            }
-            sent => sent,
-        }
-    }
-
-    async fn post(&self, node: &Node, body: &Value, silence_max: Duration) -> Result<ReplyStream, ReplyError> {
         let sent_at = Instant::now();
         let response =
             unless_silent(silence_max, self.request(Method::POST, node, "/v1/chat/completions").json(body).send())
@@ -330,9 +313,6 @@ fn refusal(body: &Value) -> ReplyError {
     match body["error"]["code"].as_str() {
         Some("context_length_exceeded") => ReplyError::ContextFull(message),
         Some("not_ready" | "rate_limit_exceeded") => ReplyError::Unavailable(message),
-        Some("unknown_parameter") if body["error"]["param"] == "stream_options.include_progress" => {
-            ReplyError::ProgressUnknown(message)
-        }
         _ => ReplyError::Refused(message),
     }
 }
@@ -455,16 +435,5 @@ mod tests {
         assert_eq!(url("https://10.0.0.2:4680").as_deref(), Some("https://10.0.0.2:4680"));
         assert_eq!(url("https://127.0.0.1:4680").as_deref(), Some("http://127.0.0.1:4680"));
         assert_eq!([url("ftp://10.0.0.2:4680"), url("https://example.org:4680")], [None, None]);
-    }
-
-    #[test]
-    fn an_unknown_progress_option_is_recognized_by_code_and_param() {
-        let refused = |param: &str| {
-            let error =
-                serde_json::json!({ "message": "include_progress", "code": "unknown_parameter", "param": param });
-            refusal(&serde_json::json!({ "error": error }))
-        };
-        assert_matches!(refused("stream_options.include_progress"), ReplyError::ProgressUnknown(_));
-        assert_matches!(refused("seed"), ReplyError::Refused(_));
     }
 }

@@ -78,10 +78,7 @@ impl Doctor {
 /// Checks the machine as the running node sees it, or as a newly started one would.
 fn machine(config: &NodeConfig, status: Option<&StatusDocument>) -> Vec<Finding> {
     raise_open_files();
-    // A node of an older release does not report its allowance.
-    let allowance =
-        status.map(|status| status.own.allowance).filter(|allowance| *allowance != ProcessLimits::default());
-    let allowance = allowance.unwrap_or_else(ProcessLimits::now);
+    let allowance = status.map_or_else(ProcessLimits::now, |status| status.own.allowance);
     let budget = status.map_or(config.limits.host_bytes(), |status| status.own.host_budget_bytes);
     // The folder may not exist yet.
     let folder = config.data.ancestors().find(|folder| folder.exists()).unwrap_or(&config.data);

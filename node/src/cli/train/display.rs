@@ -44,7 +44,6 @@ impl Display {
                     self.last_line = Some(Instant::now());
                 }
             }
-            _ => {}
         }
     }
 

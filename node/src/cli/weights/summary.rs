@@ -6,7 +6,7 @@ use comfy_table::Table;
 
 use crate::cli::print;
 use crate::config::Size;
-use crate::control::weights::{Details, Did, Group, Listing, Report, SliceRow, Step};
+use crate::control::weights::{Did, Group, Listing, Report, SliceRow, Step};
 
 /// The precision that a slice or a rung stands for, and its place in a list.
 fn precision(slice: &str) -> (u8, &str) {
@@ -44,7 +44,8 @@ impl Totals {
     }
 
     /// The lines that end a task.
-    pub fn lines(&self, report: &Report, details: &Details) -> Vec<String> {
+    pub fn lines(&self, report: &Report) -> Vec<String> {
+        let details = &report.details;
         // An export may write each weight to several files, which say more than the weights do.
         let lists_files = !details.files.is_empty() && report.fault.is_none();
         let mut lines = Vec::new();
@@ -162,7 +163,7 @@ mod tests {
     use coel_store::BlobId;
 
     use super::*;
-    use crate::control::weights::Tally;
+    use crate::control::weights::{Details, Tally};
 
     #[test]
     fn times_are_shown_in_the_largest_unit() {
@@ -185,6 +186,7 @@ mod tests {
         }
         let report = Report { did: [(Did::Verified, Tally::default())].into(), ..Report::default() };
         let details = Details { sources: [("desk".into(), 3 << 20)].into(), ..Details::default() };
+        let report = Report { details, ..report };
         let expected = [
             "other files: 1.0 MiB verified",
             "a: b (q4): 2.0 MiB verified",
@@ -192,7 +194,7 @@ mod tests {
             "c (Q2_K): 1.0 MiB verified",
             "3.0 MiB came from desk",
         ];
-        assert_eq!(totals.lines(&report, &details), expected);
+        assert_eq!(totals.lines(&report), expected);
     }
 
     #[test]
@@ -206,6 +208,7 @@ mod tests {
         let mut details = Details { model: Some("m".into()), receiver: Some("laptop".into()), ..Details::default() };
         details.add_sources(&[("desk".into(), 7 << 20)].into());
         details.count_resumed(&report);
+        report.details = details;
         let expected = [
             "m (exact): 20.0 MiB already on disk",
             "m (exact): 10.0 MiB fetched",
@@ -213,10 +216,10 @@ mod tests {
             "3.0 MiB came from an interrupted or a background download",
             "30.0 MiB in all, verified on laptop",
         ];
-        assert_eq!(totals.lines(&report, &details), expected);
+        assert_eq!(totals.lines(&report), expected);
 
         report.fault = Some("desk is down".into());
-        assert_eq!(totals.lines(&report, &details), expected[..4]);
+        assert_eq!(totals.lines(&report), expected[..4]);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
 use super::Published;
 use crate::control::client::broken;
-use crate::control::protocol::is_unknown_request;
+use crate::control::explain_older;
 use crate::control::{ControlError, ControlRequest, Reply, Scope};
 use crate::deployment::adapters::AdapterStatus;
 
@@ -100,10 +100,7 @@ impl Call {
         match serde_json::from_str(&line).map_err(broken)? {
             Reply::Progress { total, .. } => Ok(Line::Blob { bytes: total }),
             Reply::Done(value) => Ok(Line::Result(value)),
-            Reply::Failed(why) if is_unknown_request(&why) => Err(ControlError::Refused(
-                "the node runs an older release without adapters; restart it to upgrade".into(),
-            )),
-            Reply::Failed(why) => Err(ControlError::Refused(why)),
+            Reply::Failed(why) => Err(explain_older(ControlError::Refused(why))),
             Reply::Step(_) => Err(broken("it sent an unexpected reply")),
         }
     }

@@ -21,7 +21,7 @@ use coel_train::{Base, Device, MESSAGE_BYTES_MAX, Pipeline, Request, Rows, Stage
 use serde::de::DeserializeOwned;
 
 use crate::control::request::RequestLine;
-use crate::control::{ControlError, ControlRequest, NodeFile, Reply, Scope};
+use crate::control::{explain_older, ControlError, ControlRequest, NodeFile, Reply, Scope};
 use crate::training::entry::{Ask, ModelFiles, TrainingPlan};
 use crate::training::tables::Lookup;
 use crate::training::wire::{self, Assembler, Fault, Hello, Job, Packet, Ready, SILENCE};
@@ -282,8 +282,8 @@ impl Connection {
         connection.0.read_line(&mut line).map_err(lost)?;
         match serde_json::from_str(&line) {
             Ok(Reply::Done(_)) => connection.send(wire::encode(ask))?,
-            Ok(_) => bail!("the node runs an older release without training; restart it to upgrade"),
-            Err(_) => bail!(lost(ErrorKind::UnexpectedEof.into())),
+            Ok(Reply::Failed(why)) => bail!(explain_older(ControlError::Refused(why))),
+            _ => bail!(lost(ErrorKind::UnexpectedEof.into())),
         }
         Ok(connection)
     }

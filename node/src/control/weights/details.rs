@@ -1,4 +1,4 @@
-//! Progress fields that extend the released [`Report`](super::Report). Nodes of earlier releases omit them.
+//! The part of a [`Report`] that says where the weights came from and went.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use super::{Did, Report};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Details {
+pub struct Details {
     /// The model's name, unless the task covered several.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model: Option<String>,
@@ -43,7 +43,7 @@ impl Details {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ExportedFile {
+pub struct ExportedFile {
     pub path: PathBuf,
     pub bytes: u64,
 }

@@ -52,7 +52,7 @@ pub struct SliceRow {
     pub from: Vec<String>,
 }
 
-/// A [`Listing`] with a node id for each name. Nodes of earlier releases send none.
+/// A [`Listing`] with a node id for each name.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FullListing {
     model: String,

@@ -44,19 +44,17 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
 use super::Reply;
-use super::handles::{ModelHandles, Models, NodeHandles};
+use super::handles::{ModelHandles, NodeHandles};
 use crate::budget::Unmet;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
 use crate::catalog::inventory::succession::successor;
 use crate::catalog::progress::{self, Phase};
 use crate::config::Size;
 use crate::mesh::foreground::Need;
-use crate::monitor::status::Extended;
 use crate::util::rung_names::RungNames;
 use crate::util::system::run_blocking;
 
-pub use crate::compat::in_weights::{Stock, run};
-pub(crate) use details::Details;
+pub use details::{Details, ExportedFile};
 pub(crate) use leaving::hand_over;
 pub(crate) use leftovers::leftover_notice;
 pub(crate) use listing::FullListing;
@@ -237,6 +235,8 @@ pub struct Report {
     /// A closing message on the task's effect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outcome: Option<String>,
+    #[serde(flatten)]
+    pub details: Details,
 }
 
 impl Report {
@@ -298,11 +298,6 @@ impl Talk {
     }
 }
 
-/// Runs the task on `stock`.
-pub(crate) async fn run_one(stock: &stock::Stock, task: Task, talk: &Talk) -> anyhow::Result<serde_json::Value> {
-    run_on(&Stocks::new(vec![Ok((stock.clone(), Deployment::default()))]).await?, task, ExportFiles::All, talk).await
-}
-
 /// The weights of `model`. If the task lists, moves or deletes slices, waits until the model is sliced.
 async fn stock_for(node: &NodeHandles, model: &ModelHandles, task: &Task, talk: &Talk) -> anyhow::Result<stock::Stock> {
     let needs_slices = match task {
@@ -334,21 +329,16 @@ pub(crate) async fn run_named(
     files: ExportFiles,
     talk: &Talk,
 ) -> anyhow::Result<serde_json::Value> {
-    if let Models::One(only) = &node.models {
-        let model = only().ok_or(stock::StockError::NoModel)?;
-        let stock = stock::Stock::of(node, &model).await?;
-        return run_on(&Stocks::new(vec![Ok((stock, Deployment::default()))]).await?, task, files, talk).await;
-    }
     let done = run_here(node, asked, task.clone(), files, talk).await?;
     // Only a full `gc` of all models also sweeps the other members.
     let dry_run = match task {
         Task::Gc { keep_bytes: 0, dry_run } if asked.is_none() => dry_run,
         _ => return Ok(done),
     };
-    let Extended::<Report, Details> { base: mut report, extra } = serde_json::from_value(done)?;
+    let mut report: Report = serde_json::from_value(done)?;
     let elsewhere = leftovers::sweep_members(&node.view, dry_run).await;
     report.outcome = report.outcome.into_iter().chain(elsewhere).reduce(|first, next| format!("{first}. {next}"));
-    Ok(serde_json::to_value(Extended { base: report, extra })?)
+    Ok(serde_json::to_value(report)?)
 }
 
 /// Does the part of [`run_named`] that concerns this node's own disk.
@@ -361,7 +351,7 @@ async fn run_here(
 ) -> anyhow::Result<serde_json::Value> {
     let is_importing = node.importer.imports.is_running() || node.view.has_unlisted_blobs();
     let is_stale = matches!(task, Task::Gc { .. }) && !leftovers::catch_up(&node.view).await;
-    let all = node.models.all();
+    let all = node.models();
     if asked.is_none() && all.is_empty() {
         // An import may have started while the log caught up.
         let is_importing = is_importing || node.importer.imports.is_running();
@@ -370,7 +360,7 @@ async fn run_here(
         return leftovers::run(data, blobs, Default::default(), is_importing, is_stale, task, talk).await;
     }
     let mut stocks = Vec::new();
-    let chosen = match node.models.find(asked)? {
+    let chosen = match node.find_model(asked)? {
         _ if asked.is_none() && task.covers_disk() => all,
         Some(model) => vec![model],
         // Without a default, the mesh has only embedding models.
@@ -383,7 +373,7 @@ async fn run_here(
     for model in chosen {
         let mut stock = stock_for(node, &model, &task, talk).await;
         if let Ok(stock::Stock { running: Some(running), .. }) = &mut stock {
-            running.hosting = model.deployment.as_ref().map(|deployment| deployment.hosting());
+            running.hosting = Some(model.deployment.hosting());
         }
         stocks.push(stock.map(|stock| (stock, Deployment::default())));
     }
@@ -508,7 +498,7 @@ async fn perform(stocks: &Stocks, task: Task, files: ExportFiles, talk: &Talk) -
         details.receiver = stock.node.map(|node| stock.name(node));
         details.count_resumed(&report);
     }
-    Ok(serde_json::to_value(Extended { base: report, extra: details })?)
+    Ok(serde_json::to_value(Report { details, ..report })?)
 }
 
 /// Parses `--precision`: a rung's type (case-insensitive), or `q4`, `q8` or `exact`.

@@ -22,12 +22,9 @@ use super::stock::Stock;
 use super::{Details, FetchFrom, Report, Shares, Talk, leftovers, until_removed};
 use crate::catalog::inventory::parts::{ModelPart, Selection};
 use crate::catalog::progress::Phase;
-pub use crate::compat::commands::serve_pushes as serve;
-pub use crate::compat::in_weights::push;
 use crate::control::Reply;
 use crate::control::handles::NodeHandles;
 use crate::mesh::MeshView;
-use crate::monitor::status::Extended;
 use crate::util::ids;
 
 /// Sent in every request. Other versions are refused.
@@ -165,9 +162,8 @@ pub(super) async fn converse(
             }
             Reply::Step(step) => talk.did(step).await,
             Reply::Done(report) => {
-                let Extended::<Report, Details> { base: report, extra: details } =
-                    serde_json::from_value(report).map_err(|error| broken(&error))?;
-                *lock(&talk.details) = details;
+                let mut report: Report = serde_json::from_value(report).map_err(|error| broken(&error))?;
+                *lock(&talk.details) = std::mem::take(&mut report.details);
                 return Ok(Report { fault: report.fault.map(|fault| format!("{name}: {fault}")), ..report });
             }
             Reply::Failed(why) => bail!("{name}: {why}"),
@@ -175,13 +171,13 @@ pub(super) async fn converse(
     }
 }
 
-/// Serves push requests until the swarm stops. `handles` is called for each.
-pub(crate) async fn accept(mut incoming: Incoming, handles: impl Fn() -> NodeHandles) {
+/// Serves push requests until the swarm stops.
+pub(crate) async fn accept(mut incoming: Incoming, node: NodeHandles) {
     let permits = Arc::new(Semaphore::new(PUSHES_MAX));
     while let Some((peer, stream)) = incoming.next().await {
         // Dropping the stream tells the sender that this node takes no more pushes at the moment.
         let Ok(permit) = permits.clone().try_acquire_owned() else { continue };
-        let node = handles();
+        let node = node.clone();
         tokio::spawn(async move {
             if let Err(error) = answer(stream, &node).await {
                 debug!(%peer, error = error.to_string(), "a push ended early");
@@ -205,7 +201,7 @@ async fn answer(mut stream: FrameStream, node: &NodeHandles) -> anyhow::Result<(
         if request.version != VERSION {
             bail!("push protocol version {}; this node uses version {VERSION}", request.version);
         }
-        let model = node.models.get(request.model);
+        let model = node.model(request.model);
         let model = model.with_context(|| format!("this node does not know the model {} yet", request.model))?;
         let mut stock = Stock::of(node, &model).await?;
         if request.is_extra {
@@ -236,7 +232,7 @@ async fn answer(mut stream: FrameStream, node: &NodeHandles) -> anyhow::Result<(
         let mut details = Details::default();
         details.add_sources(&lock(&stock.running()?.received));
         details.count_resumed(&report);
-        Ok(serde_json::to_value(Extended { base: report, extra: details })?)
+        Ok(serde_json::to_value(Report { details, ..report })?)
     };
     tokio::pin!(work);
     let done = loop {

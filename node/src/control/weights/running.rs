@@ -21,7 +21,7 @@ use crate::catalog::imports::Imports;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::deployment::hosting::{Loaded, ModelHosting, PartStore, WantedPart};
-use crate::mesh::{MeshView, ModelView, OwnOffer};
+use crate::mesh::{MeshView, ModelView};
 use crate::util::ids;
 use crate::util::system::run_blocking;
 use coel_transfer::fetch::{FetchError, Fetcher};
@@ -107,7 +107,6 @@ pub struct Running {
     pub fetcher: Fetcher,
     pub parts: PartStore,
     pub loaded: Loaded,
-    pub offer: OwnOffer,
     pub imports: Imports,
     pub cloud: CloudModels,
     /// Queues a damaged blob for repair.

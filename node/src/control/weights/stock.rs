@@ -90,7 +90,6 @@ impl Stock {
             fetcher: importer.fetcher.clone(),
             parts: node.parts.clone(),
             loaded: handles.loaded.clone(),
-            offer: view.whole().offer().clone(),
             imports: importer.imports.clone(),
             cloud: importer.cloud.clone(),
             complain: node.complain.clone(),

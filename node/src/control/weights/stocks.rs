@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use anyhow::anyhow;
 use coel_store::internal::MeshState;
-use coel_store::internal::Recovery;
-use coel_store::{BlobId, Blobs, Deployment, Log, Manifest, ModelId, NodeId};
+use coel_store::{Recovery, BlobId, Blobs, Deployment, Log, Manifest, ModelId, NodeId};
 use tracing::warn;
 
 use super::stock::{Stock, StockError};
@@ -64,12 +63,8 @@ impl Stocks {
 
     /// Opens the data folder of a stopped node, whose lock the caller holds. Without a log, models are found by their
     /// manifests, and the default is the one with the most bytes on disk. `None` if there is no model.
-    pub async fn open(data: &Path, wanted: Wanted<'_>) -> anyhow::Result<Option<Self>> {
-        let (log, node) = read_log(data).await;
-        Self::with_log(data, log, node, wanted).await
-    }
-
-    /// Like [`Self::open`], with the result of [`read_log`].
+    ///
+    /// `log` and `node` are the result of [`read_log`].
     pub(super) async fn with_log(
         data: &Path,
         log: Arc<MeshState>,
@@ -304,9 +299,11 @@ mod tests {
     #[tokio::test]
     async fn the_frame_of_an_embedding_model_is_reserved() {
         let data = tempfile::tempdir().unwrap();
-        let mut details = ModelDetails::default();
-        details.embedder = Some(EncoderEntry { weights: BlobEntry::of(b"weights"), ..Default::default() }.into());
-        details.frame = Some(BlobEntry::of(b"frame").into());
+        let details = ModelDetails {
+            embedder: Some(EncoderEntry { weights: BlobEntry::of(b"weights"), ..Default::default() }.into()),
+            frame: Some(BlobEntry::of(b"frame").into()),
+            ..ModelDetails::default()
+        };
         let update = Update::RegisterModel { id: ModelId([1; 32]), model: Model::default(), details };
         let mut log = MeshState::default();
         log.apply_update(&update, None).unwrap();

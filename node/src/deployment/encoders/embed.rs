@@ -94,15 +94,17 @@ impl Encoders {
 pub(crate) fn embedder_details(state: &MeshState, model: ModelId) -> Option<ModelDetails> {
     let encoder = Registered::find(state, model).ok()?;
     let Config::Embedder(config) = &encoder.config else { return None };
-    let mut details = ModelDetails::default();
-    details.family = config.family().into();
-    details.parameters = config.parameters();
-    details.layers = config.layers();
-    details.hidden_size = config.dimensions();
-    details.is_gguf = encoder.entry.is_gguf;
-    details.weight_type = encoder.entry.weight_type.clone();
-    details.size_bytes = encoder.entry.weights.bytes;
-    details.context_tokens = config.tokens_max;
+    let details = ModelDetails {
+        family: config.family().into(),
+        parameters: config.parameters(),
+        layers: config.layers(),
+        hidden_size: config.dimensions(),
+        is_gguf: encoder.entry.is_gguf,
+        weight_type: encoder.entry.weight_type.clone(),
+        size_bytes: encoder.entry.weights.bytes,
+        context_tokens: config.tokens_max,
+        ..ModelDetails::default()
+    };
     Some(details)
 }
 

@@ -22,11 +22,9 @@ use coel_store::internal::{MeshState, ModelSnapshot};
 use coel_store::{ExpertId, NodeId, NodeLabels};
 
 use super::arrangement::KnownArrangement;
-#[doc(hidden)]
 pub use super::call::CallError;
 use super::shares::helper_candidates;
 use super::watch::watch_replicas;
-pub use crate::compat::caller::{Caller, CallerHandles};
 use crate::deployment::hosting::{Loaded, WeakLoaded};
 use crate::mesh::ModelView;
 use crate::mesh::advert::ModelAdvert;
@@ -72,11 +70,6 @@ impl ModelCaller {
     /// Outside of a tokio runtime.
     pub fn new(handles: ModelCallerHandles) -> Self {
         let home = Home::new(handles.view.gossip().clone(), handles.metrics.clone());
-        Self::at(home, handles)
-    }
-
-    /// A caller that sends its calls through an existing `home`.
-    pub fn at(home: Home, handles: ModelCallerHandles) -> Self {
         Self::with_home(home, Arc::new(handles), 0..usize::MAX, LossySettings::default())
     }
 

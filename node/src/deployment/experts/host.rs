@@ -13,7 +13,6 @@ use futures::future::BoxFuture;
 
 use super::shares::SpareCpu;
 use super::wire::model_tag;
-pub use crate::compat::tasks::{HostHandles, serve_experts as serve};
 use crate::deployment::adapters::AdapterError;
 use crate::deployment::hosting::Loaded;
 use crate::util::metrics::Metrics;

@@ -8,7 +8,6 @@ pub use coel_calls::wait::{ExpertWait, WAIT_MAX, WaitStep};
 use tokio::time::timeout;
 
 use super::watch::watch_replicas;
-pub use crate::compat::tasks::wait_for_hosts as wait;
 use crate::deployment::hosting::Loaded;
 use crate::mesh::ModelView;
 

@@ -19,7 +19,7 @@ const RECENT_MAX: usize = 64;
 /// Where the tokens of a model's prompts came from, since this node started.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct CacheHits {
+pub struct CacheHits {
     pub prompts: u64,
     pub memory_tokens: u64,
     pub disk_tokens: u64,
@@ -29,7 +29,7 @@ pub(crate) struct CacheHits {
 
 /// A long cache miss: at least [`LONG_MISS_TOKENS`] of a prompt's tokens had to be computed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Miss {
+pub struct Miss {
     /// A [`MissReason::name`].
     pub reason: String,
     pub message: String,
@@ -168,7 +168,6 @@ fn explain(reason: MissReason, shared: usize) -> String {
         MissReason::NotStored => "its prefix left memory, and the disk cache is off or the request opted out",
         MissReason::Evicted => "its prefix was evicted or cleared, or the model's settings changed",
         MissReason::Damaged => "its entry on disk was damaged",
-        _ => reason.name(),
     };
     text.to_owned()
 }

@@ -48,7 +48,6 @@ use tokio::sync::Semaphore;
 use super::Admitter;
 use super::encoders::Encoders;
 use super::gate::OwnGate;
-#[doc(hidden)]
 pub use crate::budget::RUNNING_MAX;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::adapters::Adapted;
@@ -62,7 +61,7 @@ use crate::util::metrics::Metrics;
 use crate::util::rung_names::{RungNames, source_type};
 use adapter::RequestAdapter;
 pub use answers::{AnswerGate, Answering};
-pub(crate) use hits::CacheHits;
+pub use hits::{CacheHits, Miss};
 use hits::HitLog;
 use permits::Permits;
 use prompt::Encoding;
@@ -233,9 +232,6 @@ impl Requests {
 
     /// Waits for the model's tokenizer and its current chat template, unless no live source has them.
     async fn wait_for_tokenizer(&self) {
-        if !self.node.admitter.is_supervised() {
-            return;
-        }
         let view = &self.node.view;
         let model = view.id();
         // An adapter may bring the template, so wait for the adapters' task. A new version of a model gets requests
@@ -288,7 +284,7 @@ impl Requests {
     }
 
     fn not_ready(&self) -> RequestError {
-        match self.node.view.why_not_loadable().filter(|_| self.node.admitter.is_supervised()) {
+        match self.node.view.why_not_loadable() {
             Some(obstacle) => ServiceError::NotReady(obstacle).into(),
             None => RequestError::NotReady(self.node.readiness.now()),
         }

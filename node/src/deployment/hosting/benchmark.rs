@@ -71,10 +71,12 @@ mod tests {
     use crate::placement::SpeedReport;
 
     fn run(bytes_s: u64, is_disturbed: bool) -> Benchmark {
-        let mut offer = DeviceOffer::default();
-        offer.name = Device::Cpu.to_string();
-        offer.speed = Some(SpeedReport { bytes_s, sliced_bytes_s: None, rows_s: 1 });
-        offer.is_disturbed = is_disturbed;
+        let offer = DeviceOffer {
+            name: Device::Cpu.to_string(),
+            speed: Some(SpeedReport { bytes_s, sliced_bytes_s: None, rows_s: 1 }),
+            is_disturbed,
+            ..DeviceOffer::default()
+        };
         Benchmark::new(Device::Cpu, offer)
     }
 

@@ -14,8 +14,6 @@ use tracing::debug;
 
 use super::Loaded;
 use super::machine::reports::Holding;
-pub use crate::compat::tasks::follow_claims as follow;
-pub use crate::compat::views::correction;
 use crate::mesh::ModelView;
 use crate::util::scale;
 
@@ -141,12 +139,10 @@ mod tests {
         Deployment, Epoch, ExpertId, Member, Peer, Placement, Precision, Replica, RunningStage, Slot, Stage,
     };
 
-    use super::super::machine::reports::stage_correction;
-    use super::correction;
     use crate::deployment::hosting::HeldExperts;
-    use crate::deployment::hosting::machine::reports::correction_with;
-    use coel_store::internal::{ModelSnapshot, gather};
-    use coel_store::{Command, ModelId, NodeId, State};
+    use crate::deployment::hosting::machine::reports::{correction, stage_correction};
+    use coel_store::internal::{MeshState, ModelRecord, ModelSnapshot};
+    use coel_store::{Command, ModelId, NodeId};
 
     const NODE: NodeId = NodeId(2);
     const MODEL: ModelId = ModelId([1; 32]);
@@ -157,13 +153,15 @@ mod tests {
 
     /// A placement that assigns these experts to the node at Q8. Each entry has an expert's index, and the precision at
     /// which the log lists it as ready.
-    fn placed(experts: &[(u16, Option<Precision>)], trunk: bool) -> State {
+    fn placed(experts: &[(u16, Option<Precision>)], trunk: bool) -> ModelSnapshot {
         let replica = |ready| BTreeMap::from([(NODE, Replica { precision: Precision::Q8, ready })]);
         let replicas = experts.iter().map(|&(index, ready)| (expert(index), replica(ready))).collect();
         let trunk_ready = if trunk { BTreeSet::from([NODE]) } else { BTreeSet::new() };
         let placement = Placement { epoch: Epoch(3), model: MODEL, replicas, trunk_ready };
         let member = Member { peer: Peer(vec![2]), name: "node-2".into(), addresses: vec![], ..Member::default() };
-        State { placement: Some(placement), members: BTreeMap::from([(NODE, member)]), ..State::default() }
+        let record = ModelRecord { placement: Some(placement), ..ModelRecord::default() };
+        let (members, models) = ([(NODE, member)].into(), [(MODEL, record.into())].into());
+        ModelSnapshot::new(MODEL, MeshState { members, models, ..MeshState::default() }.into())
     }
 
     fn held(experts: &[(u16, Precision)]) -> HeldExperts {
@@ -178,20 +176,17 @@ mod tests {
             let experts = experts.iter().copied().map(expert).collect();
             Some(Command::NotReady { node: NODE, experts })
         };
-        assert_eq!(correction(&state, NODE, &held(&[]), None), back(&[0, 2]), "a restart");
-        assert_eq!(correction(&state, NODE, &held(&[(1, Q4), (2, Q8)]), Some(MODEL)), back(&[0]));
-        assert_eq!(correction(&state, NODE, &held(&[(0, Q8), (2, Q8)]), Some(ModelId([9; 32]))), back(&[0, 2]));
+        assert_eq!(correction(&state, NODE, &held(&[]), None, true), back(&[0, 2]), "a restart");
+        assert_eq!(correction(&state, NODE, &held(&[(1, Q4), (2, Q8)]), Some(MODEL), true), back(&[0]));
+        assert_eq!(correction(&state, NODE, &held(&[(0, Q8), (2, Q8)]), Some(ModelId([9; 32])), true), back(&[0, 2]));
     }
 
     #[test]
     fn a_node_without_the_whole_trunk_reports_only_its_experts() {
         let (state, now) = (placed(&[(0, None)], false), held(&[(0, Precision::Q8)]));
         let ready = Command::Ready { node: NODE, epoch: Epoch(3), experts: now.clone(), trunk: false };
-        let mut whole = gather(&state, &Default::default());
-        whole.models.insert(MODEL, whole.default_record().clone().into());
-        let state = ModelSnapshot::new(MODEL, whole.into());
-        assert_eq!(correction_with(&state, NODE, &now, Some(MODEL), false), Some(ready));
-        assert_eq!(correction_with(&state, NODE, &held(&[]), Some(MODEL), false), None);
+        assert_eq!(correction(&state, NODE, &now, Some(MODEL), false), Some(ready));
+        assert_eq!(correction(&state, NODE, &held(&[]), Some(MODEL), false), None);
     }
 
     #[test]
@@ -216,15 +211,16 @@ mod tests {
         let now = held(&[(0, Q8), (1, Q4), (2, Q8), (7, Q8)]);
         let experts = held(&[(1, Q4), (2, Q8)]);
         let ready = Command::Ready { node: NODE, epoch: Epoch(3), experts, trunk: true };
-        assert_eq!(correction(&state, NODE, &now, Some(MODEL)), Some(ready), "7 is not assigned");
+        assert_eq!(correction(&state, NODE, &now, Some(MODEL), true), Some(ready), "7 is not assigned");
         let told = placed(&[(0, Some(Q8)), (1, Some(Q4)), (2, Some(Q8))], true);
-        assert_eq!(correction(&told, NODE, &now, Some(MODEL)), None);
-        assert_eq!(correction(&placed(&[(0, None)], false), NODE, &held(&[(0, Q8)]), None), None, "nothing serves yet");
+        assert_eq!(correction(&told, NODE, &now, Some(MODEL), true), None);
+        assert_eq!(correction(&placed(&[(0, None)], false), NODE, &held(&[(0, Q8)]), None, true), None, "nothing serves yet");
         let trunk = Command::Ready { node: NODE, epoch: Epoch(3), experts: BTreeMap::new(), trunk: true };
-        assert_eq!(correction(&placed(&[(0, None)], false), NODE, &held(&[]), Some(MODEL)), Some(trunk));
-        assert_eq!(correction(&State::default(), NODE, &now, Some(MODEL)), None, "nothing is placed");
-        let mut left = placed(&[], false);
-        left.members.clear();
-        assert_eq!(correction(&left, NODE, &now, Some(MODEL)), None, "the node is no longer a member");
+        assert_eq!(correction(&placed(&[(0, None)], false), NODE, &held(&[]), Some(MODEL), true), Some(trunk));
+        let empty = ModelSnapshot::new(MODEL, MeshState::default().into());
+        assert_eq!(correction(&empty, NODE, &now, Some(MODEL), true), None, "nothing is placed");
+        let left = MeshState { members: BTreeMap::new(), ..MeshState::clone(&placed(&[], false)) };
+        let left = ModelSnapshot::new(MODEL, left.into());
+        assert_eq!(correction(&left, NODE, &now, Some(MODEL), true), None, "the node is no longer a member");
     }
 }

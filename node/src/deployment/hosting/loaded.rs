@@ -108,7 +108,6 @@ pub struct LoadProgress {
 
 /// Memory that this node has freed on its own under memory pressure, since it started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Released {
     /// Experts moved from memory to disk.
     pub paged_experts: u64,
@@ -169,10 +168,6 @@ struct Inner {
     /// Held while engines that are no longer listed write their prefix caches.
     flushing: tokio::sync::Mutex<()>,
 }
-
-// The released API requires `Loaded` to be unwind safe. That is sound, because its async locks guard no data that a
-// panic could leave inconsistent.
-impl std::panic::RefUnwindSafe for Inner {}
 
 /// Results that outlive the engines, so that the next load can reuse them.
 #[derive(Clone, Default)]

@@ -74,15 +74,12 @@ use crate::catalog::cloud::CloudModels;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::{ModelMeta, ModelRegistry, RegistryError};
 use crate::catalog::work::TRANSFERRING;
-pub use crate::compat::hosting::{HostingHandles, run};
-pub use crate::compat::in_hosting::*;
 use crate::config::Limits;
 use crate::mesh::planning::reports::OwnTraffic;
 use crate::mesh::prompt_cache::Caches;
 use crate::mesh::{ModelOffer, ModelView, ProposalError};
 use crate::util::lifecycle::Lifecycle;
 use crate::util::metrics::Metrics;
-#[doc(hidden)]
 pub use crate::util::system::trim_heap;
 use coel_transfer::fetch::{FetchError, Fetcher};
 
@@ -97,8 +94,6 @@ const ENGINE_JOBS: usize = 16;
 pub(crate) struct ModelHosting {
     /// The node's resource limits.
     pub limits: Limits,
-    /// The device to compute on.
-    pub device: Device,
     /// Whether compute threads run at low CPU priority.
     pub low_priority: bool,
     pub view: ModelView,
@@ -126,8 +121,6 @@ pub(crate) struct ModelHosting {
     pub lifecycle: Lifecycle,
     /// Whether this node joined the mesh during this run of its process.
     pub newcomer: bool,
-    /// The engine's source for the outputs of experts that are not held here.
-    pub remote_experts: Arc<dyn ExpertSource>,
     /// The maximum rows of one expert call, given the hidden size and the experts per token.
     pub rows_max: fn(usize, usize) -> usize,
 }
@@ -151,7 +144,7 @@ pub(crate) struct Settings {
     /// The node's memory, which all of its models share.
     pub broker: Broker,
     /// The prompt caches to clear after a GPU has failed.
-    pub caches: Option<Caches>,
+    pub caches: Caches,
 }
 
 /// An error that ends a hosting pass early.

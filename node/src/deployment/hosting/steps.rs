@@ -9,7 +9,6 @@ use coel_store::internal::{MeshState, ModelSnapshot};
 use coel_store::{ExpertId, ModelId, NodeId, Precision};
 
 use super::HeldExperts;
-pub use crate::compat::views::assigned;
 use crate::placement::Popularity;
 
 /// The experts of `model` that are assigned to a node. `None` while the model has no placement.

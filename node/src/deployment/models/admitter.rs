@@ -31,19 +31,11 @@ const VERDICT_AGE_MAX: Duration = Duration::from_secs(1);
 pub(crate) struct Admitter(Arc<Inner>);
 
 struct Inner {
-    /// Whether a supervisor loads the model on demand. Otherwise its requests fail instead of waiting for a load.
-    is_supervised: bool,
     readiness: ModelReadiness,
     lifecycle: Lifecycle,
     /// Subscribers are notified when [`State::watched`] changes.
     state: watch::Sender<State>,
     verdict: Mutex<Option<Verdict>>,
-}
-
-impl Inner {
-    fn new(readiness: ModelReadiness, lifecycle: Lifecycle) -> Self {
-        Self { is_supervised: true, readiness, lifecycle, state: watch::Sender::default(), verdict: Mutex::default() }
-    }
 }
 
 /// The planner's cached verdict on whether the model can be loaded.
@@ -133,17 +125,7 @@ impl Drop for Hold {
 
 impl Admitter {
     pub fn new(readiness: ModelReadiness, lifecycle: Lifecycle) -> Self {
-        Self(Arc::new(Inner::new(readiness, lifecycle)))
-    }
-
-    /// An admitter for a model whose hosting is not started and stopped by a supervisor.
-    pub fn unsupervised(readiness: ModelReadiness, lifecycle: Lifecycle) -> Self {
-        Self(Arc::new(Inner { is_supervised: false, ..Inner::new(readiness, lifecycle) }))
-    }
-
-    /// Whether the model is loaded on demand, so that a request may wait for it.
-    pub fn is_supervised(&self) -> bool {
-        self.0.is_supervised
+        Self(Arc::new(Inner { readiness, lifecycle, state: watch::Sender::default(), verdict: Mutex::default() }))
     }
 
     fn view(&self) -> &ModelView {
@@ -173,9 +155,6 @@ impl Admitter {
     }
 
     fn follow_log(&self, state: &mut State) {
-        if !self.0.is_supervised {
-            return;
-        }
         let model = self.view().id();
         let agreed = self.view().mesh();
         let resident = agreed.resident(model).filter(|_| !state.is_retired);
@@ -229,9 +208,6 @@ impl Admitter {
 
     /// Holds the model, unless a request would have to wait for it.
     pub fn try_hold(&self) -> Option<Hold> {
-        if !self.0.is_supervised {
-            return self.0.readiness.of_loaded().ready.then(|| Hold { admitter: self.clone(), ticket: None });
-        }
         if self.is_store_only() || !self.check_ready() {
             return None;
         }
@@ -249,9 +225,6 @@ impl Admitter {
 
     /// Waits until the model is ready, and holds it. The wait counts as demand, which makes the planner load the model.
     pub async fn wait(&self) -> Result<Hold, RequestError> {
-        if !self.0.is_supervised {
-            return Err(RequestError::NotReady(self.0.readiness.now()));
-        }
         let model = self.view().id();
         if self.view().mesh().is_embedder(model) {
             let name = self.view().mesh().record(model).registration.name.clone();

@@ -19,7 +19,6 @@ use crate::util::rung_names::{RungNames, source_type};
 /// Whether a registered model is in memory, as one node sees it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum ModelState {
     /// It is not in memory. The next request loads it.
     #[default]
@@ -55,7 +54,6 @@ impl fmt::Display for ModelState {
 
 /// The part of a member's memory budget that a model may use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ModelShare {
     /// The member.
     pub node: NodeId,
@@ -68,14 +66,13 @@ pub struct ModelShare {
 /// A registered model, as one node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ModelSummary {
     /// The manifest's hash, in hex.
     pub id: String,
     /// The name that it is registered under.
     pub name: String,
     /// Its input and output modalities.
-    pub(crate) kind: ModelKind,
+    pub kind: ModelKind,
     /// Its other names.
     pub aliases: Vec<String>,
     /// Whether it serves requests without a `model`.
@@ -97,7 +94,7 @@ pub struct ModelSummary {
     pub source_type: Option<String>,
     /// The rungs of a ladder.
     #[serde(skip_serializing_if = "RungNames::is_empty")]
-    pub(crate) rungs: RungNames,
+    pub rungs: RungNames,
     /// The size of its weights as imported, once its manifest is on this node.
     pub size_bytes: Option<u64>,
     /// The memory that it uses on this node.
@@ -109,7 +106,7 @@ pub struct ModelSummary {
     /// The live members that hold parts of it in memory.
     pub nodes: Vec<String>,
     /// The members that have its tower in memory, or the model itself if it is an embedding model.
-    pub(crate) encoder_nodes: Vec<String>,
+    pub encoder_nodes: Vec<String>,
     /// Bytes of the blobs assigned to the live members.
     pub bytes_assigned: u64,
     /// The bytes of those blobs that the members hold.
@@ -121,9 +118,9 @@ pub struct ModelSummary {
     /// The number of times that this node has loaded the model since the node started.
     pub loads: u64,
     /// The prefix cache hits of the prompts that this node received.
-    pub(crate) prefix_cache: CacheHits,
+    pub prefix_cache: CacheHits,
     /// Its running prefills in the whole mesh.
-    pub(crate) prefills: Vec<WorkStatus>,
+    pub prefills: Vec<WorkStatus>,
 }
 
 impl ModelSummary {

@@ -79,9 +79,11 @@ impl Stages {
     /// Creates the state machines. Their timers do not fire, so requests cannot recover from faults, until
     /// [`run`](Self::run) is started.
     pub fn new(node: StageHandles) -> Self {
-        let mut settings = Settings::default();
-        settings.standby = node.keeps_standby;
-        settings.page_tokens = coel_model::serve::pages::PAGE_TOKENS;
+        let settings = Settings {
+            standby: node.keeps_standby,
+            page_tokens: coel_model::serve::pages::PAGE_TOKENS,
+            ..Settings::default()
+        };
         let switchboard = Mutex::new(Switchboard::new(node.view.node(), settings));
         let images = images::ImageStore::new(node.loans.clone());
         let (prefixes, inbound, busy, uploads, stopped) = Default::default();

@@ -354,7 +354,6 @@ impl Locked<'_> {
                         outdone.cancel();
                     }
                 }
-                effect => warn!(?effect, "unknown effect"),
             }
         }
     }

@@ -193,7 +193,6 @@ impl Work {
         let outcome = match job {
             Job::Resume(job) => self.resume(&model, job).await,
             Job::Run(job) => self.compute_rounded(&model, job).await,
-            _ => return Err(Fault::Internal("it was given an unknown kind of job".into())),
         };
         // An engine that is shut down drops its calls to other nodes. The request continues on the next engine.
         let is_retired = || !model.has_failed_for_good() && (model.engine.is_stopped() || self.model().is_err());
@@ -287,12 +286,14 @@ impl Work {
         let session = self.session.insert(session);
         let upstream = set_upstream(session, job.upstream, &job.provenance, input);
         let resumed = session.resume(&job.tokens, upstream).await.map_err(fault)?;
-        let mut outcome = Outcome::default();
-        outcome.held = resumed.held;
-        outcome.lineage = Some(resumed.lineage.0);
-        outcome.provenance = provenance(session);
-        outcome.paged_rows = paged_rows;
-        outcome.input = input;
+        let mut outcome = Outcome {
+            held: resumed.held,
+            lineage: Some(resumed.lineage.0),
+            provenance: provenance(session),
+            paged_rows,
+            input,
+            ..Outcome::default()
+        };
         let lookup = resumed.lookup;
         outcome.reuse = Reuse {
             disk_tokens: lookup.disk_tokens as u32,
@@ -473,7 +474,6 @@ fn fault(error: StageError) -> Fault {
     match error {
         StageError::Evicted => Fault::Evicted,
         StageError::Engine(error) => engine_fault(error),
-        error => Fault::Internal(error.to_string()),
     }
 }
 

@@ -44,7 +44,6 @@ use super::{AddOptions, ImportError, Importer, ladder, names};
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, HeaderRead};
 use crate::catalog::progress::{Phase, Report, Unit};
 use crate::catalog::work::Step;
-pub use crate::compat::reports::pull;
 use coel_api::service::ModelInfo;
 use encoders::pull_embedder;
 pub(super) use model::pull_checkpoint;

@@ -322,9 +322,11 @@ impl Pull<'_> {
         mtp: Option<Arc<BlobEntry>>,
     ) -> Result<ModelInfo, ImportError> {
         let logged = self.importer.view.mesh().record(model.meta.id).details.clone();
-        let mut details = ModelDetails::default();
-        details.provenance = self.context.provenance_of(self.importer, model.meta.id);
-        details.mtp = mtp.filter(|mtp| logged.mtp.as_ref() != Some(mtp));
+        let mut details = ModelDetails {
+            provenance: self.context.provenance_of(self.importer, model.meta.id),
+            mtp: mtp.filter(|mtp| logged.mtp.as_ref() != Some(mtp)),
+            ..ModelDetails::default()
+        };
         // An unconfirmed snapshot may be older than the model.
         let is_current = self.context.source.is_none() || self.context.is_confirmed();
         details.tower = tower.to_log(&logged).filter(|_| is_current || logged.tower.is_none());

@@ -49,7 +49,6 @@ pub(super) enum HashReply {
 }
 
 /// Whether `bytes` decode as a request to a helper or as its reply with a hash state. For the fuzzer.
-#[doc(hidden)]
 pub fn is_job_message(bytes: &[u8]) -> bool {
     cbor::from_slice::<Job>(bytes, MESSAGE_BYTES_MAX).is_ok()
         || cbor::from_slice::<HashReply>(bytes, MESSAGE_BYTES_MAX).is_ok()

@@ -19,14 +19,13 @@ use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use coel_gossip::PeerId;
-use coel_store::internal::{MeshState, mesh_state};
+use coel_store::internal::MeshState;
 use coel_store::{Command, Invite, Log, MeshId, NodeId, Peer, Refusal, TokenHash};
 use humantime::{Rfc3339Timestamp, format_rfc3339_seconds};
 use serde::{Deserialize, Serialize};
 
 use super::formats::{self, VersionMismatch};
 use super::verifier::Signature;
-pub use crate::compat::views::check_hello;
 use crate::config::NAME_BYTES_MAX;
 use crate::util::ids;
 
@@ -195,7 +194,7 @@ pub struct Greeted {
 impl Greeted {
     /// All members in the log, and removed nodes that are still voters, since one of those may be the leader.
     pub fn all(log: &Log) -> Vec<Self> {
-        let state = mesh_state(log).borrow().clone();
+        let state = log.state().borrow().clone();
         let mut known = log.peers();
         known.extend(state.members.iter().map(|(&node, member)| (node, member.peer.clone())));
         let addresses = |node| state.members.get(&node).map(|member| member.addresses.clone()).unwrap_or_default();
@@ -322,8 +321,6 @@ fn check_invite(invite: &Invite, now_ms: u64) -> Result<(), Rejection> {
 mod tests {
     use coel_store::{FormerMesh, Member, Update};
 
-    use coel_store::State;
-
     use super::*;
     use crate::mesh::admission::invite::token_hash;
     use crate::mesh::admission::verifier::invite_verifier;
@@ -380,13 +377,14 @@ mod tests {
     fn valid_proof_is_admitted_and_others_get_a_reason() {
         let token = token_hash(&[1; 16]);
         let invites = [(token, Invite { uses_left: 1, expires_at_ms: 9, revoked: false })].into();
-        let state = State { mesh: MeshId([1; 16]), invites, ..State::default() };
+        let state = MeshState { mesh: MeshId([1; 16]), invites, ..MeshState::default() };
         let [joiner, host] = [PeerId::random(), PeerId::random()];
         let handshake = Handshake { mesh: state.mesh, joiner, host, nonce: [5; 32] };
+        let admit = |answer| handshake.admission(answer, None, &state, 7).map_err(|error| error.to_string());
         let answer = |token, change: fn(&mut Newcomer)| {
             let mut me = Newcomer { name: "attic".into(), addresses: vec![], former: None, anew: true };
             change(&mut me);
-            handshake.admit(handshake.prove(&token, me), &state, 7)
+            admit(handshake.prove(&token, me))
         };
         let (peer, name) = (ids::peer_key(joiner), "attic".to_owned());
         let join = Command::Join { peer, name, addresses: vec![], token, now_ms: 7, anew: true, speaks: true };
@@ -406,16 +404,16 @@ mod tests {
         }
         refused(answer(token, |me| me.addresses = vec![String::new(); ADDRESSES_MAX + 1]), "addresses");
         refused(answer(token, |me| me.former = Some(MeshId([9; 16]))), "was not recovered from that one");
-        refused(handshake.admit(Message::Challenge { nonce: [0; 32] }, &state, 7), "expected Proof");
+        refused(admit(Message::Challenge { nonce: [0; 32] }), "expected Proof");
     }
 
     #[test]
     fn hello_for_another_mesh_or_version_is_refused() {
         let former = vec![FormerMesh { mesh: MeshId([2; 16]), members: [].into() }];
-        let state = State { mesh: MeshId([1; 16]), former, ..State::default() };
+        let state = MeshState { mesh: MeshId([1; 16]), former, ..MeshState::default() };
         let hello = |version, mesh| {
             let hello = Message::Hello { version, mesh: MeshId([mesh; 16]), speaks: formats::spoken() };
-            check_hello(&hello, state.mesh, &state)
+            accept_hello(&hello, state.mesh, &state).map_err(|error| error.to_string())
         };
         assert_eq!(hello(VERSION, 1), Ok(()));
         assert_eq!(hello(VERSION, 2), Err(MESH_RECOVERED.into()));
@@ -423,7 +421,7 @@ mod tests {
             assert!(refused.unwrap_err().contains(why));
         }
         let other = Message::Hello { version: VERSION, mesh: state.mesh, speaks: "log 1".into() };
-        let refused = check_hello(&other, state.mesh, &state).unwrap_err();
+        let refused = accept_hello(&other, state.mesh, &state).unwrap_err().to_string();
         assert!(refused.contains("uses log 1;") && refused.contains(&formats::spoken()), "{refused}");
     }
 
@@ -433,9 +431,9 @@ mod tests {
         let member = |peer: &Peer| Member { peer: peer.clone(), ..Member::default() };
         let former = vec![FormerMesh { mesh: MeshId([2; 16]), members: [].into() }];
         let members = [(NodeId(1), member(&stays))].into();
-        let state = State { mesh: MeshId([1; 16]), former, members, next_node_id: 3, ..State::default() };
+        let state = MeshState { mesh: MeshId([1; 16]), former, members, next_node_id: 3, ..MeshState::default() };
         let find = |mesh, node, peer| {
-            Exclusion::find(&state, &BTreeSet::from([NodeId(1)]), MeshId([mesh; 16]), NodeId(node), peer)
+            Exclusion::of(&state, &BTreeSet::from([NodeId(1)]), MeshId([mesh; 16]), NodeId(node), peer)
         };
         assert_eq!(find(1, 2, &other), Some(Exclusion::Removed));
         assert_eq!(find(2, 2, &other), Some(Exclusion::Succeeded));
@@ -444,6 +442,6 @@ mod tests {
         assert_eq!(find(1, 1, &stays), None, "a member");
         assert_eq!(find(1, 2, &stays), None, "a member under another id");
         let voters = BTreeSet::from([NodeId(1), NodeId(2)]);
-        assert_eq!(Exclusion::find(&state, &voters, state.mesh, NodeId(2), &other), None, "it is still a voter");
+        assert_eq!(Exclusion::of(&state, &voters, state.mesh, NodeId(2), &other), None, "it is still a voter");
     }
 }

@@ -9,7 +9,7 @@ use coel_gossip::{
     DialError, Frame, FrameStream, Handle, Incoming, Multiaddr, OpenError, PeerId, Protocol, StreamError, relay_of,
 };
 use coel_os::sync::lock;
-use coel_store::internal::{Removal, mesh_state};
+use coel_store::internal::Removal;
 use coel_store::{CborError, Command, Log, Member, MeshId, NodeId, Outcome, cbor};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -255,7 +255,7 @@ async fn admit(stream: &mut FrameStream, view: &MeshView, join: Command) -> Resu
 
 /// The member list, after waiting for this node to apply the admission.
 async fn welcome_members(log: &Log, newcomer: NodeId) -> Vec<Greeted> {
-    let mut state = mesh_state(log);
+    let mut state = log.state();
     let applied = state.wait_for(|state| state.members.contains_key(&newcomer));
     // A follower applies the admission shortly after the leader. After a timeout the list may be incomplete, and the
     // joiner learns the other members from the log.
@@ -403,14 +403,6 @@ async fn receive_with_header(stream: &mut FrameStream, deadline: Duration) -> Re
     let received = timeout(deadline, stream.recv()).await.map_err(|_| ExchangeError::TimedOut)?;
     let frame = received.map_err(Box::new)?.ok_or(ExchangeError::Closed)?;
     Ok((frame.header, cbor::from_slice(&frame.payload, MESSAGE_BYTES_MAX)?))
-}
-
-/// Asks a member why it rejects this node. `None` if it knows no reason or does not answer.
-pub async fn why_excluded(view: &MeshView, member: &Member) -> Option<Exclusion> {
-    match ask_membership(view, member).await? {
-        Membership::Excluded(why) => Some(why),
-        Membership::Unknown | Membership::Undisputed => None,
-    }
 }
 
 /// This node's membership according to another member's log.

@@ -90,22 +90,26 @@ impl Activity {
     /// The demand at `now`. `load` is the number of the model load that the node hosts.
     pub fn demand(&self, load: Option<u64>, now: Instant) -> Demand {
         let ms_since = |at: Instant| now.saturating_duration_since(at).as_millis() as u64;
-        let mut demand = Demand::default();
-        demand.waiting = self.waiting;
-        demand.waited_ms = self.waiting_since.map_or(0, ms_since);
-        demand.running = self.running;
-        demand.per_minute = self.per_minute(now).round() as u32;
-        demand.idle_ms = self.used.map(|(at, _)| if self.running > 0 { 0 } else { ms_since(at) });
-        demand.ready = load.filter(|_| self.is_ready);
-        demand.kept = self.keepers > 0;
-        demand.scratch_bytes = self.scratch_bytes;
-        (demand.disk_kept_bytes, demand.disk_used_bytes) = self.disk_bytes;
-        (demand.space_bytes, demand.space_taken_bytes) = self.space_bytes;
-        demand.context_tokens = self.contexts.advertised();
-        demand.offload_bytes_s = self
+        let (disk_kept_bytes, disk_used_bytes) = self.disk_bytes;
+        let (space_bytes, space_taken_bytes) = self.space_bytes;
+        Demand {
+            waiting: self.waiting,
+            waited_ms: self.waiting_since.map_or(0, ms_since),
+            running: self.running,
+            per_minute: self.per_minute(now).round() as u32,
+            idle_ms: self.used.map(|(at, _)| if self.running > 0 { 0 } else { ms_since(at) }),
+            ready: load.filter(|_| self.is_ready),
+            kept: self.keepers > 0,
+            scratch_bytes: self.scratch_bytes,
+            disk_kept_bytes,
+            disk_used_bytes,
+            space_bytes,
+            space_taken_bytes,
+            context_tokens: self.contexts.advertised(),
+            offload_bytes_s: self
             .offload
-            .and_then(|both| Some([NonZeroU64::new(both.gpu.bytes_s)?, NonZeroU64::new(both.host.bytes_s)?]));
-        demand
+            .and_then(|both| Some([NonZeroU64::new(both.gpu.bytes_s)?, NonZeroU64::new(both.host.bytes_s)?])),
+        }
     }
 
     /// Whether something has changed since the advert `said` that could unblock a load or an eviction.

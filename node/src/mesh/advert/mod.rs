@@ -8,7 +8,6 @@ pub(super) mod activity;
 pub(crate) mod api_address;
 pub(crate) mod cadence;
 pub(super) mod clears;
-mod compat;
 mod decoding;
 pub(crate) mod direct;
 pub(super) mod heard;
@@ -29,7 +28,6 @@ use coel_store::{Bounds, MeshId, ModelId, NodeId, Progress, cbor};
 use serde::{Deserialize, Serialize};
 
 use self::api_address::ApiAddress;
-pub use self::compat::{Facts, about, allowance_of, offer_of, trunk_accepts_of};
 use super::admission::formats;
 use super::admission::handshake::ADDRESSES_MAX;
 use super::membership::members::parse_addresses;

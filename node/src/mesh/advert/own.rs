@@ -25,7 +25,7 @@ use crate::budget::{Holdings, Offer};
 use crate::catalog::work::Work;
 use crate::config::Limits;
 use crate::placement::models::NodeBudget;
-use crate::placement::{Allowance, SpeedReport};
+use crate::placement::Allowance;
 
 pub(super) const PROBLEM_CHARS_MAX: usize = 400;
 
@@ -281,11 +281,6 @@ impl OwnOffer {
     /// The precision at which this node holds the trunk, once it has decided.
     pub fn trunk(&self) -> Option<Precision> {
         self.base().trunk()
-    }
-
-    /// Sets the device's measured expert speed.
-    pub fn set_speed(&self, speed: SpeedReport) {
-        self.base().set_speed(speed);
     }
 
     /// Sets the trunk's precision.

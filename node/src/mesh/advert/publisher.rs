@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coel_gossip::{FACTS_BYTES_MAX, Handle, Multiaddr};
-use coel_store::internal::{MeshState, mesh_state, shown_state};
+use coel_store::internal::MeshState;
 use coel_store::{Log, ModelId, NodeId, Standing};
 use tokio::sync::watch;
 use tokio::sync::watch::error::RecvError;
@@ -27,7 +27,7 @@ const URGENT_FOR: Duration = Duration::from_secs(2);
 
 fn cadence(log: &Log) -> Cadence {
     let is_voter = log.voters().borrow().contains(&log.node_id());
-    Cadence { is_voter, members: mesh_state(log).borrow().members.len() }
+    Cadence { is_voter, members: log.state().borrow().members.len() }
 }
 
 /// The addresses to include in the advert. They are gossiped only if the log does not have them yet, or if this node is
@@ -35,7 +35,7 @@ fn cadence(log: &Log) -> Cadence {
 /// from the log.
 fn unlogged(log: &Log, addresses: Vec<String>) -> Vec<String> {
     let own = log.node_id();
-    let is_logged = mesh_state(log).borrow().members.get(&own).is_none_or(|member| member.addresses == addresses);
+    let is_logged = log.state().borrow().members.get(&own).is_none_or(|member| member.addresses == addresses);
     if is_logged && *log.leader().borrow() != Some(own) { Vec::new() } else { addresses }
 }
 
@@ -50,12 +50,12 @@ struct Published {
 }
 
 fn registered(log: &Log) -> Vec<ModelId> {
-    shown_state(log).borrow().models.keys().copied().collect()
+    log.shown_state().borrow().models.keys().copied().collect()
 }
 
 /// Whether some registered model is not loaded, so that a request for it could evict another.
 fn may_evict(log: &Log) -> bool {
-    let now = shown_state(log).borrow().clone();
+    let now = log.shown_state().borrow().clone();
     now.chat_models().any(|id| now.record(id).resident.is_none())
 }
 
@@ -194,7 +194,7 @@ impl<'a> Publisher<'a> {
             leader: log.leader(),
             offer_changes: own.any_changes(),
             standing: log.standing(),
-            state: shown_state(&log),
+            state: log.shown_state(),
             voters: log.voters(),
             models: Vec::new(),
             said: Published::new(),

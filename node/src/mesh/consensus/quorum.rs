@@ -83,7 +83,7 @@ mod tests {
     fn verdict(voters: u64, up: &[u64], down: &[u64]) -> (bool, bool) {
         let voters = (1..=voters).map(NodeId).collect();
         let quorum = Quorum { voters, up: nodes(up), down: nodes(down), disqualified: nodes(&[]) };
-        (quorum.missing().is_some(), quorum.lost().is_some())
+        (quorum.why_missing(&NodeLabels::default()).is_some(), quorum.why_lost(&NodeLabels::default()).is_some())
     }
 
     #[test]
@@ -126,8 +126,8 @@ mod tests {
             down: nodes(&[]),
             disqualified: nodes(disqualified),
         };
-        assert_eq!(quorum(&[1, 2], &[3]).lost(), None, "it comes back under a new id");
-        let why = quorum(&[3], &[1, 2]).lost().unwrap();
+        assert_eq!(quorum(&[1, 2], &[3]).why_lost(&NodeLabels::default()), None, "it comes back under a new id");
+        let why = quorum(&[3], &[1, 2]).why_lost(&NodeLabels::default()).unwrap();
         assert!(why.contains("node 1, node 2 lost a part of the log") && why.contains("coel recover"), "{why}");
     }
 }

@@ -17,7 +17,6 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
 /// Why the log did not apply an update.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum UpdateError {
     /// The update is invalid, and retrying does not help.
     #[error("{0}; {remedy}", remedy = .0.remedy())]

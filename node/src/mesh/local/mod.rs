@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_placement::internal::{PlanFacts, Prospects, ResidencyFacts};
-use coel_store::internal::{MeshState, Nesting, mesh_state, show_fork};
+use coel_store::internal::{MeshState, Nesting};
 use coel_store::{Command, Holdings, ModelId, NodeId, Outcome, ProposeError, Slice, Update, UpdateRefusal, Wish};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
@@ -78,7 +78,7 @@ fn is_planning(update: &Update) -> bool {
 impl MeshView {
     /// The log's committed state, even if the view shows a fork.
     pub(crate) fn agreed(&self) -> Arc<MeshState> {
-        mesh_state(self.log()).borrow().clone()
+        self.log().state().borrow().clone()
     }
 
     /// Reads the state of local mode.
@@ -100,7 +100,7 @@ impl MeshView {
         let mut result = None;
         self.local.fork.send_modify(|fork| {
             result = Some(change(fork));
-            show_fork(self.log(), fork.shown());
+            self.log().show_fork(fork.shown());
         });
         result.expect("the closure has run")
     }

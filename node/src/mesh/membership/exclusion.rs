@@ -16,7 +16,6 @@ use rand::seq::IteratorRandom;
 use tracing::warn;
 
 use super::orphan;
-pub use crate::compat::tasks::follow_exclusion as follow;
 use crate::mesh::MeshView;
 use crate::mesh::admission::handshake::Exclusion;
 use crate::mesh::admission::protocol::{Membership, ask_membership, ask_removal};
@@ -44,19 +43,18 @@ pub(in crate::mesh) enum ExclusionReason {
 }
 
 /// Checks periodically until the node stops. While this node is an [`orphan`], it keeps a marker file in `data`.
-pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: Option<PathBuf>) {
-    let data = data.as_deref();
+pub(crate) async fn follow(view: MeshView, lifecycle: Lifecycle, data: PathBuf) {
     let mut reported_by: Option<NodeId> = None;
     for round in 0_u32.. {
         sleep(if round < FIRST_ROUNDS { FIRST_PERIOD } else { PERIOD }).await;
         // A node whose log has diverged may still hear a leader, or be accepted by members that share its history.
         let is_lost = view.log().standing().borrow().is_lost();
-        if is_lost && orphan::check(&view, data).await {
+        if is_lost && orphan::check(&view, &data).await {
             continue;
         }
         if has_remote_leader(&view) {
-            if !is_lost && let Some(data) = data {
-                orphan::unmark(data);
+            if !is_lost {
+                orphan::unmark(&data);
             }
             reported_by = None;
             view.set_exclusion(None);
@@ -91,7 +89,7 @@ pub(crate) async fn follow_and_mark(view: MeshView, lifecycle: Lifecycle, data: 
             found = Some((node, ExclusionReason::Refused { member: state.labels().of(node), why }));
             break;
         }
-        if found.is_none() && is_unknown && orphan::check(&view, data).await {
+        if found.is_none() && is_unknown && orphan::check(&view, &data).await {
             continue;
         }
         if let Some((node, reason)) = &found

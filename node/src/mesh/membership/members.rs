@@ -6,13 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::{Handle, Liveness, Multiaddr, PeerId, Peers, is_global, is_of_one_link, rank_addresses, relay_of};
-use coel_store::internal::{MeshState, mesh_state};
+use coel_store::internal::MeshState;
 use coel_store::{Command, Log, NodeId, Peer};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
-pub use crate::compat::in_members::*;
 use crate::mesh::admission::handshake::ADDRESSES_MAX;
 use crate::mesh::{MeshView, ProposalError, advert};
 use crate::util::ids;
@@ -185,7 +184,7 @@ fn add_gossiped_addresses(admitted: &mut BTreeMap<PeerId, Vec<Multiaddr>>, peers
 /// - A node that was down may be called by a leader that joined meanwhile. After such an unauthorized attempt, the node
 ///   asks the members that it knows to vouch for the caller.
 pub async fn follow(gossip: Handle, log: Log) {
-    let mut state = mesh_state(&log);
+    let mut state = log.state();
     let mut voters = log.voters();
     let mut unauthorized = gossip.unauthorized_attempts();
     let mut peers = gossip.peers();
@@ -228,7 +227,7 @@ pub async fn follow(gossip: Handle, log: Log) {
 /// Stops this node, whose identity is `peer`, once it is no longer a member: it was removed, or was stopped while
 /// leaving. The node keeps running for as long as it is a voter, since stopping earlier could break the quorum.
 pub async fn stop_if_removed(log: Log, peer: Peer, lifecycle: Lifecycle) {
-    let mut state = mesh_state(&log);
+    let mut state = log.state();
     let node = log.node_id();
     // Look up the peer instead of the node id, because a readmitted node is still a member under a new id.
     let removed = state.wait_for(|state| state.next_node_id > node.0 && state.node_of(&peer).is_none());

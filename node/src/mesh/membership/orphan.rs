@@ -22,7 +22,7 @@ pub(super) const EXPLANATION: &str = "the mesh has no record of this node: other
 
 /// Asks the other voters whether this node is an orphan. If so, logs an error, shows it in the status, and writes a
 /// marker file in `data`.
-pub(super) async fn check(view: &MeshView, data: Option<&Path>) -> bool {
+pub(super) async fn check(view: &MeshView, data: &Path) -> bool {
     let state = view.mesh();
     let voters = view.log().voters().borrow().clone();
     // The admission of a node that has only just joined may not have reached the voters yet.
@@ -35,8 +35,7 @@ pub(super) async fn check(view: &MeshView, data: Option<&Path>) -> bool {
     if !is_orphan(&replies, has_diverged) {
         return false;
     }
-    if let Some(data) = data
-        && !is_marked(data)
+    if !is_marked(data)
         && let Err(error) = mark(data)
     {
         warn!(%error, "cannot mark the log as unusable in this mesh");

@@ -135,7 +135,7 @@ pub async fn follow(view: MeshView, data: PathBuf, lifecycle: Lifecycle) {
     lifecycle.set_leaving(true);
     let votes_alone = view.votes_alone();
     let explain = async {
-        if !orphan::check(&view, Some(&data)).await {
+        if !orphan::check(&view, &data).await {
             error!(%node, "{}", divergence::explain(lost, votes_alone));
         }
     };

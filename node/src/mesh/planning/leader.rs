@@ -20,11 +20,9 @@ use tracing::{info, warn};
 
 use self::backoff::Backoff;
 use self::wakeups::Wakeups;
-pub use crate::compat::tasks::lead as run;
 use crate::config::Size;
 use crate::mesh::view::polling::Pace;
 use crate::mesh::{MeshView, ModelView, PROPOSE_DEADLINE, now_ms};
-#[doc(hidden)]
 pub use crate::placement::Unplaceable;
 use crate::placement::{Decisions, Effect, Leader, LeaderReport};
 use crate::util::scale::FEW_EXPERTS;

@@ -16,7 +16,6 @@ use coel_os::sync::lock;
 use coel_placement::internal::EntryTokens;
 use coel_store::{Deployment, ExpertId, ModelId, NodeId, Split, cbor};
 
-pub use crate::compat::measurements::{OwnMeasurements, follow, gather, serve};
 use crate::mesh::rpc::fan_out;
 use crate::mesh::{MeshView, ModelView};
 use crate::placement::{HomeReport, RecentTraffic, RoutingWindow, SpeedReport, WayReport, Written};

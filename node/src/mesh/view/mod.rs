@@ -31,7 +31,7 @@ use coel_model::internal::disk::PromptCache;
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::{KlBudget, WireCosts};
 use coel_placement::internal::MembershipFacts;
-use coel_store::internal::{MeshState, shown_state};
+use coel_store::internal::MeshState;
 use coel_store::{Command, ExpertId, Log, ModelId, NodeId, Outcome, Placement, Precision, ProposeError};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -87,7 +87,7 @@ pub struct MeshView {
 impl MeshView {
     /// Creates a view.
     pub fn new(log: Log, gossip: Handle, offer: OwnOffer, registry: ModelRegistry) -> Self {
-        registry.follow(shown_state(&log));
+        registry.follow(log.shown_state());
         let (exclusion, heard, reports, is_placement_held) = Default::default();
         Self {
             releases: Releases::new(gossip.clone()),
@@ -178,7 +178,7 @@ impl MeshView {
     }
 
     pub(crate) fn watch_mesh(&self) -> watch::Receiver<Arc<MeshState>> {
-        shown_state(&self.log)
+        self.log.shown_state()
     }
 
     /// Whether a member was admitted but has never connected, and is down.
@@ -585,7 +585,7 @@ impl MeshView {
     /// Subscribes to changes of the view.
     pub fn changes(&self) -> Changes {
         Changes {
-            state: shown_state(&self.log),
+            state: self.log.shown_state(),
             leader: self.log.leader(),
             peers: self.gossip.peers(),
             offer: self.offer.subscribe(),

@@ -10,7 +10,7 @@ use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::WireCosts;
 use coel_os::sync::lock;
 use coel_placement::internal::{PlanFacts, mesh_context};
-use coel_store::internal::{MeshState, ModelSnapshot, shown_state_for};
+use coel_store::internal::{MeshState, ModelSnapshot};
 use coel_store::{Command, ModelId, NodeId, Outcome, Resident};
 use tokio::sync::watch;
 
@@ -74,7 +74,7 @@ impl ModelView {
 
     /// Like [`MeshView::watch_mesh`], but wakes only for changes to the model, the members or the mesh's settings.
     pub fn watch_model(&self) -> watch::Receiver<Arc<MeshState>> {
-        shown_state_for(self.log(), self.model)
+        self.log().shown_state_for(self.model)
     }
 
     /// Like [`MeshView::changes`], without those of other models.

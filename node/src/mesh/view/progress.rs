@@ -23,7 +23,7 @@ const LISTED_MAX: usize = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum WorkKind {
+pub enum WorkKind {
     /// The model is not registered yet.
     Import,
     Load,
@@ -36,7 +36,7 @@ pub(crate) enum WorkKind {
 
 /// One member's current phase of work on one model.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WorkStatus {
+pub struct WorkStatus {
     pub node: NodeId,
     /// The member's label.
     pub name: String,

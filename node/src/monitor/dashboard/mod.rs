@@ -9,7 +9,6 @@
 //! Invariants: without viewers, no overview is built, and only members that have fetched weights are polled, for the
 //! history. All viewers share one overview. The dashboard never changes the mesh.
 
-mod compat;
 mod history;
 mod parts;
 mod polls;
@@ -25,7 +24,6 @@ use coel_store::internal::MeshState;
 use coel_store::{ModelId, NodeId};
 use tokio::sync::{Notify, watch};
 
-pub use self::compat::follow;
 use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::mesh::view::polling::Pace;
 use crate::mesh::{MeshView, now_ms};

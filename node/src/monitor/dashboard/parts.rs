@@ -32,7 +32,7 @@ use crate::deployment::ModelSummary;
 use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::role::Role;
 use crate::monitor::status::{
-    DeploymentStatus, Extended, HopStatus, MoveStatus, NodeAllowance, PlacementDetails, record_of,
+    DeploymentStatus, HopStatus, MoveStatus, NodeAllowance, PlacementDetails, record_of,
 };
 use coel_api::service::{Audience, Overview, Readiness};
 
@@ -142,7 +142,11 @@ pub(super) fn put_models(
     importing: Option<&ImportProgress>,
     work: &[WorkStatus],
 ) {
-    let with_text = |work: &WorkStatus| Extended { base: work.clone(), extra: json!({ "text": work.to_string() }) };
+    let with_text = |work: &WorkStatus| {
+        let mut entry = json!(work);
+        entry["text"] = work.to_string().into();
+        entry
+    };
     let progress: Vec<_> = work.iter().map(with_text).collect();
     overview.put("models", Audience::KeyHolders, &json!({ "all": all, "importing": importing, "progress": progress }));
 }

@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use tokio::time::timeout;
 
-pub use crate::compat::stats::{OwnStats, gather, serve};
 use crate::deployment::hosting::Loaded;
 use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::mesh::planning::reports::OwnTraffic;
@@ -174,21 +173,11 @@ impl ModelStats {
 
 /// Serves this node's statistics for the requested model, or else the default one, until the swarm stops.
 pub(crate) async fn serve_models(incoming: Incoming, deployments: LocalDeployments) {
-    serve_from(incoming, move |asked| {
-        let model = asked.map_or_else(|| deployments.default(), |id| deployments.get(id));
-        StatsSource::of(&deployments, model.as_ref())
-    })
-    .await;
-}
-
-pub(crate) async fn serve_from(
-    incoming: Incoming,
-    stats_of: impl Fn(Option<ModelId>) -> StatsSource + Clone + Send + Sync + 'static,
-) {
     let answer = move |question: Bytes| {
         let with_experts = question.first() == Some(&1);
         let model = question.get(1..).and_then(|id| id.try_into().ok()).map(ModelId);
-        let own = stats_of(model);
+        let model = model.map_or_else(|| deployments.default(), |id| deployments.get(id));
+        let own = StatsSource::of(&deployments, model.as_ref());
         async move { cbor::to_vec(&own.now(with_experts).await).expect("numbers are plain data") }
     };
     fan_out::serve(incoming, answer).await;

@@ -130,7 +130,6 @@ impl<'a> Describer<'a> {
                 Some(version) => about(model, &format!("sets the adapter {name} to version {}", version.number)),
                 None => about(model, &format!("removes the adapter {name}")),
             },
-            other => other.name().into(),
         }
     }
 
@@ -271,6 +270,5 @@ fn attached(attachment: &Attachment) -> String {
         Attachment::Ranges(ranges) => format!("records the hashes of {} part(s) of a rung", ranges.entries.len()),
         Attachment::Mtp(_) => "adds the multi-token prediction layer".into(),
         Attachment::Tower(_) => "adds the vision tower".into(),
-        _ => "adds details".into(),
     }
 }

@@ -18,7 +18,6 @@ use crate::monitor::role;
 /// The deployment of the served model, as one node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct DeploymentStatus {
     /// The setting of `--split`.
     pub split: Split,
@@ -47,7 +46,6 @@ pub struct DeploymentStatus {
 
 /// A range of layers on one device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct HopStatus {
     /// The node's id.
     pub node: NodeId,
@@ -75,7 +73,6 @@ impl HopStatus {
 
 /// An assigned stage.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct StageStatus {
     /// Its device and layers.
     #[serde(flatten)]
@@ -93,7 +90,6 @@ pub struct StageStatus {
 /// Whether a route can use a stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-#[non_exhaustive]
 pub enum StageState {
     /// Its node is fetching or loading it.
     Loading,
@@ -116,7 +112,6 @@ impl StageState {
 
 /// A layout that is being downloaded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PendingStatus {
     /// A revision number that distinguishes it from earlier pending layouts.
     pub revision: u64,

@@ -18,7 +18,6 @@ use crate::util::rung_names::{RungNames, source_type};
 /// The settings, load and history behind the placement.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct PlacementDetails {
     /// The setting of `coel model replicas`.
     pub replicas_wanted: usize,
@@ -28,7 +27,7 @@ pub struct PlacementDetails {
     pub allowances: Vec<NodeAllowance>,
     /// The decode speed of each member whose requests the present layout has served.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) measured_speeds: Vec<MeasuredSpeed>,
+    pub measured_speeds: Vec<MeasuredSpeed>,
     /// The latest moves, oldest first.
     pub moves: Vec<MoveStatus>,
     /// Replicas changed since the mesh was created, by cause.
@@ -39,7 +38,7 @@ pub struct PlacementDetails {
     pub source_type: Option<String>,
     /// The rungs of a ladder.
     #[serde(skip_serializing_if = "RungNames::is_empty")]
-    pub(crate) rungs: RungNames,
+    pub rungs: RungNames,
 }
 
 impl Default for PlacementDetails {
@@ -59,7 +58,7 @@ impl Default for PlacementDetails {
 
 /// The speed at which the recent requests of one node were decoded.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct MeasuredSpeed {
+pub struct MeasuredSpeed {
     pub node: NodeId,
     pub name: String,
     /// The speed of one request. It is always finite.
@@ -70,7 +69,6 @@ impl Eq for MeasuredSpeed {}
 
 /// The resources that a node currently offers to the planner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct NodeAllowance {
     /// Its id.
     pub node: NodeId,

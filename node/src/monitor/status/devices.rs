@@ -8,7 +8,6 @@ use crate::deployment::hosting::Loaded;
 
 /// A device of this node that runs layers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct DeviceStatus {
     /// Its position in the `--device` list.
     pub device: u8,

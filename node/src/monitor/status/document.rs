@@ -1,6 +1,6 @@
 //! The type of the status document, and what commands ask of it. Pure.
 //!
-//! Invariant: commands read the documents of older nodes, so fields are only ever added, with a default.
+//! Invariant: `coel status` reads the documents of older nodes, so fields are only ever added, with a default.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +19,7 @@ use crate::util::system::ProcessLimits;
 
 /// A node's view of itself, the mesh and one selected model, as `coel status --json` prints it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct StatusDocument {
+pub struct StatusDocument {
     /// The mesh id, in hex.
     pub mesh: String,
     /// This node's id in the log.
@@ -130,7 +130,7 @@ pub(crate) struct StatusDocument {
 
 /// The reporting node's own figures, which it does not know for other members.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct OwnFigures {
+pub struct OwnFigures {
     /// Experts held.
     pub experts: usize,
     /// Held experts by precision.
@@ -243,5 +243,35 @@ impl StatusDocument {
             source_type: self.planning.source_type.clone(),
             ..ModelSummary::default()
         }]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+
+    use super::*;
+
+    /// An abridged `coel status --json` of a mesh with two nodes and two models.
+    const DOCUMENT: &str = include_str!("status.json");
+
+    /// The paths of all values, in the order of the text.
+    fn paths(value: &Value, prefix: &str) -> Vec<String> {
+        match value {
+            Value::Object(map) => {
+                map.iter().flat_map(|(key, inner)| paths(inner, &format!("{prefix}.{key}"))).collect()
+            }
+            Value::Array(list) => list.iter().flat_map(|inner| paths(inner, &format!("{prefix}[]"))).collect(),
+            leaf => vec![format!("{prefix} = {leaf}")],
+        }
+    }
+
+    #[test]
+    fn the_document_keeps_its_fields_and_their_order() {
+        let document: StatusDocument = serde_json::from_str(DOCUMENT).unwrap();
+        let mut written = paths(&serde_json::to_value(&document).unwrap(), "").into_iter();
+        for path in paths(&serde_json::from_str(DOCUMENT).unwrap(), "") {
+            assert!(written.any(|found| found == path), "{path}");
+        }
     }
 }

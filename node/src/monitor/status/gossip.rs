@@ -5,14 +5,14 @@ use serde::{Deserialize, Serialize};
 use crate::mesh::MeshView;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct GossipStatus {
+pub struct GossipStatus {
     pub updates_sent: u64,
     /// Changes that were too small or too brief to send.
     pub updates_suppressed: u64,
 }
 
 impl GossipStatus {
-    pub fn of(view: &MeshView) -> Self {
+    pub(crate) fn of(view: &MeshView) -> Self {
         let counts = view.gossip().update_counts();
         Self { updates_sent: counts.sent, updates_suppressed: counts.suppressed }
     }

@@ -9,7 +9,7 @@ use crate::deployment::LocalDeployments;
 
 /// A fault of one of this node's GPUs, and the node's reaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct GpuFallback {
+pub struct GpuFallback {
     /// As in `--device`.
     pub device: String,
     /// The name of the model that is affected, "the draft model", or `None` for all.

@@ -9,7 +9,7 @@ use crate::mesh::{MeshView, ModelView};
 
 /// The precisions of a ladder's experts. Each expert counts once, at the highest rung that a live node has ready.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub(crate) struct LadderStatus {
+pub struct LadderStatus {
     pub experts: Counts,
     /// Mean bits per weight over these experts, including block scales.
     pub bits_per_weight: f64,
@@ -30,7 +30,7 @@ pub(super) fn stalls(view: &MeshView, state: &MeshState) -> Vec<String> {
 
 impl LadderStatus {
     /// `None` without a ladder, and while no expert is ready.
-    pub fn of(view: &ModelView) -> Option<Self> {
+    pub(crate) fn of(view: &ModelView) -> Option<Self> {
         let state = view.snapshot();
         let down = view.down();
         let placement = state.placement()?;

@@ -22,7 +22,7 @@ use crate::util::ids;
 
 /// A member, as the reporting node sees it. A new field needs a default.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct MemberStatus {
+pub struct MemberStatus {
     /// Id in the log.
     pub node_id: NodeId,
     /// Its name.

@@ -15,7 +15,7 @@ use crate::util::system::resident_bytes;
 /// No figure is clamped to the budget. All are empty for a node of an older release.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct MemoryStatus {
+pub struct MemoryStatus {
     #[serde(rename = "memory_by_use")]
     pub by_use: BTreeMap<String, u64>,
     #[serde(rename = "memory_total_bytes")]
@@ -29,7 +29,7 @@ pub(crate) struct MemoryStatus {
 }
 
 impl MemoryStatus {
-    pub fn of(deployments: &LocalDeployments, metrics: &Metrics) -> Self {
+    pub(crate) fn of(deployments: &LocalDeployments, metrics: &Metrics) -> Self {
         let loans = deployments.broker().loans();
         let adapter_bytes: u64 = deployments.all().iter().map(|one| one.loaded.adapters().loaded_bytes()).sum();
         let weights = [
@@ -56,7 +56,7 @@ impl MemoryStatus {
         )
     }
 
-    pub fn update(&self, metrics: &Metrics) {
+    pub(crate) fn update(&self, metrics: &Metrics) {
         for (name, bytes) in &self.by_use {
             metrics.memory.set_use(name, *bytes);
         }

@@ -44,20 +44,20 @@ fn figures(deployment: &LocalDeployment) -> ModelFigures {
     let summary = deployment.summary();
     let counts = deployment.counts();
     let node = deployment.view.node();
-    let mut figures = ModelFigures::default();
-    figures.state = summary.state.name();
-    figures.share_bytes = summary.shares.iter().find(|share| share.node == node).map_or(0, |share| share.bytes);
-    figures.name = summary.name;
-    figures.memory_bytes = summary.memory_bytes;
-    figures.requests_running = counts.running.into();
-    figures.requests_waiting = counts.waiting.into();
-    figures.requests = counts.requests_total;
-    figures.loads = counts.loads_total;
-    figures
+    ModelFigures {
+        state: summary.state.name(),
+        share_bytes: summary.shares.iter().find(|share| share.node == node).map_or(0, |share| share.bytes),
+        name: summary.name,
+        memory_bytes: summary.memory_bytes,
+        requests_running: counts.running.into(),
+        requests_waiting: counts.waiting.into(),
+        requests: counts.requests_total,
+        loads: counts.loads_total,
+    }
 }
 
 /// Updates the metrics of loaded weights, summed over `models`.
-pub(crate) fn update_loaded(models: &[&Loaded], metrics: &Metrics) {
+fn update_loaded(models: &[&Loaded], metrics: &Metrics) {
     let mut paged_bytes = 0;
     let mut prefix_cache_bytes = 0;
     let mut layers = 0;
@@ -80,7 +80,7 @@ pub(crate) fn update_loaded(models: &[&Loaded], metrics: &Metrics) {
 }
 
 /// Updates the metrics for load from other programs, mesh settings, moves, and the stages of `model`.
-pub(crate) fn update_placement(view: &MeshView, model: Option<ModelId>, metrics: &Metrics) {
+fn update_placement(view: &MeshView, model: Option<ModelId>, metrics: &Metrics) {
     let details = PlacementDetails::of(view, model);
     let LoadMetrics {
         memory_headroom, compute_headroom, allowance_bytes, busy, critical, replicas_wanted, frozen, ..

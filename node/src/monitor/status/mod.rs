@@ -1,12 +1,11 @@
 //! The status document of a node and its mesh, for `coel status`, the testnet and the tests.
 //!
-//! `StatusSource` builds a `StatusDocument`. The public [`StatusView`] and [`FullStatus`] are adapters for them.
+//! `StatusSource` builds a [`StatusDocument`].
 
 mod deployment;
 mod details;
 mod devices;
 mod document;
-mod extended;
 mod gossip;
 mod gpus;
 mod labels;
@@ -18,6 +17,7 @@ mod metrics;
 mod models;
 mod moves;
 mod paging;
+mod plan;
 mod report;
 mod single_copies;
 pub(crate) mod unused;
@@ -30,33 +30,29 @@ use coel_store::internal::{MeshState, ModelRecord};
 use coel_store::{ExpertId, ModelId, NodeId, Precision};
 use serde::{Deserialize, Serialize};
 
-pub use crate::compat::in_status::*;
-pub use crate::compat::readiness::ReadinessView;
-pub use crate::compat::status::{FullStatus, NodeStatus, OwnDetails, OwnStatus, Status, StatusDetails, StatusView};
+pub use crate::catalog::progress::Unit;
 pub use crate::deployment::adapters::{AdapterStatus, VersionStatus};
 pub use crate::deployment::{ModelShare, ModelState, ModelSummary};
+pub use crate::mesh::view::progress::{WorkKind, WorkStatus};
+pub use crate::monitor::role::{Role, RoleKind};
+pub use crate::util::rung_names::RungNames;
 pub use deployment::{DeploymentStatus, HopStatus, PendingStatus, StageState, StageStatus};
-pub use details::{NodeAllowance, PlacementDetails};
+pub use details::{MeasuredSpeed, NodeAllowance, PlacementDetails};
 pub use devices::DeviceStatus;
 pub(crate) use devices::{budget_bytes, total_ledger};
-pub(crate) use document::{OwnFigures, StatusDocument};
-pub use extended::Extended;
-pub(crate) use gossip::GossipStatus;
-pub(crate) use gpus::GpuFallback;
-pub(crate) use ladder::LadderStatus;
-pub(crate) use members::{MemberStatus, role_of};
-pub(crate) use memory::MemoryStatus;
-pub(crate) use metrics::{update_loaded, update_node_metrics, update_placement};
+pub use document::{OwnFigures, StatusDocument};
+pub use gossip::GossipStatus;
+pub use gpus::GpuFallback;
+pub use ladder::LadderStatus;
+pub use members::MemberStatus;
+pub(crate) use members::role_of;
+pub use memory::MemoryStatus;
+pub(crate) use metrics::update_node_metrics;
 pub use models::RemovalStatus;
 pub use moves::{Handover, MoveStatus};
+pub use plan::PlanDocument;
 pub(crate) use report::{Selected, StatusSource};
-pub(crate) use single_copies::SingleCopy;
-
-use crate::placement::Proposal;
-use crate::util::rung_names::RungNames;
-
-/// The document of `coel plan --json` for a running mesh.
-pub type FullPlan = Extended<Proposal, PlacementDetails>;
+pub use single_copies::SingleCopy;
 
 /// The record of `model`. Without a model, it has the settings that the first one will get.
 pub(crate) fn record_of(state: &MeshState, model: Option<ModelId>) -> &ModelRecord {
@@ -120,7 +116,6 @@ impl Counts {
 
 /// The wire precision of a node's expert calls.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct WireStatus {
     /// The mode in use. If a KL budget was set, this is the mode that the budget selects for this model.
     pub mode: WireMode,
@@ -144,7 +139,7 @@ pub struct ReplicaStatus {
     pub ready: bool,
 }
 
-/// The key of [`Status::placement`].
+/// The key of [`StatusDocument::placement`].
 pub fn expert_key(expert: ExpertId) -> String {
     expert.to_string()
 }

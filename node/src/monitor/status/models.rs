@@ -11,14 +11,11 @@ use serde::{Deserialize, Serialize};
 use super::devices::{sum_ledgers, total_ledger};
 use super::report::model_info;
 use super::{GpuFallback, MemoryStatus, ModelSummary};
-use crate::budget::Limits;
-use crate::deployment::hosting::Loaded;
 use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::util::metrics::Metrics;
 
 /// A model that has been removed from the mesh, but not yet from every disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct RemovalStatus {
     /// Its id, in hex.
     pub id: String,
@@ -89,19 +86,6 @@ impl AllModels {
             encoder_bytes: deployments.encoders().held_bytes(),
             memory: MemoryStatus::of(deployments, metrics),
             member_budgets: sharing.map(|&node| (node, view.budget_of(node))).collect(),
-        }
-    }
-
-    /// The figures of a node that serves at most one model, within the `configured` limits.
-    pub fn of_one(loaded: Option<&Loaded>, configured: Limits) -> Self {
-        let limits = loaded.and_then(Loaded::granted).unwrap_or(configured);
-        Self {
-            memory_bytes: loaded.map_or(0, Loaded::ledger_bytes),
-            ledger: loaded.and_then(total_ledger),
-            memory_budget_bytes: limits.memory_bytes,
-            host_budget_bytes: limits.host_bytes(),
-            adapter_bytes: loaded.map_or(0, |loaded| loaded.adapters().loaded_bytes()),
-            ..Self::default()
         }
     }
 }

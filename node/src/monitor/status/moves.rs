@@ -9,7 +9,6 @@ use crate::config::Size;
 
 /// The effects and cause of one placement change on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct MoveStatus {
     /// The epoch of the placement that made the change.
     pub epoch: u64,
@@ -37,7 +36,6 @@ pub struct MoveStatus {
 
 /// Experts that one node took over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Handover {
     /// The receiving node.
     pub to: NodeId,

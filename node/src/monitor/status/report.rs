@@ -8,7 +8,7 @@ use std::time::Instant;
 use coel_api::service::{ModelInfo, Readiness};
 use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::WireCosts;
-use coel_store::internal::{MeshState, state_hash};
+use coel_store::internal::MeshState;
 use coel_store::{Blobs, ModelId, Placement};
 use coel_transfer::fetch::Fetcher;
 
@@ -96,15 +96,7 @@ impl StatusSource {
     /// The document that `coel status` shows. `selected` is `None` while the mesh has no default model.
     pub fn document(&self, deployments: &LocalDeployments, selected: Option<&LocalDeployment>) -> StatusDocument {
         let all = AllModels::of(deployments, selected, &self.metrics);
-        self.build(selected.map(|deployment| Selected::from(&deployment.readiness)), all)
-    }
-
-    /// The document of a node that serves only `model`.
-    pub fn document_of_one(&self, model: Option<Selected<'_>>) -> StatusDocument {
-        self.build(model, AllModels::of_one(model.map(|model| model.loaded), self.limits))
-    }
-
-    fn build(&self, model: Option<Selected<'_>>, all: AllModels) -> StatusDocument {
+        let model = selected.map(|deployment| Selected::from(&deployment.readiness));
         let view = &self.view;
         let state = view.mesh();
         let agreed = view.agreed();
@@ -131,7 +123,7 @@ impl StatusSource {
             term: view.log().term(),
             // Read from the same snapshot as `state_hash`, so that the two match.
             applied: agreed.applied.index,
-            state_hash: state_hash(&agreed),
+            state_hash: agreed.state_hash(),
             epoch: record_of(&agreed, id).epoch().0,
             flips_last_hour: self.metrics.flips.get().cast_unsigned(),
             models: state.models.keys().filter_map(|id| model_info(&state, *id)).collect(),

@@ -12,7 +12,7 @@ const NAMED_MAX: usize = 3;
 
 /// A model that would lose weights if one disk failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SingleCopy {
+pub struct SingleCopy {
     /// Its id, in hex.
     pub id: String,
     pub name: String,
@@ -29,7 +29,7 @@ pub(crate) struct SingleCopy {
 
 impl SingleCopy {
     /// Finds every model that has parts with a single copy. A copy on an offline member counts as a copy.
-    pub fn all(view: &MeshView) -> Vec<Self> {
+    pub(crate) fn all(view: &MeshView) -> Vec<Self> {
         let census = view.census();
         let state = view.mesh();
         let facts = &census.facts;

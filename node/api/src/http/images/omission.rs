@@ -116,7 +116,7 @@ impl Images {
         while low < high {
             let mut prompt = asked.prompts[0].clone();
             let files = self.without_oldest(&mut prompt, tried).files;
-            let counted = service.count_with_images(&target.id, &target.pinned_id, prompt, files).await;
+            let counted = service.count(&target.pinned_id, prompt, files).await;
             let Ok(tokens) = counted else { return 0 };
             // An image of the current turn matters more than space for a long reply.
             let has_only_current_images = tried >= counts.earlier;

@@ -5,8 +5,6 @@ use reqwest::header::CONTENT_TYPE;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::http::openai::Asked;
-use crate::http::{anthropic, responses};
 
 const MESSAGES: &str = "/v1/messages";
 const RESPONSES: &str = "/v1/responses";
@@ -42,7 +40,7 @@ fn events(body: &str) -> Vec<(String, Value)> {
     sent(body).into_iter().map(event).collect()
 }
 
-fn conversation(asked: &Asked) -> &Conversation {
+fn conversation(asked: &ParsedRequest) -> &Conversation {
     match &asked.prompts[..] {
         [Prompt::Chat(conversation)] => conversation,
         other => panic!("{other:?}"),
@@ -85,7 +83,7 @@ fn a_messages_request_is_parsed() {
         "stop_sequences": ["\n\n"], "temperature": 0.5, "metadata": {"user_id": "x"}, "stream": true,
         "output_config": {"effort": "low", "format": {"type": "json_schema", "schema": {}}},
     });
-    let asked = anthropic::messages(body.to_string().as_bytes(), 7).unwrap();
+    let asked = parse_messages(body.to_string().as_bytes(), 7).unwrap();
     let chat = conversation(&asked);
     assert_eq!(chat.messages, turns());
     let tool =
@@ -98,7 +96,7 @@ fn a_messages_request_is_parsed() {
         (Some(9), vec!["\n\n".into()], 7)
     );
     let labels = ["system[0].cache_control", "messages[1].content[0].signature", "metadata"];
-    assert_eq!(asked.ignored, labels.map(|path| format!("{path} (no effect)")));
+    assert_eq!(texts(asked.ignored), labels.map(|path| format!("{path} (no effect)")));
     assert!(asked.stream && asked.sampling.temperature == Some(0.5));
 }
 
@@ -119,16 +117,16 @@ fn a_responses_request_is_parsed() {
         "tool_choice": {"type": "function", "name": "weather"},
         "text": {"format": {"type": "text"}}, "store": false, "include": [], "truncation": "disabled",
     });
-    let asked = responses::responses(body.to_string().as_bytes(), 7).unwrap();
+    let asked = parse_responses(body.to_string().as_bytes(), 7).unwrap();
     let chat = conversation(&asked);
     assert_eq!(chat.messages, turns());
     assert_eq!(chat.variables["reasoning_effort"], "low");
     assert_eq!(chat.tools, [json!({"type": "function", "function": {"name": "weather", "parameters": parameters()}})]);
     assert!(matches!(&asked.form, Some(Form::Calls { several: false, .. })), "{:?}", asked.form);
     assert_eq!(asked.params.max_tokens, Some(9));
-    assert_eq!(asked.ignored, ["input[1].id (no effect)", "input[2].status (no effect)"]);
+    assert_eq!(texts(asked.ignored), ["input[1].id (no effect)", "input[2].status (no effect)"]);
 
-    let text = responses::responses(
+    let text = parse_responses(
         br#"{"input": "Hi", "text": {"format": {"type": "json_schema", "name": "a", "schema": {}}}}"#,
         7,
     )
@@ -141,17 +139,17 @@ fn a_responses_request_is_parsed() {
 
 #[test]
 fn unsupported_fields_of_other_dialects_are_refused() {
-    let refused = |read: fn(&[u8], u64) -> Result<Asked, crate::http::ApiError>, body: Value, param: &str| {
+    let refused = |read: fn(&[u8], u64) -> Result<ParsedRequest, ApiError>, body: Value, param: &str| {
         let error = read(body.to_string().as_bytes(), 7).expect_err(param);
         assert_eq!(error.param.as_deref(), Some(param), "{}", error.message);
     };
-    refused(responses::responses, json!({"input": "Hi", "previous_response_id": "resp_1"}), "previous_response_id");
-    refused(responses::responses, json!({"input": [{"type": "item_reference", "id": "x"}]}), "input[0].id");
-    refused(responses::responses, json!({"input": "Hi", "background": true}), "background");
-    refused(responses::responses, json!({}), "input");
+    refused(parse_responses, json!({"input": "Hi", "previous_response_id": "resp_1"}), "previous_response_id");
+    refused(parse_responses, json!({"input": [{"type": "item_reference", "id": "x"}]}), "input[0].id");
+    refused(parse_responses, json!({"input": "Hi", "background": true}), "background");
+    refused(parse_responses, json!({}), "input");
     let image = json!([{"role": "user", "content": [{"type": "image", "source": {}}]}]);
-    refused(anthropic::messages, json!({ "messages": image }), "messages[0].content[0].type");
-    refused(anthropic::messages, json!({"messages": []}), "messages");
+    refused(parse_messages, json!({ "messages": image }), "messages[0].content[0].type");
+    refused(parse_messages, json!({"messages": []}), "messages");
 }
 
 #[test]
@@ -160,16 +158,16 @@ fn hosted_tools_are_omitted_and_listed() {
     let search = json!([{"name": "now"}, {"type": "web_search_20250305", "name": "web_search"}]);
     let message = json!({"messages": [{"role": "user", "content": "Hi"}], "tools": search});
     for (asked, kind) in [
-        (responses::responses(response.to_string().as_bytes(), 7), "web_search"),
-        (anthropic::messages(message.to_string().as_bytes(), 7), "web_search_20250305"),
+        (parse_responses(response.to_string().as_bytes(), 7), "web_search"),
+        (parse_messages(message.to_string().as_bytes(), 7), "web_search_20250305"),
     ] {
         let asked = asked.unwrap();
-        assert_eq!((conversation(&asked).tools.len(), &asked.ignored[..]), (1, &[format!("tools[1] ({kind})")][..]));
+        assert_eq!((conversation(&asked).tools.len(), texts(asked.ignored)), (1, vec![format!("tools[1] ({kind})")]));
     }
     // A client-side tool is refused, because omitting it would disable the client.
     let shell = json!([{"type": "bash_20250124", "name": "bash"}]);
     let message = json!({"messages": [{"role": "user", "content": "Hi"}], "tools": shell});
-    let refused = anthropic::messages(message.to_string().as_bytes(), 7).expect_err("a fault");
+    let refused = parse_messages(message.to_string().as_bytes(), 7).expect_err("a fault");
     assert_eq!(refused.param.as_deref(), Some("tools[0].type"));
 }
 

@@ -189,8 +189,8 @@ fn a_refusal_for_the_nodes_readiness_names_it_once_although_the_load_advances() 
         bytes_assigned: 0,
         bytes_held: 0,
     };
-    let error = crate::service::RequestError::NotReady(loading(3));
-    let refused = crate::http::error::ApiError::from_request(&error, "messages", || loading(4));
+    let error = RequestError::NotReady(loading(3));
+    let refused = ApiError::from_request(&error, "messages", || loading(4));
     assert_eq!(refused.message, "not serving: loading weights: 3 of 8 (50 % of the model ready in the mesh)");
     assert_eq!((refused.status.as_u16(), refused.code, refused.retry_after_s), (503, Some("not_ready"), Some(2)));
 }

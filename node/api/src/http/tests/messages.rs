@@ -3,16 +3,15 @@
 use coel_model::text::chat::{Conversation, Message};
 
 use super::*;
-use crate::http::anthropic;
 use crate::service::take_final_message;
 
 const MESSAGES: &str = "/v1/messages";
 
 /// The chat of a request, and what was ignored.
 fn read(body: Value) -> (Conversation, Vec<String>) {
-    let mut asked = anthropic::messages(body.to_string().as_bytes(), 7).unwrap();
+    let mut asked = parse_messages(body.to_string().as_bytes(), 7).unwrap();
     let Some(Prompt::Chat(chat)) = asked.prompts.pop() else { panic!("{asked:?}") };
-    (chat, asked.ignored)
+    (chat, texts(asked.ignored))
 }
 
 fn said(role: &str, content: impl Into<Value>) -> Value {
@@ -79,7 +78,7 @@ fn server_tools_and_unknown_blocks_are_omitted_and_named() {
 fn text_and_attachments_in_the_form_of_another_api_are_refused() {
     for kind in ["image", "image_url", "input_image", "input_audio", "file", "container_upload", "input_text"] {
         let body = json!({"messages": [said("user", json!([text("What is this?"), {"type": kind}]))]});
-        let refused = anthropic::messages(body.to_string().as_bytes(), 7).unwrap_err();
+        let refused = parse_messages(body.to_string().as_bytes(), 7).unwrap_err();
         assert_eq!(refused.param.as_deref(), Some("messages[0].content[1].type"), "{kind}");
     }
 }

@@ -38,6 +38,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
+use coel_base::internal::MemoryLedger;
 use coel_model::internal::ChatImages;
 use coel_model::nn::rounding::{WireMode, WirePrecision};
 use coel_model::text::chat::{ChatTemplate, Conversation};
@@ -46,7 +47,7 @@ use coel_model::text::sampling::Logprobs;
 use coel_model::text::sequence::{Emitted, FinishReason};
 use coel_store::Precision;
 use futures::future::BoxFuture;
-use futures::{FutureExt, TryFutureExt};
+use futures::FutureExt;
 use reqwest::{Method, RequestBuilder, Response};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -55,11 +56,13 @@ use tokio::task::JoinHandle;
 use tower::ServiceExt;
 
 use super::connections::Limits;
-use super::{Auth, Options, Protection, Timeouts, serve_with};
+use super::ignored::texts;
+use super::request::ParsedRequest;
+use super::{ApiError, Auth, Options, Protection, Timeouts, serve_with};
 use crate::service::{
     AdapterInfo, EmbedInput, EmbedRequest, Embeddings, Event, GenerateRequest, ModelDetails, ModelInfo, ModelKind,
-    ModelState, NodeApi, Overview, Prompt, Pull, PullRefusal, Readiness, RouteUsage, Service, ServiceError,
-    SubmitOptions, Tokenizing, TracedAnswer, Usage,
+    ModelState, NodeApi, Overview, Prompt, Pull, PullRefusal, Readiness, RequestError, RouteUsage, Service, ServiceError,
+    SubmitOptions, SubmittedRequest, Tokenizing, TracedAnswer, Usage,
 };
 
 const HANG: Duration = Duration::from_secs(60);
@@ -219,7 +222,10 @@ impl Service for Script {
         self.readiness.clone()
     }
 
-    fn submit(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<mpsc::Receiver<Event>>, ServiceError>> {
+    fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, RequestError>> {
+        let SubmittedRequest { request, options, images } = submitted;
+        let request = GenerateRequest { prompt: with_widths(request.prompt, &images).0, ..request };
+        *self.options.lock().unwrap() = options;
         let known = self.models.iter().any(|model| model.id == request.model || model.name == request.model);
         let (asked, answers) = (request.model.clone(), request.answers);
         self.asked.lock().unwrap().push(request);
@@ -227,11 +233,11 @@ impl Service for Script {
         async move {
             unloaded.wait_for(|unloaded| !unloaded.contains(&asked)).await.map(drop).unwrap();
             if let Some(error) = &self.refusal {
-                return Err(error.clone());
+                return Err(error.clone().into());
             }
             if !known {
                 let known = self.models.iter().map(|model| model.name.clone()).collect();
-                return Err(ServiceError::UnknownModel { asked, known });
+                return Err(ServiceError::UnknownModel { asked, known }.into());
             }
             let answer = |_| {
                 let (sender, receiver) = mpsc::channel(1);
@@ -247,50 +253,16 @@ impl Service for Script {
                         cancelled.notify_one();
                     }
                 });
-                receiver
+                let route = Arc::new(self.route.clone().map(Into::into).unwrap_or_default());
+                TracedAnswer { route, ..TracedAnswer::from(receiver) }
             };
             Ok((0..answers).map(answer).collect())
         }
         .boxed()
     }
 
-    fn submit_traced(&self, request: GenerateRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        let route = || Arc::new(self.route.clone().map(Into::into).unwrap_or_default());
-        let traced = move |events| TracedAnswer { route: route(), ..TracedAnswer::from(events) };
-        self.submit(request).map_ok(move |receivers| receivers.into_iter().map(traced).collect()).boxed()
-    }
-
-    fn submit_with(
-        &self,
-        request: GenerateRequest,
-        options: SubmitOptions,
-    ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        *self.options.lock().unwrap() = options;
-        self.submit_traced(request)
-    }
-
     fn model_kind(&self, model: &str) -> ModelKind {
         self.kinds.get(model).copied().unwrap_or_default()
-    }
-
-    fn submit_with_images(
-        &self,
-        request: GenerateRequest,
-        options: SubmitOptions,
-        images: ChatImages,
-    ) -> BoxFuture<'_, Result<Vec<TracedAnswer>, ServiceError>> {
-        self.submit_with(GenerateRequest { prompt: with_widths(request.prompt, &images).0, ..request }, options)
-    }
-
-    fn count_with_images(
-        &self,
-        model: &str,
-        _: &str,
-        prompt: Prompt,
-        images: ChatImages,
-    ) -> BoxFuture<'_, Result<usize, ServiceError>> {
-        let (prompt, shown) = with_widths(prompt, &images);
-        self.count(model, prompt).map_ok(move |tokens| tokens + shown * IMAGE_TOKENS).boxed()
     }
 
     fn embed(&self, request: EmbedRequest) -> BoxFuture<'_, Result<Embeddings, ServiceError>> {
@@ -305,15 +277,17 @@ impl Service for Script {
         self.nodes.clone()
     }
 
-    fn count(&self, _: &str, prompt: Prompt) -> BoxFuture<'_, Result<usize, ServiceError>> {
+    fn count(&self, _: &str, prompt: Prompt, images: ChatImages) -> BoxFuture<'_, Result<usize, ServiceError>> {
+        let (prompt, shown) = with_widths(prompt, &images);
+        let image_tokens = shown * IMAGE_TOKENS;
         let Prompt::Chat(chat) = prompt else { panic!("{prompt:?}") };
         if let Some(template) = &self.template {
-            return std::future::ready(Ok(template.render(&chat, true).unwrap().len())).boxed();
+            return std::future::ready(Ok(template.render(&chat, true).unwrap().len() + image_tokens)).boxed();
         }
         let messages = chat.messages.len();
         self.counted_max.fetch_max(messages, Ordering::Relaxed);
         let failure = ServiceError::Invalid { param: Some("messages"), message: "the template ran out of fuel".into() };
-        std::future::ready(if messages > self.messages_max { Err(failure) } else { Ok(messages) }).boxed()
+        std::future::ready(if messages > self.messages_max { Err(failure) } else { Ok(messages + image_tokens) }).boxed()
     }
 
     fn keeps_reasoning(&self) -> bool {
@@ -343,6 +317,35 @@ impl Service for Script {
     fn overview(&self) -> watch::Receiver<Arc<Overview>> {
         self.overview.subscribe()
     }
+
+    fn overview_of(&self, _: &str) -> watch::Receiver<Arc<Overview>> {
+        self.overview()
+    }
+
+    fn detokenize(&self, model: &str, tokens: Vec<u32>) -> BoxFuture<'_, Result<String, ServiceError>> {
+        let bytes: Vec<u8> = tokens.into_iter().flat_map(|token| self.token_bytes(model, token)).collect();
+        std::future::ready(Ok(String::from_utf8_lossy(&bytes).into_owned())).boxed()
+    }
+
+    fn other_ids(&self) -> BTreeMap<String, String> {
+        BTreeMap::new()
+    }
+
+    fn prioritize(&self, _: &str) -> Option<Arc<dyn std::any::Any + Send + Sync>> {
+        None
+    }
+
+    fn memory_ledger(&self) -> MemoryLedger {
+        MemoryLedger::default()
+    }
+
+    fn refresh_models(&self) -> BoxFuture<'_, ()> {
+        async {}.boxed()
+    }
+
+    fn import_progress(&self, _: Option<&str>) -> Option<String> {
+        None
+    }
 }
 
 /// Replaces each image of a chat with `<WIDTH>`, and counts them.
@@ -357,6 +360,24 @@ fn with_widths(mut prompt: Prompt, images: &ChatImages) -> (Prompt, usize) {
         }
     }
     (prompt, count)
+}
+
+// The server's parsers, for a model that reads only text.
+
+fn parse_chat(body: &[u8], seed: u64) -> Result<ParsedRequest, ApiError> {
+    Ok(super::openai::read_chat(body, seed, &|_| false)?.asked)
+}
+
+fn parse_completion(body: &[u8], seed: u64) -> Result<ParsedRequest, ApiError> {
+    Ok(super::openai::read_completion(body, seed)?.asked)
+}
+
+fn parse_messages(body: &[u8], seed: u64) -> Result<ParsedRequest, ApiError> {
+    Ok(super::anthropic::read(body, seed, &|_| false)?.asked)
+}
+
+fn parse_responses(body: &[u8], seed: u64) -> Result<ParsedRequest, ApiError> {
+    Ok(super::responses::read_without_store(body, seed)?.asked)
 }
 
 fn model(id: &str, name: &str) -> ModelInfo {

@@ -8,18 +8,20 @@ use coel_model::text::sampling::{SamplingParams, SamplingPreferences};
 use coel_model::text::sequence::GenerateParams;
 use serde_json::{Value, json};
 
-use super::{chat_body, text_body};
-use crate::http::openai::{self, Asked};
+use super::{chat_body, parse_chat, parse_completion, text_body};
+use crate::http::ignored::texts;
+use crate::http::request::ParsedRequest;
+use crate::service::callable::partition_tools;
 use crate::service::Prompt;
 
 const SEED: u64 = 77;
 
-fn chat(more: Value) -> Asked {
-    openai::chat(chat_body(more).to_string().as_bytes(), SEED).unwrap()
+fn chat(more: Value) -> ParsedRequest {
+    parse_chat(chat_body(more).to_string().as_bytes(), SEED).unwrap()
 }
 
-fn text(more: Value) -> Asked {
-    openai::completion(text_body(more).to_string().as_bytes(), SEED).unwrap()
+fn text(more: Value) -> ParsedRequest {
+    parse_completion(text_body(more).to_string().as_bytes(), SEED).unwrap()
 }
 
 fn messages(list: Value) -> Vec<Message> {
@@ -33,17 +35,17 @@ fn messages(list: Value) -> Vec<Message> {
 #[track_caller]
 fn refused(more: Value, param: &str, words: &[&str]) {
     let body = more.to_string();
-    check_refused(openai::chat(chat_body(more).to_string().as_bytes(), SEED), &body, param, words);
+    check_refused(parse_chat(chat_body(more).to_string().as_bytes(), SEED), &body, param, words);
 }
 
 #[track_caller]
 fn refused_text(more: Value, param: &str, words: &[&str]) {
     let body = more.to_string();
-    check_refused(openai::completion(text_body(more).to_string().as_bytes(), SEED), &body, param, words);
+    check_refused(parse_completion(text_body(more).to_string().as_bytes(), SEED), &body, param, words);
 }
 
 #[track_caller]
-fn check_refused(result: Result<Asked, crate::http::ApiError>, body: &str, param: &str, words: &[&str]) {
+fn check_refused(result: Result<ParsedRequest, crate::http::ApiError>, body: &str, param: &str, words: &[&str]) {
     let error = result.expect_err(body);
     assert_eq!(error.status, 400, "{body}");
     assert_eq!(error.param.as_deref(), Some(param), "{body}: {}", error.message);
@@ -59,15 +61,15 @@ fn ordinary_variations_of_a_request_are_understood() {
     for variation in &table {
         let name = &variation["name"];
         let (base, more, read): (_, _, fn(&[u8], u64) -> _) = match &variation["chat"] {
-            Value::Null => (text_body(json!({})), &variation["text"], openai::completion),
-            more => (chat_body(json!({})), more, openai::chat),
+            Value::Null => (text_body(json!({})), &variation["text"], parse_completion),
+            more => (chat_body(json!({})), more, parse_chat),
         };
         let mut body = base.as_object().unwrap().clone();
         body.extend(more.as_object().unwrap().clone());
         let asked = read(&serde_json::to_vec(&body).unwrap(), SEED);
         let asked = asked.unwrap_or_else(|error| panic!("{name}: {}", error.message));
         asked.params.validate().unwrap();
-        assert_eq!(json!(asked.ignored), variation.get("ignored").cloned().unwrap_or(json!([])), "{name}");
+        assert_eq!(json!(texts(asked.ignored)), variation.get("ignored").cloned().unwrap_or(json!([])), "{name}");
     }
 }
 
@@ -212,7 +214,7 @@ fn stop_is_one_string_or_a_bounded_list() {
 fn both_names_of_the_token_limit_are_understood() {
     assert_eq!(chat(json!({"max_completion_tokens": 9})).params.max_tokens, Some(9));
     assert_eq!(chat(json!({"max_completion_tokens": 9, "max_tokens": 8})).params.max_tokens, Some(8));
-    assert_eq!(text(json!({"max_completion_tokens": 9})).ignored, ["max_completion_tokens"]);
+    assert_eq!(texts(text(json!({"max_completion_tokens": 9})).ignored), ["max_completion_tokens"]);
 }
 
 #[test]
@@ -261,13 +263,13 @@ fn neutral_values_are_accepted() {
         "safety_identifier": "x", "prompt_cache_key": "y", "parallel_tool_calls": true,
     }));
     let labels = ["user", "metadata", "safety_identifier", "prompt_cache_key"];
-    assert_eq!(asked.ignored, labels.map(|name| format!("{name} (no effect)")));
+    assert_eq!(texts(asked.ignored), labels.map(|name| format!("{name} (no effect)")));
     text(json!({"echo": false, "best_of": 1, "suffix": "", "user": "someone", "n": 1}));
     // A null counts as an absent field, known or not.
     let nulls = r#"{"model": null, "messages": [{"role": "user", "content": "Hi", "name": null}], "tools": null,
         "temperature": null, "stop": null, "seed": null, "stream_options": null, "logprobs": null, "later": null}"#;
-    let asked = openai::chat(nulls.as_bytes(), SEED).unwrap();
-    assert_eq!((asked.model, asked.ignored), (None, vec![]));
+    let asked = parse_chat(nulls.as_bytes(), SEED).unwrap();
+    assert_eq!((asked.model, texts(asked.ignored)), (None, vec![]));
 }
 
 fn weather() -> Value {
@@ -276,11 +278,11 @@ fn weather() -> Value {
 }
 
 #[test]
-fn tools_reach_the_template_unless_none_may_be_called() {
+fn tool_choice_selects_the_tools_that_may_be_called() {
     let tools = |choice: Value| {
         let asked = chat(json!({"tools": [weather()], "tool_choice": choice}));
         let [Prompt::Chat(conversation)] = &asked.prompts[..] else { panic!("{asked:?}") };
-        (conversation.tools.clone(), asked.form)
+        (Vec::from_iter(partition_tools(conversation).0.into_iter().cloned()), asked.form)
     };
     let mut described = weather();
     described["function"].as_object_mut().unwrap().remove("strict");
@@ -306,7 +308,7 @@ fn tools_reach_the_template_unless_none_may_be_called() {
     let asked = chat(json!({"tools": [{"type": "file_search"}, weather()]}));
     let Prompt::Chat(conversation) = &asked.prompts[0] else { panic!("a chat") };
     assert_eq!(conversation.tools.len(), 1);
-    assert_eq!(asked.ignored, ["tools[0] (file_search)", "tools[1].strict (not enforced)"]);
+    assert_eq!(texts(asked.ignored), ["tools[0] (file_search)", "tools[1].strict (not enforced)"]);
     refused(json!({"tools": [{"type": "function", "function": {}}]}), "tools[0].function.name", &["required"]);
     refused(json!({"tools": [{"type": "local_shell"}]}), "tools[0].type", &["local_shell", "describe the tool"]);
 }
@@ -425,7 +427,7 @@ fn prompts_are_texts_or_tokens() {
 
 #[test]
 fn a_body_that_is_not_a_json_object_is_refused() {
-    let refused = |body: &[u8]| openai::chat(body, SEED).unwrap_err().message;
+    let refused = |body: &[u8]| parse_chat(body, SEED).unwrap_err().message;
     assert!(refused(b"{\"model\": \"tiny\",\n \"messages\": [}").contains("line 2 column 15"));
     assert!(refused(b"").contains("line 1 column 0"));
     assert!(refused(b"{\"model\": \"\xff\"}").contains("line 1"));
@@ -443,16 +445,16 @@ fn a_lone_surrogate_becomes_the_replacement_character() {
         (r"\ud83d\u0041", "\u{fffd}A"),
     ] {
         let body = format!(r#"{{"messages": [{{"role": "user", "content": "{written}"}}]}}"#);
-        let asked = openai::chat(body.as_bytes(), SEED).unwrap();
+        let asked = parse_chat(body.as_bytes(), SEED).unwrap();
         assert!(matches!(&asked.prompts[..], [Prompt::Chat(chat)] if chat.messages[0].content == read), "{asked:?}");
     }
 }
 
 #[test]
 fn long_values_are_quoted_in_part() {
-    let error = openai::chat(chat_body(json!({"bad_words": "x".repeat(100_000)})).to_string().as_bytes(), SEED);
+    let error = parse_chat(chat_body(json!({"bad_words": "x".repeat(100_000)})).to_string().as_bytes(), SEED);
     assert!(error.unwrap_err().message.len() < 300);
-    assert!(chat(json!({"é".repeat(100_000): 1})).ignored[0].len() < 600);
+    assert!(chat(json!({"é".repeat(100_000): 1})).ignored[0].text().len() < 600);
     let error = chat_body(json!({"messages": [{"role": "é".repeat(100_000), "content": ""}]})).to_string();
-    assert!(openai::chat(error.as_bytes(), SEED).unwrap_err().message.len() < 600);
+    assert!(parse_chat(error.as_bytes(), SEED).unwrap_err().message.len() < 600);
 }

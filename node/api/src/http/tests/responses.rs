@@ -5,22 +5,19 @@ use std::assert_matches;
 use coel_model::text::chat::{Conversation, Message, ToolCall};
 
 use super::*;
-use crate::http::ApiError;
-use crate::http::openai::Asked;
 use crate::http::openai::tools::TOOLS_MAX;
-use crate::http::responses::responses;
 use crate::http::responses::tools::NAMESPACE_BYTES_MAX;
 
-fn read(more: Value) -> Result<Asked, ApiError> {
-    responses(merge(json!({"input": "Hi"}), more).to_string().as_bytes(), 7)
+fn read(more: Value) -> Result<ParsedRequest, ApiError> {
+    parse_responses(merge(json!({"input": "Hi"}), more).to_string().as_bytes(), 7)
 }
 
-fn chat(asked: &Asked) -> &Conversation {
+fn chat(asked: &ParsedRequest) -> &Conversation {
     let [Prompt::Chat(conversation)] = &asked.prompts[..] else { panic!("{:?}", asked.prompts) };
     conversation
 }
 
-fn names(asked: &Asked) -> Vec<&str> {
+fn names(asked: &ParsedRequest) -> Vec<&str> {
     chat(asked).tools.iter().map(|tool| tool["function"]["name"].as_str().unwrap()).collect()
 }
 
@@ -83,10 +80,10 @@ fn every_tool_gets_a_name_of_its_own() {
     let patch = &chat(&asked).tools[7]["function"]["parameters"];
     assert_eq!((&patch["required"], &patch["properties"]["input"]["type"]), (&json!(["input"]), &json!("string")));
     assert!(patch["properties"]["input"]["description"].as_str().unwrap().ends_with("\nstart: \"x\""));
-    assert_eq!(asked.ignored, ["tools[0].tools[1].format (not enforced)", "tools[5].format (not enforced)"]);
+    assert_eq!(texts(asked.ignored), ["tools[0].tools[1].format (not enforced)", "tools[5].format (not enforced)"]);
 
     let strict = namespace("a", &[merge(function("b"), json!({"strict": true}))]);
-    assert_eq!(read(json!({"tools": [strict]})).unwrap().ignored, ["tools[0].tools[0].strict (not enforced)"]);
+    assert_eq!(texts(read(json!({"tools": [strict]})).unwrap().ignored), ["tools[0].tools[0].strict (not enforced)"]);
 
     let mut notes = namespace("notes", &[merge(function("find"), json!({"description": "Finds."}))]);
     notes["description"] = "Private notes.".into();
@@ -103,7 +100,7 @@ fn tool_choice_selects_tools_of_every_kind() {
     let required = |choice: Value| {
         let asked = read(json!({"tools": tools(), "tool_choice": choice})).map_err(|error| error.param.unwrap())?;
         let Some(Form::Calls { tools, .. }) = asked.form else { panic!("{:?}", asked.form) };
-        Ok::<_, String>((tools, asked.ignored))
+        Ok::<_, String>((tools, texts(asked.ignored)))
     };
     let chosen =
         |choice| required(choice).map(|(tools, _)| tools.into_iter().map(|(name, _)| name).collect::<Vec<_>>());
@@ -152,7 +149,7 @@ fn other_tools_and_their_items_are_left_out_and_named() {
         "input[6].author (no effect)",
         "input[6].recipient (no effect)",
     ];
-    assert_eq!(asked.ignored, expected);
+    assert_eq!(texts(asked.ignored), expected);
     assert_eq!(asked.repeated["tools"], json!([namespace("a", &[function("b")]), function("found")]));
 }
 
@@ -258,7 +255,7 @@ async fn a_truncated_item_is_marked_incomplete_and_accepted_as_history() {
 fn a_part_outside_a_message_is_refused() {
     for kind in ["input_text", "text", "input_image", "input_file"] {
         let body = json!({"input": [{"role": "user", "content": "Read this."}, {"type": kind, "text": "Hi"}]});
-        let refused = responses(body.to_string().as_bytes(), 7).unwrap_err();
+        let refused = parse_responses(body.to_string().as_bytes(), 7).unwrap_err();
         assert_eq!(refused.param.as_deref(), Some("input[1].type"), "{kind}");
     }
 }

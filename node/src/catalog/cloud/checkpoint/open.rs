@@ -95,7 +95,7 @@ impl LocalCopy<'_> {
 impl CloudCheckpoint {
     /// Reads the headers and the `wanted` files of `repository` into `folder`, which is removed when the checkpoint is
     /// dropped. The result may be an embedding model.
-    pub(in crate::catalog::cloud) async fn open_temporary(
+    pub(crate) async fn open_temporary(
         repository: Repository,
         folder: PathBuf,
         wanted: fn(&str) -> bool,
@@ -104,19 +104,6 @@ impl CloudCheckpoint {
         let folder = TemporaryFolder(folder);
         let opened = Self::open_files(repository, &folder.0, wanted, how, None).await?;
         Ok(Self { _folder: Some(folder), ..opened })
-    }
-
-    pub(crate) async fn open_with(
-        repository: Repository,
-        folder: &Path,
-        wanted: fn(&str) -> bool,
-        how: HeaderRead,
-    ) -> Result<Self, CloudError> {
-        let opened = Self::open_files(repository, folder, wanted, how, None).await?;
-        match opened.chat_refusal() {
-            Some(refusal) => Err(refusal),
-            None => Ok(opened),
-        }
     }
 
     /// Opens the repository's model, or else the `projector` file of a model that is already open.

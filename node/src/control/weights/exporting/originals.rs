@@ -77,11 +77,13 @@ fn details_of(model: &Stock) -> Option<Arc<ModelDetails>> {
         return Some(logged.details.clone());
     }
     let record = records::read(&model.data, model.model)?;
-    let mut details = ModelDetails::default();
-    details.frame = record.frame;
-    details.mtp = record.mtp;
-    details.tower = record.tower;
-    details.embedder = read_note(&model.data, model.model).filter(|_| model.is_encoder()).map(Arc::new);
+    let details = ModelDetails {
+        frame: record.frame,
+        mtp: record.mtp,
+        tower: record.tower,
+        embedder: read_note(&model.data, model.model).filter(|_| model.is_encoder()).map(Arc::new),
+        ..ModelDetails::default()
+    };
     Some(Arc::new(details))
 }
 

@@ -41,7 +41,6 @@ pub(crate) struct Registry {
 
 /// An adapter, as `coel adapter ls` and `coel status` show it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct AdapterStatus {
     /// Its name.
     pub name: String,
@@ -56,7 +55,6 @@ pub struct AdapterStatus {
 /// One version of an adapter. Fields that come from the version's manifest are empty until this node has fetched that
 /// manifest.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct VersionStatus {
     /// Its number.
     pub version: u32,

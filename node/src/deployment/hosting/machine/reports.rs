@@ -33,7 +33,7 @@ impl Holding<'_> {
         let is_listed = state.placement().is_some_and(|placement| placement.trunk_ready.contains(&node));
         let lost_trunk = (is_listed && is_too_small && !deployment.is_staged()).then(BTreeMap::new);
         let stages = stage_correction(deployment, node, stages).or(lost_trunk);
-        let replicas = correction_with(state, node, experts, serving, is_whole);
+        let replicas = correction(state, node, experts, serving, is_whole);
         let replicas = replicas.map(|command| Update::Command { model, command });
         replicas.into_iter().chain(stages.map(|stages| Update::Running { model, node, stages })).collect()
     }
@@ -54,7 +54,7 @@ pub(crate) fn stage_correction(
 }
 
 /// The replicas to report. Those that are no longer held are withdrawn first, so that peers stop calling them.
-pub(crate) fn correction_with(
+pub(crate) fn correction(
     state: &ModelSnapshot,
     node: NodeId,
     held: &HeldExperts,

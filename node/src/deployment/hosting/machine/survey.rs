@@ -358,9 +358,11 @@ impl Machine {
             offer.fixed_bytes_max = fixed_bytes_max.min(offer.memory_bytes);
             offer
         });
-        let mut stages = StageOffer::default();
-        stages.devices = devices.collect();
-        stages.trunk = model.sizes.trunk_bounds(&self.setup.request.limits);
+        let mut stages = StageOffer {
+            devices: devices.collect(),
+            trunk: model.sizes.trunk_bounds(&self.setup.request.limits),
+            ..StageOffer::default()
+        };
         let granted = survey.budgets[0].granted;
         stages.kv_tokens_min = self.grows_kv().then_some(granted.kv_tokens as u32);
         stages.space_bytes = survey.space_bytes;

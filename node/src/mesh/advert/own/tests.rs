@@ -5,6 +5,7 @@ use coel_model::kernels::kv::KvPrecision;
 use super::*;
 use crate::budget::{DeviceOffer, StageOffer};
 use crate::mesh::advert::ModelAdvert;
+use crate::placement::SpeedReport;
 
 pub const LIMITS: Limits = Limits {
     memory_bytes: 100,
@@ -66,8 +67,10 @@ fn each_model_has_its_own_offer_and_keeps_its_inventory_when_unloaded() {
 fn context_lengths_and_both_bandwidths_reach_peers_and_outlast_an_unload() {
     let own = OwnOffer::new(&LIMITS).for_model(ModelId([1; 32]));
     let [gpu, host] = [300, 40].map(|bytes_s| SpeedReport { bytes_s, sliced_bytes_s: None, rows_s: 1 });
-    let mut device = DeviceOffer::default();
-    device.offload = Some(coel_placement::internal::OffloadSpeeds { gpu, host, host_prefill_percent: [100; 2] });
+    let device = DeviceOffer {
+        offload: Some(coel_placement::internal::OffloadSpeeds { gpu, host, host_prefill_percent: [100; 2] }),
+        ..DeviceOffer::default()
+    };
     let mut stages = StageOffer::default();
     stages.devices.push(device);
     own.set_stage_offer(stages);
