@@ -33,7 +33,7 @@ use coel_node::internal::updates::Stager;
 use coel_node::internal::{InviteSignature, KeyReport};
 use coel_node::mesh::admission::handshake;
 use coel_node::mesh::admission::invite::Invite;
-use coel_node::mesh::advert::Facts;
+use coel_node::mesh::advert::Advert;
 use coel_node::placement::HomeReport;
 use coel_node::weights::tools::parts::Selection;
 use coel_node::weights::wire as weights;
@@ -128,14 +128,14 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "staging-reply", accepts: is_cbor::<Stager>, samples: || vec![cbor_of(&Stager::default())] },
     Decoder { name: "pull-reply", accepts: is_cbor::<pull::Answer>, samples: pull_replies },
     Decoder { name: "push-selection", accepts: is_cbor::<Selection>, samples: selections },
-    Decoder { name: "facts", accepts: is_cbor::<Facts>, samples: || vec![cbor_of(&Facts::default())] },
+    Decoder { name: "facts", accepts: is_cbor::<Advert>, samples: || vec![cbor_of(&Advert::default())] },
     Decoder { name: "report", accepts: is_cbor::<HomeReport>, samples: || vec![cbor_of(&HomeReport::default())] },
     Decoder { name: "stats", accepts: is_cbor::<NodeStats>, samples: || vec![cbor_of(&NodeStats::default())] },
     Decoder { name: "control-request", accepts: coel_node::internal::is_control_request, samples: control_requests },
-    Decoder { name: "http-chat", accepts: |body| openai::chat(body, 1).is_ok(), samples: chats },
-    Decoder { name: "http-completion", accepts: |body| openai::completion(body, 1).is_ok(), samples: completions },
-    Decoder { name: "http-response", accepts: |body| responses::responses(body, 1).is_ok(), samples: response_bodies },
-    Decoder { name: "http-message", accepts: |body| anthropic::messages(body, 1).is_ok(), samples: message_bodies },
+    Decoder { name: "http-chat", accepts: |body| openai::read_chat(body, 1, &|_| false).is_ok(), samples: chats },
+    Decoder { name: "http-completion", accepts: |body| openai::read_completion(body, 1).is_ok(), samples: completions },
+    Decoder { name: "http-response", accepts: |body| responses::read_without_store(body, 1).is_ok(), samples: response_bodies },
+    Decoder { name: "http-message", accepts: |body| anthropic::read(body, 1, &|_| false).is_ok(), samples: message_bodies },
     Decoder { name: "cache-entry", accepts: disk::fuzz, samples: cache_entries },
     Decoder { name: "cache-report", accepts: is_cbor::<Result<Stored, String>>, samples: cache_reports },
     Decoder { name: "safetensors", accepts: is_safetensors, samples: safetensors },
@@ -324,8 +324,8 @@ fn stage_queries() -> Vec<Vec<u8>> {
 fn stage_answers() -> Vec<Vec<u8>> {
     let logprobs = Logprobs { chosen: -0.5, top: vec![(4, -0.5), (7, -1.0)] };
     let token = Answer::Token(Choice { token: 4, logprobs: Some(logprobs.clone()) });
-    let mut verdict = Verdict::default();
-    (verdict.choices, verdict.proposed) = (vec![Choice { token: 4, logprobs: None }; 2], vec![(7, 0.5)]);
+    let choices = vec![Choice { token: 4, logprobs: None }; 2];
+    let verdict = Verdict { choices, proposed: vec![(7, 0.5)], ..Verdict::default() };
     [Answer::Nothing, token, Answer::Scores(vec![logprobs; 2]), Answer::Window(verdict)]
         .map(|answer| answer.encode())
         .into()

@@ -134,7 +134,8 @@ impl Home {
         };
         let live = state.members.keys().copied().filter(is_live).map(|node| (node, None)).collect();
         let held = self.node.port.held.lock().unwrap().clone();
-        Some(LayerReplicas::new(log.node_id(), layer, experts.iter().copied(), &state, &held, live))
+        let placement = state.default_record().placement.as_ref();
+        Some(LayerReplicas::from_placement(log.node_id(), layer, experts.iter().copied(), placement, &held, live))
     }
 
     /// The sum of the experts' outputs for a row.

@@ -19,8 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
+use coel_store::internal::MeshState;
 use coel_store::simulation::Process;
-use coel_store::{Applied, Epoch, ExpertId, MeshId, NodeId, Peer, Precision, State, TokenHash};
+use coel_store::{Applied, Epoch, ExpertId, MeshId, NodeId, Peer, Precision, TokenHash};
 
 /// An injected fault or an operator's action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,7 +90,7 @@ struct Seen {
     peers: BTreeMap<MeshId, BTreeMap<NodeId, Peer>>,
     acknowledged: BTreeMap<MeshId, BTreeSet<TokenHash>>,
     /// The last state of each mesh.
-    latest: BTreeMap<MeshId, Arc<State>>,
+    latest: BTreeMap<MeshId, Arc<MeshState>>,
     may_roll_back: bool,
     may_fork: BTreeSet<MeshId>,
     /// The entry that each process applied last.
@@ -133,7 +134,7 @@ impl Checker {
     }
 
     /// Checks a state that a node has applied.
-    pub fn applied(&self, at: Duration, process: Process, peer: &Peer, state: &Arc<State>) {
+    pub fn applied(&self, at: Duration, process: Process, peer: &Peer, state: &Arc<MeshState>) {
         let found = self.with(|seen| {
             seen.note(format!("{at:?} {peer} {:?}", state.applied));
             seen.check(process, state)
@@ -162,7 +163,7 @@ impl Checker {
     }
 
     /// The last state that any node of a mesh has applied.
-    pub fn latest(&self, mesh: MeshId) -> Option<Arc<State>> {
+    pub fn latest(&self, mesh: MeshId) -> Option<Arc<MeshState>> {
         self.with(|seen| seen.latest.get(&mesh).cloned())
     }
 
@@ -219,7 +220,7 @@ impl Checker {
     /// The final durability check: `state` must have every command that its mesh acknowledged. Commands from before a
     /// recovery are exempt, because recovery deliberately discards the invites and any entries that the survivor
     /// lacked.
-    pub fn check_durability(&self, state: &State) {
+    pub fn check_durability(&self, state: &MeshState) {
         if self.forks(state.mesh) {
             return;
         }
@@ -252,7 +253,7 @@ impl Seen {
         Ok(())
     }
 
-    fn check(&mut self, process: Process, state: &Arc<State>) -> Result<(), String> {
+    fn check(&mut self, process: Process, state: &Arc<MeshState>) -> Result<(), String> {
         let applied = state.applied;
         let latest = self.latest.entry(state.mesh).or_default();
         if latest.applied.index <= applied.index {
@@ -280,12 +281,13 @@ impl Seen {
                 return Err(format!("node id {node} is two peers"));
             }
         }
+        let record = state.default_record();
         let epoch = self.epochs.entry((state.mesh, process)).or_default();
-        if state.epoch() < *epoch {
-            return Err(format!("the epoch went back from {epoch} to {}", state.epoch()));
+        if record.epoch() < *epoch {
+            return Err(format!("the epoch went back from {epoch} to {}", record.epoch()));
         }
-        *epoch = state.epoch();
-        let Some(placement) = &state.placement else { return Ok(()) };
+        *epoch = record.epoch();
+        let Some(placement) = &record.placement else { return Ok(()) };
         for (expert, hosts) in &placement.replicas {
             for (node, replica) in hosts {
                 if !state.members.contains_key(node) {

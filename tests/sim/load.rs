@@ -55,7 +55,7 @@ async fn mesh(world: &mut World) -> Outside {
 }
 
 fn placement(world: &World) -> Placement {
-    world.log_of(LAPTOP).unwrap().state().borrow().placement.clone().unwrap()
+    world.log_of(LAPTOP).unwrap().state().borrow().default_record().placement.clone().unwrap()
 }
 
 fn laptop_experts(world: &World) -> usize {
@@ -63,7 +63,7 @@ fn laptop_experts(world: &World) -> usize {
 }
 
 fn latest_move(world: &World) -> Move {
-    world.log_of(LAPTOP).unwrap().extensions().borrow().moves.back().unwrap().clone()
+    world.log_of(LAPTOP).unwrap().state().borrow().default_record().moves.back().unwrap().clone()
 }
 
 async fn bursts(world: &mut World, outside: &Outside, load: Use, minutes: u64) {

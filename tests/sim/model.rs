@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use coel_model::kernels::kv::KvPrecision;
-use coel_model::weights::config::ModelConfig;
+use coel_model::weights::config::ModelSpec;
 use coel_node::budget::{ModelSizes, Offer};
 use coel_node::placement::ModelFacts;
 use coel_store::manifest::FORMAT;
@@ -34,7 +34,7 @@ pub fn facts() -> ModelFacts {
 fn make_facts(id: ModelId, experts: impl Iterator<Item = ExpertId>, exact_bytes: u64) -> ModelFacts {
     let dir = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/fixture");
     let config = std::fs::read_to_string(dir.join("config.json")).expect("the bundled model's configuration");
-    let config = ModelConfig::parse(&config).expect("a configuration");
+    let config = ModelSpec::parse(&config).expect("a configuration");
     let manifest = Manifest {
         format: FORMAT,
         architecture: "simulated".into(),
@@ -44,7 +44,7 @@ fn make_facts(id: ModelId, experts: impl Iterator<Item = ExpertId>, exact_bytes:
             .map(|id| (id, slices(&id.to_string(), [exact_bytes, exact_bytes * 5 / 16, exact_bytes / 4])))
             .collect(),
     };
-    let sizes = ModelSizes::of_manifest(&manifest, 10, &config);
+    let sizes = ModelSizes::of_spec(&manifest, 10, &config);
     ModelFacts { id, manifest: Arc::new(manifest), sizes: Arc::new(sizes) }
 }
 

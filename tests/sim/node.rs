@@ -11,14 +11,16 @@ use coel_gossip::membership::process;
 use coel_gossip::membership::state::{self, State as Gossip};
 use coel_gossip::status::{Policy, Status};
 use coel_gossip::{Identity, PeerId};
-use coel_node::hosting::claims::correction;
 use coel_node::hosting::steps;
 use coel_node::ids::{peer_id, peer_key};
-use coel_node::mesh::admission::handshake::{self, Greeted, Handshake, Newcomer, check_hello};
-use coel_node::placement::{Allowance, Effect, HomeReport, Leader, MemberFacts, MeshContext, MeshFacts};
+use coel_node::internal::hosting::correction;
+use coel_node::mesh::admission::handshake::{self, Greeted, Handshake, Newcomer, accept_hello};
+use coel_node::placement::internal::PlanFacts;
+use coel_node::placement::{Allowance, Effect, HomeReport, Leader, MemberFacts};
+use coel_store::internal::{MeshState, ModelSnapshot};
 use coel_store::simulation::{self, Process, SimulatedDisk, Simulation};
 use coel_store::{
-    Command, Log, MemberInfo, MeshId, NodeId, Outcome, Peer, Presence, Refusal, Standing, State, Timing, TokenHash,
+    Command, Log, MemberInfo, MeshId, NodeId, Outcome, Peer, Presence, Refusal, Standing, Timing, TokenHash,
     Transport, Update,
 };
 use futures::FutureExt;
@@ -160,7 +162,7 @@ impl Node {
         self.departs.load(Ordering::Relaxed)
     }
 
-    pub fn state(&self) -> Option<Arc<State>> {
+    pub fn state(&self) -> Option<Arc<MeshState>> {
         Some(self.log()?.state().borrow().clone())
     }
 
@@ -312,7 +314,7 @@ async fn admission(
     let greet = move |there: Port| {
         async move {
             let log = there.log.lock().unwrap().clone()?;
-            let greeted = check_hello(&hello, log.mesh_id(), &log.state().borrow());
+            let greeted = accept_hello(&hello, log.mesh_id(), &log.state().borrow());
             greeted.ok().map(|()| nonce)
         }
         .boxed()
@@ -329,7 +331,7 @@ async fn admission(
 async fn admit(there: Port, handshake: Handshake, answer: handshake::Message, token: TokenHash) -> Option<Admitted> {
     let log = there.log.lock().unwrap().clone()?;
     let now_ms = there.clock.now_ms();
-    let join = handshake.admit(answer, &log.state().borrow(), now_ms);
+    let join = handshake.admission(answer, None, &log.state().borrow(), now_ms);
     let outcome = match join {
         Ok(join) => log.propose(join, PROPOSE_DEADLINE).await,
         Err(_) => Ok(Outcome::Refused(Refusal::UsedUpInvite)),
@@ -393,7 +395,10 @@ pub async fn leave(simulation: Simulation, node: Node, ended: Endings, leaves_at
         return stays();
     }
     let until = simulation.now() + HANDOVER_DEADLINE;
-    let holds = || log.state().borrow().placement.as_ref().is_some_and(|placement| placement.of(id).next().is_some());
+    let holds = || {
+        let state = log.state().borrow().clone();
+        state.default_record().placement.as_ref().is_some_and(|placement| placement.of(id).next().is_some())
+    };
     while holds() {
         if simulation.now() > until {
             return stays();
@@ -432,7 +437,7 @@ async fn stay(setup: Setup, node: Node, log: Log) {
 /// one that left but was stopped before the handover.
 async fn stop_if_removed(setup: Setup, node: Node, log: Log) {
     let (mut states, id, me) = (log.state(), log.node_id(), peer_key(setup.identity.peer_id()));
-    let is_removed = |state: &Arc<State>| state.next_node_id > id.0 && state.node_of(&me).is_none();
+    let is_removed = |state: &Arc<MeshState>| state.next_node_id > id.0 && state.node_of(&me).is_none();
     if states.wait_for(is_removed).await.is_ok() && !node.departs() {
         log.vote_passed_on().await;
         setup.ended.lock().unwrap().push((setup.machine, setup.process, Ended::Removed));
@@ -571,8 +576,8 @@ async fn follow_state(setup: Setup, node: Node, log: Log, members: Members) {
         let state = states.borrow_and_update().clone();
         if !state.members.is_empty() {
             // With several models, the default model's placement is occasionally replaced, so `models` checks
-            // placements instead.
-            let unplaced = setup.scene.is_some().then(|| Arc::new(State { placement: None, ..State::clone(&state) }));
+            // placements instead, and the checker is shown no default model.
+            let unplaced = setup.scene.is_some().then(|| Arc::new(MeshState { default: None, ..MeshState::clone(&state) }));
             setup.checker.applied(setup.simulation.elapsed(), setup.process, &me, unplaced.as_ref().unwrap_or(&state));
             let peers = state.members.values().filter_map(|member| peer_id(&member.peer));
             *members.lock().unwrap() = Some(peers.collect());
@@ -617,8 +622,13 @@ async fn suspect(node: Node, log: Log) {
     }
 }
 
+/// The state of the default model. Without a scene, no other model is placed.
+fn snapshot(state: Arc<MeshState>) -> ModelSnapshot {
+    ModelSnapshot::new(state.default.unwrap_or(MODEL), state)
+}
+
 /// This node's view of the mesh. Every node offers the same memory.
-pub fn facts(node: &Node, log: &Log, room: u64) -> MeshFacts {
+pub fn facts(node: &Node, log: &Log, room: u64) -> PlanFacts {
     let state = log.state().borrow().clone();
     let liveness = node.liveness.lock().unwrap().clone();
     let member = |(&id, member): (&NodeId, &coel_store::Member)| {
@@ -637,18 +647,17 @@ pub fn facts(node: &Node, log: &Log, room: u64) -> MeshFacts {
     let has_model = state.models.contains_key(&MODEL);
     let model = has_model.then(model::facts);
     let reports = Arc::new(BTreeMap::from([(log.node_id(), HomeReport::default())]));
-    MeshFacts { node: log.node_id(), leader, members, state, model, reports }
+    let mut allowances = node.allowances.lock().unwrap().clone();
+    allowances.insert(log.node_id(), node.perceived.lock().unwrap().1);
+    let state = snapshot(state);
+    PlanFacts { node: log.node_id(), leader, members, state, model, reports, allowances, ..PlanFacts::default() }
 }
 
 async fn lead(setup: Setup, node: Node, log: Log) {
     let mut leader = Leader::default();
     loop {
         let facts = facts(&node, &log, setup.room);
-        let mut context = MeshContext::default();
-        context.extensions = log.extensions().borrow().clone();
-        context.allowances = node.allowances.lock().unwrap().clone();
-        context.allowances.insert(log.node_id(), node.perceived.lock().unwrap().1);
-        let decisions = leader.step(&facts, &context, setup.simulation.now());
+        let decisions = leader.decide(&facts, setup.simulation.now());
         for effect in decisions.effects {
             match effect {
                 Effect::ReconcileVoters(presence) => {
@@ -675,7 +684,7 @@ async fn lead(setup: Setup, node: Node, log: Log) {
 }
 
 /// A presence that reports every member as up, even dead ones.
-fn everyone(facts: &MeshFacts) -> Presence {
+fn everyone(facts: &PlanFacts) -> Presence {
     let all: BTreeSet<NodeId> = facts.state.members.keys().copied().collect();
     Presence { steady: all.clone(), up: all, lost: BTreeSet::new() }
 }
@@ -685,7 +694,7 @@ async fn host(setup: Setup, node: Node, log: Log) {
     let mut states = log.state();
     loop {
         let state = states.borrow_and_update().clone();
-        let assigned = steps::assigned(&state, MODEL, log.node_id()).unwrap_or_default();
+        let assigned = steps::assigned_to(&state, MODEL, log.node_id()).unwrap_or_default();
         let next = {
             let mut held = node.port.held.lock().unwrap();
             for expert in steps::to_drop(&assigned, &held) {
@@ -710,9 +719,9 @@ async fn claim(setup: Setup, node: Node, log: Log) {
     let (mut states, mut changes) = (log.state(), node.changed.subscribe());
     loop {
         changes.borrow_and_update();
-        let state = states.borrow_and_update().clone();
+        let state = snapshot(states.borrow_and_update().clone());
         let held = node.port.held.lock().unwrap().clone();
-        if let Some(command) = correction(&state, log.node_id(), &held, Some(MODEL))
+        if let Some(command) = correction(&state, log.node_id(), &held, Some(MODEL), true)
             && log.propose(command, PROPOSE_DEADLINE).await.is_err()
         {
             setup.simulation.sleep(Duration::from_secs(1)).await;

@@ -14,7 +14,6 @@ use coel_gossip::{Config, Identity, Liveness, Multiaddr, PeerId, Status};
 use coel_node::ids::{peer_id, peer_key};
 use coel_node::internal::Cadence;
 use coel_node::placement::internal::MembershipFacts;
-use coel_store::internal::mesh_state;
 use coel_store::{Log, NodeId, Progress, cbor};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -113,7 +112,7 @@ impl Member {
 
     pub fn membership_facts(&self) -> MembershipFacts {
         let up = self.up.iter().map(|peer| self.members[peer]).chain([self.log.node_id()]).collect();
-        let state = mesh_state(&self.log).borrow().clone();
+        let state = self.log.state().borrow().clone();
         MembershipFacts { leads: self.leads(), state, up, down: self.down.clone(), incompatible: BTreeSet::new() }
     }
 
@@ -215,7 +214,7 @@ impl Member {
 
     /// Updates the member list and the advert after new entries.
     fn follow_log(&mut self) {
-        let state = mesh_state(&self.log).borrow().clone();
+        let state = self.log.state().borrow().clone();
         let node = self.log.node_id();
         if self.applied == Some(state.applied.index) || !state.members.contains_key(&node) {
             return;

@@ -11,7 +11,7 @@ use coel_node::internal::hosting::{Broker, EngineState, Holding, LastTrunk, Offe
 use coel_node::placement::internal::{PlanFacts, SpaceOffer};
 use coel_node::placement::models::ModelPlanner;
 use coel_node::placement::{Admission, Duty, Effect, HomeReport, Leader, Liveness, MemberFacts, Residence, Ticket};
-use coel_store::internal::{MeshState, ModelSnapshot, mesh_state, shown_state_for};
+use coel_store::internal::{MeshState, ModelSnapshot};
 use coel_store::{Log, ModelId, RunningStage, Update, UpdateRefusal};
 
 use super::Bug;
@@ -184,7 +184,7 @@ impl Driver {
     }
 
     pub fn whole(&self) -> Arc<MeshState> {
-        mesh_state(&self.log).borrow().clone()
+        self.log.state().borrow().clone()
     }
 
     pub fn check(&self, checked: Result<(), String>) {
@@ -222,9 +222,9 @@ impl Driver {
 
     /// Checks every state of the log, and that the models' channels agree with it.
     async fn observe(self) {
-        let channels = MODELS.into_iter().filter(|_| !self.has_disks).map(|id| (id, shown_state_for(&self.log, id)));
+        let channels = MODELS.into_iter().filter(|_| !self.has_disks).map(|id| (id, self.log.shown_state_for(id)));
         let channels = Vec::from_iter(channels);
-        let mut whole = mesh_state(&self.log);
+        let mut whole = self.log.state();
         loop {
             let now = whole.borrow_and_update().clone();
             let checked = self.scene.truth().applied(&now);

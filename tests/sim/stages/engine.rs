@@ -130,9 +130,7 @@ impl Engine {
                 *positions = other[..shared].to_vec();
             }
         }
-        let mut outcome = Outcome::default();
-        (outcome.held, outcome.lineage) = (positions.len(), Some(1));
-        outcome
+        Outcome { held: positions.len(), lineage: Some(1), ..Outcome::default() }
     }
 
     fn compute(&mut self, positions: &mut Vec<Position>, run: &Run) -> Result<Outcome, Fault> {
@@ -155,8 +153,8 @@ impl Engine {
             append(positions, self.layers.clone(), token, input);
         }
         self.positions_computed += run.compute.len();
-        let mut outcome = Outcome::default();
-        outcome.rows = run.saved.clone().chain(run.compute.clone()).map(|at| positions[at].output as f32).collect();
+        let rows = run.saved.clone().chain(run.compute.clone()).map(|at| positions[at].output as f32).collect();
+        let mut outcome = Outcome { rows, ..Outcome::default() };
         // The query is the number of trailing rows whose outputs are returned.
         if let Some(query) = &run.query {
             let rows = &positions[run.compute.clone()][run.compute.len() - usize::from(query[0])..];

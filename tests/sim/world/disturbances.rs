@@ -55,7 +55,7 @@ impl World {
     pub fn forge_ready(&mut self, machine: usize) {
         let (Some(node), Some(log)) = (&self.hosts[machine].node, self.log_of(machine)) else { return };
         let state = log.state().borrow().clone();
-        let Some(placement) = &state.placement else { return };
+        let Some(placement) = &state.default_record().placement else { return };
         let victim = state.members.keys().copied().find(|&member| member != log.node_id());
         let Some(victim) = victim else { return };
         let experts = placement.of(victim).map(|(expert, _)| (expert, Precision::Q4)).collect();

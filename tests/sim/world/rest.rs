@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::{NodeId, State, majority};
+use coel_store::internal::MeshState;
+use coel_store::{NodeId, majority};
 use rand::seq::IndexedRandom;
 
 use super::World;
@@ -21,7 +22,7 @@ const RETRY_PAUSE_MS: u64 = 1000;
 impl World {
     /// The members' common state, if they all agree and it is the latest that any node has applied. A leader that has
     /// left may have applied more.
-    fn agreed(&self) -> Option<Arc<State>> {
+    fn agreed(&self) -> Option<Arc<MeshState>> {
         let mut states = self.nodes().filter_map(Node::state);
         let first = states.next()?;
         let latest = self.checker.latest(first.mesh)?;
@@ -118,7 +119,7 @@ impl World {
 }
 
 /// Whether every expert is served, if there is a model.
-fn is_placed(state: &State) -> bool {
-    let placed = state.placement.as_ref();
+fn is_placed(state: &MeshState) -> bool {
+    let placed = state.default_record().placement.as_ref();
     state.models.is_empty() || placed.is_some_and(|placement| placement.missing().is_empty())
 }
