@@ -31,7 +31,7 @@ impl ApiPuller {
             warn!(error, "the pull failed");
             ServiceError::Internal(error)
         });
-        Ok(Pull::new(outcome.boxed(), progress))
+        Ok(Pull { outcome: outcome.boxed(), progress })
     }
 
     async fn run(

@@ -8,7 +8,6 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::body::Body;
@@ -16,7 +15,6 @@ use axum::http::HeaderName;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::sse::{self, Sse};
 use axum::response::{IntoResponse, Response};
-use coel_model::text::sequence::FinishReason;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, SelectAll};
 use futures::{StreamExt, stream};
@@ -26,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::body::Held;
 use super::error::ApiError;
 use super::reply::{Accepted, Chunk, Reply};
-use crate::service::{Event, RequestError, RouteUsage, ServiceError, TracedAnswer, Usage};
+use crate::service::{AnswerStream, Event, RequestError, ServiceError};
 
 /// Longest time that a stream's headers are held back for the first event, so that an early error gets its own HTTP
 /// status. After that, the headers are sent anyway, so that clients do not time out during a long prefill.
@@ -54,7 +52,8 @@ pub(super) enum Source {
 pub(super) struct Events {
     answers: SelectAll<BoxStream<'static, (usize, Event)>>,
     read_ahead: VecDeque<(usize, Event)>,
-    routes: Vec<Arc<OnceLock<RouteUsage>>>,
+    /// The number of completions so far. Unlike `answers`, it includes those that have ended.
+    count: usize,
     closing: CancellationToken,
     /// Reserves memory for the images, which the service keeps until the completions have ended.
     _memory: Option<Held>,
@@ -63,14 +62,14 @@ pub(super) struct Events {
 impl Events {
     /// Creates an empty set of completions. Cancelling `closing` ends them all with an error.
     pub fn new(closing: CancellationToken, memory: Option<Held>) -> Self {
-        Self { answers: SelectAll::new(), read_ahead: VecDeque::new(), routes: Vec::new(), closing, _memory: memory }
+        Self { answers: SelectAll::new(), read_ahead: VecDeque::new(), count: 0, closing, _memory: memory }
     }
 
     /// Appends completions.
-    pub fn add(&mut self, answers: Vec<TracedAnswer>) {
+    pub fn add(&mut self, answers: Vec<AnswerStream>) {
         for answer in answers {
-            let index = self.routes.len();
-            self.routes.push(answer.route);
+            let index = self.count;
+            self.count += 1;
             // The receiver is dropped with its final event, which ends this completion's stream.
             let events = stream::unfold(Some(answer.events), async |receiver| {
                 let mut receiver = receiver?;
@@ -97,14 +96,6 @@ impl Events {
                 Some(event) = self.answers.next() => self.read_ahead.push_back(event),
             }
         }
-    }
-
-    /// Ends a completion of `reply`. Returns whether it was the last.
-    fn finish(&self, reply: &mut dyn Reply, answer: usize, reason: FinishReason, usage: Usage) -> bool {
-        if let Some(route) = self.routes[answer].get() {
-            reply.add_route(route.clone());
-        }
-        reply.finish(answer, reason, usage)
     }
 
     /// The next event. A generation that is cut short ends with a failure event, like any other failure.
@@ -136,7 +127,7 @@ pub(super) async fn whole(mut reply: Box<dyn Reply>, mut events: Events) -> Resu
             (answer, Event::Prompt(tokens)) => reply.prompt(answer, &tokens),
             (answer, Event::Token(emitted)) => reply.push(answer, &emitted),
             (answer, Event::Finished { reason, usage }) => {
-                if events.finish(&mut *reply, answer, reason, usage) {
+                if reply.finish(answer, reason, usage) {
                     return Ok(([(CONTENT_TYPE, "application/json")], reply.whole_text()).into_response());
                 }
             }
@@ -227,7 +218,7 @@ impl<F: Fn(&RequestError) -> ApiError> State<F> {
                     self.ready.extend(reply.next(answer));
                 }
                 (answer, Event::Finished { reason, usage }) => {
-                    let is_last = events.finish(&mut **reply, answer, reason, usage);
+                    let is_last = reply.finish(answer, reason, usage);
                     self.ready.extend(reply.next(answer));
                     if is_last {
                         self.ready.extend(reply.closing());

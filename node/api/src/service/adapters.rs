@@ -20,11 +20,6 @@ pub struct AdapterInfo {
 }
 
 impl AdapterInfo {
-    /// The adapter `name` of the model with this id.
-    pub fn new(model: String, name: String, versions: Vec<AdapterVersion>) -> Self {
-        Self { model, name, versions }
-    }
-
     /// The version with this number (`2` or `v2`) or prefix of its id. Without either, the current one.
     pub fn version(&self, asked: Option<&str>) -> Option<AdapterVersion> {
         let Some(asked) = asked else { return self.versions.last().copied() };
@@ -133,7 +128,11 @@ mod tests {
     fn models_keep_their_names_and_an_unknown_adapter_is_never_the_base_model() {
         let models = [ModelInfo { id: "5eed".into(), name: "org/Tiny:q4@main".into() }];
         let version = |number| AdapterVersion::new(BlobId([0xa0 + number as u8; 32]), 1, number, 0);
-        let adapter = |name: &str| AdapterInfo::new("5eed".into(), name.into(), vec![version(2), version(1)]);
+        let adapter = |name: &str| AdapterInfo {
+            model: "5eed".into(),
+            name: name.into(),
+            versions: vec![version(2), version(1)],
+        };
         let adapters = [adapter("facts"), adapter("default"), adapter("q4")];
         let find = |asked| Selected::find(&models, &adapters, Some(asked));
         let found = |asked| find(asked).map(|found| found.adapter.map(|(name, version)| (name, version.number)));

@@ -32,7 +32,7 @@ use coel_model::text::sequence::{Emitted, FinishReason, GenerateParams};
 use coel_store::Precision;
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 
 pub use adapters::{AdapterInfo, AdapterUsage, Selected};
 pub use details::{ModelDetails, ModelState};
@@ -42,7 +42,7 @@ pub use prefill::{CONTINUE_FINAL_MESSAGE, take_final_message, take_prefill};
 pub(crate) use prompt_usage::PrefillProgress;
 pub use prompt_usage::PromptUsage;
 pub use pull::{Pull, PullProgress, PullRefusal};
-pub use route::{NodeApi, RouteStage, RouteUsage, TracedAnswer};
+pub use route::{NodeApi, RouteStage, RouteUsage};
 pub(crate) use submitted::{RequestError, SubmittedRequest};
 pub(crate) use tokenizing::Tokenizing;
 
@@ -94,8 +94,8 @@ pub struct SubmitOptions {
     pub memory_only: bool,
 }
 
-/// The token counts of a generation, and the precisions and kernels that computed it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The token counts of a generation, and the nodes, precisions and kernels that computed it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Usage {
     /// Tokens of the rendered prompt.
     pub prompt_tokens: usize,
@@ -115,11 +115,12 @@ pub struct Usage {
     /// weights. A class that is not batch-invariant is always listed, even if it is this node's.
     pub other_classes: Vec<String>,
     /// The router preferred this node's experts, so its choices may differ from the checkpoint's.
-    #[serde(default)]
     pub gate_biased: bool,
     /// The coarsest rounding that was applied, to rows between stages or in expert calls.
-    #[serde(default)]
     pub quality: WireMode,
+    /// The route, failovers, speculation and adapter, once the completion has ended. It is boxed to keep every
+    /// [`Event`] small.
+    pub route: Option<Box<RouteUsage>>,
 }
 
 impl Usage {
@@ -129,7 +130,12 @@ impl Usage {
         self.other_classes.iter().all(|class| is_batch_invariant(class))
     }
 
-    /// Adds the usage of another completion of the same request.
+    /// The adapter that the request selected.
+    pub(crate) fn adapter(&self) -> Option<&AdapterUsage> {
+        self.route.as_ref()?.adapter.as_ref()
+    }
+
+    /// Adds the usage of a completion of the same request that ended later.
     pub fn add(&mut self, other: Self) {
         self.prompt_tokens += other.prompt_tokens;
         self.cached_tokens += other.cached_tokens;
@@ -146,6 +152,9 @@ impl Usage {
             if !self.other_classes.contains(&class) {
                 self.other_classes.push(class);
             }
+        }
+        if let Some(route) = other.route {
+            self.route.get_or_insert_default().add(*route);
         }
     }
 }
@@ -165,6 +174,15 @@ pub enum Event {
     Finished { reason: FinishReason, usage: Usage },
     /// The generation failed.
     Failed(ServiceError),
+}
+
+/// The client's end of one completion.
+#[derive(Debug)]
+pub struct AnswerStream {
+    /// Dropping the receiver cancels the completion.
+    pub events: mpsc::Receiver<Event>,
+    /// The size of the prompt, which is known before the first token.
+    pub prompt: Arc<PromptUsage>,
 }
 
 /// The reason that a request was refused or failed. `Display` gives the user the cause and the remedy.
@@ -321,14 +339,13 @@ pub trait Service: Send + Sync + 'static {
     /// Whether a request would be served now, and otherwise the node's progress.
     fn readiness(&self) -> Readiness;
 
-    /// Starts the completions of a prompt, each with its own receiver and route. Dropping a receiver cancels that
-    /// completion.
+    /// Starts the completions of a prompt, each with its own receiver. Dropping a receiver cancels that completion.
     ///
     /// The future may wait for the model to load, for any length of time. Dropping it cancels the request.
     ///
     /// # Errors
     /// Any error before the first token: an invalid request, an unknown model, or a node that is busy or not serving.
-    fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, RequestError>>;
+    fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<AnswerStream>, RequestError>>;
 
     /// Runs a batch on an embedding model or a reranker, which is loaded if necessary. Dropping the future cancels it.
     ///

@@ -16,12 +16,6 @@ pub struct PrefillProgress {
     pub seconds_left: Option<u64>,
 }
 
-impl PrefillProgress {
-    pub fn new(done: u64, total: u64, seconds_left: Option<u64>) -> Self {
-        Self { done, total, seconds_left }
-    }
-}
-
 /// A prompt's token counts. Both are final once the first event has been received, and are 0 if the service does not
 /// report them.
 #[derive(Debug, Default)]

@@ -13,16 +13,6 @@ pub struct Pull {
     pub progress: watch::Receiver<PullProgress>,
 }
 
-impl Pull {
-    /// A download that runs while `outcome` is polled.
-    pub fn new(
-        outcome: BoxFuture<'static, Result<ModelInfo, ServiceError>>,
-        progress: watch::Receiver<PullProgress>,
-    ) -> Self {
-        Self { outcome, progress }
-    }
-}
-
 /// The progress of a [`Pull`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PullProgress {

@@ -2,13 +2,10 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::ops::Range;
-use std::sync::{Arc, OnceLock};
 
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
 
-use super::{AdapterUsage, Event, PromptUsage};
+use super::AdapterUsage;
 
 /// One stage of a route.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,14 +18,7 @@ pub struct RouteStage {
     pub layers: [u16; 2],
 }
 
-impl RouteStage {
-    /// A stage over a range of layers that is not empty.
-    pub fn new(node: String, device: u8, layers: Range<u16>) -> Self {
-        Self { node, device, layers: [layers.start, layers.end] }
-    }
-}
-
-/// Usage data that is not in [`Usage`](super::Usage): the route, failovers, speculation and adapter.
+/// The part of [`Usage`](super::Usage) that says where and how a completion ran. Its JSON ends `usage.coel`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteUsage {
     /// The stages that computed the last token, in order.
@@ -65,19 +55,8 @@ pub struct RouteUsage {
 }
 
 impl RouteUsage {
-    /// A completion that ended on `route`.
-    pub fn new(route: Vec<RouteStage>, failovers: u32) -> Self {
-        Self { route, failovers, ..Self::default() }
-    }
-
-    /// Sets the number of rows that fusion and pruning affected, if either applied.
-    #[must_use]
-    pub fn with_reduced(self, rows: Option<coel_model::lossy::ReducedRows>) -> Self {
-        Self { rows_fused: rows.map(|rows| rows.fused), rows_pruned: rows.map(|rows| rows.pruned), ..self }
-    }
-
     /// Adds a completion of the same request that ended later.
-    pub fn add(&mut self, mut later: Self) {
+    pub(super) fn add(&mut self, mut later: Self) {
         // `later` gets the busy nodes and helpers of both. All fields that are not summed below come from it.
         for (own, all) in [(&mut self.busy_nodes, &mut later.busy_nodes), (&mut self.helpers, &mut later.helpers)] {
             own.retain(|node| !all.contains(node));
@@ -119,23 +98,6 @@ impl fmt::Display for RouteUsage {
     }
 }
 
-/// The events of one completion, and its route.
-#[derive(Debug)]
-pub struct TracedAnswer {
-    /// Dropping the receiver cancels the completion.
-    pub events: mpsc::Receiver<Event>,
-    /// Set before [`Event::Finished`] is sent, if the service knows the route.
-    pub route: Arc<OnceLock<RouteUsage>>,
-    /// The size of the prompt, which is known before the first token.
-    pub prompt: Arc<PromptUsage>,
-}
-
-impl From<mpsc::Receiver<Event>> for TracedAnswer {
-    fn from(events: mpsc::Receiver<Event>) -> Self {
-        Self { events, route: Arc::default(), prompt: Arc::default() }
-    }
-}
-
 /// The API of another node of the mesh.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeApi {
@@ -148,11 +110,6 @@ pub struct NodeApi {
 }
 
 impl NodeApi {
-    /// The API of the node `name`.
-    pub fn new(name: String, address: SocketAddr) -> Self {
-        Self { name, address, is_https: false }
-    }
-
     pub(crate) fn url(&self) -> String {
         api_url(self.address, self.is_https)
     }

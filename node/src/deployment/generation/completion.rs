@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Instant;
 
 use coel_api::service::{Event, PromptUsage, RouteStage, RouteUsage, ServiceError, Usage};
@@ -52,8 +52,6 @@ pub(super) struct Completion {
     /// The `--gate-kl` gate that every local session of this completion is opened with.
     pub gate: Option<Arc<CostGate>>,
     pub events: mpsc::Sender<Event>,
-    /// Set before the last event.
-    pub route: Arc<OnceLock<RouteUsage>>,
     /// Updated before the first event.
     pub prompt: Arc<PromptUsage>,
     pub prefill: Prefill,
@@ -118,15 +116,12 @@ impl From<SequenceError> for End {
 }
 
 /// Forwards the events of a resubmitted completion to the original client.
-async fn relay(again: Submission, events: &mpsc::Sender<Event>, route: &OnceLock<RouteUsage>) {
+async fn relay(again: Submission, events: &mpsc::Sender<Event>) {
     let mut answer = match again.await {
         Ok(mut answers) => answers.remove(0),
         Err(error) => return drop(events.send(Event::Failed(error.into())).await),
     };
     while let Some(event) = answer.events.recv().await {
-        if let Some(taken) = answer.route.get() {
-            route.get_or_init(|| taken.clone());
-        }
         let _ = events.send(event).await;
     }
 }
@@ -153,11 +148,10 @@ impl Completion {
             && let Some(again) = self.resubmit.take().and_then(|(resubmit, index)| resubmit(index))
         {
             info!("the model was replaced; continuing on its new version");
-            let route = self.route.clone();
             // Release the old version's adapter, whose blobs and memory are about to be freed.
             drop(self);
             return tokio::select! {
-                () = relay(again, &events, &route) => {}
+                () = relay(again, &events) => {}
                 () = events.closed() => {}
             };
         }
@@ -233,26 +227,35 @@ impl Completion {
         self.node.view.offer().note_request(prompt_tokens, completion_tokens);
         let (epoch, decoded) = self.stopwatch.read();
         self.node.view.offer().note_decoded(epoch, decoded);
-        let usage = Usage { prompt_tokens, completion_tokens, ..self.usage.clone() };
-        let labels = self.node.view.mesh().labels();
-        let stages =
-            self.hops.iter().map(|(slot, layers)| RouteStage::new(labels.of(slot.node), slot.device, layers.clone()));
-        let route = self.route.get_or_init(|| {
-            let mut route = RouteUsage::new(stages.collect(), self.failovers).with_reduced(self.reduced);
-            route.adapter = self.adapter.as_ref().map(|adapter| adapter.usage.clone());
-            route.drafted_tokens = self.drafts.drafted as u64;
-            route.accepted_tokens = self.drafts.accepted as u64;
-            let if_any = |tokens: usize| (tokens > 0).then_some(tokens as u64);
-            route.cached_tokens_disk = if_any(self.lookup.disk_tokens);
-            route.cached_tokens_earlier_plan = if_any(self.lookup.earlier_tokens);
-            let nodes: Vec<_> = self.hops.iter().map(|(slot, _)| slot.node).collect();
-            route.busy_nodes = self.node.view.busy_nodes(&nodes);
-            route.helpers = self.helpers.iter().map(|&node| labels.of(node)).collect();
-            route
-        });
-        let Usage { cached_tokens, rows_local, rows_remote, .. } = usage;
+        let route = self.route_usage();
+        let Usage { cached_tokens, rows_local, rows_remote, .. } = self.usage;
         info!(cached_tokens, completion_tokens, rows_local, rows_remote, %route, "request finished");
+        let usage = Usage { prompt_tokens, completion_tokens, route: Some(Box::new(route)), ..self.usage.clone() };
         self.events.send(Event::Finished { reason, usage }).await.map_err(|_| End::Cancelled)
+    }
+
+    fn route_usage(&self) -> RouteUsage {
+        let labels = self.node.view.mesh().labels();
+        let stages = self.hops.iter().map(|(slot, layers)| RouteStage {
+            node: labels.of(slot.node),
+            device: slot.device,
+            layers: [layers.start, layers.end],
+        });
+        let nodes: Vec<_> = self.hops.iter().map(|(slot, _)| slot.node).collect();
+        let if_any = |tokens: usize| (tokens > 0).then_some(tokens as u64);
+        RouteUsage {
+            route: stages.collect(),
+            failovers: self.failovers,
+            drafted_tokens: self.drafts.drafted as u64,
+            accepted_tokens: self.drafts.accepted as u64,
+            rows_fused: self.reduced.map(|rows| rows.fused),
+            rows_pruned: self.reduced.map(|rows| rows.pruned),
+            adapter: self.adapter.as_ref().map(|adapter| adapter.usage.clone()),
+            busy_nodes: self.node.view.busy_nodes(&nodes),
+            helpers: self.helpers.iter().map(|&node| labels.of(node)).collect(),
+            cached_tokens_disk: if_any(self.lookup.disk_tokens),
+            cached_tokens_earlier_plan: if_any(self.lookup.earlier_tokens),
+        }
     }
 
     /// Records the precisions and kernel classes of a local advance.

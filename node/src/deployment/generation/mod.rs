@@ -35,7 +35,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use coel_api::internal::{RequestError, Tokenizing, take_callable_names};
-use coel_api::service::{AdapterInfo, ModelInfo, Prompt, Selected, ServiceError, TracedAnswer, take_final_message};
+use coel_api::service::{AdapterInfo, AnswerStream, ModelInfo, Prompt, Selected, ServiceError, take_final_message};
 use coel_model::internal::{ChatImages, DraftModel};
 use coel_model::nn::rounding::WireMode;
 use coel_os::sync::lock;
@@ -61,8 +61,8 @@ use crate::util::metrics::Metrics;
 use crate::util::rung_names::{RungNames, source_type};
 use adapter::RequestAdapter;
 pub use answers::{AnswerGate, Answering};
-pub use hits::{CacheHits, Miss};
 use hits::HitLog;
+pub use hits::{CacheHits, Miss};
 use permits::Permits;
 use prompt::Encoding;
 
@@ -71,7 +71,7 @@ const FILES_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Starts the completion with this index again on the model's new version. `None` if the model has not been replaced.
 pub(crate) type Resubmit = Arc<dyn Fn(usize) -> Option<Submission> + Send + Sync>;
-pub(crate) type Submission = BoxFuture<'static, Result<Vec<TracedAnswer>, RequestError>>;
+pub(crate) type Submission = BoxFuture<'static, Result<Vec<AnswerStream>, RequestError>>;
 
 /// Admits the requests for one model, and runs them.
 pub(crate) struct Requests {
@@ -171,7 +171,7 @@ impl Requests {
     pub fn adapters(&self) -> Vec<AdapterInfo> {
         let model = self.node.view.id();
         let adapters = self.node.view.snapshot().record().deployment.adapters.clone();
-        adapters.into_iter().map(|(name, versions)| AdapterInfo::new(model.to_string(), name, versions)).collect()
+        adapters.into_iter().map(|(name, versions)| AdapterInfo { model: model.to_string(), name, versions }).collect()
     }
 
     /// The context length, for prompt and completion together. `None` until this node has the model's metadata.

@@ -119,7 +119,8 @@ fn phase(position: Option<usize>, tokens: usize) -> Option<(&'static Phase, u64,
 /// The progress to send to the client. `None` while no token is done, because the request may only be waiting: for the
 /// model, for admission, or behind another prompt on a stage.
 fn client_progress(done: u64, total: u64, left: Option<Duration>) -> Option<PrefillProgress> {
-    (done > 0).then(|| PrefillProgress::new(done, total, left.map(|left| left.as_secs_f64().ceil() as u64)))
+    let seconds_left = left.map(|left| left.as_secs_f64().ceil() as u64);
+    (done > 0).then_some(PrefillProgress { done, total, seconds_left })
 }
 
 #[cfg(test)]
@@ -136,6 +137,7 @@ mod tests {
     #[test]
     fn a_waiting_request_shows_its_client_no_prefill() {
         let shown = |position| phase(position, 1000).and_then(|(_, done, total)| client_progress(done, total, None));
-        assert_eq!([None, Some(0), Some(256)].map(shown), [None, None, Some(PrefillProgress::new(256, 1000, None))]);
+        let begun = PrefillProgress { done: 256, total: 1000, seconds_left: None };
+        assert_eq!([None, Some(0), Some(256)].map(shown), [None, None, Some(begun)]);
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use coel_api::internal::take_callable_names;
 use coel_api::internal::{RequestError, SubmittedRequest};
 use coel_api::service::{
-    GenerateRequest, Prompt, PromptUsage, ServiceError, SubmitOptions, TracedAnswer, Usage, take_prefill,
+    AnswerStream, GenerateRequest, Prompt, PromptUsage, ServiceError, SubmitOptions, Usage, take_prefill,
 };
 use coel_model::gate::CostGate;
 use coel_model::internal::{ChatImages, DraftCounts, ImagePrompt, Lookup};
@@ -94,7 +94,7 @@ impl Requests {
         &self,
         submitted: SubmittedRequest,
         resubmit: Option<Resubmit>,
-    ) -> Result<Vec<TracedAnswer>, RequestError> {
+    ) -> Result<Vec<AnswerStream>, RequestError> {
         let SubmittedRequest { mut request, options, images } = submitted;
         let answering = self.node.answers.begin().ok_or_else(node_is_leaving)?;
         self.wait_for_tokenizer().await;
@@ -257,11 +257,10 @@ impl Requests {
         guards: &Guards,
         index: usize,
         sequence: &Sequence,
-    ) -> (Completion, TracedAnswer) {
+    ) -> (Completion, AnswerStream) {
         let prompt_tokens = prepared.tokens.len();
         let (events, receiver) = mpsc::channel(UNREAD_EVENTS_MAX);
-        let mut answer = TracedAnswer::from(receiver);
-        answer.prompt = Arc::new(PromptUsage::new(prompt_tokens));
+        let answer = AnswerStream { events: receiver, prompt: Arc::new(PromptUsage::new(prompt_tokens)) };
         let tokens_max = sequence.tokens_max();
         let is_open_ended = prepared.params.max_tokens.is_none_or(|asked| asked > tokens_max - prompt_tokens);
         let open_length = is_open_ended.then_some(prompt_tokens);
@@ -275,7 +274,6 @@ impl Requests {
             may_store: !prepared.options.memory_only,
             gate: common.gate.clone(),
             events,
-            route: answer.route.clone(),
             prompt: answer.prompt.clone(),
             prefill: Prefill::new(prompt_tokens),
             uncounted: common.uncounted.take(),

@@ -60,8 +60,8 @@ pub(crate) fn of_members(view: &MeshView) -> Vec<NodeApi> {
     let listed = others.filter_map(|(&node, member)| {
         let peer = peers.get(&ids::peer_id(&member.peer)?).filter(|peer| peer.liveness == Liveness::Up)?;
         let advertised = advert::api_of(peer)?;
-        let mut api = NodeApi::new(labels.of(node), advertised.seen_from(*MACHINE, connected_at(peer))?);
-        api.is_https = advertised.is_https;
+        let address = advertised.seen_from(*MACHINE, connected_at(peer))?;
+        let api = NodeApi { name: labels.of(node), address, is_https: advertised.is_https };
         Some((peer.rtt.map(|rtt| rtt.smoothed), api))
     });
     let mut listed: Vec<_> = listed.collect();

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::{Accepted, Added, Answer, Block, Call, Callable, Chunk, Reply, with_adapter};
 use crate::http::error::ApiError;
-use crate::service::{AdapterUsage, PromptUsage, RouteUsage, Usage};
+use crate::service::{PromptUsage, Usage};
 
 /// The builder of one reply.
 pub struct Message {
@@ -21,7 +21,6 @@ pub struct Message {
     prompt: Arc<PromptUsage>,
     /// Empty until the completion has ended.
     usage: Usage,
-    adapter: Option<AdapterUsage>,
     has_started: bool,
     stop_sequence: Option<String>,
     /// The entries of `coel.ignored`.
@@ -38,7 +37,6 @@ impl Message {
             answer,
             prompt: Arc::default(),
             usage: Usage::default(),
-            adapter: None,
             has_started: false,
             stop_sequence: None,
             ignored,
@@ -85,7 +83,7 @@ impl Message {
             "cache_read_input_tokens": cached_tokens,
             "output_tokens": completion_tokens,
         });
-        with_adapter(usage, self.adapter.as_ref())
+        with_adapter(usage, self.usage.adapter())
     }
 
     fn message(&self, content: Vec<Value>) -> Value {
@@ -159,10 +157,6 @@ impl Reply for Message {
     fn push(&mut self, _: usize, emitted: &Emitted) {
         self.answer.push(&emitted.text);
         self.stop_sequence.clone_from(&emitted.stopped_by);
-    }
-
-    fn add_route(&mut self, route: RouteUsage) {
-        self.adapter = route.adapter;
     }
 
     fn finish(&mut self, _: usize, reason: FinishReason, usage: Usage) -> bool {

@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::ignored::Entry;
-use crate::service::{AdapterUsage, PromptUsage, RouteUsage, ScoredToken, Usage};
+use crate::service::{AdapterUsage, PromptUsage, ScoredToken, Usage};
 use reasoning::ReasoningCount;
 
 pub(super) use anthropic::Message;
@@ -76,9 +76,6 @@ pub(super) trait Reply: Send {
 
     /// Adds the output of one decode step.
     fn push(&mut self, answer: usize, emitted: &Emitted);
-
-    /// Adds the route of a completion that is about to end, in dialects that show it.
-    fn add_route(&mut self, _route: RouteUsage) {}
 
     /// Ends a completion. Returns whether it was the last.
     fn finish(&mut self, answer: usize, reason: FinishReason, usage: Usage) -> bool;

@@ -16,7 +16,7 @@ use super::{Accepted, Answer, Block, Call, Callable, Chunk, Reply, TokenBytes};
 use crate::http::error::ApiError;
 use crate::http::models::rfc3339;
 use crate::http::ollama::context;
-use crate::service::{RouteUsage, Usage};
+use crate::service::Usage;
 
 /// A monotonic clock that returns the time since the Unix epoch.
 pub type Clock = Box<dyn Fn() -> Duration + Send>;
@@ -214,13 +214,10 @@ impl Reply for Ollama {
         }
     }
 
-    fn add_route(&mut self, route: RouteUsage) {
-        if let Some(adapter) = route.adapter {
+    fn finish(&mut self, _: usize, reason: FinishReason, usage: Usage) -> bool {
+        if let Some(adapter) = usage.adapter() {
             self.remarks.entry("coel").or_insert(Value::Null)["adapter"] = json!(adapter);
         }
-    }
-
-    fn finish(&mut self, _: usize, reason: FinishReason, usage: Usage) -> bool {
         self.usage = usage;
         self.answer.finish(reason);
         true

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::logprobs::{ChatToken, Listed, TextTokens, characters, chat_token};
 use super::{Accepted, Answer, Block, Callable, Chunk, Reply};
 use crate::http::error::ApiError;
-use crate::service::{RouteUsage, ScoredToken, Usage};
+use crate::service::{ScoredToken, Usage};
 use wire::{Choice, Content, Delta, Envelope, Head, Message, Remarks, ToolCall, UsageCounts, UsageField, chunk_object};
 
 pub use wire::Shape;
@@ -89,7 +89,6 @@ pub struct Completion {
     tokens: Vec<PendingLogprobs>,
     answers_per_prompt: usize,
     usage: Usage,
-    route: Option<RouteUsage>,
 }
 
 impl Completion {
@@ -116,14 +115,13 @@ impl Completion {
             tokens: (0..count).map(|_| PendingLogprobs::default()).collect(),
             answers_per_prompt,
             usage: Usage::default(),
-            route: None,
         }
     }
 
     fn usage(&self) -> UsageField {
         let reasoning = self.answers.iter().map(Answer::reasoning_tokens).sum();
         let reasoning = (self.head.shape == Shape::Chat).then_some(reasoning);
-        let mut counts = UsageCounts::new(self.usage.clone(), reasoning, self.route.clone());
+        let mut counts = UsageCounts::new(self.usage.clone(), reasoning);
         counts.coel.source_type.clone_from(&self.accepted.source_type);
         counts.coel.rungs.clone_from(&self.accepted.rungs);
         counts.coel.rungs.retain(|precision, _| self.usage.precisions.contains(precision));
@@ -224,10 +222,6 @@ impl Reply for Completion {
     fn push(&mut self, answer: usize, emitted: &Emitted) {
         self.answers[answer].push(&emitted.text);
         self.tokens[answer].push(self.head.shape, emitted, &*self.spell);
-    }
-
-    fn add_route(&mut self, route: RouteUsage) {
-        self.route.get_or_insert_default().add(route);
     }
 
     fn finish(&mut self, answer: usize, reason: FinishReason, mut usage: Usage) -> bool {

@@ -9,7 +9,7 @@ use serde_json::{Map, Value, json};
 use super::{Answer, Block, Call, Callable, Chunk, Reply, with_adapter};
 use crate::http::error::ApiError;
 use crate::http::responses::{Keeper, Names, Target};
-use crate::service::{AdapterUsage, RouteUsage, Usage};
+use crate::service::Usage;
 
 const CUSTOM_DELTA: &str = "response.custom_tool_call_input.delta";
 
@@ -20,7 +20,6 @@ pub struct Response {
     created: u64,
     answer: Answer,
     usage: Option<Usage>,
-    adapter: Option<AdapterUsage>,
     /// The request fields that the reply echoes, such as `instructions` and `tools`.
     repeated: Map<String, Value>,
     ignored: Vec<String>,
@@ -62,20 +61,7 @@ impl Response {
         let id = format!("resp_{entropy:032x}");
         let model = model.to_owned();
         let progress = custom::Progress::default();
-        Self {
-            id,
-            model,
-            created,
-            answer,
-            usage: None,
-            adapter: None,
-            repeated,
-            ignored,
-            names,
-            progress,
-            events_sent: 0,
-            keeper,
-        }
+        Self { id, model, created, answer, usage: None, repeated, ignored, names, progress, events_sent: 0, keeper }
     }
 
     fn response(&self, output: Vec<Value>) -> Value {
@@ -85,7 +71,7 @@ impl Response {
             Some(FinishReason::Stop) => ("completed", Value::Null),
         };
         let usage = self.usage.as_ref().map(|usage| {
-            json!({
+            let counts = json!({
                 "input_tokens": usage.prompt_tokens,
                 // `cache_write_tokens` is a billing category. It is always 0, because the prefix cache is best-effort
                 // and does not guarantee to keep a prompt.
@@ -93,9 +79,9 @@ impl Response {
                 "output_tokens": usage.completion_tokens,
                 "output_tokens_details": { "reasoning_tokens": self.answer.reasoning_tokens() },
                 "total_tokens": usage.prompt_tokens + usage.completion_tokens,
-            })
+            });
+            with_adapter(counts, usage.adapter())
         });
-        let usage = usage.map(|usage| with_adapter(usage, self.adapter.as_ref()));
         let mut response = json!({
             "id": self.id,
             "object": "response",
@@ -282,10 +268,6 @@ fn part(block: &Block) -> Value {
 impl Reply for Response {
     fn push(&mut self, _: usize, emitted: &Emitted) {
         self.answer.push(&emitted.text);
-    }
-
-    fn add_route(&mut self, route: RouteUsage) {
-        self.adapter = route.adapter;
     }
 
     fn finish(&mut self, _: usize, reason: FinishReason, usage: Usage) -> bool {

@@ -46,8 +46,8 @@ use coel_model::text::grammar::Form;
 use coel_model::text::sampling::Logprobs;
 use coel_model::text::sequence::{Emitted, FinishReason};
 use coel_store::Precision;
-use futures::future::BoxFuture;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use reqwest::{Method, RequestBuilder, Response};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -60,9 +60,9 @@ use super::ignored::texts;
 use super::request::ParsedRequest;
 use super::{ApiError, Auth, Options, Protection, Timeouts, serve_with};
 use crate::service::{
-    AdapterInfo, EmbedInput, EmbedRequest, Embeddings, Event, GenerateRequest, ModelDetails, ModelInfo, ModelKind,
-    ModelState, NodeApi, Overview, Prompt, Pull, PullRefusal, Readiness, RequestError, RouteUsage, Service, ServiceError,
-    SubmitOptions, SubmittedRequest, Tokenizing, TracedAnswer, Usage,
+    AdapterInfo, AnswerStream, EmbedInput, EmbedRequest, Embeddings, Event, GenerateRequest, ModelDetails, ModelInfo,
+    ModelKind, ModelState, NodeApi, Overview, Prompt, Pull, PullRefusal, Readiness, RequestError, Service,
+    ServiceError, SubmitOptions, SubmittedRequest, Tokenizing, Usage,
 };
 
 const HANG: Duration = Duration::from_secs(60);
@@ -91,7 +91,6 @@ struct Script {
     /// Notified once the receiver of a held channel is dropped.
     cancelled: Arc<Notify>,
     overview: watch::Sender<Arc<Overview>>,
-    route: Option<RouteUsage>,
     source_type: Option<String>,
     rungs: BTreeMap<Precision, String>,
     nodes: Vec<NodeApi>,
@@ -137,7 +136,6 @@ impl Default for Script {
             pulled: Mutex::default(),
             cancelled: Arc::default(),
             overview: watch::Sender::default(),
-            route: None,
             source_type: None,
             rungs: BTreeMap::new(),
             nodes: Vec::new(),
@@ -222,7 +220,7 @@ impl Service for Script {
         self.readiness.clone()
     }
 
-    fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<TracedAnswer>, RequestError>> {
+    fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<AnswerStream>, RequestError>> {
         let SubmittedRequest { request, options, images } = submitted;
         let request = GenerateRequest { prompt: with_widths(request.prompt, &images).0, ..request };
         *self.options.lock().unwrap() = options;
@@ -253,8 +251,7 @@ impl Service for Script {
                         cancelled.notify_one();
                     }
                 });
-                let route = Arc::new(self.route.clone().map(Into::into).unwrap_or_default());
-                TracedAnswer { route, ..TracedAnswer::from(receiver) }
+                AnswerStream { events: receiver, prompt: Arc::default() }
             };
             Ok((0..answers).map(answer).collect())
         }
@@ -287,7 +284,8 @@ impl Service for Script {
         let messages = chat.messages.len();
         self.counted_max.fetch_max(messages, Ordering::Relaxed);
         let failure = ServiceError::Invalid { param: Some("messages"), message: "the template ran out of fuel".into() };
-        std::future::ready(if messages > self.messages_max { Err(failure) } else { Ok(messages + image_tokens) }).boxed()
+        std::future::ready(if messages > self.messages_max { Err(failure) } else { Ok(messages + image_tokens) })
+            .boxed()
     }
 
     fn keeps_reasoning(&self) -> bool {
@@ -405,6 +403,7 @@ fn usage() -> Usage {
         other_classes: vec!["avx2/q8".into()],
         gate_biased: false,
         quality: WireMode::Fixed(WirePrecision::HIGH),
+        route: None,
     }
 }
 

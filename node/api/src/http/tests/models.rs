@@ -51,7 +51,8 @@ async fn until_waiting(server: &Server, requests: usize) {
 fn named() -> Script {
     let aliases = [("big", "0b0e"), ("large", "5eed"), ("llama3:8b", "5eed"), ("phi:latest", "5eed")];
     let version = AdapterVersion::new(BlobId([0xa1; 32]), 1, 1, 0);
-    let adapter = |model: &str, name: &str| AdapterInfo::new(model.into(), name.into(), vec![version]);
+    let adapter =
+        |model: &str, name: &str| AdapterInfo { model: model.into(), name: name.into(), versions: vec![version] };
     Script {
         default: Some("0b0e".into()),
         aliases: aliases.map(|(alias, id)| (alias.into(), id.into())).into(),
@@ -211,7 +212,7 @@ async fn shutdown_fails_a_request_that_waits_for_its_model() {
 async fn earlier_prompts_are_read_while_a_later_one_waits() {
     let (sender, receiver) = mpsc::channel(1);
     let mut events = crate::http::stream::Events::new(Default::default(), None);
-    events.add(vec![receiver.into()]);
+    events.add(vec![AnswerStream { events: receiver, prompt: Arc::default() }]);
     let drained = async {
         for event in paris(None) {
             sender.send(event).await.unwrap();

@@ -12,7 +12,7 @@ const PULL: &str = "/api/pull";
 fn allow_pull(server: &Server) -> oneshot::Sender<Result<ModelInfo, ServiceError>> {
     let (end, outcome) = oneshot::channel();
     let (_, progress) = watch::channel(PullProgress { step: "pulling weights".into(), done_bytes: 1, total_bytes: 4 });
-    *server.script.pull.lock().unwrap() = Some(Ok(Pull::new(outcome.map(Result::unwrap).boxed(), progress)));
+    *server.script.pull.lock().unwrap() = Some(Ok(Pull { outcome: outcome.map(Result::unwrap).boxed(), progress }));
     end
 }
 

@@ -1,12 +1,20 @@
 //! Client-side failover: a request's route, the other nodes, and assistant prefill.
 
 use super::*;
-use crate::service::{CONTINUE_FINAL_MESSAGE, RouteStage};
+use crate::service::{CONTINUE_FINAL_MESSAGE, RouteStage, RouteUsage};
 
+fn two_stages() -> RouteUsage {
+    let stage = |node: &str, device, layers| RouteStage { node: node.into(), device, layers };
+    let route = vec![stage("a", 0, [0, 2]), stage("b", 1, [2, 3])];
+    RouteUsage { route, failovers: 1, drafted_tokens: 5, accepted_tokens: 2, ..RouteUsage::default() }
+}
+
+/// The default script, whose completions end on [`two_stages`].
 fn staged() -> Script {
-    let route = vec![RouteStage::new("a".into(), 0, 0..2), RouteStage::new("b".into(), 1, 2..3)];
-    let route = RouteUsage { drafted_tokens: 5, accepted_tokens: 2, ..RouteUsage::new(route, 1) };
-    Script { route: Some(route), ..Script::default() }
+    let mut script = Script::default();
+    let Some(Event::Finished { usage, .. }) = script.events.last_mut() else { panic!("the script finishes") };
+    usage.route = Some(Box::new(two_stages()));
+    script
 }
 
 #[tokio::test]
@@ -19,7 +27,7 @@ async fn usage_has_the_route_and_the_failovers_and_drafts_of_all_completions() {
     let body = text_body(json!({"stream": true, "stream_options": {"include_usage": true}}));
     let streamed = chunks(&server.post(TEXT, &body).await.text().await.unwrap()).pop().unwrap();
     assert_eq!((&streamed["usage"]["coel"]["route"], &streamed["usage"]["coel"]["failovers"]), (&route, &json!(1)));
-    assert_eq!(staged().route.unwrap().to_string(), "a (layers 0-1) -> b (device 1, layer 2), 1 failover");
+    assert_eq!(two_stages().to_string(), "a (layers 0-1) -> b (device 1, layer 2), 1 failover");
 }
 
 #[tokio::test]
@@ -43,7 +51,12 @@ async fn the_model_list_shows_all_rungs_and_usage_only_those_used() {
 #[tokio::test]
 async fn the_node_list_needs_the_key_and_hides_loopback_from_remote_clients() {
     let nodes = [("near", "127.0.0.1:1"), ("far", "[fd00::2]:2")];
-    let nodes = nodes.map(|(name, address)| NodeApi::new(name.into(), address.parse().unwrap())).into();
+    let api = |(name, address): (&str, &str)| NodeApi {
+        name: name.into(),
+        address: address.parse().unwrap(),
+        is_https: false,
+    };
+    let nodes = nodes.map(api).into();
     let server = Server::guarded(Script { nodes, ..Script::default() }, Some("key")).await;
     assert_eq!(server.get("/v1/coel/nodes").await.status(), 401);
     let listed = async |host: &str| {

@@ -124,7 +124,7 @@ impl Registry {
     }
 
     fn info(&self, name: &str, versions: Vec<AdapterVersion>) -> AdapterInfo {
-        AdapterInfo::new(self.meta.id.to_string(), name.to_owned(), versions)
+        AdapterInfo { model: self.meta.id.to_string(), name: name.to_owned(), versions }
     }
 
     fn public_id(&self, adapter: &AdapterInfo) -> String {

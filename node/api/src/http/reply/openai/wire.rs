@@ -134,7 +134,7 @@ pub struct CoelUsage {
     #[serde(skip_serializing_if = "is_exact")]
     pub quality: WireMode,
     #[serde(flatten)]
-    pub route: Option<RouteUsage>,
+    pub route: Option<Box<RouteUsage>>,
 }
 
 fn is_exact(precision: &WireMode) -> bool {
@@ -142,10 +142,10 @@ fn is_exact(precision: &WireMode) -> bool {
 }
 
 impl UsageCounts {
-    pub fn new(usage: Usage, reasoning_tokens: Option<usize>, route: Option<RouteUsage>) -> Self {
+    pub fn new(usage: Usage, reasoning_tokens: Option<usize>) -> Self {
         let batch_invariant = usage.is_batch_invariant();
         let Usage { prompt_tokens, cached_tokens, completion_tokens, .. } = usage;
-        let Usage { rows_local, rows_remote, precisions, other_classes, gate_biased, quality, .. } = usage;
+        let Usage { rows_local, rows_remote, precisions, other_classes, gate_biased, quality, route, .. } = usage;
         Self {
             prompt_tokens,
             completion_tokens,
