@@ -79,7 +79,6 @@ async fn stream_events(
 
 /// A client for the testnet's nodes, which are local and serve plain HTTP. It ignores proxy variables, and does not
 /// load the system's certificates, which a machine may lack.
-#[doc(hidden)]
 pub fn local_client() -> reqwest::ClientBuilder {
     reqwest::Client::builder().no_proxy().tls_certs_only([])
 }

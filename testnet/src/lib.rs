@@ -24,9 +24,7 @@ mod bench;
 mod checkpoint;
 mod cli;
 mod cluster;
-mod compat;
 mod faults;
-#[doc(hidden)]
 pub mod internal;
 pub mod laboratory;
 mod main_job;
@@ -42,8 +40,9 @@ pub use bench::{
     agreement, calls as calls_bench, crossover as crossover_bench, links as links_bench, memory as memory_bench,
     placement as placement_bench, pull as pull_bench, weights as weights_bench,
 };
+pub use checkpoint::reference::load_on_cpu;
 pub use checkpoint::{budget, prompts, shares};
-pub use cluster::{client, layout, mesh, node, settle, stages};
+pub use cluster::{client, layout, mesh, node, requests, settle, stages};
 pub use coel_node::system::set_commit;
 pub use faults::{disk, fault, power_cut};
 pub use main_job::{assigned, checks, job, report};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coel_adapters::{Adapter, Target, peft};
 use coel_model::weights::config::ModelSpec;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::{Precision, Split};
 use coel_testnet::ask::Transcript;
 use coel_testnet::client::Client;
@@ -38,7 +38,7 @@ pub fn random_adapter(rank: usize, seed: u64) -> Adapter {
     let (spec, mut rng) = (model_spec(), StdRng::seed_from_u64(seed));
     let mut adapter = Adapter::new(&spec);
     for index in 0..spec.layers().len() {
-        let experts = (0..spec.config().num_experts as u16).flat_map(Target::of_expert);
+        let experts = (0..spec.num_experts() as u16).flat_map(Target::of_expert);
         let layer = adapter.layers.entry(index).or_default();
         layer.initialize(&spec, index, Target::ATTENTION.into_iter().chain(experts), rank, rank as f32, seed).unwrap();
         for (_, pair) in layer.pairs_mut() {
@@ -267,7 +267,7 @@ async fn a_later_member_serves_an_adapter_after_a_restart_without_the_node_that_
     let expected = reply(&mesh, 0, FACTS).await;
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![node("b")], &invite).await.unwrap();
-    let has_all = |status: &Status| status.own.experts == model_spec().config().experts_total();
+    let has_all = |status: &StatusDocument| status.own.experts == model_spec().experts().count();
     until(&mut mesh, 1, "b holds every expert", has_all).await;
     eventually(async || adapter(&mesh, 0, &["ls"]).await[0]["versions"][0]["copies"] == 2).await;
     mesh.node(1).stop().await;
@@ -283,16 +283,16 @@ async fn precision_follows_the_training_data_and_an_adapter_beyond_the_budget_is
     let _turn = turn().await;
     let node = NodeSpec { name: "a".into(), memory_bytes: shares().percent(40), kv_tokens: 512, ..NodeSpec::default() };
     let mut mesh = mesh(Split::Auto, vec![node], Goal::SERVING.at_once()).await;
-    let precisions = |status: &Status| -> BTreeMap<String, Precision> {
+    let precisions = |status: &StatusDocument| -> BTreeMap<String, Precision> {
         status.placement.iter().map(|(expert, replicas)| (expert.clone(), replicas[0].precision)).collect()
     };
     // In each layer, the training data used only four experts, all at the lowest precision.
-    let (before, config) = (precisions(&mesh.nodes()[0].status().await.unwrap()), model_spec().config().clone());
+    let (before, model) = (precisions(&mesh.nodes()[0].status().await.unwrap()), model_spec());
     let (mut trained, mut used) = (random_adapter(1, 1), Vec::new());
-    for layer in 0..config.num_hidden_layers {
-        let tokens = trained.metadata.expert_tokens.entry(layer).or_insert(vec![0; config.num_experts]);
+    for layer in 0..model.num_hidden_layers() {
+        let tokens = trained.metadata.expert_tokens.entry(layer).or_insert(vec![0; model.num_experts()]);
         for index in
-            (0..config.num_experts).filter(|index| before[&format!("{layer}.{index}")] == Precision::Q4).take(4)
+            (0..model.num_experts()).filter(|index| before[&format!("{layer}.{index}")] == Precision::Q4).take(4)
         {
             tokens[index] = 10_000;
             used.push(format!("{layer}.{index}"));

@@ -3,7 +3,6 @@
 use std::fs;
 use std::path::PathBuf;
 
-use coel_node::control::Request;
 use coel_node::service::ModelInfo;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::Start;
@@ -17,7 +16,7 @@ const EXTRA_FILES: [(&str, &str); 2] = [
 ];
 
 async fn import(mesh: &Mesh, dir: PathBuf) -> Result<ModelInfo, String> {
-    let imported = guarded(mesh.nodes()[0].ask(&Request::Import { dir, name: Some(MODEL.into()) }, |_, _, _| ())).await;
+    let imported = guarded(mesh.nodes()[0].import(dir, Some(MODEL))).await;
     imported.map_err(|error| format!("{error:#}"))
 }
 

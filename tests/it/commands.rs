@@ -8,8 +8,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use coel_node::control::{NodeFile, Request, ask};
-use coel_node::status::Status;
+use coel_node::control::{ControlRequest, NodeFile, Scope};
+use coel_node::status::StatusDocument;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Child;
@@ -31,10 +31,10 @@ fn spawn(command: Command) -> Child {
     tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap()
 }
 
-async fn ready(data: &Path) -> Status {
+async fn ready(data: &Path) -> StatusDocument {
     guarded(async {
         loop {
-            match ask::<Status>(data, &Request::Status, |_, _, _| ()).await {
+            match Scope::from(data).ask::<StatusDocument>(ControlRequest::Status).await {
                 Ok(status) if status.readiness.ready => return status,
                 _ => tokio::time::sleep(Duration::from_millis(50)).await,
             }
@@ -185,7 +185,7 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
         command.stdout(full()).stderr(full());
         assert_eq!(guarded(spawn(command).wait()).await.unwrap().code(), Some(1));
     }
-    ask::<()>(data, &Request::Stop, |_, _, _| ()).await.unwrap();
+    Scope::from(data.as_path()).ask::<()>(ControlRequest::Stop).await.unwrap();
     assert!(guarded(node.wait()).await.unwrap().success());
 }
 
@@ -443,7 +443,7 @@ async fn restart_applies_new_flags_and_leaves_the_node_running_if_it_refuses() {
     assert_eq!(pid(), first);
 
     coel_at(data, ["restart", "--memory", "300MiB", "--api-key", "hunter2"]).await.printed();
-    let status: Status = ask(data, &Request::Status, |_, _, _| ()).await.unwrap();
+    let status: StatusDocument = Scope::from(data).ask(ControlRequest::Status).await.unwrap();
     assert_eq!((status.name.as_str(), status.own.memory_budget_bytes), ("desk", 300 << 20));
     assert_ne!(pid(), first);
 }

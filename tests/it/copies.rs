@@ -1,12 +1,12 @@
 //! Cloning a running node's data folder: the clone exits with the reason, and the mesh is unaffected.
 
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_testnet::disk::copy_folder;
 use coel_testnet::node::Start;
 
 use crate::support::{lone_node, spec, turn, until};
 
-fn warns(status: &Status) -> bool {
+fn warns(status: &StatusDocument) -> bool {
     status.warnings.iter().any(|warning| warning.contains("two processes run as a"))
 }
 

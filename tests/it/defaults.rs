@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
+use coel_node::control::{ControlRequest, Scope};
 use coel_model::nn::wire_costs::WireCosts;
 use coel_model::weights::folder::ModelFolder;
 use coel_node::budget::ModelSizes;
-use coel_node::control::{Request, ask};
-use coel_node::status::FullStatus;
+use coel_node::status::StatusDocument;
 use coel_store::Precision;
 use serde_json::{Value, json};
 use tokio::process::Child;
@@ -24,10 +24,10 @@ fn node(data: &Path, command: &[&str], memory_bytes: u64) -> Child {
     start(data, command.iter().chain(&flags).chain(&["--split", "experts"]))
 }
 
-async fn until(data: &Path, wanted: impl Fn(&FullStatus) -> bool) -> FullStatus {
+async fn until(data: &Path, wanted: impl Fn(&StatusDocument) -> bool) -> StatusDocument {
     guarded(async {
         loop {
-            if let Some(status) = ask(data, &Request::Status, |_, _, _| ()).await.ok().filter(&wanted) {
+            if let Some(status) = Scope::from(data).ask(ControlRequest::Status).await.ok().filter(&wanted) {
                 return status;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -37,8 +37,8 @@ async fn until(data: &Path, wanted: impl Fn(&FullStatus) -> bool) -> FullStatus 
 }
 
 /// Waits until the node serves with about `trunk_bytes` of trunk loaded, and checks its memory budget.
-async fn serving(data: &Path, trunk_bytes: u64, wanted: impl Fn(&FullStatus) -> bool) -> FullStatus {
-    let has_trunk = |status: &FullStatus| {
+async fn serving(data: &Path, trunk_bytes: u64, wanted: impl Fn(&StatusDocument) -> bool) -> StatusDocument {
+    let has_trunk = |status: &StatusDocument| {
         status.own.ledger.as_ref().is_some_and(|ledger| ledger.trunk_bytes.abs_diff(trunk_bytes) < MIB / 4)
     };
     let status =
@@ -48,7 +48,7 @@ async fn serving(data: &Path, trunk_bytes: u64, wanted: impl Fn(&FullStatus) -> 
 }
 
 /// Requests a completion, and returns its text and `usage.coel`.
-async fn complete(status: &FullStatus) -> (Value, Value) {
+async fn complete(status: &StatusDocument) -> (Value, Value) {
     let body = json!({"prompt": "Once upon a time", "max_tokens": 60, "temperature": 0});
     let (code, reply) = post(&format!("{}/v1/completions", status.api), body.to_string()).await;
     assert_eq!(code, 200, "{reply}");
@@ -70,7 +70,7 @@ async fn trunk_and_kv_cache_follow_the_memory_of_the_mesh() {
     until(&small, |status| status.leader.is_some()).await;
     coel_at(&small, ["model", "import", fixture().to_str().unwrap()]).await.printed();
     let alone = serving(&small, q8, |_| true).await;
-    assert_eq!(alone.extra.own.kv_tokens, Some(4096));
+    assert_eq!(alone.own.kv_tokens, Some(4096));
     let models: Value = serde_json::from_str(&get(&format!("{}/v1/models", alone.api)).await.1).unwrap();
     assert_eq!(models["data"][0]["max_model_len"], 2048);
 
@@ -78,15 +78,15 @@ async fn trunk_and_kv_cache_follow_the_memory_of_the_mesh() {
     let invite = coel_at(&small, ["invite"]).await;
     let memory = fixed + sizes.experts_bytes(Precision::Exact) + step / 2;
     let mut joined = node(&large, &["join", invite.printed(), "--quality", "auto"], memory);
-    let is_exact = |status: &FullStatus| status.nodes.iter().all(|node| node.precisions.q4 + node.precisions.q8 == 0);
+    let is_exact = |status: &StatusDocument| status.nodes.iter().all(|node| node.precisions.q4 + node.precisions.q8 == 0);
     let whole = serving(&large, exact, |status| status.own.experts == 144 && is_exact(status)).await;
-    assert_eq!(whole.extra.own.kv_tokens, Some(4096), "the KV cache costs no precision and no replica");
-    let whole = serving(&large, exact, |status| status.extra.own.wire.costs != WireCosts::assumed().to_map()).await;
+    assert_eq!(whole.own.kv_tokens, Some(4096), "the KV cache costs no precision and no replica");
+    let whole = serving(&large, exact, |status| status.own.wire.costs != WireCosts::assumed().to_map()).await;
     let (text, usage) = complete(&serving(&small, exact, is_exact).await).await;
     let (expected, calibrated) = complete(&whole).await;
     assert_eq!((text, &usage["precisions"]), (expected, &json!(["exact"])));
 
-    let wire = &whole.extra.own.wire;
+    let wire = &whole.own.wire;
     assert_eq!(
         (wire.mode.to_string().as_str(), &calibrated["quality"]),
         ("auto:int6", &Value::Null),
@@ -99,9 +99,9 @@ async fn trunk_and_kv_cache_follow_the_memory_of_the_mesh() {
 
     let set = coel_at(&large, ["model", "precision", "q4"]).await;
     assert!(set.printed().is_empty() && set.stderr.contains("Precision is set to 'q4'."), "{}", set.stderr);
-    serving(&large, exact, |status| status.extra.own.kv_tokens > Some(4096)).await;
+    serving(&large, exact, |status| status.own.kv_tokens > Some(4096)).await;
     coel_at(&large, ["model", "precision", "auto"]).await.printed();
-    serving(&large, exact, |status| status.own.precisions.exact == 144 && status.extra.own.kv_tokens == Some(4096))
+    serving(&large, exact, |status| status.own.precisions.exact == 144 && status.own.kv_tokens == Some(4096))
         .await;
 
     coel_at(&large, ["leave"]).await.printed();

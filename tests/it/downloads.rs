@@ -4,9 +4,7 @@
 use std::collections::BTreeSet;
 
 use coel_cloud::testing::Hub;
-use coel_node::control::Request;
-use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_os::file::FileExt;
 use coel_testnet::node::{NodeSpec, Start};
 
@@ -24,11 +22,10 @@ async fn download_resumes_after_a_kill() {
     // At this rate, the model takes about 10 s to download.
     let slow = ["--upload-limit", "3MB/s"].map(Into::into).into();
     mesh.create(NodeSpec { flags: slow, ..spec("a") }).await.unwrap();
-    let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("b")], &invite).await.unwrap();
-    let has_begun = |status: &Status| {
+    let has_begun = |status: &StatusDocument| {
         assert!(!status.readiness.to_string().contains("0 B of 0 B"), "{:?}", status.readiness);
         status.own.bytes_fetched > 5 << 20
     };
@@ -57,8 +54,7 @@ async fn download_survives_losing_one_of_two_sources() {
     let slow = |name| NodeSpec { flags: ["--upload-limit", "12MB/s"].map(Into::into).into(), ..spec(name) };
     mesh.create(slow("a")).await.unwrap();
     coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q4"]).await.printed();
-    let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let invite = mesh.invite(2).await.unwrap();
     mesh.join(vec![slow("b"), spec("c")], &invite).await.unwrap();
     for node in [1, 2] {
@@ -85,8 +81,7 @@ async fn download_waits_for_a_suspended_source_and_reports_corrupt_data() {
     let slow = ["--upload-limit", "12MB/s"].map(Into::into).into();
     mesh.create(NodeSpec { flags: slow, ..spec("a") }).await.unwrap();
     coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q4"]).await.printed();
-    let request = Request::Import { dir: checkpoint.dir(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(checkpoint.dir(), Some(MODEL))).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("b")], &invite).await.unwrap();
     until(&mut mesh, 1, "it serves", |status| all_serve(status, 2)).await;
@@ -95,7 +90,7 @@ async fn download_waits_for_a_suspended_source_and_reports_corrupt_data() {
     let stopping = async {
         until(&mut mesh, 1, "the download has begun", |status| status.own.bytes_fetched > before + (8 << 20)).await;
         mesh.node(0).suspend();
-        let is_dead = |status: &Status| status.nodes.iter().any(|node| node.liveness == "down");
+        let is_dead = |status: &StatusDocument| status.nodes.iter().any(|node| node.liveness == "down");
         until(&mut mesh, 1, "its source is marked down", is_dead).await;
         mesh.node(0).resume();
     };

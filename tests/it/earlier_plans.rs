@@ -1,6 +1,6 @@
 //! Cached pages outlive moves of experts and changes of the precision plan.
 
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::{Precision, Split};
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
@@ -24,7 +24,7 @@ async fn set_precision(mesh: &mut Mesh, argument: &str, precision: Precision) {
     for node in mesh.nodes() {
         coel_at(&node.data(), ["model", "precision", argument]).await.printed();
     }
-    let is_served = |status: &Status| status.placement.values().flatten().all(|it| it.serves == Some(precision));
+    let is_served = |status: &StatusDocument| status.placement.values().flatten().all(|it| it.serves == Some(precision));
     until(mesh, 0, argument, is_served).await;
     stages::wait_for(mesh, Goal::STAGED).await.unwrap();
 }

@@ -2,7 +2,7 @@
 //! usage record says that the reply is not batch-invariant.
 
 use coel_model::serve::setup::ExecutorKind;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::Split;
 use coel_testnet::ask::{self, Answer};
 use coel_testnet::budget::Budget;
@@ -17,7 +17,7 @@ use crate::support::{MODEL, QUESTION, coel, fixture, launcher, turn};
 
 /// The replies of a burn node and of a tuned node that hold experts at `precision`, with memory for `percent` of the
 /// exact ones.
-async fn replies(precision: &str, percent: u64) -> [(Status, Answer); 2] {
+async fn replies(precision: &str, percent: u64) -> [(StatusDocument, Answer); 2] {
     let [burn, tuned] = [ExecutorKind::Burn, ExecutorKind::Tuned].map(|executor| {
         let budget = Budget::for_executor(&fixture(), executor).unwrap();
         NodeSpec {

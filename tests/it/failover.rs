@@ -4,7 +4,7 @@
 //! replies and for states that nodes report, never for a fixed time.
 
 use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_testnet::ask::{self};
 use coel_testnet::job::settle;
 use coel_testnet::layout::Route;
@@ -114,7 +114,7 @@ async fn wait_until_survivors_serve(mesh: &mut Mesh, victim: usize) {
 async fn request_waits_for_the_suspended_sole_host_of_an_expert() {
     let _turn = turn().await;
     let (mut mesh, ..) = expert_mesh(3, 40).await;
-    let all_exact = |status: &Status| status.nodes.iter().all(|node| node.precisions.q4 + node.precisions.q8 == 0);
+    let all_exact = |status: &StatusDocument| status.nodes.iter().all(|node| node.precisions.q4 + node.precisions.q8 == 0);
     let status = until(&mut mesh, 0, "everything exactly", all_exact).await;
     let mut sole = status.placement.values().filter(|replicas| replicas.len() == 1).map(|replicas| replicas[0].node);
     let sole = sole.find(|node| *node != status.node_id).expect("an expert that one other node holds");
@@ -133,7 +133,7 @@ async fn request_waits_for_the_suspended_sole_host_of_an_expert() {
     let silence = async {
         begun.notified().await;
         mesh.node(holder).suspend();
-        let waits = |status: &Status| {
+        let waits = |status: &StatusDocument| {
             let lacks_experts = !status.readiness.ready && status.readiness.coverage < 1.0;
             status.own.answers_waiting == 1 && crate::support::is_down(status, name) && lacks_experts
         };

@@ -193,7 +193,7 @@ async fn check_family(family: &str) {
         }
     };
     let by_experts = async {
-        if shares.sizes.spec().config().experts_total() > 0 {
+        if shares.sizes.spec().experts().next().is_some() {
             check(Split::Experts, shares.percent(70), Goal::SERVING).await;
         }
     };

@@ -2,9 +2,7 @@
 //!
 //! `testnet/benchmarks/guest.py` measures the resulting CPU shares.
 
-use coel_node::control::Request;
-use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::Split;
 use coel_testnet::ask::local_client;
 use coel_testnet::mesh::Mesh;
@@ -25,10 +23,9 @@ async fn pair(flags: &[&str]) -> Mesh {
     mesh.create(spec("a", &[])).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("b", flags)], &invite).await.unwrap();
-    let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     for node in 0..2 {
-        let serves = |status: &Status| is_settled(status) && status.own.ledger.is_some_and(|it| it.trunk_bytes > 0);
+        let serves = |status: &StatusDocument| is_settled(status) && status.own.ledger.is_some_and(|it| it.trunk_bytes > 0);
         until(&mut mesh, node, "serving", |status| status.readiness.ready && serves(status)).await;
     }
     mesh
@@ -74,7 +71,7 @@ async fn a_low_priority_node_always_yields_and_is_reported_when_busy() {
     assert!(!coel_at(&data, ["status"]).await.printed().contains("slows replies"));
 
     std::fs::write(mesh.nodes()[1].data().join("load.json"), r#"{"compute": 0}"#).unwrap();
-    let is_busy = |status: &Status| status.nodes.iter().any(|node| node.compute_headroom == Some(0.0));
+    let is_busy = |status: &StatusDocument| status.nodes.iter().any(|node| node.compute_headroom == Some(0.0));
     until(&mut mesh, 0, "the load is gossiped", is_busy).await;
     assert_eq!(ask(&mesh, &[]).await["busy_nodes"], json!(["b"]));
     let slow = "b is busy with other programs, which slows replies";

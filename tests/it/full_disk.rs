@@ -8,10 +8,9 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Once;
 
-use coel_node::control::Request;
+use coel_node::control::ControlRequest;
 use coel_node::control::weights::{Report, Task};
-use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_testnet::disk;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
@@ -38,8 +37,7 @@ async fn a_full_disk_stops_writes_and_nothing_else() {
     let data = mesh.add(spec("a")).unwrap().data();
     disk::mount(&data, SIZE).unwrap();
     mesh.node(0).start(&Start::New).await.unwrap();
-    let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    guarded(mesh.nodes()[0].ask::<ModelInfo>(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     until(&mut mesh, 0, "it answers", |status| status.readiness.ready).await;
     let (api, prompt) = (mesh.nodes()[0].api().unwrap(), [5, 6, 7, 8]);
     let before = continue_tokens(&api, &prompt, 64, |_| ()).await.unwrap();
@@ -99,17 +97,17 @@ async fn leader_with_a_full_disk_is_replaced_and_recovers() {
     mesh.node(0).start(&Start::New).await.unwrap();
     let invite = mesh.invite(2).await.unwrap();
     mesh.join(vec![spec("b"), spec("c")], &invite).await.unwrap();
-    let all_vote = |status: &Status| status.nodes.len() == 3 && status.nodes.iter().all(|node| node.voter);
+    let all_vote = |status: &StatusDocument| status.nodes.len() == 3 && status.nodes.iter().all(|node| node.voter);
     let leads = until(&mut mesh, 0, "three voters", all_vote).await.leader;
     let own = mesh.nodes()[0].status().await.unwrap().node_id;
     assert_eq!(leads, Some(own), "the first of them leads");
 
     disk::fill(&data).unwrap();
     guarded(mesh.invite(1)).await.unwrap_err();
-    let is_other = |status: &Status| status.leader.is_some_and(|leader| leader != own);
+    let is_other = |status: &StatusDocument| status.leader.is_some_and(|leader| leader != own);
     until(&mut mesh, 1, "another leads", is_other).await;
-    let ask = Request::Invite { uses: 1, ttl_s: 600 };
-    guarded(mesh.nodes()[1].ask::<String>(&ask, |_, _, _| ())).await.unwrap();
+    let ask = ControlRequest::Invite { uses: 1, ttl_s: 600 };
+    guarded(mesh.nodes()[1].ask::<String>(ask)).await.unwrap();
 
     disk::free(&data).unwrap();
     until(&mut mesh, 0, "it follows", is_other).await;
@@ -154,8 +152,7 @@ async fn export_to_a_full_or_read_only_disk_suggests_a_fix() {
         return;
     }
     let mut mesh = lone_node().await;
-    let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    guarded(mesh.nodes()[0].ask::<ModelInfo>(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let data = mesh.nodes()[0].data();
     mesh.node(0).stop().await;
     let export = async |dir: &Path| coel_at(&data, ["weights".as_ref(), "export".as_ref(), dir.as_os_str()]).await;
@@ -199,8 +196,7 @@ async fn fetch_resumes_after_a_full_or_read_only_disk() {
     let slow = NodeSpec { flags: vec!["--upload-limit".into(), "8MB/s".into()], ..spec("a") };
     mesh.create(slow).await.unwrap();
     coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q4"]).await.printed();
-    let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    guarded(mesh.nodes()[0].ask::<ModelInfo>(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     let data = mesh.add(spec("b")).unwrap().data();
     disk::mount(&data, SIZE).unwrap();
@@ -260,8 +256,8 @@ async fn gc_does_not_wait_for_slices_on_a_full_disk() {
         if name == "before" {
             fill();
         }
-        let gc = Request::Weights { task: Task::Gc { keep_bytes: 0, dry_run: false } };
-        let report: Report = guarded(mesh.nodes()[index].ask(&gc, |_, _, _| fill())).await.unwrap();
+        let gc = ControlRequest::weights(Task::Gc { keep_bytes: 0, dry_run: false });
+        let report: Report = guarded(mesh.nodes()[index].follow(gc, |_, _, _| fill())).await.unwrap();
         assert_eq!(report.fault, None, "{name}");
         mesh.node(index).kill();
     }
@@ -289,8 +285,7 @@ async fn a_follower_without_space_for_a_table_says_so_and_loads_it_later() {
     let (invite, data) = (mesh.invite(1).await.unwrap(), mesh.add(spec("b")).unwrap().data());
     disk::mount(&data, "size=120m").unwrap();
     mesh.node(1).start(&Start::Join(invite)).await.unwrap();
-    let import = Request::Import { dir, name: Some(MODEL.into()) };
-    guarded(mesh.nodes()[0].ask::<ModelInfo>(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(dir, Some(MODEL))).await.unwrap();
 
     let (api, cause) = (mesh.nodes()[1].api().unwrap(), "too little free disk space");
     until(&mut mesh, 1, "it names the cause", |status| status.readiness.to_string().contains(cause)).await;

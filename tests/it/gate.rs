@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use coel_testnet::load_on_cpu;
 use coel_model::gate::{ExpertCosts, Fitter, SAMPLE_TOKENS, evaluate};
 use coel_model::nn::batch::Want;
-use coel_model::serve::device::Device;
 use coel_model::serve::session::SessionOptions;
 use coel_model::tools::local::LocalModel;
 use coel_store::Split;
@@ -21,7 +21,7 @@ const KL_MAX: f64 = 0.02;
 
 /// Opening a model blocks, so it runs outside the async task.
 async fn open() -> LocalModel {
-    tokio::task::spawn_blocking(|| LocalModel::open(&fixture(), Device::Cpu).unwrap()).await.unwrap()
+    tokio::task::spawn_blocking(|| load_on_cpu(&fixture()).unwrap()).await.unwrap()
 }
 
 /// Twelve samples of the bundled model's README.
@@ -37,9 +37,9 @@ fn samples(model: &LocalModel) -> Vec<Vec<u32>> {
 async fn a_fitted_gate_avoids_the_slow_host_and_leaves_other_sessions_alone() {
     let model = open().await;
     let (engine, samples) = (&model.engine, samples(&model));
-    let config = engine.config();
+    let spec = engine.spec();
     let costs = |hosts: [f32; 4]| -> ExpertCosts {
-        vec![(0..config.num_experts).map(|expert| hosts[expert % 4]).collect(); config.num_hidden_layers]
+        vec![(0..spec.num_experts()).map(|expert| hosts[expert % 4]).collect(); spec.num_hidden_layers()]
     };
     let fitter = Fitter::new(engine, &samples[..6], costs([0.0, 0.0, 0.001, 0.05]), ()).await.unwrap();
     let fit = fitter.fit(KL_MAX).await.unwrap();

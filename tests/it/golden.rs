@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use coel_model::internal::{EngineSettings, LocalSettings, Purpose};
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::nn::batch::Want;
 use coel_model::serve::device::Device;
@@ -13,7 +14,7 @@ use coel_model::serve::engine::block_on;
 use coel_model::text::chat::Message;
 use coel_model::text::sampling::SamplingParams;
 use coel_model::text::sequence::GenerateParams;
-use coel_model::tools::generate::{Generation, LocalModel, LocalOptions};
+use coel_model::tools::generate::{Generation, LocalModel};
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::parts::parts;
 use coel_model::weights::slices::Precision;
@@ -34,16 +35,15 @@ pub struct Alone {
 
 impl Alone {
     pub fn new() -> Self {
-        let checkpoint = Checkpoint::open(&fixture()).unwrap();
-        let options = LocalOptions { device: Device::Cpu, kv: KvPrecision::default(), ..LocalOptions::default() };
-        Self { checkpoint, model: apart(|| LocalModel::open_with(&fixture(), &options).unwrap()) }
+        Self::at(Precision::Exact)
     }
 
     /// Like [`Alone::new`], with all experts in memory at the given precision.
     pub fn at(experts: Precision) -> Self {
-        let kv = KvPrecision::default();
-        let options = LocalOptions { device: Device::Cpu, experts, kv, ..LocalOptions::default() };
-        Self { model: apart(|| LocalModel::open_with(&fixture(), &options).unwrap()), ..Self::new() }
+        let checkpoint = Checkpoint::open(&fixture()).unwrap();
+        let engine = EngineSettings { kv: KvPrecision::default(), ..EngineSettings::default() };
+        let settings = LocalSettings { device: Device::Cpu, experts, engine, ..LocalSettings::default() };
+        Self { checkpoint, model: apart(|| LocalModel::load(&fixture(), &settings, Purpose::Any).unwrap()) }
     }
 
     /// The prompt of a chat with one question, as tokens.

@@ -2,8 +2,6 @@
 
 use std::fs;
 
-use coel_node::control::Request;
-use coel_node::service::ModelInfo;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -40,8 +38,7 @@ async fn node_accepts_its_replies_as_history_and_survives_odd_requests() {
     let (mut mesh, copy) = (lone_node().await, Copy::new());
     fs::create_dir(copy.dir().join("additional_chat_templates")).unwrap();
     fs::write(copy.dir().join("additional_chat_templates/strict.jinja"), STRICT).unwrap();
-    let import = Request::Import { dir: copy.dir(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(copy.dir(), Some(MODEL))).await.unwrap();
     until(&mut mesh, 0, "service", |status| status.readiness.ready).await;
     let api = mesh.nodes()[0].api().unwrap();
     let mut rng = StdRng::seed_from_u64(seed());

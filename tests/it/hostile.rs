@@ -20,7 +20,7 @@ use coel_node::import::pull::wire as pull;
 use coel_node::mesh::admission::handshake::Newcomer;
 use coel_node::mesh::admission::protocol as admission;
 use coel_node::mesh::{raft_network as raft, reports, welcome};
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_node::weights::wire as weights;
 use coel_store::{MeshId, NodeId, RPC_VERSION, cbor};
 use coel_testnet::ask;
@@ -98,7 +98,7 @@ async fn flood(from: Handle, to: PeerId, protocol: Protocol, attempts: Arc<Atomi
 }
 
 /// Proposes a command on behalf of another member, and returns the leader's reply.
-async fn propose_for_another_node(member: &Handle, leader: &Status, other: NodeId) -> Bytes {
+async fn propose_for_another_node(member: &Handle, leader: &StatusDocument, other: NodeId) -> Bytes {
     let command = coel_store::Command::Leaving { node: other, leaving: true };
     let mesh: MeshId = leader.mesh.parse().unwrap();
     let mut proposal = vec![RPC_VERSION];
@@ -121,9 +121,9 @@ pub async fn requests_survive_floods(mesh: &mut Mesh, answer: &str) {
     let me = Newcomer { name: "mallory".into(), addresses: vec![], former: None, anew: true };
     let admitted = admission::join(&member, &invite, me).await.unwrap();
     welcome::admit(&member, &admitted.members);
-    let leads = |status: &Status| status.leader.is_some() && status.nodes.len() == 4;
+    let leads = |status: &StatusDocument| status.leader.is_some() && status.nodes.len() == 4;
     let leader = until(mesh, 0, "four members", leads).await.leader.unwrap();
-    let statuses: Vec<Status> = mesh.statuses().await.into_iter().collect::<Result<_, _>>().unwrap();
+    let statuses: Vec<StatusDocument> = mesh.statuses().await.into_iter().collect::<Result<_, _>>().unwrap();
     let leader = statuses.iter().find(|status| status.node_id == leader).unwrap();
     let refused = propose_for_another_node(&member, leader, statuses[1].node_id).await;
     let says = |word: &str| refused.windows(word.len()).any(|part| part == word.as_bytes());

@@ -1,8 +1,9 @@
 //! Tests imports that are interrupted, repeated, renamed, or of a second model.
 
-use coel_node::control::Request;
+use coel_testnet::requests;
+use coel_node::import::Until;
 use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 
@@ -18,7 +19,7 @@ async fn calibrating_node() -> Mesh {
 
 /// Imports a folder on a node, without giving a name.
 async fn import(mesh: &Mesh, index: usize, dir: std::path::PathBuf) -> ModelInfo {
-    guarded(mesh.nodes()[index].ask(&Request::Import { dir, name: None }, |_, _, _| ())).await.unwrap()
+    guarded(mesh.nodes()[index].import(dir, None)).await.unwrap()
 }
 
 #[tokio::test]
@@ -50,14 +51,13 @@ async fn model_id_depends_on_content_not_on_folder_name() {
         data[at as usize] ^= 1;
     });
     coel_at(&data, ["model", "alias", MODEL, "fixture"]).await.printed();
-    let named = |name: Option<&str>| Request::Import { dir: copy.dir(), name: name.map(Into::into) };
     for (name, words) in [(Some("fixture"), "another name"), (Some(MODEL), "another name"), (None, "--name")] {
-        let (request, mut steps) = (named(name), Vec::new());
-        let refused = mesh.nodes()[1].ask::<ModelInfo>(&request, |what, _, _| steps.push(what.to_owned()));
+        let (request, mut steps) = (requests::import(copy.dir(), name, Until::Complete), Vec::new());
+        let refused = mesh.nodes()[1].follow::<ModelInfo>(request, |what, _, _| steps.push(what.to_owned()));
         let refusal = format!("{:#}", guarded(refused).await.unwrap_err());
         assert!(refusal.contains(words) && steps.is_empty(), "{refusal} after {steps:?}");
     }
-    let second: ModelInfo = guarded(mesh.nodes()[1].ask(&named(Some("second")), |_, _, _| ())).await.unwrap();
+    let second = guarded(mesh.nodes()[1].import(copy.dir(), Some("second"))).await.unwrap();
     assert_ne!(second.id, here.id);
     assert_eq!(import(&mesh, 1, copy.dir()).await, second);
 }
@@ -66,11 +66,11 @@ async fn model_id_depends_on_content_not_on_folder_name() {
 async fn import_resumes_after_a_kill() {
     let _turn = turn().await;
     let mut mesh = calibrating_node().await;
-    let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
+    let request = requests::import(fixture(), Some(MODEL), Until::Complete);
     // Kill the node as soon as it reports progress in splitting the checkpoint.
     let (seen, mut began) = tokio::sync::mpsc::channel(1);
     {
-        let import = mesh.nodes()[0].ask::<ModelInfo>(&request, |_, done, _| {
+        let import = mesh.nodes()[0].follow::<ModelInfo>(request.clone(), |_, done, _| {
             if done > 0 {
                 let _ = seen.try_send(());
             }
@@ -84,7 +84,7 @@ async fn import_resumes_after_a_kill() {
     mesh.node(0).start(&coel_testnet::node::Start::Again).await.unwrap();
     let status = mesh.nodes()[0].status().await.unwrap();
     assert!(status.models.is_empty(), "nothing is half-registered");
-    let model: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    let model: ModelInfo = guarded(mesh.nodes()[0].ask(request)).await.unwrap();
     assert_eq!(model.name, MODEL);
     until(&mut mesh, 0, "serving", is_settled).await;
 }
@@ -94,8 +94,7 @@ async fn concurrent_identical_imports_merge_and_show_in_status() {
     let _turn = turn().await;
     let mesh = calibrating_node().await;
     let node = &mesh.nodes()[0];
-    let request = Request::Import { dir: fixture(), name: None };
-    let ask = || guarded(node.ask::<ModelInfo>(&request, |_, _, _| ()));
+    let ask = || guarded(node.import(fixture(), None));
     let seen = async {
         loop {
             let status = node.status().await.unwrap();
@@ -127,7 +126,7 @@ async fn hub_cache_snapshot_takes_the_repository_name_and_survives_a_new_downloa
     }
     let model = import(&mesh, 0, snapshot.clone()).await;
     assert_eq!(model.name, "org/tiny");
-    let served = |status: &Status| is_settled(status) && status.readiness.ready && status.readiness.problem.is_none();
+    let served = |status: &StatusDocument| is_settled(status) && status.readiness.ready && status.readiness.problem.is_none();
     until(&mut mesh, 0, "serving", served).await;
 
     // Replace each file with an identical copy, as a new download would.
@@ -156,12 +155,12 @@ async fn node_recovers_when_a_missing_checkpoint_returns() {
     let away = copy.weights().with_extension("away");
     std::fs::rename(copy.weights(), &away).unwrap();
     mesh.node(0).start(&coel_testnet::node::Start::Again).await.unwrap();
-    let is_missed = |status: &Status| {
+    let is_missed = |status: &StatusDocument| {
         let problem = status.readiness.problem.as_deref().unwrap_or_default();
         problem.contains("model.safetensors is not there") && problem.contains("coel model import DIR")
     };
     until(&mut mesh, 0, "the missing file is named", is_missed).await;
     std::fs::rename(&away, copy.weights()).unwrap();
-    let served = |status: &Status| status.readiness.ready && status.readiness.problem.is_none();
+    let served = |status: &StatusDocument| status.readiness.ready && status.readiness.problem.is_none();
     until(&mut mesh, 0, "serving again", served).await;
 }

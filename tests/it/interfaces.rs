@@ -1,8 +1,8 @@
 //! Checks that every command, flag, variable, configuration key, route, JSON field and metric in `interfaces/list.txt`
 //! still exists.
 //!
-//! The list only grows. `COEL_UPDATE_INTERFACES=1` adds the interfaces that it lacks. `COEL_INTERFACES_OF=PATH`
-//! inspects another `coel` binary, such as a release.
+//! An entry may leave the list only if no user page shows it. `COEL_UPDATE_INTERFACES=1` adds the interfaces that the
+//! list lacks. `COEL_INTERFACES_OF=PATH` inspects another `coel` binary, such as a release.
 
 mod command_line;
 mod fields;
@@ -13,9 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
-use coel_node::import::ImportProgress;
 use coel_store::internal::{TEST_DISK_READING, TEST_DISK_VARIABLE};
-use serde_json::json;
 
 use crate::support::{coel, launcher, program, run, testnet, turn};
 
@@ -89,20 +87,7 @@ async fn removed_command_line_interfaces_are_noticed() {
     for line in gone.into_iter().chain(["env coel up COEL_GONE", "variable COEL_NO_SUCH_VARIABLE"]) {
         assert!(!command_line::is_accepted(line).await, "{line}");
     }
-    assert!(command_line::is_accepted("flag coel invite --ttl").await, "a hidden alias");
-}
-
-/// Tested directly, because a real import ends too soon for `routes_json_fields_and_metrics_stay` to see it reliably.
-#[test]
-fn an_import_has_its_source_under_both_names() {
-    let progress = ImportProgress { source: "/models/a".into(), what: "bytes".into(), done: 1, total: 2 };
-    let both = json!({"source": "/models/a", "dir": "/models/a", "what": "bytes", "done": 1, "total": 2});
-    assert_eq!(serde_json::to_value(&progress).unwrap(), both);
-    for left_out in ["", "source", "dir"] {
-        let mut document = both.clone();
-        document.as_object_mut().unwrap().remove(left_out);
-        assert_eq!(serde_json::from_value::<ImportProgress>(document).unwrap(), progress);
-    }
+    assert!(command_line::is_accepted("flag coel chat --no-word-wrap").await, "a hidden alias");
 }
 
 /// Tested directly, because whether a real plan suggests this change depends on measured speed.

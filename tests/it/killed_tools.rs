@@ -10,8 +10,6 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coel_node::control::Request;
-use coel_node::service::ModelInfo;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::Start;
 use coel_testnet::process::Process;
@@ -83,8 +81,7 @@ impl Rig {
         let (mut mesh, checkpoint) = (lone_node().await, Copy::new());
         // With the mesh serving Q8, `gc` may remove exact weights.
         coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q8"]).await.printed();
-        let import = Request::Import { dir: checkpoint.dir(), name: Some(MODEL.into()) };
-        let _: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
+        guarded(mesh.nodes()[0].import(checkpoint.dir(), Some(MODEL))).await.unwrap();
         let invite = mesh.invite(1).await.unwrap();
         mesh.join(vec![spec(NODES[1])], &invite).await.unwrap();
         let mut rig = Self { mesh, rng: StdRng::seed_from_u64(seed), takes: BTreeMap::new() };

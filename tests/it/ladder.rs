@@ -11,7 +11,7 @@ use coel_model::weights::gguf::Writer;
 use coel_model::weights::packed::Encoding;
 use coel_node::budget::ModelSizes;
 use coel_node::config::KV_TOKENS;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::Precision::{self, Exact, Q4, Q8};
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
@@ -44,7 +44,7 @@ async fn json_of(data: &Path, args: &[&str]) -> Value {
 }
 
 /// The share of the experts whose best ready replica is at `rung`; 0 while the model is not served.
-fn share(status: &Status, rung: Precision) -> f64 {
+fn share(status: &StatusDocument, rung: Precision) -> f64 {
     let best = status.placement.values().map(|replicas| replicas.iter().filter_map(|it| it.serves).max());
     best.filter(|best| status.readiness.ready && *best == Some(rung)).count() as f64
         / status.placement.len().max(1) as f64

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::path::Path;
 
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ async fn a_node_without_a_quorum_serves_its_own_disk_and_registers_its_imports_l
     coel_at(&desk, ["model", "unload", "tiny"]).await.printed();
 
     mesh.node(0).kill();
-    let is_local = |status: &Status| status.warnings.iter().any(|warning| warning.starts_with("local mode"));
+    let is_local = |status: &StatusDocument| status.warnings.iter().any(|warning| warning.starts_with("local mode"));
     let before = until(&mut mesh, 1, "local mode", is_local).await;
     serves(&desk, "tiny").await;
     let other = Copy::new();

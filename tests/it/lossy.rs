@@ -2,14 +2,16 @@
 
 use std::sync::{Arc, Mutex, mpsc};
 
+use coel_model::offload::trained::PredictorMode;
+use coel_model::internal::EngineSettings;
+use coel_testnet::load_on_cpu;
 use coel_model::lossy::{LossySettings, Reduction};
 use coel_model::nn::batch::Want;
 use coel_model::nn::codec::RowFormat;
 use coel_model::serve::device::Device;
-use coel_model::serve::engine::{Engine, EngineOptions, block_on};
+use coel_model::serve::engine::{Engine, block_on};
 use coel_model::serve::expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource};
 use coel_model::serve::session::SessionOptions;
-use coel_model::tools::local::LocalModel;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_store::Split;
 use coel_testnet::client::Client;
@@ -56,8 +58,8 @@ impl ExpertSource for Remote {
 /// An engine without experts, whose batches have at most `rows_max` rows.
 fn home(host: &Engine, rows_max: usize, kv_tokens: usize) -> (Engine, Arc<Remote>) {
     let checkpoint = Checkpoint::open(&fixture()).unwrap();
-    let options = EngineOptions { rows_max, kv_tokens, threads: 1, ..EngineOptions::default() };
-    let engine = Engine::start_with_spec(Device::Cpu, checkpoint.spec().clone(), options).unwrap();
+    let settings = EngineSettings { rows_max, kv_tokens, threads: 1, predictor: PredictorMode::Lookahead, ..EngineSettings::default() };
+    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
     block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
     let ((requests, asked), host) = (mpsc::channel(), host.clone());
     std::thread::spawn(move || {
@@ -83,7 +85,7 @@ async fn complete(engine: &Engine, prompt: &[u32], reply: &[u32]) -> (Vec<f32>, 
 #[test]
 fn batching_chunking_and_the_prefix_cache_never_change_a_reply() {
     let rng = &mut StdRng::seed_from_u64(seed());
-    let host = LocalModel::open(&fixture(), Device::Cpu).unwrap();
+    let host = load_on_cpu(&fixture()).unwrap();
     let mut text = || host.text.tokenizer.encode(&log(40, rng), true).unwrap();
     let (tokens, other) = (text(), text().split_off(1));
     // The second prompt continues the first one and its reply, as the next turn of a chat does. The third is a prefix

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Stdio;
 
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::Manifest;
 use coel_testnet::ask;
 use coel_testnet::assigned::Assigned;
@@ -198,7 +198,7 @@ async fn testnet_exit_codes_separate_usage_errors_from_failures() {
 async fn check_cli_and_metrics(data: &Path, answer: &str) {
     assert_eq!(coel_at(data, ["chat", QUESTION]).await.printed(), answer);
     let status = coel_at(data, ["status", "--json"]).await;
-    let status: Status = serde_json::from_str(status.printed()).unwrap();
+    let status: StatusDocument = serde_json::from_str(status.printed()).unwrap();
     assert_eq!((status.nodes.len(), status.coverage, status.replicas_min), (3, 1.0, 2));
     assert!(status.own.rows_remote > 0 && status.nodes.iter().all(|node| node.voter));
     for node in &status.nodes {
@@ -232,12 +232,12 @@ async fn second_turn_hits_the_prefix_cache([warm, cold]: &[String; 2]) {
     assert_eq!((&warm.0, warm.1 >= 32, cold.1), (&cold.0, true, 0), "{} tokens were found", warm.1);
 }
 
-async fn statuses(mesh: &mut coel_testnet::mesh::Mesh) -> Vec<Status> {
+async fn statuses(mesh: &mut coel_testnet::mesh::Mesh) -> Vec<StatusDocument> {
     mesh.statuses().await.into_iter().collect::<Result<_, _>>().unwrap()
 }
 
 /// The keys of the experts that the placement gives a node.
-fn held_by(status: &Status, node: u64) -> BTreeSet<String> {
+fn held_by(status: &StatusDocument, node: u64) -> BTreeSet<String> {
     let holds =
         |replicas: &Vec<coel_node::status::ReplicaStatus>| replicas.iter().any(|replica| replica.node.0 == node);
     status.placement.iter().filter(|(_, replicas)| holds(replicas)).map(|(expert, _)| expert.clone()).collect()

@@ -2,9 +2,9 @@
 
 use std::net::TcpListener;
 
-use coel_node::control::{InviteInfo, Request};
+use coel_node::control::{ControlRequest, InviteInfo};
 use coel_node::mesh::admission::invite::Invite;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_testnet::ask;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
@@ -61,7 +61,7 @@ async fn invalid_invites_are_refused() {
 
     // Any member may invite. A member that has joined starts again without the invite line.
     coel_at(&data, ["invite", "--expires", "0s"]).await.refused(2, &["must be greater than zero"]);
-    let line: String = mesh.nodes()[1].ask(&Request::Invite { uses: 1, ttl_s: 0 }, |_, _, _| ()).await.unwrap();
+    let line: String = mesh.nodes()[1].ask(ControlRequest::Invite { uses: 1, ttl_s: 0 }).await.unwrap();
     join(&line).await.refused(1, &["expired at 20", "it is 20", "coel invite"]);
     assert!(mesh.node(1).stop().await);
     mesh.node(1).start(&Start::Again).await.unwrap();
@@ -81,7 +81,7 @@ async fn invites_outlive_their_issuer_and_a_kicked_node_needs_a_new_one() {
     let mut mesh = lone_node().await;
     let line = mesh.invite(2).await.unwrap();
     mesh.join(vec![spec("b"), spec("c")], &line).await.unwrap();
-    let three_vote = |status: &Status| status.nodes.iter().filter(|node| node.voter).count() == 3;
+    let three_vote = |status: &StatusDocument| status.nodes.iter().filter(|node| node.voter).count() == 3;
     until(&mut mesh, 0, "three voters", three_vote).await;
     let qr = coel_at(&mesh.nodes()[0].data(), ["invite", "--qr"]).await;
     let line = qr.printed().lines().last().unwrap().to_owned();

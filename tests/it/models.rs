@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use coel_node::control::{ControlRequest, Scope};
 use coel_model::tools::synth::SynthSpec;
-use coel_node::control::{self, Request};
-use coel_node::status::{FullStatus, ModelState, ModelSummary};
+use coel_node::status::{StatusDocument, ModelState, ModelSummary};
 use coel_testnet::budget::Budget;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
@@ -80,8 +80,8 @@ impl Client {
     }
 
     async fn models(&self) -> BTreeMap<String, ModelSummary> {
-        let status: FullStatus = control::ask(&self.data, &Request::Status, |_, _, _| ()).await.unwrap();
-        status.extra.model_details.into_iter().map(|model| (model.name.clone(), model)).collect()
+        let status: StatusDocument = Scope::from(self.data.as_path()).ask(ControlRequest::Status).await.unwrap();
+        status.model_details.into_iter().map(|model| (model.name.clone(), model)).collect()
     }
 
     async fn until(&self, wanted: impl Fn(&BTreeMap<String, ModelSummary>) -> bool) -> BTreeMap<String, ModelSummary> {

@@ -2,9 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use coel_node::control::Request;
-use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::network::{self, Links};
 use coel_testnet::node::{NodeSpec, Start};
@@ -29,7 +27,7 @@ async fn three_machines() -> (Mesh, Links) {
     let invite = mesh.invite(2).await.unwrap();
     mesh.join_from(1, &invite).await.unwrap();
     for index in 0..NAMES.len() {
-        let all_vote = |status: &Status| status.nodes.iter().filter(|node| node.voter).count() == NAMES.len();
+        let all_vote = |status: &StatusDocument| status.nodes.iter().filter(|node| node.voter).count() == NAMES.len();
         until(&mut mesh, index, "three voters", all_vote).await;
     }
     (mesh, links)
@@ -38,7 +36,7 @@ async fn three_machines() -> (Mesh, Links) {
 /// Waits until all nodes reach this one at its new address, and have forgotten the old one.
 async fn is_found(mesh: &mut Mesh, moved: usize, new: Ipv4Addr) {
     let old = mesh.nodes()[moved].host().unwrap().address();
-    let knows = |status: &Status| {
+    let knows = |status: &StatusDocument| {
         let node = status.nodes.iter().find(|node| node.name == NAMES[moved]).unwrap();
         let is_at = |ip: Ipv4Addr| node.addresses.iter().any(|address| address.contains(&format!("/{ip}/")));
         ["up", "self"].contains(&node.liveness.as_str()) && node.relay.is_none() && is_at(new) && !is_at(old)
@@ -55,8 +53,7 @@ async fn request_survives_an_address_change_of_its_home() {
         return;
     }
     let (mut mesh, links) = three_machines().await;
-    let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    guarded(mesh.nodes()[0].ask::<ModelInfo>(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     until(&mut mesh, 1, "readiness", |status| status.readiness.ready).await;
     let (home, prompt) = (&mesh.nodes()[1], Alone::new().story());
     let host = home.host().unwrap();

@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use coel_node::control::Request;
-use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::control::ControlRequest;
+use coel_node::status::StatusDocument;
 use coel_store::Split;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::network::link::Shape;
@@ -32,7 +31,7 @@ async fn answer(mesh: &Mesh, index: usize) -> String {
 }
 
 /// `None` if the peer is not up, `Some(None)` for a direct path, and otherwise the relay's name.
-fn path(status: &Status, to: usize) -> Option<Option<&str>> {
+fn path(status: &StatusDocument, to: usize) -> Option<Option<&str>> {
     let node = status.nodes.iter().find(|node| node.name == NAMES[to]);
     node.filter(|node| node.liveness == "up").map(|node| node.relay.as_deref())
 }
@@ -71,12 +70,11 @@ async fn joins(Homes { ports, only_https, percent, split }: Homes, relay: Option
         mesh.node(0).set_flags(vec!["--listen".into(), listen.into()]);
     }
     mesh.node(0).start(&Start::New).await.unwrap();
-    let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    guarded(mesh.nodes()[0].ask::<ModelInfo>(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     mesh.node(1).start(&Start::Join(invite)).await.unwrap();
     until(&mut mesh, 1, "the public node", |status| path(status, 0) == Some(None)).await;
-    let invite: String = mesh.nodes()[1].ask(&Request::Invite { uses: 1, ttl_s: 3600 }, |_, _, _| ()).await.unwrap();
+    let invite: String = mesh.nodes()[1].ask(ControlRequest::Invite { uses: 1, ttl_s: 3600 }).await.unwrap();
 
     mesh.node(2).start(&Start::Join(invite)).await.unwrap();
     for (node, other) in [(2, 1), (1, 2)] {

@@ -225,7 +225,7 @@ fn a_pipe_in_a_folder_is_never_waited_for() {
 }
 
 /// The code that may read a whole file without a limit.
-const UNLIMITED: [&str; 26] = [
+const UNLIMITED: [&str; 25] = [
     // The system's own files.
     "model/gpu/",
     "node/os/",
@@ -233,7 +233,6 @@ const UNLIMITED: [&str; 26] = [
     "model/weights/src/input/target.rs",
     "node/src/control/weights/exporting/folder.rs",
     // Files that coel wrote itself.
-    "gossip/src/compat.rs",
     "model/src/serve/self_check/verdicts.rs",
     "node/src/catalog/cloud/copy.rs",
     "node/src/catalog/cloud/seen.rs",

@@ -1,12 +1,11 @@
 //! Experts on disk: two nodes without enough memory for the model serve it from disk, until a third one joins.
 
+use coel_node::control::ControlRequest;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::parts::parts;
 use coel_model::weights::slices::Precision as Slices;
 use coel_model::weights::slicing::part_slices::part_bytes;
-use coel_node::control::Request;
-use coel_node::service::ModelInfo;
-use coel_node::status::{Counts, FullStatus, Status};
+use coel_node::status::{Counts, StatusDocument};
 use coel_store::Split;
 use coel_testnet::ask;
 use coel_testnet::budget::Budget;
@@ -67,7 +66,7 @@ fn bytes_on_disk(data: &std::path::Path) -> u64 {
     bytes
 }
 
-fn is_settled(status: &Status, nodes: usize) -> bool {
+fn is_settled(status: &StatusDocument, nodes: usize) -> bool {
     status.nodes.len() == nodes
         && status.coverage == 1.0
         && status.placement.values().flatten().all(|replica| replica.ready)
@@ -75,15 +74,14 @@ fn is_settled(status: &Status, nodes: usize) -> bool {
 
 /// Returns every node's status, after checking its memory and disk budgets against both its own accounting and the
 /// actual RSS and files.
-async fn within_budgets(mesh: &mut Mesh) -> Vec<Status> {
-    let statuses: Vec<Status> = mesh.statuses().await.into_iter().map(Result::unwrap).collect();
+async fn within_budgets(mesh: &mut Mesh) -> Vec<StatusDocument> {
+    let statuses: Vec<StatusDocument> = mesh.statuses().await.into_iter().map(Result::unwrap).collect();
     for (node, status) in mesh.nodes().iter().zip(&statuses) {
         let own = &status.own;
         assert!(own.memory_bytes <= own.memory_budget_bytes, "{}: {own:?}", node.name());
         // As in the demo, this excludes the executable's pages, whose number depends on the build and the page cache.
-        let full: FullStatus = node.ask(&Request::Status, |_, _, _| ()).await.unwrap();
         let data_bytes = coel_os::process::data_bytes(node.pid().unwrap()).unwrap();
-        let grown = data_bytes.saturating_sub(full.extra.own.data_before_bytes);
+        let grown = data_bytes.saturating_sub(own.data_before_bytes);
         assert!(grown <= own.memory_budget_bytes + RSS_SLACK_BYTES, "{} grew by {grown}: {own:?}", node.name());
         let me = status.nodes.iter().find(|other| other.node_id == status.node_id).unwrap();
         if let Some(disk) = me.disk_budget_bytes {
@@ -107,8 +105,7 @@ async fn experts_are_paged_from_disk_until_memory_suffices() {
     // Force the expert split. The `stages` tests cover paging in a split by layers.
     let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     mesh.create(spec("a", 30, Some(64 << 20))).await.unwrap();
-    let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     until(&mut mesh, 0, "the importer pages all experts", |status| {
         is_settled(status, 1) && status.own.paged == EXPERTS && status.nodes[0].precisions == ALL
     })
@@ -175,8 +172,7 @@ async fn a_model_that_fits_in_no_other_way_is_paged_without_a_disk_budget() {
     let _turn = turn().await;
     let mut mesh = Mesh::new(launcher()).unwrap();
     let data = mesh.create(spec("a", 30, None)).await.unwrap().data();
-    let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let status = until(&mut mesh, 0, "all experts are paged", |it| it.readiness.ready && it.own.paged == EXPERTS).await;
     assert_eq!(status.nodes[0].disk_budget_bytes, None);
     let engine_bytes = status.own.ledger.unwrap().total();
@@ -207,8 +203,7 @@ async fn a_request_waits_while_a_moved_file_is_fetched_back_from_a_peer() {
     let desk = mesh.create(NodeSpec { flags, ..spec("desk", 100, None) }).await.unwrap().data();
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("laptop", 0, Some(1 << 30)) }], &invite).await.unwrap();
-    let request = Request::Import { dir: copy.dir(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(copy.dir(), Some(MODEL))).await.unwrap();
     until(&mut mesh, 0, "all experts are paged", |it| it.readiness.ready && it.own.paged == EXPERTS).await;
     until_single(&desk, <[_]>::is_empty).await;
 
@@ -224,8 +219,7 @@ async fn a_failed_read_fails_over_to_another_replica() {
     let _turn = turn().await;
     let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     mesh.create(sized("home", 100)).await.unwrap();
-    let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     // A forced placement is at exact precision, of which a host's memory holds less than a third.
     let flags = ["--precision", "exact", "--disk", "256MiB"];
     let host = |name: &str| NodeSpec { flags: flags.into_iter().map(Into::into).collect(), ..spec(name, 100, None) };
@@ -236,10 +230,10 @@ async fn a_failed_read_fails_over_to_another_replica() {
     // Both hosts page every expert, and the home has none.
     let experts = manifest(&mesh, &status).experts;
     let hosts = Vec::from_iter(status.nodes.iter().map(|node| node.node_id).filter(|node| *node != status.node_id));
-    let place = Request::Place { replicas: experts.keys().map(|expert| (*expert, hosts.clone())).collect() };
+    let place = ControlRequest::Place { replicas: experts.keys().map(|expert| (*expert, hosts.clone())).collect() };
     guarded(async {
         // It is refused if the planner commits a change at the same time.
-        while mesh.nodes()[0].ask::<()>(&place, |_, _, _| ()).await.is_err() {
+        while mesh.nodes()[0].ask::<()>(place.clone()).await.is_err() {
             tokio::time::sleep(POLL).await;
         }
     })

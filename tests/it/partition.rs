@@ -1,8 +1,6 @@
 //! A silent network partition between running nodes, each in its own network namespace.
 
-use coel_node::control::Request;
-use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::network;
 use coel_testnet::node::Start;
@@ -38,20 +36,19 @@ async fn partitioned_node_serves_refuses_writes_and_rejoins_without_an_election(
         mesh.add(spec(name)).unwrap().place(host);
     }
     mesh.node(0).start(&Start::New).await.unwrap();
-    let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    guarded(mesh.nodes()[0].ask::<ModelInfo>(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let invite = mesh.invite(2).await.unwrap();
     for index in [1, 2] {
         mesh.node(index).start(&Start::Join(invite.clone())).await.unwrap();
     }
     for index in 0..NAMES.len() {
-        let whole = |status: &Status| status.replicas_min == 3 && status.nodes.iter().all(|node| node.voter);
+        let whole = |status: &StatusDocument| status.replicas_min == 3 && status.nodes.iter().all(|node| node.voter);
         until(&mut mesh, index, "three voters, and the whole model on each", whole).await;
     }
     let before = answer(&mesh, CUT).await;
 
     links.lock().cut_off(&[CUT]);
-    let elected = |status: &Status| {
+    let elected = |status: &StatusDocument| {
         let leads = status.nodes.iter().find(|node| Some(node.node_id) == status.leader);
         leads.is_some_and(|node| node.name != NAMES[CUT])
     };
@@ -71,7 +68,7 @@ async fn partitioned_node_serves_refuses_writes_and_rejoins_without_an_election(
     let agreed = until(&mut mesh, CUT, "a leader", |status| status.leader.is_some()).await;
     assert_eq!((agreed.leader, agreed.term), (majority.leader, majority.term));
     let ahead = mesh.nodes()[OTHER].status().await.unwrap();
-    let whole = |status: &Status| status.applied >= ahead.applied && status.warnings.is_empty();
+    let whole = |status: &StatusDocument| status.applied >= ahead.applied && status.warnings.is_empty();
     until(&mut mesh, CUT, "it has caught up with the others", whole).await;
     for _ in 0..INVITES {
         coel_at(&mesh.nodes()[CUT].data(), ["invite"]).await.printed();

@@ -1,8 +1,6 @@
 //! Outside load: peers see it, and expert calls go to the idle replica.
 
-use coel_node::control::Request;
-use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::Split;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
@@ -37,10 +35,9 @@ async fn calls_avoid_the_host_that_gossips_load_and_the_reply_stays_the_same() {
     mesh.create(spec("a")).await.unwrap();
     let invite = mesh.invite(2).await.unwrap();
     mesh.join(vec![spec("b")], &invite).await.unwrap();
-    let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     mesh.join(vec![home()], &invite).await.unwrap();
-    let is_replicated = |status: &Status| status.readiness.ready && is_settled(status) && status.replicas_min == 2;
+    let is_replicated = |status: &StatusDocument| status.readiness.ready && is_settled(status) && status.replicas_min == 2;
     until(&mut mesh, HOME, "two replicas of every expert", is_replicated).await;
     // Until its trunk is loaded, the home hands whole requests to a host and makes no expert calls.
     until(&mut mesh, HOME, "the home has loaded its trunk", |status| {
@@ -53,7 +50,7 @@ async fn calls_avoid_the_host_that_gossips_load_and_the_reply_stays_the_same() {
         let (name, file) = (mesh.nodes()[busy].name().to_owned(), mesh.nodes()[busy].data().join("load.json"));
         let sees = |headroom: (f64, f64)| {
             let name = name.clone();
-            move |status: &Status| {
+            move |status: &StatusDocument| {
                 status
                     .nodes
                     .iter()

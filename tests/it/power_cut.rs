@@ -11,11 +11,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use coel_node::control::{self, Request};
+use coel_store::internal::MeshState;
+use coel_node::control::{ControlRequest, Scope};
 use coel_node::internal::invite_verifier;
 use coel_node::mesh::admission::invite::Invite;
-use coel_node::status::Status;
-use coel_store::{Recovery, State, TokenHash};
+use coel_node::status::StatusDocument;
+use coel_store::{Recovery, TokenHash};
 use coel_testnet::disk::copy_folder;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::Start;
@@ -62,8 +63,8 @@ impl Load {
             let (data, into, count) = (data.clone(), Arc::clone(into), count.clone());
             writers.spawn(async move {
                 for _ in 0..COMMANDS_MAX / NODES.len() {
-                    let request = Request::Invite { uses: 1, ttl_s: 86_400 };
-                    match control::ask::<String>(&data, &request, |_, _, _| ()).await {
+                    let request = ControlRequest::Invite { uses: 1, ttl_s: 86_400 };
+                    match Scope::from(data.as_path()).ask::<String>(request).await {
                         Ok(line) => {
                             let invite: Invite = line.parse().unwrap();
                             let mut into = into.lock().unwrap();
@@ -113,7 +114,7 @@ impl Cluster {
             mesh.node(index).start(&start).await.unwrap();
             disks.push(disk);
         }
-        let all_vote = |status: &Status| status.nodes.len() == 3 && status.nodes.iter().all(|node| node.voter);
+        let all_vote = |status: &StatusDocument| status.nodes.len() == 3 && status.nodes.iter().all(|node| node.voter);
         for index in 0..NODES.len() {
             until(&mut mesh, index, "three voters", all_vote).await;
         }
@@ -175,8 +176,8 @@ impl Cluster {
         }
         loop {
             let statuses = self.mesh.statuses().await;
-            let statuses: Vec<Status> = statuses.into_iter().map(|status| status.unwrap()).collect();
-            let of = |status: &Status| (status.leader, status.applied);
+            let statuses: Vec<StatusDocument> = statuses.into_iter().map(|status| status.unwrap()).collect();
+            let of = |status: &StatusDocument| (status.leader, status.applied);
             let is_equal = statuses.iter().all(|status| of(status) == of(&statuses[0])) && statuses[0].leader.is_some();
             if is_equal {
                 let first = &statuses[0];
@@ -212,7 +213,7 @@ impl Cluster {
 }
 
 /// The state in a stopped node's log. Opening a log runs crash recovery, so this opens a copy.
-async fn read_log(data: &Path) -> State {
+async fn read_log(data: &Path) -> MeshState {
     let copy = tempfile::tempdir().unwrap();
     copy_folder(&data.join("log"), &copy.path().join("log")).unwrap();
     Recovery::open(copy.path()).await.unwrap().state().clone()

@@ -3,9 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_node::control::Request;
-use coel_node::service::ModelInfo;
-use coel_node::status::{Counts, ReplicaStatus, Status};
+use coel_node::status::{Counts, ReplicaStatus, StatusDocument};
 use coel_store::{ExpertId, Manifest, Precision, Slices};
 use coel_testnet::ask;
 use coel_testnet::assigned::Assigned;
@@ -22,23 +20,23 @@ use crate::support::{
 const LONG_TOKENS: usize = 120;
 
 /// Whether every expert is covered and every placed replica is ready.
-pub fn is_settled(status: &Status) -> bool {
+pub fn is_settled(status: &StatusDocument) -> bool {
     status.coverage == 1.0 && status.placement.values().flatten().all(|replica| replica.ready)
 }
 
 /// Whether the mesh has `nodes` members, each has experts, and all of these are ready.
-pub fn all_serve(status: &Status, nodes: usize) -> bool {
+pub fn all_serve(status: &StatusDocument, nodes: usize) -> bool {
     status.nodes.len() == nodes && status.nodes.iter().all(|node| node.experts > 0) && is_settled(status)
 }
 
 /// The manifest of the placed model, from the importer's folder.
-pub fn manifest(mesh: &Mesh, status: &Status) -> Manifest {
+pub fn manifest(mesh: &Mesh, status: &StatusDocument) -> Manifest {
     let id = &status.model.as_ref().unwrap().id;
     Assigned::read(&mesh.nodes()[0].data(), id).unwrap().manifest().clone()
 }
 
 /// The slices of every expert that the placement gives a node.
-fn held<'a>(manifest: &'a Manifest, status: &Status, node: u64) -> BTreeMap<ExpertId, &'a Slices> {
+fn held<'a>(manifest: &'a Manifest, status: &StatusDocument, node: u64) -> BTreeMap<ExpertId, &'a Slices> {
     let placed = status.placement.iter().filter(|(_, replicas)| replicas.iter().any(|r| r.node.0 == node));
     let placed = placed.map(|(expert, _)| expert.parse::<ExpertId>().unwrap());
     placed.map(|expert| (expert, &manifest.experts[&expert])).collect()
@@ -97,7 +95,7 @@ async fn a_mesh_too_small_for_exact_weights_serves_at_mixed_precision() {
     let fetched = coel_at(&mesh.nodes()[1].data(), fetch).await;
     assert!(fetched.printed().contains("frees memory to serve 1"), "{fetched:#?}");
     let is_raised =
-        |status: &Status| lowest(&status.placement[&expert]) == Some(Precision::Exact) && is_settled(status);
+        |status: &StatusDocument| lowest(&status.placement[&expert]) == Some(Precision::Exact) && is_settled(status);
     until(&mut mesh, 1, "the expert is served at exact precision", is_raised).await;
     job.ask(&mut mesh, |_| ()).await.unwrap();
 }
@@ -112,8 +110,7 @@ async fn experts_are_raised_and_lowered_while_a_chat_runs() {
     coel_at(&data, ["model", "precision", "q4"]).await.printed();
     assert_eq!(coel_at(&data, ["model", "precision"]).await.printed(), "q4");
     coel_at(&data, ["model", "precision", "q5"]).await.refused(2, &["q5", "q4, q8, exact"]);
-    let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     let q8_trunk = NodeSpec { flags: vec!["--trunk".into(), "q8".into()], ..spec("b") };
     mesh.join(vec![q8_trunk], &invite).await.unwrap();
@@ -123,7 +120,7 @@ async fn experts_are_raised_and_lowered_while_a_chat_runs() {
             Precision::Q8 => counts == Counts { q8: 144, ..Counts::default() },
             Precision::Exact => false,
         };
-        move |status: &Status| {
+        move |status: &StatusDocument| {
             is_settled(status) && status.nodes.len() == 2 && status.nodes.iter().all(|node| wanted(node.precisions))
         }
     };
@@ -133,7 +130,7 @@ async fn experts_are_raised_and_lowered_while_a_chat_runs() {
     .await;
     let manifest = manifest(&mesh, &low);
     let node = low.node_id.0;
-    let fetched = |status: &Status| status.own.bytes_fetched;
+    let fetched = |status: &StatusDocument| status.own.bytes_fetched;
     let sum = |of: fn(&Slices) -> u64| held(&manifest, &low, node).values().map(|slices| of(slices)).sum::<u64>();
     let files: u64 = manifest.files.iter().map(|file| file.blob.bytes).sum();
     let encoded = manifest.encode().unwrap().0.len() as u64;
@@ -190,8 +187,7 @@ async fn a_precision_that_does_not_fit_is_refused_unless_a_node_may_page() {
     let mut mesh = Mesh::new(launcher()).unwrap();
     let flags = ["--auto-paging", "false"].map(Into::into).into();
     mesh.create(NodeSpec { flags, ..sized("a", 60) }).await.unwrap();
-    let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let before = until(&mut mesh, 0, "serving", |status| status.readiness.ready && is_settled(status)).await;
     let data = mesh.nodes()[0].data();
     coel_at(&data, ["model", "precision", "exact"]).await.refused(1, &["at exact", "B is missing", "--memory"]);
@@ -204,7 +200,7 @@ async fn a_precision_that_does_not_fit_is_refused_unless_a_node_may_page() {
     mesh.node(0).start(&Start::Again).await.unwrap();
     until(&mut mesh, 0, "serving again", |status| status.readiness.ready && status.leader.is_some()).await;
     coel_at(&data, ["model", "precision", "exact"]).await.refused(0, &["are paged from disk: expect about"]);
-    let pages_exact = |status: &Status| status.own.paged > 0 && status.nodes[0].precisions.exact == 144;
+    let pages_exact = |status: &StatusDocument| status.own.paged > 0 && status.nodes[0].precisions.exact == 144;
     until(&mut mesh, 0, "exact experts are paged", |status| is_settled(status) && pages_exact(status)).await;
 }
 
@@ -213,12 +209,11 @@ async fn a_precision_that_does_not_fit_is_refused_unless_a_node_may_page() {
 async fn slices_are_derived_from_local_exact_weights() {
     let _turn = turn().await;
     let mut mesh = crate::support::lone_node().await;
-    let request = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("b")], &invite).await.unwrap();
     let all = |wanted: Counts| {
-        move |status: &Status| {
+        move |status: &StatusDocument| {
             let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
             is_settled(status) && status.readiness.ready && own.is_some_and(|own| own.precisions == wanted)
         }
@@ -230,7 +225,7 @@ async fn slices_are_derived_from_local_exact_weights() {
     // Only the importer has slices, and it leaves. The other node has the exact weights.
     coel_at(&mesh.nodes()[0].data(), ["leave"]).await.printed();
     assert!(mesh.node(0).wait_end().await.is_some_and(|ended| ended.success()));
-    let is_alone = |status: &Status| status.nodes.len() == 1 && is_settled(status) && status.leader.is_some();
+    let is_alone = |status: &StatusDocument| status.nodes.len() == 1 && is_settled(status) && status.leader.is_some();
     until(&mut mesh, 1, "alone", is_alone).await;
     let data = mesh.nodes()[1].data();
     // Delete any slices that the importer handed over.
@@ -272,8 +267,7 @@ async fn a_precision_that_needs_missing_slices_is_refused_with_a_remedy() {
         data[at..][..2].copy_from_slice(&[0x80, 0x71]);
     });
     let mut mesh = crate::support::lone_node().await;
-    let request = Request::Import { dir: copy.dir(), name: None };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(copy.dir(), None)).await.unwrap();
     until(&mut mesh, 0, "serving", is_settled).await;
     let data = mesh.nodes()[0].data();
     let remedy = "coel model precision q4..";

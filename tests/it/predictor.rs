@@ -4,14 +4,14 @@
 use std::path::Path;
 use std::time::Duration;
 
+use coel_model::internal::EngineSettings;
 use coel_model::nn::batch::Want;
 use coel_model::offload::trained::PredictorMode;
 use coel_model::serve::device::{self, Device};
-use coel_model::serve::engine::{Engine, EngineOptions, block_on};
+use coel_model::serve::engine::{Engine, block_on};
 use coel_model::serve::session::SessionOptions;
 use coel_model::tools::predictor::FILE_NAME;
 use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::layout;
 use coel_node::config::Size;
 use coel_testnet::ask;
 use coel_testnet::budget::Budget;
@@ -87,13 +87,12 @@ fn decode(engine: &Engine, prompt: usize, more: usize) -> Vec<Vec<f32>> {
 }
 
 /// An engine with the bundled model. Its experts are on disk if it has a disk cache.
-fn engine(device: Device, options: EngineOptions, mode: PredictorMode) -> Engine {
-    let (checkpoint, on_disk) = (Checkpoint::open(&fixture()).unwrap(), options.disk_cache_bytes > 0);
-    let options = EngineOptions { kv_tokens: 256, ..options };
-    let engine = Engine::start(device, checkpoint.config().clone(), options).unwrap();
-    engine.predictor().select(mode);
+fn engine(device: Device, settings: EngineSettings, mode: PredictorMode) -> Engine {
+    let (checkpoint, on_disk) = (Checkpoint::open(&fixture()).unwrap(), settings.disk_cache_bytes > 0);
+    let settings = EngineSettings { kv_tokens: 256, predictor: mode, ..settings };
+    let engine = Engine::launch(device, checkpoint.spec().clone(), settings).unwrap();
     block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
-    for id in layout::experts(checkpoint.config()) {
+    for id in checkpoint.spec().experts() {
         match on_disk {
             true => block_on(engine.load_expert_tensors_on_disk(id, checkpoint.expert(id))).unwrap(),
             false => block_on(engine.load_expert_tensors(id, checkpoint.expert(id))).unwrap(),
@@ -104,10 +103,10 @@ fn engine(device: Device, options: EngineOptions, mode: PredictorMode) -> Engine
 
 #[test]
 fn prefetch_stays_within_budget_and_is_bit_exact() {
-    let expected = decode(&engine(Device::Cpu, EngineOptions::default(), PredictorMode::Off), 140, 40);
+    let expected = decode(&engine(Device::Cpu, EngineSettings::default(), PredictorMode::Off), 140, 40);
     let disk_cache_bytes = 40 * EXPERT_BYTES;
     let [(_, without), (trained, with)] = [PredictorMode::Off, PredictorMode::Auto].map(|mode| {
-        let engine = engine(Device::Cpu, EngineOptions { disk_cache_bytes, ..EngineOptions::default() }, mode);
+        let engine = engine(Device::Cpu, EngineSettings { disk_cache_bytes, ..EngineSettings::default() }, mode);
         assert!(decode(&engine, 140, 40) == expected, "{mode}");
         let stats = engine.offload_stats();
         (engine, stats)
@@ -123,8 +122,8 @@ fn prefetch_stays_within_budget_and_is_bit_exact() {
 
 #[test]
 fn a_request_that_stays_off_the_disk_leaves_no_trace_in_the_saved_predictor() {
-    let options = EngineOptions { disk_cache_bytes: 40 * EXPERT_BYTES, ..EngineOptions::default() };
-    let engine = engine(Device::Cpu, options, PredictorMode::default());
+    let settings = EngineSettings { disk_cache_bytes: 40 * EXPERT_BYTES, ..EngineSettings::default() };
+    let engine = engine(Device::Cpu, settings, PredictorMode::default());
     let folder = tempfile::tempdir().unwrap();
     let saved_after = |options: SessionOptions| {
         let mut session = engine.open_session_with(16, options).unwrap();
@@ -147,8 +146,8 @@ fn experts_are_promoted_to_the_gpu_ahead_of_use() {
     if device::memory(device).is_none() {
         return skip("COEL_REQUIRE_VULKAN", &format!("{device} is missing, or does not report its memory"));
     }
-    let options = EngineOptions { device_expert_bytes: Some(48 * EXPERT_BYTES), ..EngineOptions::default() };
-    let offloading = engine(device, options, PredictorMode::Trained);
+    let settings = EngineSettings { device_expert_bytes: Some(48 * EXPERT_BYTES), ..EngineSettings::default() };
+    let offloading = engine(device, settings, PredictorMode::Trained);
     offloading.predictor().set_spare_bytes(offloading.predictor().bytes());
     let loaded = offloading.offload_stats();
     let logits = decode(&offloading, 1, 5);
@@ -156,12 +155,12 @@ fn experts_are_promoted_to_the_gpu_ahead_of_use() {
     assert_eq!(offloading.predictor().trained_tokens(), Some(6));
     let expert_bytes = stats.device.bytes / stats.device.experts as u64;
     assert!(stats.device.bytes_promoted > stats.device.promoted * expert_bytes, "only on demand: {stats:?}");
-    let expected = decode(&engine(Device::Cpu, EngineOptions::default(), PredictorMode::Off), 1, 5);
+    let expected = decode(&engine(Device::Cpu, EngineSettings::default(), PredictorMode::Off), 1, 5);
     assert!(logits.concat().iter().zip(expected.concat()).all(|(gpu, cpu)| (gpu - cpu).abs() < 1e-2));
 
     // With disk offload, the GPU computes every expert, so the logits must be bit-identical.
-    let options = EngineOptions { disk_cache_bytes: 48 * EXPERT_BYTES, ..EngineOptions::default() };
-    let [off, trained] = [PredictorMode::Off, PredictorMode::Trained].map(|mode| engine(device, options.clone(), mode));
+    let settings = EngineSettings { disk_cache_bytes: 48 * EXPERT_BYTES, ..EngineSettings::default() };
+    let [off, trained] = [PredictorMode::Off, PredictorMode::Trained].map(|mode| engine(device, settings.clone(), mode));
     assert!(decode(&trained, 2, 1) == decode(&off, 2, 1) && trained.offload_stats().prefetched > 0);
 }
 
@@ -197,7 +196,7 @@ async fn paging_node_trains_and_persists_its_predictor() {
     wait_for(|| file.exists()).await;
     assert!(mesh.node(0).stop().await);
     // `block_on` must not run on the runtime's thread.
-    let load = move || engine(Device::Cpu, EngineOptions::default(), PredictorMode::Off).predictor().load(&file);
+    let load = move || engine(Device::Cpu, EngineSettings::default(), PredictorMode::Off).predictor().load(&file);
     let stored = tokio::task::spawn_blocking(load).await.unwrap().unwrap();
     assert!(stored >= 64, "{stored}");
 

@@ -2,9 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use coel_node::control::Request;
-use coel_node::service::ModelInfo;
-use coel_node::status::{OwnStatus, Status};
+use coel_node::status::{OwnFigures, StatusDocument};
 use coel_store::Split;
 use coel_testnet::ask;
 use coel_testnet::budget::Budget;
@@ -29,7 +27,7 @@ fn spec(name: &str, budget: &Budget) -> NodeSpec {
     }
 }
 
-fn kv_bytes(own: &OwnStatus) -> u64 {
+fn kv_bytes(own: &OwnFigures) -> u64 {
     own.ledger.unwrap().kv_bytes_reserved
 }
 
@@ -41,8 +39,7 @@ async fn a_node_under_memory_pressure_sheds_experts_while_serving_and_takes_them
     mesh.create(spec("desk", &budget)).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("laptop", &budget)], &invite).await.unwrap();
-    let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     until(&mut mesh, 0, "serving", is_settled).await;
     let before = until(&mut mesh, 1, "serving", is_settled).await.own;
     let apis = [0, 1].map(|node| mesh.nodes()[node].api().unwrap());
@@ -65,7 +62,7 @@ async fn a_node_under_memory_pressure_sheds_experts_while_serving_and_takes_them
         let readings = json!({"memory": allowed as f64 / budget.bytes(70) as f64, "critical": true});
         std::fs::write(&file, readings.to_string()).unwrap();
         let allowed = allowed + budget.bytes(70) / 255;
-        let shed = until(&mut mesh, 1, "spare replicas are dropped and the rest is paged", |status: &Status| {
+        let shed = until(&mut mesh, 1, "spare replicas are dropped and the rest is paged", |status: &StatusDocument| {
             let own = &status.own;
             own.experts <= budget.experts / 3 && own.paged > 0 && own.memory_bytes <= allowed && is_settled(status)
         })
@@ -88,7 +85,7 @@ async fn a_node_under_memory_pressure_sheds_experts_while_serving_and_takes_them
 async fn a_node_without_memory_for_the_trunk_gives_up_its_spare_copy_and_serves_through_its_peer() {
     let _turn = turn().await;
     let (mut mesh, _, _) = mesh(2, 120).await;
-    let has_copy = |status: &Status| status.replicas_min == 2 && status.readiness.ready && is_settled(status);
+    let has_copy = |status: &StatusDocument| status.replicas_min == 2 && status.readiness.ready && is_settled(status);
     let before = until(&mut mesh, 1, "both hold the model", has_copy).await;
     let chat = async || ask::chat(&before.api, MODEL, QUESTION, |_| ()).await.unwrap().text;
     let expected = chat().await;

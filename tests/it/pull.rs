@@ -1,10 +1,11 @@
 //! Pulls from the cloud: a mesh downloads one copy cooperatively, resumes after a kill, and downloads lost blobs again.
 
+use coel_testnet::requests;
+use coel_node::control::ControlRequest;
 use coel_cloud::internal::list_hashes;
 use coel_cloud::testing::{Fault, Hub};
-use coel_node::control::Request;
 use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};
 
@@ -40,12 +41,12 @@ pub async fn mesh_of(mut nodes: Vec<NodeSpec>) -> Mesh {
     mesh
 }
 
-fn are_there(status: &Status) -> bool {
+fn are_there(status: &StatusDocument) -> bool {
     status.nodes.iter().all(|node| ["self", "up"].contains(&node.liveness.as_str()))
 }
 
-pub fn pull() -> Request {
-    Request::Pull { location: REPOSITORY.parse().unwrap(), name: None }
+pub fn pull() -> ControlRequest {
+    requests::pull(REPOSITORY.parse().unwrap())
 }
 
 /// Bytes of the weights, and of the metadata that every node reads.
@@ -59,8 +60,7 @@ pub fn bytes() -> (u64, u64) {
 async fn a_mesh_pulls_one_copy_cooperatively_despite_rate_limit_errors() {
     let _turn = turn().await;
     let alone = lone_node().await;
-    let import = Request::Import { dir: fixture(), name: None };
-    let imported: ModelInfo = guarded(alone.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
+    let imported = guarded(alone.nodes()[0].import(fixture(), None)).await.unwrap();
     drop(alone);
 
     let hub = hub().await;
@@ -92,7 +92,7 @@ async fn killed_pull_resumes_from_the_parts_on_all_nodes() {
     kill_at(&mut mesh, &request, 50).await;
     hub.limit(0);
     until(&mut mesh, 0, "both nodes are up", |status| status.leader.is_some() && are_there(status)).await;
-    let model: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    let model: ModelInfo = guarded(mesh.nodes()[0].ask(request)).await.unwrap();
     assert_eq!(model.name, REPOSITORY);
     // The kill loses the batches in flight, which are an eighth of the model.
     let sent = hub.bytes_sent();
@@ -109,7 +109,7 @@ async fn a_first_model_that_cannot_be_served_yet_is_announced_before_its_downloa
     mesh.create(NodeSpec { flags, env: on(&hub, "a").env, ..sized("a", 30) }).await.unwrap();
     let (heard, mut reports) = tokio::sync::mpsc::unbounded_channel();
     let request = pull();
-    let pulling = mesh.nodes()[0].ask::<ModelInfo>(&request, |what, _, _| drop(heard.send(what.to_owned())));
+    let pulling = mesh.nodes()[0].follow::<ModelInfo>(request, |what, _, _| drop(heard.send(what.to_owned())));
     let until_download = async {
         let mut before = String::new();
         while let Some(report) = reports.recv().await.filter(|report| !report.starts_with("pulling weights")) {
@@ -150,10 +150,10 @@ async fn run_does_not_download_a_model_that_it_could_not_serve() {
 }
 
 /// Kills the first node once `percent` of a pull is done, and restarts it.
-async fn kill_at(mesh: &mut Mesh, request: &Request, percent: u64) {
+async fn kill_at(mesh: &mut Mesh, request: &ControlRequest, percent: u64) {
     let (seen, mut enough) = tokio::sync::mpsc::channel(1);
     {
-        let pulling = mesh.nodes()[0].ask::<ModelInfo>(request, |_, done, total| {
+        let pulling = mesh.nodes()[0].follow::<ModelInfo>(request.clone(), |_, done, total| {
             if total > 0 && done > total * percent / 100 {
                 let _ = seen.try_send(());
             }
@@ -178,7 +178,7 @@ async fn a_pull_is_seen_on_every_node_and_ends_with_its_command() {
     // Throttle the pull, so that it lasts long enough to be observed.
     hub.limit(weights / 60);
     let pulling = start(&data, ["model", "pull", REPOSITORY]);
-    let shows = |status: &Status| {
+    let shows = |status: &StatusDocument| {
         status.importing.as_ref().is_some_and(|importing| importing.done > 0)
             && status.readiness.waiting_for.as_ref().is_some_and(|waits| waits.contains(REPOSITORY))
     };
@@ -213,8 +213,7 @@ async fn pull_skips_a_known_model_and_refuses_an_oversized_one_early() {
     // The disk budget fits the slices of an imported model, but not a downloaded model as well.
     let mut mesh = Mesh::new(launcher()).unwrap();
     mesh.create(NodeSpec { flags: vec!["--disk".into(), "40MiB".into()], ..on(&hub, "a") }).await.unwrap();
-    let import = Request::Import { dir: fixture(), name: None };
-    let imported: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
+    let imported = guarded(mesh.nodes()[0].import(fixture(), None)).await.unwrap();
     let data = mesh.nodes()[0].data();
     let pulled = coel_at(&data, ["model", "pull", REPOSITORY]).await;
     assert!(pulled.printed().contains(&imported.id), "{pulled:?}");
@@ -235,9 +234,8 @@ async fn nearly_identical_model_is_pulled_as_a_separate_model() {
     });
     let hub = Hub::start(REPOSITORY, copy.dir()).await.unwrap();
     let mesh = mesh(&hub, &["a", "b"]).await;
-    let import = Request::Import { dir: fixture(), name: None };
-    let first: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
-    let second: ModelInfo = guarded(mesh.nodes()[0].ask(&pull(), |_, _, _| ())).await.unwrap();
+    let first = guarded(mesh.nodes()[0].import(fixture(), None)).await.unwrap();
+    let second: ModelInfo = guarded(mesh.nodes()[0].ask(pull())).await.unwrap();
     assert!(second.name == REPOSITORY && second.id != first.id, "{second:?}");
     let answer = coel_at(&mesh.nodes()[0].data(), ["chat", "--model", REPOSITORY, QUESTION]).await;
     assert!(answer.printed().contains("Paris"), "{answer:?}");
@@ -263,7 +261,7 @@ async fn web_pull_resumes_and_detects_a_changed_file() {
     let served = Copy::new();
     let hub = Hub::start(REPOSITORY, served.dir()).await.unwrap();
     let mut mesh = mesh(&hub, &["a"]).await;
-    let request = Request::Pull { location: hub.web().parse().unwrap(), name: None };
+    let request = requests::pull(hub.web().parse().unwrap());
     let (weights, described) = bytes();
     hub.limit(weights / 3);
     kill_at(&mut mesh, &request, 70).await;
@@ -275,7 +273,7 @@ async fn web_pull_resumes_and_detects_a_changed_file() {
     let file = std::fs::File::options().append(true).open(served.weights()).unwrap();
     file.set_modified(std::time::SystemTime::now()).unwrap();
     hub.limit(0);
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    let _: ModelInfo = guarded(mesh.nodes()[0].ask(request)).await.unwrap();
     assert!(hub.bytes_sent() - sent >= weights, "a changed file is downloaded again");
     let log = mesh.nodes()[0].tail();
     assert!(log.contains("model.safetensors") && log.contains("pulled again"), "{log}");
@@ -286,7 +284,7 @@ async fn blobs_lost_on_all_nodes_are_downloaded_again() {
     let _turn = turn().await;
     let hub = hub().await;
     let mut mesh = mesh(&hub, &["a"]).await;
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&pull(), |_, _, _| ())).await.unwrap();
+    let _: ModelInfo = guarded(mesh.nodes()[0].ask(pull())).await.unwrap();
     let status = until(&mut mesh, 0, "serving", is_settled).await;
     let ((_, described), before, manifest) = (bytes(), hub.bytes_sent(), manifest(&mesh, &status));
     mesh.node(0).kill();

@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
-use coel_node::control::{NodeFile, Request};
-use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::control::{ControlRequest, NodeFile};
+use coel_node::status::StatusDocument;
 use coel_testnet::ask;
 use coel_testnet::disk::copy_folder;
 use coel_testnet::mesh::Mesh;
@@ -21,11 +20,11 @@ async fn answer(mesh: &Mesh, index: usize) -> String {
 }
 
 /// Whether the node has loaded the whole model. Being ready is not enough, because it may serve through its peers.
-fn has_loaded(status: &Status) -> bool {
+fn has_loaded(status: &StatusDocument) -> bool {
     status.readiness.ready && status.own.experts == status.placement.len()
 }
 
-fn warns(status: &Status, of: &str) -> bool {
+fn warns(status: &StatusDocument, of: &str) -> bool {
     status.warnings.iter().any(|warning| warning.contains(of))
 }
 
@@ -33,7 +32,7 @@ fn warns(status: &Status, of: &str) -> bool {
 async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
     let _turn = turn().await;
     let (mut mesh, ..) = mesh(2, 100).await;
-    let is_healthy = |status: &Status| {
+    let is_healthy = |status: &StatusDocument| {
         status.warnings.is_empty() && status.nodes.iter().all(|node| node.voter == (node.name == "node-1"))
     };
     let before = until(&mut mesh, 1, "one voter and no warning", is_healthy).await;
@@ -45,7 +44,7 @@ async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
         assert_eq!(ended.stdout.contains("only node-1 votes"), has_note, "{ended:#?}");
     }
     mesh.node(0).kill();
-    let is_lost = |status: &Status| warns(status, "the mesh cannot commit changes") && status.leader.is_none();
+    let is_lost = |status: &StatusDocument| warns(status, "the mesh cannot commit changes") && status.leader.is_none();
     until(&mut mesh, 1, "the loss is noticed", is_lost).await;
     for command in [["leave"].as_slice(), &["invite"], &["forget", "node-1"], &["model", "precision", "q8"]] {
         coel_at(&data, command).await.refused(1, &["node-1 cannot be reached", "coel recover"]);
@@ -76,10 +75,10 @@ async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
     mesh.node(0).start(&Start::Again).await.unwrap();
     until(&mut mesh, 0, "the recovery is noticed", |status| warns(status, "recovered without its other members")).await;
     // The survivor is running, but in another mesh, so the returned node sees it as down.
-    let is_gone = |status: &Status| status.nodes.iter().any(|node| node.name == "node-2" && node.liveness == "down");
+    let is_gone = |status: &StatusDocument| status.nodes.iter().any(|node| node.name == "node-2" && node.liveness == "down");
     until(&mut mesh, 0, "the survivor is shown as down", is_gone).await;
     mesh.node(0).stop().await;
-    let invite = mesh.nodes()[1].ask(&Request::Invite { uses: 1, ttl_s: 60 }, |_, _, _| ()).await;
+    let invite = mesh.nodes()[1].ask(ControlRequest::Invite { uses: 1, ttl_s: 60 }).await;
     let invite: String = invite.unwrap();
     mesh.node(0).start(&Start::Join(invite.clone())).await.unwrap();
     let follower = until(&mut mesh, 0, "service in the new mesh", has_loaded).await;
@@ -91,12 +90,12 @@ async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
     let again = until(&mut mesh, 0, "service after a restart", |status| status.readiness.ready).await;
     assert_eq!(again.node_id, follower.node_id);
     let log = mesh.nodes()[0].log();
-    let says_so = |_: &Status| std::fs::read_to_string(&log).unwrap().contains("resumes as the same member");
+    let says_so = |_: &StatusDocument| std::fs::read_to_string(&log).unwrap().contains("resumes as the same member");
     until(&mut mesh, 0, "the restart is announced", says_so).await;
 
     // The node is killed and removed with `coel forget`, then returns and joins as a new member.
     mesh.node(0).kill();
-    let is_down = |status: &Status| status.nodes.iter().any(|node| node.name == "node-1" && node.liveness == "down");
+    let is_down = |status: &StatusDocument| status.nodes.iter().any(|node| node.name == "node-1" && node.liveness == "down");
     until(&mut mesh, 1, "its death is noticed", is_down).await;
     coel_at(&data, ["forget", "node-7"]).await.refused(1, &["no member is called 'node-7'"]);
     coel_at(&data, ["forget", "node-2"]).await.refused(1, &["coel leave"]);
@@ -108,7 +107,7 @@ async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
     assert!(said.contains("no longer a member of the mesh"), "{said}");
     let status = coel_at(&mesh.nodes()[0].data(), ["status"]).await;
     status.refused(1, &["node-2 removed it with `coel forget`", "coel join INVITE"]);
-    let invite = mesh.nodes()[1].ask(&Request::Invite { uses: 1, ttl_s: 60 }, |_, _, _| ()).await;
+    let invite = mesh.nodes()[1].ask(ControlRequest::Invite { uses: 1, ttl_s: 60 }).await;
     let invite: String = invite.unwrap();
     mesh.node(0).start(&Start::Join(invite)).await.unwrap();
     let anew = until(&mut mesh, 0, "service as a new member", |status| status.readiness.ready).await;
@@ -126,7 +125,7 @@ async fn nodes_that_die_right_after_joining_do_not_break_the_quorum() {
         node.start(&Start::Join(invite)).await.unwrap();
         node.kill();
     }
-    let gone = |status: &Status| status.nodes.iter().filter(|node| node.liveness == "down").count() == 2;
+    let gone = |status: &StatusDocument| status.nodes.iter().filter(|node| node.liveness == "down").count() == 2;
     until(&mut mesh, 0, "two dead newcomers", gone).await;
     let data = mesh.nodes()[0].data();
     for name in ["b", "c"] {
@@ -140,7 +139,7 @@ async fn nodes_that_die_right_after_joining_do_not_break_the_quorum() {
 async fn a_node_with_a_corrupt_log_rejoins_with_its_weights() {
     let _turn = turn().await;
     let (mut mesh, ..) = mesh(3, 100).await;
-    let all_vote = |status: &Status| status.nodes.len() == 3 && status.nodes.iter().all(|node| node.voter);
+    let all_vote = |status: &StatusDocument| status.nodes.len() == 3 && status.nodes.iter().all(|node| node.voter);
     let before = until(&mut mesh, 2, "three voters", all_vote).await;
     let data = mesh.nodes()[2].data();
     mesh.node(2).stop().await;
@@ -182,7 +181,7 @@ async fn a_node_restored_from_a_backup_returns_under_a_new_id() {
     const OTHER: usize = 1;
     let _turn = turn().await;
     let (mut mesh, ..) = mesh(3, 100).await;
-    let all_vote = |status: &Status| status.nodes.len() == 3 && status.nodes.iter().all(|node| node.voter);
+    let all_vote = |status: &StatusDocument| status.nodes.len() == 3 && status.nodes.iter().all(|node| node.voter);
     let before = until(&mut mesh, CREATOR, "three voters", all_vote).await;
     let data = mesh.nodes()[CREATOR].data();
     let backup = data.with_extension("backup");
@@ -200,7 +199,7 @@ async fn a_node_restored_from_a_backup_returns_under_a_new_id() {
     // Members remember each other's log position, which is gossiped in the same record as the load. A member that sees
     // the load change below has therefore also seen the position.
     std::fs::write(data.join("load.json"), r#"{"compute": 0.5}"#).unwrap();
-    let sees_load = |status: &Status| {
+    let sees_load = |status: &StatusDocument| {
         status
             .nodes
             .iter()
@@ -219,7 +218,7 @@ async fn a_node_restored_from_a_backup_returns_under_a_new_id() {
     mesh.node(CREATOR).start(&Start::Again).await.unwrap();
     let _command = coel_os::channel::connect(&NodeFile::read(&data).unwrap().socket).await.unwrap();
     (1..=2).for_each(|other| mesh.node(other).resume());
-    let is_new = |status: &Status| has_loaded(status) && status.node_id > before.node_id;
+    let is_new = |status: &StatusDocument| has_loaded(status) && status.node_id > before.node_id;
     let after = until(&mut mesh, CREATOR, "service under a new id", is_new).await;
     assert_eq!((&after.mesh, &after.peer_id, after.own.bytes_fetched), (&before.mesh, &before.peer_id, 0));
     let said = std::fs::read_to_string(data.with_file_name("log")).unwrap();
@@ -239,8 +238,7 @@ async fn a_node_that_is_alone_and_lost_its_log_serves_its_model_again_from_slice
     let data = mesh.nodes()[0].data();
     coel_at(&data, ["model", "restore"]).await.refused(1, &["no model weights", "coel model import DIR"]);
     coel_at(&data, ["model", "precision", "q8"]).await.printed();
-    let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    guarded(mesh.nodes()[0].ask::<ModelInfo>(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     until(&mut mesh, 0, "service", |status| status.readiness.ready).await;
     let before = answer(&mesh, 0).await;
     coel_at(&data, ["model", "restore"]).await.refused(1, &["has its model"]);
@@ -309,7 +307,7 @@ async fn after_a_majority_is_restored_its_former_leader_returns_and_a_later_memb
     let mut mesh = lone_node().await;
     let invite = mesh.invite(2).await.unwrap();
     mesh.join(vec![spec("b"), spec("c")], &invite).await.unwrap();
-    let all_vote = |status: &Status| status.nodes.len() == 3 && status.nodes.iter().all(|node| node.voter);
+    let all_vote = |status: &StatusDocument| status.nodes.len() == 3 && status.nodes.iter().all(|node| node.voter);
     let restored = [1, 2].map(|index| (index, mesh.nodes()[index].data(), mesh.nodes()[index].folder().join("backup")));
     for (index, data, backup) in &restored {
         until(&mut mesh, *index, "three voters", all_vote).await;
@@ -388,7 +386,7 @@ async fn a_member_that_was_offline_while_the_founder_was_replaced_can_rejoin() {
     mesh.node(0).kill();
     let invite = coel_at(&successor, ["invite"]).await.printed().trim().to_owned();
     mesh.node(LAPTOP).start(&Start::Join(invite)).await.unwrap();
-    let knows = |status: &Status| status.nodes.len() == 2 && status.nodes.iter().any(|node| node.name == "successor");
+    let knows = |status: &StatusDocument| status.nodes.len() == 2 && status.nodes.iter().any(|node| node.name == "successor");
     until(&mut mesh, LAPTOP, "the new members", knows).await;
     coel_at(&mesh.nodes()[LAPTOP].data(), ["invite"]).await.printed();
 }

@@ -1,6 +1,6 @@
 //! A model is registered first, and is sliced and calibrated afterwards in the background.
 
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::Precision;
 use coel_testnet::assigned::Assigned;
 use coel_testnet::node::{NodeSpec, Start};
@@ -38,7 +38,7 @@ async fn slicing_resumes_after_a_crash_and_the_sliced_manifest_id_selects_the_mo
     coel_at(&data, ["model", "precision", "q4"]).await.printed();
     mesh.join(vec![NodeSpec { flags, ..spec("small") }], &invite).await.unwrap();
     let is_sliced =
-        |status: &Status| status.placement.values().flatten().all(|replica| replica.precision == Precision::Q4);
+        |status: &StatusDocument| status.placement.values().flatten().all(|replica| replica.precision == Precision::Q4);
     until(&mut mesh, 1, "slices serve", |status| status.readiness.ready && is_settled(status) && is_sliced(status))
         .await;
 

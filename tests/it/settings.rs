@@ -1,8 +1,6 @@
 //! Mesh settings: the replica count and the precision freeze are agreed through the log and survive a restart.
 
-use coel_node::control::Request;
-use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_testnet::node::Start;
 use serde_json::{Value, json};
 
@@ -10,7 +8,7 @@ use crate::precision::is_settled;
 use crate::support::{MODEL, coel_at, fixture, guarded, lone_node, spec, turn, until};
 
 /// Whether the three nodes serve exactly `count` replicas of every expert.
-fn has_replicas(count: usize) -> impl Fn(&Status) -> bool {
+fn has_replicas(count: usize) -> impl Fn(&StatusDocument) -> bool {
     move |status| {
         status.nodes.len() == 3
             && is_settled(status)
@@ -32,8 +30,7 @@ async fn replicas_and_the_freeze_apply_to_the_mesh_and_survive_a_restart() {
     let early = coel_at(&a, ["model", "replicas", "3"]).await;
     assert!(early.printed() == "3" && early.stderr.contains("Only 1 node can compute"), "{early:#?}");
 
-    let import = Request::Import { dir: fixture(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let invite = mesh.invite(2).await.unwrap();
     mesh.join(vec![spec("b"), spec("c")], &invite).await.unwrap();
     let (b, c) = (mesh.nodes()[1].data(), mesh.nodes()[2].data());

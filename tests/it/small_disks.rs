@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::{Blobs, free_disk_bytes};
 use coel_testnet::disk;
 use coel_testnet::mesh::Mesh;
@@ -18,7 +18,7 @@ async fn pair(first: NodeSpec) -> Mesh {
     let (invite, data) = (mesh.invite(1).await.unwrap(), mesh.add(spec("b")).unwrap().data());
     disk::mount(&data, "size=256m").unwrap();
     mesh.node(1).start(&Start::Join(invite)).await.unwrap();
-    let has_ballast = |_: &Status| fs::metadata(data.join("ballast")).is_ok_and(|file| file.len() >= 32 << 20);
+    let has_ballast = |_: &StatusDocument| fs::metadata(data.join("ballast")).is_ok_and(|file| file.len() >= 32 << 20);
     until(&mut mesh, 1, "b has reserved its ballast", has_ballast).await;
     mesh
 }
@@ -33,7 +33,7 @@ async fn import(mesh: &Mesh) {
     coel_at(&mesh.nodes()[0].data(), ["model", "import", fixture().to_str().unwrap(), "--name", MODEL]).await.printed();
 }
 
-fn warns(status: &Status) -> bool {
+fn warns(status: &StatusDocument) -> bool {
     status.warnings.iter().any(|warning| warning.contains("free disk space limits") && warning.contains(" on b;"))
 }
 
@@ -48,7 +48,7 @@ async fn a_disk_that_fills_during_the_download_is_planned_around() {
     import(&mesh).await;
     until(&mut mesh, 1, "b downloads its part", |status| status.readiness.bytes_assigned > 8 << 20).await;
     crowd(&mesh.nodes()[1].data());
-    let is_settled = |status: &Status| warns(status) && status.readiness.ready && status.readiness.problem.is_none();
+    let is_settled = |status: &StatusDocument| warns(status) && status.readiness.ready && status.readiness.problem.is_none();
     until(&mut mesh, 1, "the plan fits b's disk", is_settled).await;
     continue_tokens(&mesh.nodes()[1].api().unwrap(), &[5, 6], 4, |_| ()).await.unwrap();
     mesh.shut_down().await;
@@ -69,7 +69,7 @@ async fn a_node_without_space_forwards_requests_and_takes_experts_once_it_has_so
     until(&mut mesh, 0, "b has no room even for the manifest", |status| warns(status) && status.readiness.ready).await;
 
     fs::remove_file(data.join("film")).unwrap();
-    let holds = |status: &Status| status.placement.values().flatten().any(|it| it.node == status.node_id && it.ready);
+    let holds = |status: &StatusDocument| status.placement.values().flatten().any(|it| it.node == status.node_id && it.ready);
     assert!(!holds(&until(&mut mesh, 1, "b forwards", |status| warns(status) && status.readiness.ready).await));
     continue_tokens(&mesh.nodes()[1].api().unwrap(), &[5, 6], 4, |_| ()).await.unwrap();
 

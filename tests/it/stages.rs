@@ -189,7 +189,7 @@ async fn stages_page_the_experts_that_their_memory_does_not_hold() {
     let mesh = compare_two_stages(nodes.into()).await;
     let mut paged = 0;
     for node in mesh.nodes() {
-        let own = stages::view(node).await.unwrap().0.own;
+        let own = node.status().await.unwrap().own;
         assert!(own.memory_bytes <= own.memory_budget_bytes, "{own:?}");
         paged += own.paged;
     }

@@ -1,8 +1,6 @@
 //! A store-only node computes no experts, and restores the weights that others lose.
 
-use coel_node::control::Request;
 use coel_node::control::weights::SliceRow;
-use coel_node::service::ModelInfo;
 use coel_store::ExpertId;
 use coel_testnet::node::{NodeSpec, Start};
 
@@ -18,8 +16,7 @@ async fn store_only_node_restores_lost_weights() {
     let invite = mesh.invite(1).await.unwrap();
     let flags = ["--store-only", "--disk", "200MiB"].map(Into::into).into();
     mesh.join(vec![NodeSpec { flags, ..spec("nas") }], &invite).await.unwrap();
-    let import = Request::Import { dir: checkpoint.dir(), name: None };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(checkpoint.dir(), None)).await.unwrap();
     until(&mut mesh, 0, "one node serves everything", is_settled).await;
     let stored = until(&mut mesh, 1, "everything is stored", |status| {
         status.readiness.bytes_held > 0 && status.readiness.bytes_held == status.readiness.bytes_assigned
@@ -52,8 +49,7 @@ async fn store_only_node_derives_slices_from_exact_weights() {
     let invite = mesh.invite(1).await.unwrap();
     let flags = ["--store-only", "--disk", "200MiB"].map(Into::into).into();
     mesh.join(vec![NodeSpec { flags, ..spec("nas") }], &invite).await.unwrap();
-    let import = Request::Import { dir: checkpoint.dir(), name: None };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&import, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(checkpoint.dir(), None)).await.unwrap();
     until(&mut mesh, 0, "one node serves everything", is_settled).await;
     until(&mut mesh, 1, "everything is stored", |status| {
         status.readiness.bytes_held > 0 && status.readiness.bytes_held == status.readiness.bytes_assigned

@@ -15,12 +15,12 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use coel_model::nn::rounding::WireMode;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::{Bounds, Precision, Split};
 use coel_testnet::ask::local_client;
 use coel_testnet::budget::Budget;
 use coel_testnet::internal::wait_for_any_split;
-use coel_testnet::job::{Job, import};
+use coel_testnet::job::{Job, Source, import};
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 use coel_testnet::process::Launcher;
@@ -164,7 +164,7 @@ fn job(nodes: usize, percent: u64) -> Job {
         nodes,
         percent,
         precision: Bounds::AUTO,
-        quality: WireMode::EXACT,
+        quality: WireMode::EXACT.into(),
         model: fixture(),
         model_name: MODEL.into(),
         question: QUESTION.into(),
@@ -195,7 +195,7 @@ pub async fn mesh(nodes: usize, percent: u64) -> (Mesh, Job, Budget) {
 pub async fn expert_mesh(nodes: usize, percent: u64) -> (Mesh, Job, Budget) {
     let job = job(nodes, percent);
     let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
-    let budget = match job.assemble(&mut mesh, &mut Progress::new()).await {
+    let budget = match job.assemble(Source::Copy, &mut mesh, &mut Progress::new()).await {
         Ok(budget) => budget,
         Err(error) => panic!("{error:#}\n{}", mesh.last_words().await),
     };
@@ -226,7 +226,7 @@ pub fn spec(name: &str) -> NodeSpec {
 }
 
 /// Waits until the status of node `index` satisfies `wanted`.
-pub async fn until(mesh: &mut Mesh, index: usize, what: &str, wanted: impl Fn(&Status) -> bool) -> Status {
+pub async fn until(mesh: &mut Mesh, index: usize, what: &str, wanted: impl Fn(&StatusDocument) -> bool) -> StatusDocument {
     let waiting = async {
         loop {
             if let Ok(status) = mesh.nodes()[index].status().await
@@ -248,7 +248,7 @@ pub async fn until(mesh: &mut Mesh, index: usize, what: &str, wanted: impl Fn(&S
 }
 
 /// Whether `status` shows the node called `name` as down.
-pub fn is_down(status: &Status, name: &str) -> bool {
+pub fn is_down(status: &StatusDocument, name: &str) -> bool {
     status.nodes.iter().any(|node| node.name == name && node.liveness == "down")
 }
 

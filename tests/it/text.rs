@@ -5,8 +5,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use coel_node::control::{Request, ask};
-use coel_node::status::Status;
+use coel_node::control::{ControlRequest, Scope};
+use coel_node::status::StatusDocument;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Child;
@@ -42,10 +42,10 @@ impl Node {
         node
     }
 
-    async fn until(&self, wanted: impl Fn(&Status) -> bool) -> Status {
+    async fn until(&self, wanted: impl Fn(&StatusDocument) -> bool) -> StatusDocument {
         guarded(async {
             loop {
-                match ask::<Status>(self.data.path(), &Request::Status, |_, _, _| ()).await {
+                match Scope::from(self.data.path()).ask::<StatusDocument>(ControlRequest::Status).await {
                     Ok(status) if wanted(&status) => return status,
                     _ => tokio::time::sleep(Duration::from_millis(50)).await,
                 }
@@ -74,7 +74,7 @@ async fn duplicate_node_names_are_disambiguated_and_escaped() {
     let _turn = turn().await;
     let first = Node::serving(NAME, &"M".repeat(128)).await;
     let _second = Node::start(NAME, &["join", first.coel(&["invite"]).await.printed().trim()]);
-    let is_loaded = |status: &Status| status.nodes.iter().filter(|node| node.experts_ready > 0).count() == 2;
+    let is_loaded = |status: &StatusDocument| status.nodes.iter().filter(|node| node.experts_ready > 0).count() == 2;
     let status = first.until(is_loaded).await;
 
     for command in ["status", "plan", "weights ls", "doctor"] {

@@ -3,8 +3,8 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use coel_node::control::{Request, ask};
-use coel_node::status::Status;
+use coel_node::control::{ControlRequest, Scope};
+use coel_node::status::StatusDocument;
 
 use crate::support::{coel_at, fixture, guarded, turn, unloaded};
 
@@ -23,7 +23,7 @@ async fn threads_setting_sizes_the_compute_pool() {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let node = tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap();
     guarded(async {
-        while !ask::<Status>(data.path(), &Request::Status, |_, _, _| ()).await.is_ok_and(|it| it.readiness.ready) {
+        while !Scope::from(data.path()).ask::<StatusDocument>(ControlRequest::Status).await.is_ok_and(|it| it.readiness.ready) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coel_node::placement::Proposal;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::{NodeId, Precision};
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::Start;
@@ -16,7 +16,7 @@ use crate::support::{MODEL, coel_at, exclusive_turn, expert_mesh, fixture, guard
 
 type Precisions = BTreeMap<(String, NodeId), Precision>;
 
-fn precisions(status: &Status) -> Precisions {
+fn precisions(status: &StatusDocument) -> Precisions {
     let each = status.placement.iter().flat_map(|(expert, replicas)| {
         replicas.iter().map(move |replica| ((expert.clone(), replica.node), replica.precision))
     });

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::Precision;
 use coel_testnet::ask::local_client;
 use coel_testnet::mesh::Mesh;
@@ -51,11 +51,11 @@ async fn complete(mesh: &Mesh, index: usize, model: &str, expected: &Value) -> V
     request(mesh, index, "completions", &body).await["choices"][0]["text"].take()
 }
 
-fn serves(status: &Status) -> bool {
+fn serves(status: &StatusDocument) -> bool {
     status.readiness.ready && status.leader.is_some() && status.replicas_min >= 2
 }
 
-fn assert_same_mesh(status: &Status, expected: &Value) {
+fn assert_same_mesh(status: &StatusDocument, expected: &Value) {
     let members: BTreeMap<_, _> = status.nodes.iter().map(|node| (&node.name, node.node_id)).collect();
     assert_eq!(
         json!([status.mesh, status.model, members]),
@@ -185,7 +185,7 @@ async fn stages_models_and_training_open_without_loss(release: &str) {
     let limited = |name: &str| NodeSpec { kv_tokens: 65536, ..spec(name) };
     let (mut mesh, expected) = unpack(&format!("{release}-models"), limited).await;
     let is_ready =
-        |status: &Status| status.readiness.ready && status.leader.is_some() && json!(status.model) == expected["model"];
+        |status: &StatusDocument| status.readiness.ready && status.leader.is_some() && json!(status.model) == expected["model"];
     let unpacked_bytes = [0, 1].map(|index| blob_bytes(&mesh.nodes()[index].data()));
     for index in 0..2 {
         mesh.node(index).start(&Start::Again).await.unwrap();
@@ -260,7 +260,7 @@ async fn unregistered(data: &Path) -> Vec<Value> {
 }
 
 /// Whether the ladder is ready, with every replica at this rung.
-fn serves_at(status: &Status, rung: Precision) -> bool {
+fn serves_at(status: &StatusDocument, rung: Precision) -> bool {
     serves(status) && status.placement.values().flatten().all(|replica| replica.serves == Some(rung))
 }
 
@@ -272,7 +272,7 @@ async fn ladders_disk_replicas_updates_and_local_imports_open_without_loss(relea
     // Without the voter, node c serves only from its own disk: its replica of the updated model, and the model that it
     // imported in local mode.
     mesh.node(1).start(&Start::Again).await.unwrap();
-    let is_local = |status: &Status| status.warnings.iter().any(|warning| warning.starts_with("local mode"));
+    let is_local = |status: &StatusDocument| status.warnings.iter().any(|warning| warning.starts_with("local mode"));
     until(&mut mesh, 1, "local mode", is_local).await;
     assert_eq!(unregistered(&c).await, ["offline"]);
     for model in ["latest", "offline"] {
@@ -281,7 +281,7 @@ async fn ladders_disk_replicas_updates_and_local_imports_open_without_loss(relea
 
     mesh.node(0).start(&Start::Again).await.unwrap();
     for index in 0..2 {
-        let is_whole = |status: &Status| serves_at(status, Precision::Exact) && status.models.len() == 3;
+        let is_whole = |status: &StatusDocument| serves_at(status, Precision::Exact) && status.models.len() == 3;
         let status = until(&mut mesh, index, "the ladder serves, and the log has the local model", |status| {
             is_whole(status) && !is_local(status)
         })
@@ -358,7 +358,7 @@ async fn encoders_and_cached_prompts_open_without_loss(release: &str) {
     let (mut mesh, expected) = unpack(&format!("{release}-encoders"), roomy).await;
     let chats = expected["chats"].as_array().unwrap();
     // Until a node has loaded the model, it hands requests to its peer, which has another cache.
-    let is_loaded = |status: &Status| {
+    let is_loaded = |status: &StatusDocument| {
         status.readiness.ready && status.leader.is_some() && status.own.ledger.is_some_and(|it| it.trunk_bytes > 0)
     };
     for index in 0..2 {

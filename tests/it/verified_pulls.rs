@@ -4,6 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use coel_testnet::requests;
+use coel_node::import::Until;
 use coel_cloud::internal::{damage, hold_from, list_hashes, release};
 use coel_cloud::testing::{COMMIT, Fault, Hub};
 use coel_node::service::ModelInfo;
@@ -13,7 +15,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::cache_commands;
-use crate::pull::{REPOSITORY, bytes, hub, mesh, mesh_of, on, pull};
+use crate::pull::{REPOSITORY, bytes, hub, mesh, mesh_of, on};
 use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, guarded, interrupt, run, start, turn, unloaded, until};
 
 const WEIGHTS: &str = "model.safetensors";
@@ -112,17 +114,18 @@ async fn a_checked_pull_survives_the_loss_of_a_helper() {
     list_hashes(&hub).unwrap();
     let mut mesh = mesh(&hub, &["a", "b", "c"]).await;
     hub.limit(bytes().0 / 4);
-    let (data, request) = (mesh.nodes()[0].data(), pull());
+    let data = mesh.nodes()[0].data();
+    let request = requests::command_pull(REPOSITORY.parse().unwrap(), None, Until::Exact);
     let mut is_killed = false;
     // The file is hashed in order and begins with its largest parts, so the helper is killed while it holds later parts
     // that are not hashed yet.
-    let mut kill = |_: &str, done: u64, total: u64| {
+    let kill = |_: &str, done: u64, total: u64| {
         if done > total / 4 && !std::mem::replace(&mut is_killed, true) {
             mesh.node(2).kill();
             hub.limit(0);
         }
     };
-    let model: ModelInfo = guarded(coel_node::internal::add_model(&data, &request, true, &mut kill)).await.unwrap();
+    let model: ModelInfo = guarded(requests::follow(&data, request, kill)).await.unwrap();
     assert!(is_killed);
     assert_eq!(model.id, id(&coel_at(&data, ["model", "import", fixture().to_str().unwrap()]).await));
 }

@@ -1,6 +1,6 @@
 //! Switching machines off leaves the quorum to the one that stays on.
 
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_testnet::node::Start;
 
 use crate::support::{coel_at, fixture, lone_node, spec, turn, until};
@@ -12,7 +12,7 @@ async fn a_desktop_keeps_the_quorum_while_both_laptops_are_off_and_they_vote_aga
     let mut mesh = lone_node().await;
     let invite = mesh.invite(2).await.unwrap();
     mesh.join(vec![spec("b"), spec("desktop")], &invite).await.unwrap();
-    let all_vote = |status: &Status| status.nodes.iter().filter(|node| node.voter).count() == 3;
+    let all_vote = |status: &StatusDocument| status.nodes.iter().filter(|node| node.voter).count() == 3;
     until(&mut mesh, DESKTOP, "three voters", all_vote).await;
 
     mesh.node(0).terminate();

@@ -5,9 +5,7 @@ use std::fs::Permissions;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coel_node::control::Request;
 use coel_node::control::weights::{Did, Listing, Report, SliceRow};
-use coel_node::service::ModelInfo;
 use coel_os::file::FileExt;
 use coel_store::{BlobId, ExpertId};
 use coel_testnet::mesh::Mesh;
@@ -265,8 +263,7 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     let (first, second) = (mesh.nodes()[0].data(), mesh.folder().join("b/data"));
     coel_at(&first, ["model", "precision", "q4"]).await.printed();
     let served = Copy::new();
-    let request = Request::Import { dir: served.dir(), name: Some(MODEL.into()) };
-    let _: ModelInfo = guarded(mesh.nodes()[0].ask(&request, |_, _, _| ())).await.unwrap();
+    guarded(mesh.nodes()[0].import(served.dir(), Some(MODEL))).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("b")], &invite).await.unwrap();
     until(&mut mesh, 1, "it serves", |status| all_serve(status, 2)).await;

@@ -8,7 +8,6 @@ use super::{AskError, broken, stream_unguarded};
 
 /// A token of a request that asked for `logprobs`.
 #[derive(Debug, Clone, PartialEq)]
-#[non_exhaustive]
 pub struct Token {
     pub text: String,
     /// `None` for the first token of an echoed prompt.
@@ -19,7 +18,6 @@ pub struct Token {
 
 /// The reply as the client received it.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct Transcript {
     pub text: String,
     /// Empty unless the request asked for `logprobs`.

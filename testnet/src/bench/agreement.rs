@@ -7,12 +7,12 @@ use std::io::Write;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use coel_node::control::Request;
 
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::Start;
 use crate::cluster::settle::Wanted;
-use crate::main_job::job::{Job, settle};
+use crate::main_job::job::{Job, Source, settle};
+use coel_node::control::ControlRequest;
 use crate::progress::Progress;
 
 /// Timed commands per node.
@@ -30,7 +30,7 @@ const POLL: Duration = Duration::from_millis(5);
 /// If the mesh does not assemble or does not recover.
 pub async fn measure(job: &Job, mesh: &mut Mesh, runs: usize) -> Result<()> {
     let mut progress = Progress::new();
-    let budget = job.assemble(mesh, &mut progress).await?;
+    let budget = job.assemble(Source::Copy, mesh, &mut progress).await?;
     let wanted = job.wanted(&budget);
     let mut trials = Trials { mesh, wanted, progress };
     let leader = trials.leader().await?;
@@ -82,7 +82,7 @@ fn print(what: &str, mut times: Vec<Duration>) -> Result<()> {
 /// Commits a command through a node, and returns the latency.
 async fn timed_commit(mesh: &Mesh, index: usize) -> Result<Duration> {
     let begun = Instant::now();
-    let _: String = mesh.nodes()[index].ask(&Request::Invite { uses: 1, ttl_s: 60 }, |_, _, _| ()).await?;
+    let _: String = mesh.nodes()[index].ask(ControlRequest::Invite { uses: 1, ttl_s: 60 }).await?;
     Ok(begun.elapsed())
 }
 

@@ -11,12 +11,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use coel_cloud::testing::Hub;
 use coel_model::tools::synth::SynthSpec;
-use coel_node::control::{self, Request};
 use coel_node::service::ModelInfo;
 
+use crate::cluster::requests;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{Node, NodeSpec};
-pub use crate::compat::measure;
 use crate::progress::Progress;
 use crate::system::process::Launcher;
 
@@ -37,7 +36,7 @@ struct Taken {
 ///
 /// # Errors
 /// If a mesh operation fails or the disk is too small. A model needs three times its size.
-pub(crate) async fn measure_with(launcher: &Launcher, folder: &Path, layers: &[u16]) -> Result<()> {
+pub async fn measure(launcher: &Launcher, folder: &Path, layers: &[u16]) -> Result<()> {
     let mut taken = Vec::new();
     for &layers in layers {
         taken.push(pull(launcher, folder, layers).await?);
@@ -87,10 +86,10 @@ async fn pull(launcher: &Launcher, folder: &Path, layers: u16) -> Result<Taken> 
     });
     let before_bytes = anonymous_bytes(node.await?)?;
     let mut most_bytes = before_bytes;
-    let request = Request::Pull { location: REPOSITORY.parse()?, name: None };
+    let request = requests::pull(REPOSITORY.parse()?);
     let pulled: Result<ModelInfo, _> = {
         let data = mesh.nodes()[0].data();
-        let mut pulling = std::pin::pin!(control::ask(&data, &request, |what, done, total| {
+        let mut pulling = std::pin::pin!(requests::follow(&data, request, |what, done, total| {
             progress.detail(&format!("{what}: {done} of {total}"));
         }));
         loop {

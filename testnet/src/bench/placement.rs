@@ -12,11 +12,9 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use coel_model::nn::router::GateBias;
-use coel_model::serve::device::Device;
 use coel_model::serve::engine::block_on;
 use coel_model::tools::eval::{TextReport, WINDOW_TOKENS, eval_text_against};
 use coel_model::tools::gate_bias;
-use coel_model::tools::generate::LocalModel;
 use coel_model::tools::trace::RouteTrace;
 use coel_node::budget::{ExpertSizes, SizeByPrecision};
 use coel_node::placement::{
@@ -30,6 +28,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
+use crate::checkpoint::reference::load_on_cpu;
 use crate::bench::eplb;
 
 /// Each home's workload: texts and their token counts.
@@ -170,7 +169,7 @@ struct Traces {
 
 impl Traces {
     fn record(model: &Path) -> Result<Self> {
-        let local = LocalModel::open(model, Device::Cpu)?;
+        let local = load_on_cpu(model)?;
         Self::collect(|text| {
             let path = model.join("golden").join(text).with_extension("txt");
             let content = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
@@ -438,8 +437,8 @@ impl Traces {
 
     /// Prints the effect of a gate bias on the second home's remote rounds and output quality.
     fn gate(&self, model: &Path, held: &Held) -> Result<()> {
-        let biased = LocalModel::open(model, Device::Cpu)?;
-        let exact = LocalModel::open(model, Device::Cpu)?;
+        let biased = load_on_cpu(model)?;
+        let exact = load_on_cpu(model)?;
         // An expert is near if the biased home holds it.
         let near_in =
             |layer: usize| (0..self.experts as u16).map(move |expert| held[GATE_HOME].contains(&(layer, expert)));

@@ -12,13 +12,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use coel_node::import::Until;
 use coel_cloud::internal::{delay, list_hashes};
 use coel_cloud::testing::Hub;
 use coel_model::weights::input::fault;
-use coel_node::control::Request;
-use coel_node::internal::add_model;
 use coel_node::service::ModelInfo;
 
+use crate::cluster::requests;
 use crate::bench::weights::synthesize;
 use crate::checkpoint::budget::Budget;
 use crate::cluster::mesh::Mesh;
@@ -124,13 +124,13 @@ pub(crate) async fn against_curl(mesh: &Mesh, file: &Path) -> Result<()> {
         ..NodeSpec::default()
     };
     let data = mesh.create(spec).await?.data();
-    let request = Request::Pull { location: REPOSITORY.parse()?, name: None };
+    let request = requests::command_pull(REPOSITORY.parse()?, None, Until::Exact);
     let since = Instant::now();
     // The download of the weights begins with the first progress report that is incomplete, and ends with the first
     // that is complete. `f64::MAX` means that there was no such report.
     let mut weights_begun_s = f64::MAX;
     let mut weights_ended_s = f64::MAX;
-    add_model(&data, &request, true, &mut |_, done, total| {
+    requests::follow::<ModelInfo>(&data, request, |_, done, total| {
         if total > 0 {
             let mark = if done < total { &mut weights_begun_s } else { &mut weights_ended_s };
             *mark = mark.min(since.elapsed().as_secs_f64());
@@ -180,8 +180,8 @@ async fn pull(launcher: &Launcher, checkpoint: &Path, nodes: usize) -> Result<Pu
         mesh.until_up().await?;
     }
     let since = Instant::now();
-    let request = Request::Pull { location: REPOSITORY.parse()?, name: None };
-    let _: ModelInfo = mesh.nodes()[0].ask(&request, |_, _, _| ()).await?;
+    let request = requests::pull(REPOSITORY.parse()?);
+    let _: ModelInfo = mesh.nodes()[0].ask(request).await?;
     let took = since.elapsed();
     mesh.shut_down().await;
     Ok(Pulled { bytes: hubs.iter().map(Hub::bytes_sent).sum(), took })

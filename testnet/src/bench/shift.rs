@@ -19,13 +19,13 @@ use coel_model::weights::{hub_cache, input};
 use coel_node::budget::ModelSizes;
 use coel_node::cloud::standalone;
 use coel_node::config::Size;
-use coel_node::control::Request;
 use coel_node::placement::Candidate;
 use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::{Assignment, Bounds, NodeId, Precision};
 use serde_json::json;
 
+use crate::cluster::requests;
 use crate::ask;
 use crate::checkpoint::bundled;
 use crate::checkpoint::remote;
@@ -204,8 +204,8 @@ async fn start(mesh: &mut Mesh, hub: &Hub, memory_bytes: u64) -> Result<String> 
     mesh.create(spec(1)).await?;
     mesh.admit((2..=NODES).map(spec).collect()).await?;
     mesh.until_up().await?;
-    let request = Request::Pull { location: REPOSITORY.parse()?, name: None };
-    let model: ModelInfo = mesh.nodes()[0].ask(&request, |_, _, _| ()).await?;
+    let request = requests::pull(REPOSITORY.parse()?);
+    let model: ModelInfo = mesh.nodes()[0].ask(request).await?;
     Ok(model.name)
 }
 
@@ -215,11 +215,10 @@ async fn settled(mesh: &mut Mesh, hub: &Hub) -> Result<Snapshot> {
     // The epoch at which the mesh is ready, and the time when that was first seen.
     let mut ready_since: Option<(u64, Instant)> = None;
     while start.elapsed() < SETTLE_LIMIT {
-        let statuses: Vec<Status> = mesh.statuses().await.into_iter().collect::<Result<_>>()?;
-        let is_ready = |status: &Status| status.readiness.ready && status.placement.values().flatten().all(|r| r.ready);
+        let statuses: Vec<StatusDocument> = mesh.statuses().await.into_iter().collect::<Result<_>>()?;
+        let is_ready = |status: &StatusDocument| status.readiness.ready && status.placement.values().flatten().all(|r| r.ready);
         // Also wait for disk replication, whose bytes would otherwise count as transfers of the shift.
-        let full: serde_json::Value = mesh.nodes()[0].ask(&Request::Status, |_, _, _| ()).await?;
-        let is_copying = full["single_copies"][0]["copying_to"][0].is_string();
+        let is_copying = statuses[0].single_copies.first().is_some_and(|copy| !copy.copying_to.is_empty());
         let epoch = statuses[0].epoch;
         if is_copying || !statuses.iter().all(is_ready) {
             ready_since = None;

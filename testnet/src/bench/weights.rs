@@ -11,18 +11,17 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use coel_node::control::ControlRequest;
 use coel_gossip::{FrameStream, Multiaddr, PeerId};
 use coel_model::nn::codec::{RowFormat, SumFormat};
 use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::router::Route;
 use coel_model::nn::sums::SumStep;
-use coel_node::control::Request;
 use coel_node::control::weights::{FetchFrom, Listing, Report, Task};
 use coel_node::experts::wire::{Call, PROTOCOL, ReplyHeader, decode_reply, encode_call, model_tag};
 use coel_node::internal::phrases::SENT_WRONG_WEIGHTS;
 use coel_node::mesh::identity::load_or_create;
-use coel_node::service::ModelInfo;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_node::weights::tools::parts::Selection;
 use coel_store::{ExpertId, Precision};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
@@ -143,8 +142,7 @@ impl<'a> Bench<'a> {
         // Disable disk replication, which would prefetch the data whose transfer is timed.
         let set = mesh.launcher().coel(["model", "replicas", "1", "--data"]).arg(data).output()?;
         ensure!(set.status.success(), "cannot set the replicas: {}", String::from_utf8_lossy(&set.stderr));
-        let request = Request::Import { dir: checkpoint.clone(), name: None };
-        let model: ModelInfo = mesh.nodes()[HOLDER].ask(&request, |_, _, _| ()).await?;
+        let model = mesh.nodes()[HOLDER].import(checkpoint.clone(), None).await?;
         let mut bench = Self { mesh, progress, budget, checkpoint, bytes, model: model.id };
         bench.ready(HOLDER).await?;
         bench.join("reader", READER_PERCENT).await?;
@@ -159,7 +157,7 @@ impl<'a> Bench<'a> {
 
     /// Waits until a node is ready and has loaded all replicas assigned to it.
     async fn ready(&mut self, index: usize) -> Result<()> {
-        let is_ready = |status: &Status| {
+        let is_ready = |status: &StatusDocument| {
             let replicas = status.placement.values().flatten();
             let mut own = replicas.filter(|replica| replica.node == status.node_id);
             status.readiness.ready && !status.placement.is_empty() && own.all(|replica| replica.ready)
@@ -190,7 +188,7 @@ impl<'a> Bench<'a> {
         let before = node.status().await?.own.bytes_fetched;
         let task = Task::Fetch { which, precision: Some(precision), from };
         let since = Instant::now();
-        let report: Report = node.ask(&Request::Weights { task }, |_, _, _| ()).await?;
+        let report: Report = node.ask(ControlRequest::weights(task)).await?;
         let took = since.elapsed();
         if let Some(fault) = report.fault {
             bail!("{}: {fault}\n{}", node.name(), node.tail());
@@ -283,7 +281,7 @@ impl<'a> Bench<'a> {
     /// Bytes of exact weights that a node lacks.
     async fn missing(&self, index: usize) -> Result<u64> {
         let task = Task::Ls { which: Selection::All, missing: false, node: None };
-        let listing: Listing = self.mesh.nodes()[index].ask(&Request::Weights { task }, |_, _, _| ()).await?;
+        let listing: Listing = self.mesh.nodes()[index].ask(ControlRequest::weights(task)).await?;
         let missing = listing.slices.iter().filter(|row| row.slice == "exact" && !row.here);
         Ok(missing.map(|row| (row.blob, row.bytes)).collect::<BTreeMap<_, _>>().into_values().sum())
     }

@@ -6,12 +6,13 @@
 use std::path::Path;
 
 use anyhow::Result;
+use coel_model::internal::{EngineSettings, LocalSettings, Purpose};
 use coel_model::kernels::kv::KvPrecision;
 use coel_model::serve::device::Device;
 use coel_model::text::chat::Message;
 use coel_model::text::sampling::SamplingParams;
 use coel_model::text::sequence::{Emitted, GenerateParams, Sequence};
-use coel_model::tools::local::{LocalModel, LocalOptions};
+use coel_model::tools::local::LocalModel;
 
 /// Log-probabilities this close are a tie. The margin allows for different rounding in the F16 KV cache.
 pub(crate) const TIE_NATS: f32 = 0.02;
@@ -29,15 +30,22 @@ pub(crate) enum Comparison {
     },
 }
 
+/// Loads a model on the CPU at exact precision, with an unrounded KV cache. Blocks.
+///
+/// # Errors
+/// The model cannot be read, or does not fit in memory.
+pub fn load_on_cpu(dir: &Path) -> Result<LocalModel> {
+    Ok(LocalModel::load(dir, &LocalSettings { device: Device::Cpu, ..LocalSettings::default() }, Purpose::Any)?)
+}
+
 /// A model at exact precision on tuned CPU kernels, with a node's default KV precision. Its methods block.
 pub(crate) struct Reference(LocalModel);
 
 impl Reference {
     pub fn open(dir: &Path, kv_tokens: usize) -> Result<Self> {
-        let device = Device::Cpu;
-        let kv = KvPrecision::default();
-        let kv_tokens = Some(kv_tokens);
-        Ok(Self(LocalModel::open_with(dir, &LocalOptions { device, kv, kv_tokens, ..LocalOptions::default() })?))
+        let engine = EngineSettings { kv: KvPrecision::default(), ..EngineSettings::default() };
+        let settings = LocalSettings { device: Device::Cpu, kv_tokens: Some(kv_tokens), engine, ..LocalSettings::default() };
+        Ok(Self(LocalModel::load(dir, &settings, Purpose::Any)?))
     }
 
     /// Compares `reply` with the reference's output of at most `max_tokens`. `prompt` is a user message if `is_chat`,

@@ -13,7 +13,6 @@ const SPARE_EXPERTS: u64 = 4;
 
 /// A model's sizes for nodes with this precision and KV cache.
 #[derive(Debug, Clone)]
-#[non_exhaustive]
 pub struct Shares {
     pub sizes: ModelSizes,
     pub precision: Precision,

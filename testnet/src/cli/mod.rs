@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{CommandFactory, Parser, Subcommand};
-use coel_model::nn::wire_costs::{WireCosts, WireSetting};
+use coel_model::nn::wire_costs::WireSetting;
 use coel_model::serve::device::Device;
 use coel_model::serve::setup::ExecutorKind;
 use coel_node::cli::console::{self, ReplyText, note, note_part};
@@ -45,7 +45,6 @@ use crate::main_job::executor::Execution;
 use crate::main_job::job::{Job, Source, verdict};
 use crate::main_job::peaks::Peaks;
 use crate::main_job::proof::LocalEngine;
-use crate::main_job::rejected;
 use crate::main_job::staging::Staging;
 use crate::main_job::usage::Usage;
 use crate::main_job::{assigned, checks, next_steps};
@@ -304,7 +303,7 @@ impl Args {
             nodes: usize::from(self.nodes),
             percent: self.budget,
             precision: self.precision,
-            quality: WireCosts::assumed().resolve(self.quality),
+            quality: self.quality,
             model: self.model.clone().unwrap_or_else(crate::bundled_model),
             model_name: self.model.as_deref().map_or_else(|| BUNDLED_NAME.into(), name),
             question: self.question.clone(),
@@ -454,7 +453,7 @@ async fn run_bench(bench: &Bench, mesh: &mut Mesh) -> Result<()> {
             // An in-process engine blocks the calling thread.
             tokio::task::spawn_blocking(|| placement::measure(&crate::bundled_model())).await?
         }
-        Bench::Memory { layers, .. } => memory::measure_with(mesh.launcher(), mesh.folder(), layers).await,
+        Bench::Memory { layers, .. } => memory::measure(mesh.launcher(), mesh.folder(), layers).await,
     }
 }
 
@@ -470,8 +469,8 @@ async fn main_job(args: &Args, mesh: &mut Mesh, progress: &mut Progress) -> Resu
     };
     mesh.set_gpu(gpu_share(args, &job, progress)?);
     let peaks = Peaks::watch(mesh.folder().to_owned());
-    let budget = job.assemble_with(source, args.quality, mesh, progress).await?;
-    let slices_later = !job.uses_calibration(&budget, args.quality) && job.fault.is_none();
+    let budget = job.assemble(source, mesh, progress).await?;
+    let slices_later = !job.uses_calibration(&budget) && job.fault.is_none();
     // Background slicing and calibration would change the figures while they are read. The node pauses that work for as
     // long as a command waits for the model.
     let _waiter = coel_node::internal::await_model(&mesh.nodes()[0].data(), &job.model_name).await;
@@ -489,11 +488,10 @@ async fn main_job(args: &Args, mesh: &mut Mesh, progress: &mut Progress) -> Resu
     let execution = Execution::of(mesh, &reply.answer).await?;
     let expected = job.expected(&budget);
     let sizes = assigned::blob_sizes(&report, &job.model, slices_later)?;
-    let rejected = rejected::rows(&report);
     let mesh_failures = match (args.split, &remote) {
-        (Split::Experts, None) => checks::import_failures(&report, &expected, sizes, rejected),
-        (Split::Experts, Some(_)) => checks::pull_failures(&report, &expected, sizes, rejected),
-        _ => checks::any_split_failures(&report, &expected, sizes, staging.is_staged(), rejected),
+        (Split::Experts, None) => checks::import_failures(&report, &expected, sizes),
+        (Split::Experts, Some(_)) => checks::pull_failures(&report, &expected, sizes),
+        _ => checks::any_split_failures(&report, &expected, sizes, staging.is_staged()),
     };
     let memory_failures = checks::memory_failures(&report, usage.driver_bytes());
     // This comes last, because it may send another request.

@@ -9,7 +9,6 @@ use serde_json::Value;
 
 /// A range of layers on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Hop {
     /// The node's name.
     pub node: String,
@@ -25,7 +24,6 @@ impl Hop {
 
 /// The stages that a request passes, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Route(pub Vec<Hop>);
 
 impl Route {
@@ -62,7 +60,6 @@ impl fmt::Display for Route {
 
 /// The deployment, as one node sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Layout {
     /// Every stage, replicas included. Empty unless the model is split by layers.
     pub stages: Vec<Hop>,

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use coel_node::control::ControlRequest;
 use coel_model::weights::input::{fault, path, target};
-use coel_node::control::Request;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_os::channel::short_temp_dir;
 use coel_store::Split;
 use tempfile::TempDir;
@@ -164,8 +164,8 @@ impl Mesh {
     /// # Errors
     /// The node refuses the request.
     pub async fn invite(&self, uses: u32) -> Result<String> {
-        let request = Request::Invite { uses, ttl_s: INVITE_TTL_S };
-        self.nodes[0].ask(&request, |_, _, _| ()).await
+        let request = ControlRequest::Invite { uses, ttl_s: INVITE_TTL_S };
+        self.nodes[0].ask(request).await
     }
 
     /// The nodes, in the order in which they were added.
@@ -191,7 +191,7 @@ impl Mesh {
     }
 
     /// Each node's status, or an error if it has exited or does not respond.
-    pub async fn statuses(&mut self) -> Vec<Result<Status>> {
+    pub async fn statuses(&mut self) -> Vec<Result<StatusDocument>> {
         let mut statuses = Vec::new();
         for node in &mut self.nodes {
             statuses.push(match node.check_alive() {

@@ -6,6 +6,7 @@ pub(crate) mod gpu;
 pub mod layout;
 pub mod mesh;
 pub mod node;
+pub mod requests;
 pub mod settle;
 pub mod stages;
 pub(crate) mod steps;

@@ -12,13 +12,16 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use coel_node::import::Until;
+use coel_node::service::ModelInfo;
 use coel_cloud::Environment;
 use coel_model::serve::setup::ExecutorKind;
-use coel_node::control::{self, NodeFile, Request};
-use coel_node::status::Status;
+use coel_node::control::{ControlRequest, NodeFile};
+use coel_node::status::StatusDocument;
 use coel_os::child::Signal;
 use serde::de::DeserializeOwned;
 
+use crate::cluster::requests;
 use crate::network::Host;
 use crate::system::linux;
 use crate::system::process::{self, Launcher, Process, describe};
@@ -314,8 +317,24 @@ impl Node {
     ///
     /// # Errors
     /// The node refuses the request or is not running.
-    pub async fn ask<T: DeserializeOwned>(&self, request: &Request, progress: impl FnMut(&str, u64, u64)) -> Result<T> {
-        control::ask(&self.data(), request, progress).await.with_context(|| format!("asking {}", self.name()))
+    pub async fn ask<T: DeserializeOwned>(&self, request: ControlRequest) -> Result<T> {
+        self.follow(request, |_, _, _| {}).await
+    }
+
+    /// Like [`ask`](Self::ask), but `progress` receives each step's name, the amount done and the total.
+    ///
+    /// # Errors
+    /// The node refuses the request or is not running.
+    pub async fn follow<T: DeserializeOwned>(&self, request: ControlRequest, progress: impl FnMut(&str, u64, u64)) -> Result<T> {
+        requests::follow(&self.data(), request, progress).await.with_context(|| format!("asking {}", self.name()))
+    }
+
+    /// Imports the checkpoint in `dir`, and waits until it is sliced and calibrated.
+    ///
+    /// # Errors
+    /// The node refuses the checkpoint or is not running.
+    pub async fn import(&self, dir: PathBuf, name: Option<&str>) -> Result<ModelInfo> {
+        self.ask(requests::import(dir, name, Until::Complete)).await
     }
 
     /// Runs `coel ARGS` on its data folder, and fails if the command does.
@@ -339,8 +358,8 @@ impl Node {
     ///
     /// # Errors
     /// The node does not respond.
-    pub async fn status(&self) -> Result<Status> {
-        let answer = tokio::time::timeout(STATUS_TIMEOUT, self.ask(&Request::Status, |_, _, _| ())).await;
+    pub async fn status(&self) -> Result<StatusDocument> {
+        let answer = tokio::time::timeout(STATUS_TIMEOUT, self.ask(ControlRequest::Status)).await;
         answer
             .map_err(|_| anyhow!("{} did not report its status within {} s", self.name(), STATUS_TIMEOUT.as_secs()))?
     }
@@ -384,7 +403,7 @@ impl Node {
         if !self.is_running() {
             return true;
         }
-        let request = self.ask::<serde_json::Value>(&Request::Stop, |_, _, _| ());
+        let request = self.ask::<serde_json::Value>(ControlRequest::Stop);
         let is_accepted = matches!(tokio::time::timeout(STATUS_TIMEOUT, request).await, Ok(Ok(_)));
         let Some(process) = &mut self.process else {
             return true;

@@ -4,7 +4,7 @@
 //! seconds. A mesh passes only if every node reports ready *and* the replicated placement confirms it. No I/O and no
 //! clock.
 
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::voters_among;
 
 /// Rounds that a fault must persist before it is fatal. A node that has just joined may lack a peer, and the leader may
@@ -38,7 +38,7 @@ pub enum Verdict {
 }
 
 /// Evaluates one status from each node.
-pub fn judge(statuses: &[Status], wanted: Wanted) -> Verdict {
+pub fn judge(statuses: &[StatusDocument], wanted: Wanted) -> Verdict {
     for status in statuses {
         if let Some(problem) = &status.readiness.problem {
             return Verdict::Fault(format!("{}: {problem}", status.name));
@@ -61,7 +61,7 @@ pub fn judge(statuses: &[Status], wanted: Wanted) -> Verdict {
     }
     let first = &statuses[0];
     let is_dense = wanted.experts == 0;
-    let lacks_copies = |status: &Status| status.coverage < 1.0 || status.replicas_min < wanted.replicas;
+    let lacks_copies = |status: &StatusDocument| status.coverage < 1.0 || status.replicas_min < wanted.replicas;
     if is_dense && statuses.iter().any(lacks_copies) {
         return Verdict::Waiting(format!(
             "{} of {} copies of the model are ready",
@@ -92,8 +92,8 @@ pub fn judge(statuses: &[Status], wanted: Wanted) -> Verdict {
     Verdict::Settled(first.applied, first.epoch)
 }
 
-fn progress(statuses: &[Status], ready: usize) -> String {
-    let sum = |of: fn(&Status) -> u64| statuses.iter().map(of).sum::<u64>() as f64 / f64::from(1 << 20);
+fn progress(statuses: &[StatusDocument], ready: usize) -> String {
+    let sum = |of: fn(&StatusDocument) -> u64| statuses.iter().map(of).sum::<u64>() as f64 / f64::from(1 << 20);
     let held = sum(|status| status.readiness.bytes_held);
     let assigned = sum(|status| status.readiness.bytes_assigned);
     let waiting = statuses.iter().find(|status| !status.readiness.ready);
@@ -148,13 +148,13 @@ impl Patience {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use coel_node::status::Status;
+    use coel_node::status::StatusDocument;
     use serde_json::{Value, json};
 
     use super::*;
 
     /// The status of a ready node in a settled mesh of three, with `changes` merged in.
-    pub(crate) fn status(name: &str, changes: &Value) -> Status {
+    pub(crate) fn status(name: &str, changes: &Value) -> StatusDocument {
         let node = |id: u64| {
             json!({"node_id": id, "name": format!("node-{id}"), "peer_id": "p", "liveness": "up", "leaving": false,
                    "voter": true, "rtt_ms": null, "memory_headroom": null, "compute_headroom": null,
@@ -171,7 +171,7 @@ pub(crate) mod tests {
             "coverage": 1.0, "replicas_min": 2, "planner": null,
             "readiness": {"ready": true, "waiting_for": null, "problem": null, "coverage": 1.0, "bytes_assigned": 10, "bytes_held": 10},
             "nodes": [node(1), node(2), node(3)],
-            "own": {"experts": 2, "precisions": {"q4": 0, "q8": 0, "exact": 2}, "bytes_fetched": 10, "memory_bytes": 5, "rss_before_bytes": 1, "memory_budget_bytes": 6,
+            "own": {"experts": 2, "precisions": {"q4": 0, "q8": 0, "exact": 2}, "bytes_fetched": 10, "memory_bytes": 5, "rss_before_bytes": 1, "data_before_bytes": 1, "memory_budget_bytes": 6,
                     "rows_local": 0, "rows_remote": 0, "rows_served": 0},
             "placement": {"a": replicas(1, 2), "b": replicas(2, 3), "c": replicas(3, 1)},
         });

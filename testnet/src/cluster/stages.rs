@@ -3,10 +3,9 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use coel_node::cli::console::note;
-use coel_node::control::Request;
-use coel_node::status::{FullStatus, Status};
+use coel_node::status::StatusDocument;
 use coel_store::Precision;
 
 use super::client::Client;
@@ -20,7 +19,6 @@ use crate::progress::Progress;
 /// The name under which [`assemble`] registers the model.
 pub const MODEL: &str = "model";
 const POLL: Duration = Duration::from_millis(100);
-const STATUS_TIMEOUT: Duration = Duration::from_secs(20);
 /// A problem that a node reports for this long is treated as permanent.
 const PROBLEM_TIMEOUT: Duration = Duration::from_secs(20);
 /// If a new mesh lacks a replica for this long, its idle nodes are restarted to measure their speed again.
@@ -30,7 +28,6 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The target state of a mesh, in addition to serving with all weights loaded.
 #[derive(Debug, Clone, Copy, Default)]
-#[non_exhaustive]
 pub struct Goal {
     /// Minimum number of stages.
     pub stages: usize,
@@ -68,7 +65,7 @@ impl Goal {
     }
 
     /// The first unmet condition in any node's view.
-    fn missing(&self, views: &[(Status, Layout)]) -> Option<String> {
+    fn missing(&self, views: &[(StatusDocument, Layout)]) -> Option<String> {
         views.iter().find_map(|(status, layout)| {
             let missing = self.missing_in_view(status, layout, views)?;
             Some(format!("{}: {missing}", status.name))
@@ -76,7 +73,7 @@ impl Goal {
     }
 
     /// The first unmet condition in one node's view, which is among `views`.
-    fn missing_in_view(&self, status: &Status, layout: &Layout, views: &[(Status, Layout)]) -> Option<String> {
+    fn missing_in_view(&self, status: &StatusDocument, layout: &Layout, views: &[(StatusDocument, Layout)]) -> Option<String> {
         let is_up = |name: &String| {
             status.nodes.iter().any(|node| node.name == *name && ["self", "up"].contains(&node.liveness.as_str()))
         };
@@ -146,10 +143,10 @@ pub async fn assemble(mesh: &mut Mesh, model: &Path, goal: Goal, progress: &mut 
 ///
 /// # Errors
 /// The node does not respond.
-pub async fn view(node: &Node) -> Result<(Status, Layout)> {
-    let asked = tokio::time::timeout(STATUS_TIMEOUT, node.ask::<FullStatus>(&Request::Status, |_, _, _| ())).await;
-    let full = asked.with_context(|| format!("{} does not report its status", node.name()))??;
-    Ok((full.base, Layout::of(&full.extra.deployment)))
+pub async fn view(node: &Node) -> Result<(StatusDocument, Layout)> {
+    let status = node.status().await?;
+    let layout = Layout::of(&status.deployment);
+    Ok((status, layout))
 }
 
 /// Waits until all nodes have reached `goal`, and returns each one's view.

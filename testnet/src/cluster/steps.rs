@@ -3,12 +3,14 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
-use coel_node::control::Request;
-use coel_node::internal::add_model;
-use coel_node::status::Status;
+use anyhow::{Result, bail};
+use coel_node::import::Until;
+use coel_node::control::ControlRequest;
+use coel_node::service::ModelInfo;
+use coel_node::status::StatusDocument;
 use tokio::sync::Notify;
 
+use super::requests;
 use super::mesh::Mesh;
 use super::settle::{Decision, Patience, Wanted, judge};
 use crate::progress::Progress;
@@ -25,27 +27,24 @@ pub(crate) const POLL: Duration = Duration::from_millis(250);
 /// The node refuses it, or makes no progress for [`PULL_LIMIT`].
 pub async fn import(mesh: &Mesh, dir: PathBuf, name: &str, progress: &mut Progress) -> Result<()> {
     progress.step(format!("importing {name} into {}", mesh.nodes()[0].name()));
-    register(mesh, &Request::Import { dir, name: Some(name.to_owned()) }, false, progress).await
+    register(mesh, requests::import(dir, Some(name), Until::Complete), progress).await
 }
 
-/// Sends an import or a pull to the first node. It times out only if progress stalls. With `serve_first`, slicing and
-/// calibration continue in the background.
-pub(crate) async fn register(mesh: &Mesh, request: &Request, serve_first: bool, progress: &mut Progress) -> Result<()> {
+/// Sends an import or a pull to the first node. It times out only if progress stalls.
+pub(crate) async fn register(mesh: &Mesh, request: ControlRequest, progress: &mut Progress) -> Result<()> {
     let moved = Notify::new();
     let mut last = (0, 0);
-    let mut report = |what: &str, done, total| {
+    let report = |what: &str, done, total| {
         progress.count(what, done, total);
         if last != (done, total) {
             last = (done, total);
             moved.notify_one();
         }
     };
-    let name = mesh.nodes()[0].name();
-    let data = mesh.nodes()[0].data();
-    let registering = add_model(&data, request, serve_first, &mut report);
+    let registering = mesh.nodes()[0].follow::<ModelInfo>(request, report);
     let stalled = async { while tokio::time::timeout(PULL_LIMIT, moved.notified()).await.is_ok() {} };
     let model = tokio::select! {
-        model = registering => model.with_context(|| format!("asking {name}"))?,
+        model = registering => model?,
         () = stalled => bail!("no progress for {} s\n{}", PULL_LIMIT.as_secs(), mesh.nodes()[0].tail()),
     };
     progress.done(&format!("{} is registered as {}", model.name, model.id.get(..12).unwrap_or(&model.id)));
@@ -56,7 +55,7 @@ pub(crate) async fn register(mesh: &Mesh, request: &Request, serve_first: bool, 
 ///
 /// # Errors
 /// A node exits, a fault persists, or there is no progress for [`STEP_LIMIT`].
-pub async fn settle(mesh: &mut Mesh, wanted: Wanted, progress: &mut Progress) -> Result<Vec<Status>> {
+pub async fn settle(mesh: &mut Mesh, wanted: Wanted, progress: &mut Progress) -> Result<Vec<StatusDocument>> {
     let mut patience = Patience::new(wanted);
     let mut last_message = String::new();
     let mut changed_at = Instant::now();
@@ -65,7 +64,7 @@ pub async fn settle(mesh: &mut Mesh, wanted: Wanted, progress: &mut Progress) ->
             mesh.node(index).check_alive()?;
         }
         let asked = Instant::now();
-        let statuses: Vec<Status> = mesh.statuses().await.into_iter().flatten().collect();
+        let statuses: Vec<StatusDocument> = mesh.statuses().await.into_iter().flatten().collect();
         // A status lists every expert, so polling must not take the CPU from the load.
         let pause = (20 * asked.elapsed()).clamp(POLL, 4 * POLL);
         match patience.round(judge(&statuses, wanted)) {

@@ -9,8 +9,7 @@ use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::input::target;
 use coel_store::Split;
 
-use super::load::LoadPlan;
-use super::scenario::HOUSEHOLD;
+use super::scenario::{HOUSEHOLD, Scenario};
 use crate::cluster::flags::ExecutorArg;
 use crate::cluster::mesh::Mesh;
 
@@ -45,11 +44,11 @@ impl Run {
 
     /// Runs the scenario in an empty mesh and prints its report.
     pub async fn run(&self, mesh: &mut Mesh) -> Result<()> {
-        let (mut scenario, load) = LoadPlan::read(&self.scenario)?;
+        let mut scenario = Scenario::read(&self.scenario)?;
         if let Some(model) = &self.model {
             scenario.model = Some(Checkpoint::open_headers(model).context("--model")?.dir().to_owned());
         }
-        let split = self.split.or(load.routes.split).unwrap_or(Split::Experts);
+        let split = self.split.or(scenario.split).unwrap_or(Split::Experts);
         ensure!(
             split == Split::Experts || scenario.expect.remote_rounds.is_none(),
             "this scenario expects remote_rounds, which needs --split experts"
@@ -64,7 +63,7 @@ impl Run {
         if let Some(folder) = &self.plots {
             target::create_folder(folder)?;
         }
-        let (report, load) = super::run_with_load(&scenario, &load, mesh, self.plots.as_deref()).await?;
+        let (report, load) = super::run(&scenario, mesh, self.plots.as_deref()).await?;
         let mut out = std::io::stdout();
         if self.json {
             let mut document = serde_json::to_value(&report)?;

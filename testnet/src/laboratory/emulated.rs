@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use coel_node::control::Request;
-use coel_node::status::Status;
+use coel_node::control::ControlRequest;
+use coel_node::status::StatusDocument;
 use coel_store::{Assignment, NodeId};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
@@ -90,7 +90,7 @@ pub async fn notice_links(scenario: &Scenario, mesh: &mut Mesh) -> Result<()> {
     while begun.elapsed() < NOTICE_LIMIT {
         let statuses = statuses(mesh).await?;
         // A node has noticed its links once each measured round trip is nearly as long as the shaped one.
-        let has_noticed = |(own, status): (&NodeTable, &Status)| {
+        let has_noticed = |(own, status): (&NodeTable, &StatusDocument)| {
             status.nodes.iter().filter(|other| other.name != own.name).all(|other| {
                 let shaped_rtt_ms = 2.0 * delay_ms(&own.name, &other.name);
                 other.rtt_ms.unwrap_or(0.0) > 0.9 * shaped_rtt_ms
@@ -112,7 +112,7 @@ pub async fn epoch(mesh: &Mesh) -> Result<u64> {
     Ok(mesh.nodes()[0].status().await?.epoch)
 }
 
-async fn statuses(mesh: &mut Mesh) -> Result<Vec<Status>> {
+async fn statuses(mesh: &mut Mesh) -> Result<Vec<StatusDocument>> {
     mesh.statuses().await.into_iter().collect()
 }
 
@@ -125,14 +125,14 @@ pub async fn place(mesh: &mut Mesh, replicas: &Assignment) -> Result<()> {
     let leader =
         before.iter().position(|status| status.leader == Some(status.node_id)).context("there is no leader")?;
     let hosts = replicas.iter().map(|(&expert, nodes)| (expert, nodes.keys().copied().collect()));
-    mesh.nodes()[leader].ask::<()>(&Request::Place { replicas: hosts.collect() }, |_, _, _| ()).await?;
+    mesh.nodes()[leader].ask::<()>(ControlRequest::Place { replicas: hosts.collect() }).await?;
     let mut experts_by_node = BTreeMap::<NodeId, usize>::new();
     for node in replicas.values().flat_map(BTreeMap::keys) {
         *experts_by_node.entry(*node).or_default() += 1;
     }
     let begun = Instant::now();
     while begun.elapsed() < PLACE_LIMIT {
-        let holds = |status: &Status| {
+        let holds = |status: &StatusDocument| {
             let sees_new_placement = status.epoch > before[leader].epoch;
             let has_loaded_own = status.own.experts == experts_by_node.get(&status.node_id).copied().unwrap_or(0);
             sees_new_placement && has_loaded_own && status.placement.values().flatten().all(|replica| replica.ready)

@@ -12,7 +12,7 @@ use coel_store::Split;
 use tokio::task::JoinSet;
 
 use super::MODEL;
-use super::load::{LoadDriver, LoadPlan, machine};
+use super::load::{LoadDriver, machine};
 use super::scenario::{LinkTable, NodeTable, Scenario};
 use super::timeline::Stage;
 use super::values::Memory;
@@ -41,16 +41,7 @@ const ROUND_TRIPS: usize = 5;
 /// # Errors
 /// If a machine fails to start.
 pub async fn start(scenario: &Scenario, mesh: &mut Mesh, progress: &mut Progress) -> Result<Links> {
-    start_for_load(scenario, &LoadPlan::default(), mesh, progress).await
-}
-
-/// Like [`start`], with the nodes set up for a scenario's outside load.
-pub(super) async fn start_for_load(
-    scenario: &Scenario,
-    load: &LoadPlan,
-    mesh: &mut Mesh,
-    progress: &mut Progress,
-) -> Result<Links> {
+    let load = &scenario.load;
     let (links, hosts) = network::hosts(scenario.nodes.len() as u8, scenario.seed, mesh.folder()).await?;
     let model = std::path::absolute(scenario.model.clone().unwrap_or_else(crate::bundled_model))?;
     let is_coel = scenario.nodes.iter().all(|table| table.run.is_none());
@@ -60,11 +51,11 @@ pub(super) async fn start_for_load(
     let mut power_cut_library = None;
     for (index, (table, host)) in scenario.nodes.iter().zip(hosts).enumerate() {
         let mut spec = spec(table, budget.as_ref(), scenario);
-        if load.shedding.contains(&index) {
+        if table.shed {
             spec.flags.extend(["--shed".into(), "true".into()]);
         }
         let node = mesh.add(spec)?;
-        if load.shedding.contains(&index) || load.loaded().contains(&index) {
+        if table.shed || load.loaded().contains(&index) {
             node.sense_load();
         }
         let mut env = Vec::new();

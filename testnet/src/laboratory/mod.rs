@@ -14,14 +14,13 @@ use rand::rngs::SmallRng;
 use tokio::sync::watch;
 
 use self::equal::held_equal;
-use self::load::{LoadDriver, LoadPlan, LoadReport};
+use self::load::{LoadDriver, LoadReport};
 use self::report::{Measured, Report};
 use self::scenario::{Event, Scenario};
 use self::timeline::{Happened, Record, Stage};
 use self::workload::{Outcome, Request};
 use self::writes::Writes;
 use crate::cluster::mesh::Mesh;
-pub use crate::compat::run;
 use crate::progress::Progress;
 
 pub(crate) mod command;
@@ -51,28 +50,26 @@ const PASS_MIN: Duration = Duration::from_millis(250);
 
 /// Runs a scenario in an empty mesh, with outside load during the disturbed run. Plots are written to the folder
 /// `plots`, if there is one. Unmet expectations are listed in the report, not returned as errors.
-pub(crate) async fn run_with_load(
+pub(crate) async fn run(
     scenario: &Scenario,
-    load: &LoadPlan,
     mesh: &mut Mesh,
     plots: Option<&Path>,
 ) -> Result<(Report, Option<LoadReport>)> {
     let mut progress = Progress::new();
-    let outcome = experiment(scenario, load, mesh, plots, &mut progress).await;
+    let outcome = experiment(scenario, mesh, plots, &mut progress).await;
     progress.clear();
     outcome
 }
 
 async fn experiment(
     scenario: &Scenario,
-    plan: &LoadPlan,
     mesh: &mut Mesh,
     plots: Option<&Path>,
     progress: &mut Progress,
 ) -> Result<(Report, Option<LoadReport>)> {
     let mut rng = SmallRng::seed_from_u64(scenario.seed);
     let requests = workload::requests(&scenario.workload, &scenario.asked(), &mut rng)?;
-    let links = machines::start_for_load(scenario, plan, mesh, progress).await?;
+    let links = machines::start(scenario, mesh, progress).await?;
 
     let mut stage = Stage::new(scenario, mesh, &links);
     progress.step(format!("{} requests, undisturbed", requests.len()));
@@ -85,21 +82,21 @@ async fn experiment(
     // Discard the lateness recorded so far, so that only the disturbed run counts.
     links.lock().take_lateness();
     // Each load episode has a start and an end.
-    let events = scenario.events.len() + 2 * plan.episodes.len();
+    let events = scenario.events.len() + 2 * scenario.load.episodes.len();
     progress.step(format!("the same requests over the scenario's links, with {events} events"));
-    if !plan.episodes.is_empty() {
-        stage.load = Some(LoadDriver::new(plan, stage.mesh).await?);
+    if !scenario.load.episodes.is_empty() {
+        stage.load = Some(LoadDriver::new(scenario, stage.mesh).await?);
     }
-    let mut route_failures = plan.routes.trunk_failures(scenario, stage.mesh).await?;
+    let mut route_failures = routes::trunk_failures(scenario, stage.mesh).await?;
     let first_routes = routes::describe(scenario, stage.mesh).await;
-    let watchers = plan.routes.watch(scenario, stage.mesh)?;
+    let watchers = routes::watch(scenario, stage.mesh)?;
     let begun = Instant::now();
     let writes = scenario.workload.writes_per_s.map(|rate| Writes::begin(stage.mesh.nodes(), rate));
     let (disturbed, record) = run_workload(&mut stage, &requests, &scenario.events).await?;
     let ended_s = begun.elapsed().as_secs_f64();
     let last_routes = routes::describe(scenario, stage.mesh).await;
     route_failures.extend(watchers.join_all().await.into_iter().flatten());
-    route_failures.extend(plan.routes.trunk_failures(scenario, stage.mesh).await?);
+    route_failures.extend(routes::trunk_failures(scenario, stage.mesh).await?);
     let trace = stage.load.take().map(LoadDriver::into_trace);
     progress.done("the disturbed run has ended");
     let remote_rounds = match scenario.expect.remote_rounds {
@@ -132,7 +129,7 @@ async fn experiment(
         }
     }
     let mut equal = held_equal(scenario, links.lock().take_lateness().bound(0.99));
-    let load = trace.as_ref().map(|trace| LoadReport::new(scenario, plan, trace, &disturbed));
+    let load = trace.as_ref().map(|trace| LoadReport::new(scenario, trace, &disturbed));
     // Other executors may break near-ties differently. The report's exact comparison of replies is then turned off,
     // and only differences that no near-tie explains are failures.
     let mut judged = scenario.clone();
@@ -150,7 +147,7 @@ async fn experiment(
     for (at_s, routes) in [(0.0, first_routes), (ended_s, last_routes)] {
         report.events.extend(routes.into_iter().map(|what| Happened { at_s, what }));
     }
-    report.failures.extend(load.iter().flat_map(|load| load.failures(plan)));
+    report.failures.extend(load.iter().flat_map(|load| load.failures(scenario)));
     report.events.extend(trace.into_iter().flat_map(|trace| trace.moves));
     report.events.sort_by(|a, b| a.at_s.total_cmp(&b.at_s));
     Ok((report, load))

@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use coel_node::control::Request;
+use coel_node::control::{ControlRequest, Plan};
 use coel_node::placement::Proposal;
 use coel_store::{Assignment, ExpertId, NodeId, Precision};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
@@ -198,7 +198,7 @@ async fn try_all(scenario: &Scenario, experts: u16, mesh: &mut Mesh, progress: &
     reshape(scenario, mesh, &links);
     notice_links(scenario, mesh).await?;
     ask(scenario, mesh, texts(SCREENING_TOKENS, 1), 1).await?;
-    let proposal: Proposal = mesh.nodes()[0].ask(&Request::Plan { trace: None, answers: None }, |_, _, _| ()).await?;
+    let proposal: Proposal = mesh.nodes()[0].ask(ControlRequest::Plan(Plan::default())).await?;
     let statuses: Vec<_> = mesh.statuses().await.into_iter().collect::<Result<_>>()?;
     let nodes: Vec<_> = statuses.iter().map(|status| status.node_id).collect();
     let capacities: Vec<_> = scenario.nodes.iter().map(|node| capacity(node, experts)).collect();

@@ -8,7 +8,7 @@ use std::io::Write;
 use std::ops::Range;
 
 use anyhow::{Context, Result, bail, ensure};
-use coel_node::control::Request;
+use coel_node::control::{ControlRequest, Plan};
 use coel_node::internal::upper_median;
 use coel_node::placement::{Proposal, Share as Prediction};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
@@ -209,8 +209,8 @@ fn prompt_tokens_s(answer: &Outcome) -> Option<f64> {
 
 /// The planner's prediction for each node under the current placement, with `concurrency` concurrent requests.
 async fn plan(scenario: &Scenario, concurrency: usize, mesh: &Mesh) -> Result<Vec<Prediction>> {
-    let request = Request::Plan { trace: None, answers: Some(concurrency as f64) };
-    let Proposal { homes, .. } = mesh.nodes()[0].ask(&request, |_, _, _| ()).await?;
+    let request = ControlRequest::Plan(Plan { answers: Some(concurrency as f64), ..Plan::default() });
+    let Proposal { homes, .. } = mesh.nodes()[0].ask(request).await?;
     let prediction_for = |node: &NodeTable| homes.iter().find(|home| home.name == node.name).map(|home| home.now);
     scenario
         .nodes

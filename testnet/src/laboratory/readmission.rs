@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use coel_node::internal::phrases::OWN_LOG;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::voters_among;
 
 use super::scenario::Action;
@@ -57,7 +57,7 @@ pub(super) async fn wait(mesh: &mut Mesh, index: usize) -> Result<()> {
 
 /// The first unmet condition. A node accepts entries only after its rollback check, so one that reaches `target`
 /// without a warning either was readmitted or does not need to be.
-fn missing(restored: &Status, all: &[Status], target: u64) -> Option<String> {
+fn missing(restored: &StatusDocument, all: &[StatusDocument], target: u64) -> Option<String> {
     if let Some(warning) = restored.warnings.iter().find(|warning| warning.starts_with(OWN_LOG)) {
         return Some(warning.clone());
     }

@@ -9,9 +9,7 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
-use coel_model::serve::device::Device;
 use coel_model::serve::engine::block_on;
-use coel_model::tools::generate::LocalModel;
 use coel_model::tools::trace::RouteTrace;
 use coel_model::weights::folder::ModelFolder;
 use coel_node::budget::ModelSizes;
@@ -23,6 +21,7 @@ use serde::Serialize;
 
 use super::scenario::Scenario;
 use super::workload::{Outcome, Prompt, Request, is_second_half};
+use crate::checkpoint::reference::load_on_cpu;
 use crate::cluster::mesh::Mesh;
 
 /// The time that the placement gets to converge after the last reply.
@@ -152,7 +151,7 @@ fn remote_rounds(trace: &RouteTrace, keeps: impl Fn(ExpertId) -> bool) -> f64 {
 
 /// The routing trace of each home's reply tokens.
 fn routes(model: &std::path::Path, texts: Vec<Exchange>) -> Result<BTreeMap<usize, RouteTrace>> {
-    let local = LocalModel::open(model, Device::Cpu)?;
+    let local = load_on_cpu(model)?;
     let mut routes = BTreeMap::<usize, RouteTrace>::new();
     for Exchange { home, prompt, answer } in texts {
         let prompt_tokens = local.text.tokenizer.encode(&prompt, false)?.len();

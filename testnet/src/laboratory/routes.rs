@@ -1,4 +1,4 @@
-//! A scenario's `split`, and its expectations of which nodes compute and which hold no trunk.
+//! Checks a scenario's expectations of which nodes compute and which hold no trunk.
 
 use std::time::{Duration, Instant};
 
@@ -14,16 +14,6 @@ use crate::cluster::client::Client;
 use crate::cluster::layout::Route;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::stages::view;
-
-/// The keys of a scenario file that concern stages. By default, none is set.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct RoutePlan {
-    pub split: Option<Split>,
-    /// `expect.work`.
-    pub work: Vec<Work>,
-    /// `expect.entry_only`: nodes that hold no trunk before and after the disturbed run.
-    pub entry_only: Vec<String>,
-}
 
 /// An expectation that a node does or does not compute, as a stage or an expert host, during an interval of the
 /// disturbed run.
@@ -60,42 +50,42 @@ impl Work {
     }
 }
 
-impl RoutePlan {
-    pub fn check(&self, scenario: &Scenario) -> Result<()> {
-        ensure!(
-            *self == Self::default() || scenario.nodes.iter().all(|node| node.run.is_none()),
-            "split, expect.work and expect.entry_only are for nodes that run coel; leave them out"
-        );
-        self.entry_only.iter().try_for_each(|name| scenario.check_name("expect.entry_only", name))?;
-        for Work { node, from, until, .. } in &self.work {
-            scenario.check_name("expect.work", node)?;
-            ensure!(*from < Some(*until), "expect.work: until = {:?} for {node} is not after its from", until.0);
-        }
-        Ok(())
+/// Validates `split`, `expect.work` and `expect.entry_only`.
+pub fn check(scenario: &Scenario) -> Result<()> {
+    let is_unset = scenario.split.is_none() && scenario.expect.work.is_empty() && scenario.expect.entry_only.is_empty();
+    ensure!(
+        is_unset || scenario.nodes.iter().all(|node| node.run.is_none()),
+        "split, expect.work and expect.entry_only are for nodes that run coel; leave them out"
+    );
+    scenario.expect.entry_only.iter().try_for_each(|name| scenario.check_name("expect.entry_only", name))?;
+    for Work { node, from, until, .. } in &scenario.expect.work {
+        scenario.check_name("expect.work", node)?;
+        ensure!(*from < Some(*until), "expect.work: until = {:?} for {node} is not after its from", until.0);
     }
+    Ok(())
+}
 
-    /// Starts watching the nodes at the start of the disturbed run. Each task returns a failure, if it finds one.
-    pub fn watch(&self, scenario: &Scenario, mesh: &Mesh) -> Result<JoinSet<Option<String>>> {
-        let mut watchers = JoinSet::new();
-        let begun = Instant::now();
-        for work in &self.work {
-            watchers.spawn(work.clone().watch(Client::of(&mesh.nodes()[scenario.index(&work.node)])?, begun));
-        }
-        Ok(watchers)
+/// Starts watching the nodes at the start of the disturbed run. Each task returns a failure, if it finds one.
+pub fn watch(scenario: &Scenario, mesh: &Mesh) -> Result<JoinSet<Option<String>>> {
+    let mut watchers = JoinSet::new();
+    let begun = Instant::now();
+    for work in &scenario.expect.work {
+        watchers.spawn(work.clone().watch(Client::of(&mesh.nodes()[scenario.index(&work.node)])?, begun));
     }
+    Ok(watchers)
+}
 
-    /// A failure for each entry-only node that holds a trunk now.
-    pub async fn trunk_failures(&self, scenario: &Scenario, mesh: &Mesh) -> Result<Vec<String>> {
-        let mut failures = Vec::new();
-        for name in &self.entry_only {
-            let (status, _) = view(&mesh.nodes()[scenario.index(name)]).await?;
-            let bytes = status.own.ledger.map_or(0, |ledger| ledger.trunk_bytes);
-            if bytes > 0 {
-                failures.push(format!("{name} should be entry-only, but holds {} of trunk", Size(bytes)));
-            }
+/// A failure for each entry-only node that holds a trunk now.
+pub async fn trunk_failures(scenario: &Scenario, mesh: &Mesh) -> Result<Vec<String>> {
+    let mut failures = Vec::new();
+    for name in &scenario.expect.entry_only {
+        let status = mesh.nodes()[scenario.index(name)].status().await?;
+        let bytes = status.own.ledger.map_or(0, |ledger| ledger.trunk_bytes);
+        if bytes > 0 {
+            failures.push(format!("{name} should be entry-only, but holds {} of trunk", Size(bytes)));
         }
-        Ok(failures)
     }
+    Ok(failures)
 }
 
 /// Describes the current route of each responding node that gets requests. Empty with `--split experts`.

@@ -1,16 +1,19 @@
 //! The scenario file: its TOML schema, defaults and validation.
 //!
-//! Invariant: a validated [`Scenario`] refers only to nodes that it defines, so lookups by name cannot fail.
+//! Invariant: a validated [`Scenario`] refers only to nodes that it defines, so lookups by name cannot fail. Its
+//! load events are in [`Scenario::load`], and not among its `events`.
 
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
 use coel_model::weights::input::{path, text};
 use coel_node::config::{Rate, Size, size, spelling, toml_file};
-use serde::de::DeserializeOwned;
+use coel_store::Split;
 use serde::{Deserialize, Deserializer};
 use toml::Table;
 
+use super::load::{Amount, LoadPlan};
+use super::routes::{self, Work};
 use super::values::{Memory, Share, Time};
 use crate::checkpoint::bundled::SCENARIOS;
 use crate::network::link::Shape;
@@ -32,6 +35,8 @@ pub struct Scenario {
     /// Seeds all randomness.
     #[serde(default)]
     pub seed: u64,
+    /// How the nodes divide the model, unless `--split` is given.
+    pub split: Option<Split>,
     /// The machines. The first creates the mesh and imports the model.
     pub nodes: Vec<NodeTable>,
     /// Link settings. If two tables cover a link, the later one wins.
@@ -44,6 +49,9 @@ pub struct Scenario {
     pub workload: Workload,
     #[serde(default)]
     pub expect: Expect,
+    /// The outside load, paired from the file's load events.
+    #[serde(skip)]
+    pub load: LoadPlan,
 }
 
 /// One machine.
@@ -58,6 +66,9 @@ pub struct NodeTable {
     pub device: Option<String>,
     /// Its `--quality`.
     pub quality: Option<String>,
+    /// Runs it with `--shed true`.
+    #[serde(default)]
+    pub shed: bool,
     /// Gives it a separate disk of this size, which an event can fill.
     #[serde(default, deserialize_with = "size")]
     pub disk: Option<Size>,
@@ -154,6 +165,12 @@ pub enum Action {
     FillDisk(String),
     /// The node's disk has free space again.
     FreeDisk(String),
+    /// Processes start to spin on the node's cores; by default, one for each core.
+    CpuLoad { node: String, processes: Option<i64> },
+    /// A process takes this much of the node's memory budget.
+    MemoryLoad { node: String, size: Amount },
+    /// All loads on the node end.
+    EndLoad(String),
 }
 
 /// The requests sent to the nodes.
@@ -216,11 +233,19 @@ pub struct Expect {
     /// The limit on the final placement's remote rounds for the second half of the requests, as a multiple of the best
     /// placement's.
     pub remote_rounds: Option<f64>,
+    /// The deadline for a node to free memory for a memory load.
+    pub memory_returned: Option<Time>,
+    /// The deadline after a load for the former precision and replicas to be restored.
+    pub restored: Option<Time>,
+    /// The intervals in which a node must or must not compute.
+    pub work: Vec<Work>,
+    /// Nodes that hold no trunk before and after the disturbed run.
+    pub entry_only: Vec<String>,
 }
 
 impl Default for Expect {
     fn default() -> Self {
-        Self { errors: 0, same_answers: true, first_token: None, tokens_per_s: None, pause: None, remote_rounds: None }
+        Self { errors: 0, same_answers: true, first_token: None, tokens_per_s: None, pause: None, remote_rounds: None, memory_returned: None, restored: None, work: Vec::new(), entry_only: Vec::new() }
     }
 }
 
@@ -261,56 +286,50 @@ fn resolve(folder: &Path, written: &str) -> Result<PathBuf> {
     Ok(folder.join(path::clean(&with_slashes).with_context(|| format!("'{written}'"))?))
 }
 
-impl TryFrom<Table> for Event {
-    type Error = String;
-
-    fn try_from(table: Table) -> Result<Self, String> {
-        timed_action(table).map(|(at, action)| Self { at, action }).map_err(|error| error.to_string())
-    }
-}
-
 /// A malformed event.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum EventError {
+pub enum EventError {
     #[error("an event needs a time, e.g. at = \"5s\"")]
     NoTime,
     #[error("at: {}", error.message())]
     Time { error: toml::de::Error },
     #[error("an event does one thing, such as kill = \"NAME\", but this one has {found}")]
     NotOneAction { found: String },
-    /// serde's message ends with the variants of [`Action`]. The actions of load events are appended to that list.
-    #[error("{}, `cpu_load`, `memory_load`, `end_load`", error.message())]
+    #[error("{}", error.message())]
     UnknownAction { error: toml::de::Error },
     #[error("{key}: {}", error.message())]
     Action { key: String, error: toml::de::Error },
 }
 
-/// The time and the one action of an event.
-pub(super) fn timed_action<A: DeserializeOwned>(mut table: Table) -> Result<(Time, A), EventError> {
-    let at = table.remove("at").ok_or(EventError::NoTime)?;
-    let at = at.try_into().map_err(|error| EventError::Time { error })?;
-    if table.len() != 1 {
-        let found: Vec<_> = table.keys().map(String::as_str).collect();
-        let found = if found.is_empty() { "nothing".into() } else { found.join(" and ") };
-        return Err(EventError::NotOneAction { found });
-    }
-    let key = table.keys().next().cloned().unwrap_or_default();
-    // serde reports an unknown variant only in its message.
-    let action = A::deserialize(table).map_err(|error| {
-        if error.message().starts_with("unknown variant") {
-            EventError::UnknownAction { error }
-        } else {
-            EventError::Action { key, error }
+impl TryFrom<Table> for Event {
+    type Error = EventError;
+
+    fn try_from(mut table: Table) -> Result<Self, EventError> {
+        let at = table.remove("at").ok_or(EventError::NoTime)?;
+        let at = at.try_into().map_err(|error| EventError::Time { error })?;
+        if table.len() != 1 {
+            let found: Vec<_> = table.keys().map(String::as_str).collect();
+            let found = if found.is_empty() { "nothing".into() } else { found.join(" and ") };
+            return Err(EventError::NotOneAction { found });
         }
-    })?;
-    Ok((at, action))
+        let key = table.keys().next().cloned().unwrap_or_default();
+        // serde reports an unknown variant only in its message.
+        let action = Action::deserialize(table).map_err(|error| {
+            if error.message().starts_with("unknown variant") {
+                EventError::UnknownAction { error }
+            } else {
+                EventError::Action { key, error }
+            }
+        })?;
+        Ok(Self { at, action })
+    }
 }
 
 /// The built-in scenario that has no file.
 pub(super) const HOUSEHOLD: &str = "household";
 
 /// The text of a scenario file, or of the built-in scenario of that name if there is no such file.
-pub(super) fn text_of(path: &Path) -> Result<String> {
+fn text_of(path: &Path) -> Result<String> {
     match SCENARIOS.iter().find(|(name, _)| path == Path::new(name) && !path.is_file()) {
         Some((_, text)) => Ok((*text).to_owned()),
         None => text::read_at_most(path, toml_file::BYTES_MAX).with_context(|| {
@@ -369,6 +388,10 @@ impl Action {
         matches!(self, Self::PowerCut(node) | Self::PutBackDisk(node) if node == name)
     }
 
+    fn is_load(&self) -> bool {
+        matches!(self, Self::CpuLoad { .. } | Self::MemoryLoad { .. } | Self::EndLoad(_))
+    }
+
     /// The nodes that this action names.
     fn names(&self) -> Vec<&String> {
         match self {
@@ -376,6 +399,7 @@ impl Action {
             Self::FlipBit(node) | Self::FillDisk(node) | Self::FreeDisk(node) | Self::PowerCut(node) => vec![node],
             Self::SaveDisk(node) | Self::PutBackDisk(node) | Self::TruncateLog(node) => vec![node],
             Self::Join(node) | Self::CopyFolder(node) => vec![node],
+            Self::CpuLoad { node, .. } | Self::MemoryLoad { node, .. } | Self::EndLoad(node) => vec![node],
             Self::CutOff(nodes) => nodes.iter().collect(),
             Self::Links(table) => table.names().collect(),
         }
@@ -383,10 +407,30 @@ impl Action {
 }
 
 impl Scenario {
-    /// Validates the scenario, and resolves its paths against `folder`.
-    pub(super) fn checked(mut self, folder: &Path) -> Result<Self> {
-        self.check()?;
-        self.model = self.model.map(|model| resolve(folder, &model.to_string_lossy()).context("model")).transpose()?;
+    /// Reads and validates a scenario file, or the built-in scenario of that name if there is no such file.
+    ///
+    /// # Errors
+    /// The file is missing or invalid. The error names the field, its value and a fix.
+    pub fn read(path: &Path) -> Result<Self> {
+        let text = text_of(path)?;
+        let folder = path.parent().unwrap_or(Path::new(""));
+        Self::parse(&text, folder).with_context(|| format!("{} is not a valid scenario", path.display()))
+    }
+
+    /// Parses and validates a scenario whose paths are relative to `folder`.
+    pub(super) fn parse(text: &str, folder: &Path) -> Result<Self> {
+        let document = toml_file::Document::new(text).map_err(anyhow::Error::msg)?;
+        let mut scenario: Self = document.deserialize().map_err(anyhow::Error::msg)?;
+        scenario.check()?;
+        scenario.resolve_paths(folder)?;
+        let load_events = scenario.events.extract_if(.., |event| event.action.is_load()).collect();
+        scenario.load = LoadPlan::new(load_events, &scenario)?;
+        routes::check(&scenario)?;
+        Ok(scenario)
+    }
+
+    fn resolve_paths(&mut self, folder: &Path) -> Result<()> {
+        self.model = self.model.take().map(|model| resolve(folder, &model.to_string_lossy()).context("model")).transpose()?;
         let Workload { domains, shift_to, .. } = &mut self.workload;
         for domain in domains.iter_mut().chain(shift_to) {
             let is_file = domain.contains('.');
@@ -394,7 +438,7 @@ impl Scenario {
                 *domain = resolve(folder, domain).context("workload")?.display().to_string();
             }
         }
-        Ok(self)
+        Ok(())
     }
 
     /// Checks that `field` names a node.
@@ -469,6 +513,9 @@ impl Scenario {
         }
         if let Some(node) = self.nodes.iter().find(|node| node.compute.is_some() && node.device.is_some()) {
             bail!("nodes: {} has device and compute; the device is emulated, so leave one out", node.name);
+        }
+        if let Some(node) = self.nodes.iter().find(|node| node.shed && node.run.is_some()) {
+            bail!("nodes: {} has shed and run; shed applies only to nodes that run coel", node.name);
         }
         if let Some(node) = self.nodes.iter().find(|node| node.api.is_some() && node.run.is_none()) {
             bail!("nodes: {} has api but no run; api applies only to nodes with a custom command", node.name);
@@ -571,11 +618,10 @@ mod tests {
     use std::assert_matches;
     use std::time::Duration;
 
-    use super::super::load::LoadPlan;
     use super::*;
 
     fn parse(text: &str) -> Result<Scenario> {
-        LoadPlan::parse(text, Path::new("there")).map(|(scenario, _)| scenario)
+        Scenario::parse(text, Path::new("there"))
     }
 
     const TWO: &str = "nodes = [{ name = 'a' }, { name = 'b' }]\n";
@@ -642,7 +688,7 @@ mod tests {
         let files: Vec<_> =
             files.filter(|file| file.extension().is_some_and(|extension| extension == "toml")).collect();
         assert!(files.len() > 3);
-        files.iter().for_each(|file| assert!(!LoadPlan::read(file).unwrap().0.about.is_empty(), "{}", file.display()));
+        files.iter().for_each(|file| assert!(!Scenario::read(file).unwrap().about.is_empty(), "{}", file.display()));
         let manual = std::fs::read_to_string(folder.join("README.md")).unwrap();
         let examples: Vec<_> = manual.split("```toml").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
         assert_eq!(examples.len(), 4);

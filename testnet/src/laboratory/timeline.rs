@@ -5,7 +5,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use coel_node::control::Request;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde::Serialize;
@@ -22,6 +21,7 @@ use crate::faults::fault;
 use crate::faults::power_cut::Disk;
 use crate::network::Links;
 use crate::network::link::Shape;
+use coel_node::control::ControlRequest;
 use crate::network::switch::Traffic;
 
 /// The duty cycle period of a throttled node: long relative to the OS timer's resolution, but too short for a user to
@@ -268,10 +268,10 @@ impl<'a> Stage<'a> {
                 let inviter =
                     (0..self.scenario.nodes.len()).find(|other| *other != index && self.mesh.node(*other).is_running());
                 let inviter = inviter.with_context(|| format!("{name} cannot join: no other node runs"))?;
-                let request = Request::Invite { uses: 1, ttl_s: INVITE_TTL_S };
+                let request = ControlRequest::Invite { uses: 1, ttl_s: INVITE_TTL_S };
                 // A suspended node would not respond.
                 self.resume_all();
-                let invite = self.mesh.nodes()[inviter].ask::<String>(&request, |_, _, _| ());
+                let invite = self.mesh.nodes()[inviter].ask::<String>(request);
                 let invite = tokio::time::timeout(INVITE_LIMIT, invite).await;
                 let invite = invite.with_context(|| format!("{name} cannot join: no node issued an invite"))??;
                 self.suspended[index] = false;
@@ -296,6 +296,9 @@ impl<'a> Stage<'a> {
             Action::FreeDisk(name) => {
                 disk::free(&self.mesh.nodes()[index(name)].data())?;
                 format!("{name}'s disk has free space")
+            }
+            Action::CpuLoad { .. } | Action::MemoryLoad { .. } | Action::EndLoad(_) => {
+                unreachable!("a validated scenario has its load events in `load`")
             }
         })
     }

@@ -10,10 +10,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use coel_node::control::{self, Request};
+use coel_node::control::{ControlRequest, Scope};
 use coel_node::internal::invite_verifier;
 use coel_node::mesh::admission::invite::Invite;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_os::sync::lock;
 use coel_store::{Recovery, TokenHash};
 use serde::Serialize;
@@ -131,7 +131,7 @@ impl Writes {
 async fn write(data: PathBuf, count: Arc<Mutex<Count>>) {
     let count = || lock(&count);
     count().given += 1;
-    let answer = control::ask::<String>(&data, &Request::Invite { uses: 1, ttl_s: TTL_S }, |_, _, _| ()).await;
+    let answer = Scope::from(data.as_path()).ask::<String>(ControlRequest::Invite { uses: 1, ttl_s: TTL_S }).await;
     if let Some(invite) = answer.ok().and_then(|line| line.parse::<Invite>().ok()) {
         count().acknowledged.insert(invite_verifier(&invite.token));
     }
@@ -145,7 +145,7 @@ async fn wait_for_agreement(mesh: &mut Mesh, nodes: usize) -> Option<String> {
         if let Some(ended) = (0..nodes).find_map(|node| mesh.node(node).check_alive().err()) {
             return Some(format!("{ended:#}"));
         }
-        let statuses: Result<Vec<Status>> = mesh.statuses().await.into_iter().take(nodes).collect();
+        let statuses: Result<Vec<StatusDocument>> = mesh.statuses().await.into_iter().take(nodes).collect();
         let differs = match statuses {
             Ok(statuses) => disagreement(&statuses),
             Err(error) => Some(format!("{error:#}")),
@@ -162,12 +162,12 @@ async fn wait_for_agreement(mesh: &mut Mesh, nodes: usize) -> Option<String> {
 }
 
 /// Describes the first difference between these nodes' states, or a node without a leader.
-fn disagreement(statuses: &[Status]) -> Option<String> {
+fn disagreement(statuses: &[StatusDocument]) -> Option<String> {
     let first = statuses.first()?;
     if let Some(leaderless) = statuses.iter().find(|status| status.leader.is_none()) {
         return Some(format!("{} knows no leader", leaderless.name));
     }
-    let state = |status: &Status| (status.mesh.clone(), status.applied, status.state_hash.clone());
+    let state = |status: &StatusDocument| (status.mesh.clone(), status.applied, status.state_hash.clone());
     let other = statuses.iter().find(|status| state(status) != state(first))?;
     Some(format!("{} is at entry {}, and {} at {}", first.name, first.applied, other.name, other.applied))
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use coel_model::weights::checkpoint::Checkpoint;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::{ExpertId, Manifest, ModelId, NodeId, Precision};
 
 use crate::main_job::checks::{BlobSizes, keeper};
@@ -42,7 +42,7 @@ impl Assigned {
     }
 
     /// Total size of the blobs that the placement in `status` assigns to `node`.
-    pub fn bytes(&self, status: &Status, node: NodeId) -> u64 {
+    pub fn bytes(&self, status: &StatusDocument, node: NodeId) -> u64 {
         let held = status.placement.iter().filter_map(|(expert, replicas)| {
             let replica = replicas.iter().find(|replica| replica.node == node)?;
             Some((expert.parse::<ExpertId>().ok()?, replica.precision))

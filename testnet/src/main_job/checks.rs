@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use coel_node::config::Size;
 
 use crate::checkpoint::budget::Budget;
-pub use crate::compat::failures;
 use crate::main_job::report::{NodeReport, Report};
 
 /// Resident memory allowed above the budget, for code, stacks, allocator overhead and network buffers.
@@ -42,16 +41,16 @@ pub(crate) struct BlobSizes {
 }
 
 /// Describes each failed check of a run in which the first node imported the model, except for [`memory_failures`].
-pub(crate) fn import_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
-    let mut failures = common_failures(report, expected, sizes, rejected);
+pub(crate) fn import_failures(report: &Report, expected: &Expected, sizes: BlobSizes) -> Vec<String> {
+    let mut failures = common_failures(report, expected, sizes);
     failures.extend(fetched(report, sizes));
     failures
 }
 
 /// Like [`import_failures`], for a pull. Fetched bytes are not checked, because each node starts with the parts that it
 /// downloaded.
-pub(crate) fn pull_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
-    let mut failures = common_failures(report, expected, sizes, rejected);
+pub(crate) fn pull_failures(report: &Report, expected: &Expected, sizes: BlobSizes) -> Vec<String> {
+    let mut failures = common_failures(report, expected, sizes);
     let unassigned = report.nodes.iter().filter(|node| node.bytes_assigned == 0);
     failures.extend(unassigned.map(|node| format!("nothing is assigned to {}", node.name)));
     failures
@@ -64,7 +63,6 @@ pub(crate) fn any_split_failures(
     expected: &Expected,
     sizes: BlobSizes,
     is_staged: bool,
-    rejected: u64,
 ) -> Vec<String> {
     // Stages are replicated only on nodes that are not on the route, so require just one replica.
     let replicas = if is_staged { 1 } else { expected.replicas };
@@ -73,17 +71,17 @@ pub(crate) fn any_split_failures(
     failures.extend(covered(report, &Expected { replicas, ..*expected }));
     failures.extend(agreed(report));
     if !is_staged {
-        failures.extend(rows(report, expected, sizes, rejected));
+        failures.extend(rows(report, expected, sizes));
     }
     failures
 }
 
-fn common_failures(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
+fn common_failures(report: &Report, expected: &Expected, sizes: BlobSizes) -> Vec<String> {
     let mut failures = Vec::new();
     failures.extend(answered(report));
     failures.extend(covered(report, expected));
     failures.extend(shared(report, expected, sizes));
-    failures.extend(rows(report, expected, sizes, rejected));
+    failures.extend(rows(report, expected, sizes));
     failures.extend(agreed(report));
     failures
 }
@@ -172,8 +170,8 @@ fn shared(report: &Report, expected: &Expected, sizes: BlobSizes) -> impl Iterat
 
 /// Checks the row counters. Every token but the last passes through every layer, partly on peers, and prefill needs the
 /// last layer's experts only for its last token. Hosts must have served the homes' remote rows plus the rows of
-/// `rejected` drafts and repeated calls.
-fn rows(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -> Vec<String> {
+/// rejected drafts and repeated calls.
+fn rows(report: &Report, expected: &Expected, sizes: BlobSizes) -> Vec<String> {
     let sum = |of: fn(&NodeReport) -> u64| report.nodes.iter().map(of).sum::<u64>();
     let local = sum(|n| n.rows_local);
     let remote = sum(|n| n.rows_remote);
@@ -194,6 +192,7 @@ fn rows(report: &Report, expected: &Expected, sizes: BlobSizes, rejected: u64) -
     if remote == 0 && !home_holds_all {
         failures.push("no row was computed by a peer".into());
     }
+    let rejected = report.rows_rejected;
     if remote + rejected != served {
         failures
             .push(format!("homes count {remote} rows computed by peers and {rejected} rejected, hosts count {served}"));
@@ -276,9 +275,13 @@ mod tests {
         Report::new("Where?", &answer, 2, &statuses)
     }
 
+    fn failures(report: &Report) -> Vec<String> {
+        [import_failures(report, &EXPECTED, SIZES), memory_failures(report, 0)].concat()
+    }
+
     #[test]
     fn valid_report_passes() {
-        assert_eq!(failures(&run(), &EXPECTED), Vec::<String>::new());
+        assert_eq!(failures(&run()), Vec::<String>::new());
     }
 
     #[test]
@@ -303,7 +306,7 @@ mod tests {
         for (change, named) in cases {
             let mut report = run();
             change(&mut report);
-            let failures = failures(&report, &EXPECTED).join("; ");
+            let failures = failures(&report).join("; ");
             assert!(failures.contains(named), "{named}: {failures}");
         }
     }
@@ -379,18 +382,19 @@ mod tests {
     #[test]
     fn replicas_and_remote_rows_are_required_only_without_stages() {
         let mut report = run();
-        assert_eq!(any_split_failures(&report, &EXPECTED, SIZES, false, 0), [""; 0]);
+        assert_eq!(any_split_failures(&report, &EXPECTED, SIZES, false), [""; 0]);
         (report.replicas_min, report.nodes[2].rows_remote, report.nodes[2].rows_local) = (1, 0, 24);
-        let failures = any_split_failures(&report, &EXPECTED, SIZES, false, 0).join("; ");
+        let failures = any_split_failures(&report, &EXPECTED, SIZES, false).join("; ");
         assert!(failures.contains("ready replica") && failures.contains("by a peer"), "{failures}");
-        assert_eq!(any_split_failures(&report, &EXPECTED, SIZES, true, 0), [""; 0]);
+        assert_eq!(any_split_failures(&report, &EXPECTED, SIZES, true), [""; 0]);
     }
 
     #[test]
     fn hosts_serve_exactly_the_kept_and_the_rejected_rows() {
         let mut report = run();
         report.nodes[0].rows_served += 3;
-        assert_eq!([0, 2, 3, 4].map(|rejected| rows(&report, &EXPECTED, SIZES, rejected).len()), [1, 1, 0, 1]);
+        let failures = |rows_rejected| rows(&Report { rows_rejected, ..report.clone() }, &EXPECTED, SIZES).len();
+        assert_eq!([0, 2, 3, 4].map(failures), [1, 1, 0, 1]);
     }
 
     #[test]
@@ -398,7 +402,7 @@ mod tests {
         let mut report = run();
         report.nodes[2].rows_local += 4;
         report.nodes[2].bytes_fetched += 3;
-        let failures = |mtp_bytes| import_failures(&report, &EXPECTED, BlobSizes { mtp_bytes, ..SIZES }, 0).len();
+        let failures = |mtp_bytes| import_failures(&report, &EXPECTED, BlobSizes { mtp_bytes, ..SIZES }).len();
         assert_eq!([0, 2, 3].map(failures), [2, 1, 0]);
     }
 

@@ -7,17 +7,17 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, bail};
+use coel_node::import::Until;
 use coel_cloud::Location;
-use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::WireSetting;
 use coel_node::cli::console::note;
 use coel_node::config::Size;
-use coel_node::control::Request;
 use coel_node::internal::await_model;
-use coel_node::status::{FullStatus, Status};
+use coel_node::status::StatusDocument;
 use coel_os::process::data_bytes;
 use coel_store::{Bounds, Precision, Split, free_disk_bytes, voters_among};
 
+use crate::cluster::requests;
 use crate::ask::scored::{self, ScoredAnswer};
 use crate::ask::{self, Answer};
 use crate::checkpoint::budget::Budget;
@@ -49,7 +49,7 @@ pub struct Job {
     /// Allowed precisions of the experts and the trunk.
     pub precision: Bounds,
     /// Wire precision of activations.
-    pub quality: WireMode,
+    pub quality: WireSetting,
     /// Checkpoint folder.
     pub model: PathBuf,
     /// The name under which the model is registered.
@@ -62,7 +62,7 @@ pub struct Job {
 
 /// The source of the model's weights.
 #[derive(Debug, Clone, Copy)]
-pub(crate) enum Source<'a> {
+pub enum Source<'a> {
     /// The first node imports a private copy of the folder, which may be damaged.
     Copy,
     /// The first node imports the folder in place.
@@ -73,13 +73,9 @@ pub(crate) enum Source<'a> {
 
 impl Job {
     /// The configuration of node `number`.
-    pub fn spec(&self, budget: &Budget, number: usize) -> NodeSpec {
-        self.spec_with(budget, number, self.quality.into())
-    }
-
-    fn spec_with(&self, budget: &Budget, number: usize, quality: WireSetting) -> NodeSpec {
+    fn spec(&self, budget: &Budget, number: usize) -> NodeSpec {
         let bounds = self.precision.to_string();
-        let quality = quality.to_string();
+        let quality = self.quality.to_string();
         NodeSpec {
             name: format!("node-{number}"),
             memory_bytes: budget.bytes(self.percent),
@@ -113,25 +109,15 @@ impl Job {
     }
 
     /// Whether the run needs the model's slices or calibration. It needs neither if weights and activations are exact.
-    pub(crate) fn uses_calibration(&self, budget: &Budget, quality: WireSetting) -> bool {
-        !self.auto_goal(budget).is_exact || quality.budget().is_some()
+    pub(crate) fn uses_calibration(&self, budget: &Budget) -> bool {
+        !self.auto_goal(budget).is_exact || self.quality.budget().is_some()
     }
 
     /// Starts the nodes, imports the model and waits until the mesh is ready.
     ///
     /// # Errors
     /// A step fails. The error includes the nodes' diagnostics.
-    pub async fn assemble(&self, mesh: &mut Mesh, progress: &mut Progress) -> Result<Budget> {
-        self.assemble_with(Source::Copy, self.quality.into(), mesh, progress).await
-    }
-
-    pub(crate) async fn assemble_with(
-        &self,
-        source: Source<'_>,
-        quality: WireSetting,
-        mesh: &mut Mesh,
-        progress: &mut Progress,
-    ) -> Result<Budget> {
+    pub async fn assemble(&self, source: Source<'_>, mesh: &mut Mesh, progress: &mut Progress) -> Result<Budget> {
         let budget = mesh.budget(&self.model)?;
         let copies_checkpoint = !matches!(source, Source::Folder);
         let needed = budget.disk_bytes(self.nodes, self.percent, copies_checkpoint);
@@ -143,14 +129,13 @@ impl Job {
                 "warning: the nodes may need {needed} in {folder}, and {free} are free; TMPDIR moves it"
             )));
         }
-        self.steps(source, quality, mesh, progress, &budget).await.inspect_err(|_| progress.clear())?;
+        self.steps(source, mesh, progress, &budget).await.inspect_err(|_| progress.clear())?;
         Ok(budget)
     }
 
     async fn steps(
         &self,
         source: Source<'_>,
-        quality: WireSetting,
         mesh: &mut Mesh,
         progress: &mut Progress,
         budget: &Budget,
@@ -164,7 +149,7 @@ impl Job {
             (true, false) => (budget.fixed_bytes, "the whole model".into()),
             (false, _) => (budget.bytes(percent), format!("{percent} % of the experts")),
         };
-        let spec = |number| NodeSpec { env: hub_variables(), memory_bytes, ..self.spec_with(budget, number, quality) };
+        let spec = |number| NodeSpec { env: hub_variables(), memory_bytes, ..self.spec(budget, number) };
         progress.step("starting node-1, which creates the mesh");
         mesh.create(spec(1)).await?;
         progress.done(&format!("node-1 is up, with memory for {share}"));
@@ -180,8 +165,8 @@ impl Job {
             mesh.admit((2..=self.nodes).map(spec).collect()).await?;
             progress.done(&format!("{} nodes are up", self.nodes));
         }
-        let serve_first = !self.uses_calibration(budget, quality);
-        self.register(source, serve_first, mesh, progress).await?;
+        let until = if self.uses_calibration(budget) { Until::Complete } else { Until::Exact };
+        self.register(source, until, mesh, progress).await?;
         // The node pauses background slicing and calibration while a command waits, unless the load has stalled.
         let _waiter = await_model(&mesh.nodes()[0].data(), &self.model_name).await;
         if split != Split::Experts {
@@ -216,20 +201,20 @@ impl Job {
     async fn register(
         &self,
         source: Source<'_>,
-        serve_first: bool,
+        until: Until,
         mesh: &mut Mesh,
         progress: &mut Progress,
     ) -> Result<()> {
-        let name = Some(self.model_name.clone());
+        let name = Some(self.model_name.as_str());
         let (step, request) = match source {
             // The copy was imported before the other nodes joined.
             Source::Copy => return Ok(()),
             Source::Folder => (
                 format!("importing {} into node-1", self.model_name),
-                Request::Import { dir: std::path::absolute(&self.model)?, name },
+                requests::import(std::path::absolute(&self.model)?, name, until),
             ),
             Source::Pull(location) => {
-                (format!("pulling {}", self.model_name), Request::Pull { location: location.clone(), name })
+                (format!("pulling {}", self.model_name), requests::command_pull(location.clone(), name, until))
             }
         };
         progress.step(step);
@@ -249,7 +234,7 @@ impl Job {
             }
             tokio::time::sleep(POLL).await;
         }
-        register(mesh, &request, serve_first, progress).await
+        register(mesh, request, progress).await
     }
 
     /// Corrupts the importer's copy. The node is stopped meanwhile, because it has the files mapped.
@@ -290,7 +275,7 @@ impl Job {
     pub(crate) async fn report(&self, mesh: &mut Mesh, answer: &Answer) -> Result<Report> {
         let mut polls = 0;
         let statuses = loop {
-            let statuses: Vec<Status> = mesh.statuses().await.into_iter().collect::<Result<_>>()?;
+            let statuses: Vec<StatusDocument> = mesh.statuses().await.into_iter().collect::<Result<_>>()?;
             polls += 1;
             let applied = statuses[0].applied;
             if polls == REPLICATION_POLLS_MAX || statuses.iter().all(|status| status.applied == applied) {
@@ -301,27 +286,24 @@ impl Job {
         let model = statuses[0].model.as_ref().ok_or_else(|| anyhow!("no model is placed"))?;
         let assigned = Assigned::read(&mesh.nodes()[0].data(), &model.id)?;
         let mut facts = Vec::new();
-        for (node, mut status) in mesh.nodes().iter().zip(statuses) {
+        for (node, status) in mesh.nodes().iter().zip(statuses) {
             let gone = || anyhow!("{} has exited", node.name());
             let pid = node.pid().ok_or_else(gone)?;
             // Exclude the executable's own pages, whose number depends on the page cache.
             let rss_bytes = data_bytes(pid).ok_or_else(gone)?;
-            let full: FullStatus = node.ask(&Request::Status, |_, _, _| ()).await?;
-            status.own.rss_before_bytes = full.extra.own.data_before_bytes;
             let bytes_assigned = assigned.bytes(&status, status.node_id);
             let data = node.data().display().to_string();
             facts.push((status, OutsideFacts { pid, data, rss_bytes, bytes_assigned }));
         }
         let report = Report::new(&self.question, answer, self.nodes - 1, &facts);
-        rejected::save(mesh, &report).await?;
-        Ok(report)
+        Ok(Report { rows_rejected: rejected::rows(mesh, &report.nodes).await?, ..report })
     }
 
     /// # Errors
     /// Lists every failed check.
     pub fn verify(&self, report: &Report, budget: &Budget) -> Result<()> {
         let sizes = assigned::blob_sizes(report, &self.model, false)?;
-        let of_mesh = checks::import_failures(report, &self.expected(budget), sizes, rejected::rows(report));
+        let of_mesh = checks::import_failures(report, &self.expected(budget), sizes);
         verdict(&[of_mesh, checks::memory_failures(report, 0)].concat())
     }
 

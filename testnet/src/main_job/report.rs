@@ -4,7 +4,7 @@
 //! independently. `checks` evaluates them.
 
 use coel_node::config::Size;
-use coel_node::status::{Counts, Status};
+use coel_node::status::{Counts, StatusDocument};
 use comfy_table::{CellAlignment, ColumnConstraint, Table, presets};
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +41,9 @@ pub struct Report {
     pub home: String,
     /// Every node, the creator first.
     pub nodes: Vec<NodeReport>,
+    /// Rows that peers computed for rejected drafts and repeated calls. For the checks only.
+    #[serde(skip)]
+    pub rows_rejected: u64,
 }
 
 /// One node's part of the report.
@@ -66,7 +69,7 @@ pub struct NodeReport {
     pub memory_bytes: u64,
     /// Resident memory without the program's own pages, as the system reports it.
     pub rss_bytes: u64,
-    /// Resident memory before it loaded any weights, as the node recorded it.
+    /// The same before it loaded any weights, as the node recorded it.
     pub rss_before_bytes: u64,
     /// The limit on `memory_bytes`.
     pub memory_budget_bytes: u64,
@@ -93,7 +96,7 @@ pub struct OutsideFacts {
 
 impl Report {
     /// `home` is the index of the entry node in `statuses`.
-    pub fn new(question: &str, answer: &Answer, home: usize, statuses: &[(Status, OutsideFacts)]) -> Self {
+    pub fn new(question: &str, answer: &Answer, home: usize, statuses: &[(StatusDocument, OutsideFacts)]) -> Self {
         let (home_status, _) = &statuses[home];
         let leader = home_status.nodes.iter().find(|node| Some(node.node_id) == home_status.leader);
         let count = |name: &str| answer.usage[name].as_u64().unwrap_or(0);
@@ -112,6 +115,7 @@ impl Report {
             replicas_min: home_status.replicas_min,
             home: home_status.name.clone(),
             nodes: statuses.iter().map(|(status, outside)| NodeReport::new(status, outside)).collect(),
+            rows_rejected: 0,
         }
     }
 
@@ -179,7 +183,7 @@ impl Report {
 }
 
 impl NodeReport {
-    fn new(status: &Status, outside: &OutsideFacts) -> Self {
+    fn new(status: &StatusDocument, outside: &OutsideFacts) -> Self {
         let own = &status.own;
         Self {
             name: status.name.clone(),
@@ -194,7 +198,7 @@ impl NodeReport {
             bytes_assigned: outside.bytes_assigned,
             memory_bytes: own.memory_bytes,
             rss_bytes: outside.rss_bytes,
-            rss_before_bytes: own.rss_before_bytes,
+            rss_before_bytes: own.data_before_bytes,
             memory_budget_bytes: own.memory_budget_bytes,
             rows_local: own.rows_local,
             rows_remote: own.rows_remote,

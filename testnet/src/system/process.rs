@@ -82,7 +82,6 @@ impl Launcher {
     }
 
     /// Makes nodes use their own defaults for `--split` and `--shed`, instead of the testnet's.
-    #[doc(hidden)]
     pub fn with_node_defaults(self) -> Self {
         Self { split: Split::Auto, has_node_defaults: true, ..self }
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use coel_node::internal::await_model;
-use coel_node::status::{NodeStatus, ReplicaStatus, Status};
+use coel_node::status::{MemberStatus, ReplicaStatus, StatusDocument};
 use serde::de::DeserializeOwned;
 
 use super::cloud::{LocalCloud, Rung};
@@ -45,7 +45,7 @@ pub(super) async fn counter(node: &Node, name: &str) -> Result<u64> {
 }
 
 /// `observer`'s current view of `subject`.
-pub(super) async fn view_of(observer: &Node, subject: &Node) -> Result<NodeStatus> {
+pub(super) async fn view_of(observer: &Node, subject: &Node) -> Result<MemberStatus> {
     let found = observer.status().await?.nodes.into_iter().find(|node| node.name == subject.name());
     found.with_context(|| format!("{} does not know {}", observer.name(), subject.name()))
 }
@@ -63,7 +63,7 @@ pub(super) async fn eventually<T>(check: impl AsyncFn() -> Result<T>) -> Result<
 
 /// Waits until `nodes` agree that each expert is served by exactly `replicas` of them, at `rung`. Returns the first
 /// node's status.
-pub(super) async fn until_served(nodes: &[Node], cloud: &LocalCloud, replicas: usize, rung: Rung) -> Result<Status> {
+pub(super) async fn until_served(nodes: &[Node], cloud: &LocalCloud, replicas: usize, rung: Rung) -> Result<StatusDocument> {
     // A load that nobody waits for would yield the CPU to other programs.
     let _waiter = await_model(&nodes[0].data(), MODEL).await;
     let wanted = Wanted { nodes: nodes.len(), experts: cloud.low.experts, replicas };

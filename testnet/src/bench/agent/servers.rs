@@ -4,12 +4,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use coel_node::import::Until;
 use coel_model::budget::footprint::Footprint;
 use coel_model::nn::batch::CHUNK_ROWS;
-use coel_node::control::Request;
 use coel_node::internal::await_model;
 use coel_store::Split;
 
+use crate::cluster::requests;
 use crate::bench::full_size::machine::evict;
 use crate::bench::llama::{HttpServer, until_serving};
 use crate::bench::rig::two_cores;
@@ -46,8 +47,8 @@ impl Stages {
         progress.step("starting two stages");
         mesh.node(0).start(&Start::New).await?;
         mesh.admit_from(1).await?;
-        let import = Request::Import { dir: std::path::absolute(model)?, name: Some(MODEL.into()) };
-        register(&mesh, &import, true, progress).await?;
+        let import = requests::import(std::path::absolute(model)?, Some(MODEL), Until::Exact);
+        register(&mesh, import, progress).await?;
         let mut stages = Self { mesh, waiter: None };
         let route = stages.wait().await?;
         progress.done(&format!("the route is {route}"));

@@ -4,12 +4,13 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use coel_node::import::Until;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::packed::Encoding;
-use coel_node::control::Request;
 use coel_store::Precision;
 use serde_json::json;
 
+use crate::cluster::requests;
 use crate::bench::rig::{Link, Rig, two_cores};
 use crate::bench::samples::{Samples, cell};
 use crate::checkpoint::shares::Shares;
@@ -59,8 +60,8 @@ impl Contender {
             mesh.admit_from(1).await?;
         }
         // Serving first skips the calibration, which no plan for a fixed precision needs.
-        let import = Request::Import { dir: std::path::absolute(model)?, name: Some(MODEL.into()) };
-        steps::register(&mesh, &import, true, &mut Progress::new()).await?;
+        let import = requests::import(std::path::absolute(model)?, Some(MODEL), Until::Exact);
+        steps::register(&mesh, import, &mut Progress::new()).await?;
         stages::wait_for(&mut mesh, Goal::SERVING).await?;
         reply(&mesh).await?;
         Ok(Self {

@@ -7,10 +7,9 @@ use anyhow::{Result, bail, ensure};
 use coel_cloud::testing::Hub;
 use coel_model::nn::wire_costs::WireCosts;
 use coel_model::weights::parts::PartKind;
-use coel_node::control::Request;
 use coel_node::ids;
 use coel_node::service::ModelInfo;
-use coel_node::status::{FullStatus, StageState, expert_key};
+use coel_node::status::{StatusDocument, StageState, expert_key};
 use coel_store::{NodeId, Precision};
 
 use super::files::{Files, Mix};
@@ -72,7 +71,7 @@ impl<'a> Observer<'a> {
         NodeSpec { name: format!("node-{number}"), memory_bytes, env, ..NodeSpec::default() }
     }
 
-    /// Pulls the ladder through the CLI, and returns the model id. A bare `Request::Pull` would wait for the
+    /// Pulls the ladder through the CLI, and returns the model id. [`pull`](crate::cluster::requests::pull) would wait for the
     /// calibration.
     pub async fn pull(&mut self, mesh: &Mesh) -> Result<String> {
         let tags: Vec<_> = self.files.rungs.iter().map(|rung| rung.tag.as_str()).collect();
@@ -116,8 +115,8 @@ impl<'a> Observer<'a> {
         }
     }
 
-    async fn sample(&mut self, mesh: &Mesh) -> Result<(Sample, FullStatus)> {
-        let status: FullStatus = mesh.nodes()[0].ask(&Request::Status, |_, _, _| ()).await?;
+    async fn sample(&mut self, mesh: &Mesh) -> Result<(Sample, StatusDocument)> {
+        let status = mesh.nodes()[0].status().await?;
         let files = self.files;
         for (index, node) in mesh.nodes().iter().enumerate() {
             if let Ok(client) = Client::of(node)
@@ -135,7 +134,7 @@ impl<'a> Observer<'a> {
         self.ever_used.extend(&used);
         // A stage uses its own replica of a part if it has one, and otherwise the most precise replica.
         let served = parts.iter().map(|(layer, holders)| {
-            let hop = status.extra.deployment.route.iter().find(|hop| hop.range().contains(layer))?;
+            let hop = status.deployment.route.iter().find(|hop| hop.range().contains(layer))?;
             let precision = holders.get(&hop.node).or(holders.values().max())?;
             Some(files.rung_at(*precision))
         });
@@ -152,7 +151,7 @@ impl<'a> Observer<'a> {
     }
 
     /// Returns the layer that a part belongs to, and the nodes that have the part loaded.
-    fn holders(&self, status: &FullStatus, kind: &PartKind) -> (u16, BTreeMap<NodeId, Precision>) {
+    fn holders(&self, status: &StatusDocument, kind: &PartKind) -> (u16, BTreeMap<NodeId, Precision>) {
         let spec = self.files.rungs[0].sizes.spec();
         let last_layer = spec.num_hidden_layers() as u16 - 1;
         // The layer that the part counts for, and another layer whose stage loads it too.
@@ -172,7 +171,7 @@ impl<'a> Observer<'a> {
                 (layer, layer)
             }
         };
-        let stages = &status.extra.deployment.stages;
+        let stages = &status.deployment.stages;
         // Without stages, any node that has a trunk has all of it.
         if stages.is_empty() {
             return (layer, status.nodes.iter().filter_map(|node| Some((node.node_id, node.trunk?))).collect());
@@ -185,13 +184,13 @@ impl<'a> Observer<'a> {
 }
 
 /// The first thing that the mesh has yet to finish.
-fn waits_for(status: &FullStatus) -> Option<String> {
-    let deployment = &status.extra.deployment;
+fn waits_for(status: &StatusDocument) -> Option<String> {
+    let deployment = &status.deployment;
     let unready = status.placement.values().flatten().filter(|replica| !replica.ready).count();
     let loading = deployment.stages.iter().filter(|it| it.state != StageState::Running || it.trunk != it.trunk_wanted);
     let rungs: BTreeSet<_> = status.placement.values().flatten().map(|replica| replica.precision).collect();
     // Mixed rungs need a calibration, which has not arrived while the wire costs are still the assumed ones.
-    let lacks_calibration = rungs.len() > 1 && status.extra.own.wire.costs == WireCosts::assumed().to_map();
+    let lacks_calibration = rungs.len() > 1 && status.own.wire.costs == WireCosts::assumed().to_map();
     let conditions = [
         (!status.readiness.ready, format!("readiness ({})", status.readiness)),
         (lacks_calibration, "the calibration".into()),

@@ -5,9 +5,9 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::Result;
+use coel_node::control::ControlRequest;
 use coel_model::kernels::kv::KvPrecision;
 use coel_node::config::{KV_TOKENS, Size};
-use coel_node::control::Request;
 use serde_json::{Value, json};
 
 use super::cloud::{judge, judge_rungs, repeated_bytes};
@@ -134,7 +134,7 @@ pub(super) async fn run(
     progress.step("the third node leaves");
     marks.push((observer.now_s(), "the third node leaves".into()));
     let leave = async {
-        observer.during(mesh, mesh.nodes()[2].ask::<Value>(&Request::Leave, |_, _, _| ())).await?;
+        observer.during(mesh, mesh.nodes()[2].ask::<Value>(ControlRequest::Leave)).await?;
         observer.settle(mesh).await
     };
     let two_nodes_again = traffic.during(&code, leave).await?;

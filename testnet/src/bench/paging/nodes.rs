@@ -5,14 +5,16 @@ use std::path::{Path, PathBuf, absolute};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use coel_node::import::Until;
+use coel_node::control::{ControlRequest, Plan};
 use coel_model::text::model::TextModel;
 use coel_model::weights::folder::ModelFolder;
-use coel_node::control::Request;
 use coel_node::internal::await_model;
 use coel_store::Precision;
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use crate::cluster::requests;
 use crate::ask::Transcript;
 use crate::bench::full_size::machine::preload;
 use crate::bench::rig::{Link, Rig, two_cores};
@@ -135,7 +137,7 @@ impl Machines {
         self.settle(&mut rig, model).await?;
 
         let entry = &rig.mesh.nodes()[0];
-        let plan: Value = entry.ask(&Request::Plan { trace: None, answers: Some(1.0) }, |_, _, _| ()).await?;
+        let plan: Value = entry.ask(ControlRequest::Plan(Plan { answers: Some(1.0), ..Plan::default() })).await?;
         let home = plan["homes"].as_array().and_then(|homes| homes.iter().find(|home| home["name"] == entry.name()));
         let planned = |field: &str| home.and_then(|home| home["now"][field].as_f64());
         let mut absent_bytes = model.shares.sizes.experts_bytes(Precision::Exact);
@@ -195,9 +197,8 @@ impl Machines {
             rig.mesh.until_up().await?;
         }
         progress.step("importing the model");
-        let import = Request::Import { dir: model.path.clone(), name: Some(MODEL.into()) };
-        let serve_first = true;
-        register(&rig.mesh, &import, serve_first, progress).await?;
+        let import = requests::import(model.path.clone(), Some(MODEL), Until::Exact);
+        register(&rig.mesh, import, progress).await?;
         // A background copy would compete with the requests.
         rig.mesh.nodes()[0].run(&["model", "replicas", "1"]).await?;
         Ok(rig)

@@ -6,15 +6,17 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use coel_node::import::Until;
+use coel_node::control::{ControlRequest, Scope};
+use coel_node::service::ModelInfo;
 use coel_cloud::internal::list_hashes;
 use coel_cloud::testing::Hub;
-use coel_node::control::Request;
 use coel_node::control::weights::{FetchFrom, Report, Task};
-use coel_node::internal::add_model;
 use coel_node::weights::tools::parts::Selection;
 use coel_store::{Precision, Split};
 
 use super::{CLOUD_BYTES_S, LAN, REPOSITORY};
+use crate::cluster::requests;
 use crate::checkpoint::budget::Budget;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{Node, NodeSpec};
@@ -43,7 +45,7 @@ pub(super) async fn measure(launcher: &Launcher, checkpoint: &Path) -> Result<[R
     let mut mesh = Mesh::new(launcher.clone())?;
     mesh.set_split(Split::Auto);
     let data = mesh.create(spec("origin", budget.bytes(100))).await?.data();
-    add_model(&data, &Request::Pull { location: REPOSITORY.parse()?, name: None }, true, &mut |_, _, _| ()).await?;
+    Scope::from(data.as_path()).ask::<ModelInfo>(requests::command_pull(REPOSITORY.parse()?, None, Until::Exact)).await?;
     // Nodes without memory store only what they are told to fetch.
     mesh.admit(vec![spec("first", 0), spec("second", 0)]).await?;
     mesh.until_up().await?;
@@ -63,7 +65,7 @@ async fn fetch(node: &Node, hub: &Hub, precision: Precision) -> Result<Rise> {
     let cloud_bytes_before = hub.bytes_sent();
     let task = Task::Fetch { which: Selection::All, precision: Some(precision), from: FetchFrom::Anyone };
     let since = Instant::now();
-    let report: Report = node.ask(&Request::Weights { task }, |_, _, _| ()).await?;
+    let report: Report = node.ask(ControlRequest::weights(task)).await?;
     let took = since.elapsed();
     if let Some(fault) = report.fault {
         bail!("{}: {fault}", node.name());

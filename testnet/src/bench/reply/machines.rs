@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use coel_node::control::Request;
 use serde_json::json;
 
 use super::situation::Situation;
+use crate::cluster::requests;
 use crate::bench::rig::{Rig, two_cores};
 use crate::checkpoint::shares::Shares;
 use crate::cluster::client::Client;
@@ -18,6 +18,7 @@ use crate::cluster::steps;
 use crate::network::link::Shape;
 use crate::progress::Progress;
 use crate::system::linux;
+use coel_node::import::Until;
 use crate::system::process::{Launcher, Process, pinned};
 
 const PROMPT_TOKENS: u32 = 64;
@@ -54,8 +55,8 @@ impl Machines {
         if mesh.nodes().len() > 1 {
             mesh.admit_from(1).await?;
         }
-        let import = Request::Import { dir: self.gguf.clone(), name: Some(MODEL.into()) };
-        steps::register(mesh, &import, true, &mut Progress::new()).await?;
+        let import = requests::import(self.gguf.clone(), Some(MODEL), Until::Exact);
+        steps::register(mesh, import, &mut Progress::new()).await?;
         let layouts = stages::wait_for(mesh, Goal::SERVING).await?;
         ensure!(layouts[0].stages.is_empty(), "the model was split by layers, although each machine can hold it");
         Ok(())

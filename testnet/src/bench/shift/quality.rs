@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use coel_model::internal::{LocalSettings, Purpose};
 use coel_model::nn::batch::Want;
 use coel_model::serve::device::Device;
 use coel_model::serve::engine::block_on;
-use coel_model::tools::generate::{LocalModel, LocalOptions};
+use coel_model::tools::generate::LocalModel;
 use coel_model::tools::popularity::{CALIBRATION_TEXT, WINDOW_TOKENS};
 use coel_model::tools::survey::{SurveySource, survey_with_spec};
 use coel_model::tools::trace::RouteTrace;
@@ -140,8 +141,8 @@ impl Scores {
 
 /// Loads a model on the CPU, with a KV cache for one window.
 pub(in crate::bench) fn open(path: &Path) -> Result<LocalModel> {
-    let options = LocalOptions { device: Device::Cpu, kv_tokens: Some(WINDOW_TOKENS), ..LocalOptions::default() };
-    Ok(LocalModel::open_with(path, &options)?)
+    let settings = LocalSettings { device: Device::Cpu, kv_tokens: Some(WINDOW_TOKENS), ..LocalSettings::default() };
+    Ok(LocalModel::load(path, &settings, Purpose::Any)?)
 }
 
 /// The logits after every token of a window.

@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use coel_node::control::ControlRequest;
 use coel_model::internal::image::test_png;
 use coel_node::cli::console::note;
 use coel_node::config::Size;
-use coel_node::control::Request;
 use coel_os::process::{data_bytes, memory};
 use data_encoding::BASE64;
 use rand::rngs::SmallRng;
@@ -250,7 +250,7 @@ impl Run<'_> {
 
     /// Adds the reading after a round to the series.
     async fn record(&mut self, peak_bytes: u64) -> Result<()> {
-        let status: Value = self.node.ask(&Request::Status, |_, _, _| ()).await?;
+        let status: Value = self.node.ask(ControlRequest::Status).await?;
         let measured = self.node.pid().and_then(memory).context("cannot read the node's memory use")?;
         self.report.series.push(Reading::new(self.report.rounds, peak_bytes, measured, &status)?);
         Ok(())
@@ -281,7 +281,7 @@ impl Run<'_> {
     /// Lets the node come to rest, and compares its memory with its status.
     async fn rest(&mut self) -> Result<()> {
         sleep(REST).await;
-        let status: Value = self.node.ask(&Request::Status, |_, _, _| ()).await?;
+        let status: Value = self.node.ask(ControlRequest::Status).await?;
         let shown = status["own"]["memory_total_bytes"].as_u64().context("the status has no total of memory")?;
         let measured = self.node.pid().and_then(data_bytes).context("cannot read the node's memory use")?;
         note(format_args!("at rest: {} measured, {} in status", Size(measured), Size(shown)));

@@ -7,9 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use coel_node::config::Size;
-use coel_node::control::Request;
 use coel_node::mesh::now_ms;
-use coel_node::status::{FullStatus, MoveStatus};
+use coel_node::status::{StatusDocument, MoveStatus};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
@@ -18,7 +17,9 @@ use super::plan::{Episode, Load, LoadPlan};
 use super::programs;
 use super::trace::{self, Observation, Trace};
 use crate::cluster::mesh::Mesh;
+use crate::laboratory::scenario::Scenario;
 use crate::laboratory::timeline::Happened;
+use crate::laboratory::values::Time;
 use crate::system::process::{Process, describe};
 
 /// Capacity of the status queue between steps: a few statuses from each node of a large mesh.
@@ -35,12 +36,14 @@ enum Phase {
 /// The outside load of one run.
 pub struct LoadDriver {
     plan: LoadPlan,
+    /// `expect.restored`.
+    restore_limit: Option<Time>,
     names: Vec<String>,
     /// One for each episode.
     phases: Vec<Phase>,
     machines: BTreeMap<usize, Machine>,
     /// Polled statuses, each with its arrival time and its node's index.
-    statuses: mpsc::Receiver<(Instant, usize, FullStatus)>,
+    statuses: mpsc::Receiver<(Instant, usize, StatusDocument)>,
     _pollers: JoinSet<()>,
     /// Placement moves that are already in the trace, or that happened before the run.
     known_moves: BTreeSet<(u64, u64, String)>,
@@ -52,7 +55,8 @@ impl LoadDriver {
     pub const STEP: Duration = Duration::from_millis(100);
 
     /// Sizes the emulated machines from the nodes' current memory use, and starts polling the nodes.
-    pub async fn new(plan: &LoadPlan, mesh: &Mesh) -> Result<Self> {
+    pub async fn new(scenario: &Scenario, mesh: &Mesh) -> Result<Self> {
+        let plan = &scenario.load;
         let names: Vec<_> = mesh.nodes().iter().map(|node| node.name().to_owned()).collect();
         let mut machines = BTreeMap::new();
         for (index, node) in mesh.nodes().iter().enumerate().filter(|(index, _)| plan.has_memory_load(*index)) {
@@ -64,7 +68,7 @@ impl LoadDriver {
         let loaded = plan.loaded();
         // The node whose view of the mesh is the baseline: one without load, if there is any.
         let witness = (0..names.len()).find(|node| !loaded.contains(node)).unwrap_or(0);
-        let status: FullStatus = mesh.nodes()[witness].ask(&Request::Status, |_, _, _| ()).await?;
+        let status = mesh.nodes()[witness].status().await?;
         let trace = Trace {
             witness,
             baseline: Observation::new(0.0, witness, &status, &names).holdings,
@@ -77,12 +81,13 @@ impl LoadDriver {
             mesh.nodes().iter().enumerate().map(|(index, node)| trace::poll(index, node.data(), sender.clone()));
         Ok(Self {
             plan: plan.clone(),
+            restore_limit: scenario.expect.restored,
             names,
             phases: plan.episodes.iter().map(|_| Phase::Pending).collect(),
             machines,
             statuses,
             _pollers: pollers.collect(),
-            known_moves: status.extra.placement.moves.iter().map(key).collect(),
+            known_moves: status.planning.moves.iter().map(key).collect(),
             trace,
         })
     }
@@ -172,7 +177,7 @@ impl LoadDriver {
         while let Ok((at, observer, status)) = self.statuses.try_recv() {
             let at_s = at.saturating_duration_since(begun).as_secs_f64();
             self.trace.observations.push(Observation::new(at_s, observer, &status, &self.names));
-            for moved in &status.extra.placement.moves {
+            for moved in &status.planning.moves {
                 let is_new = self.known_moves.insert(key(moved));
                 if !is_new {
                     continue;
@@ -190,7 +195,7 @@ impl LoadDriver {
         if !self.phases.iter().all(|phase| matches!(phase, Phase::Ended)) {
             return false;
         }
-        let Some(limit) = self.plan.restored else { return true };
+        let Some(limit) = self.restore_limit else { return true };
         let ended = self.plan.episodes.iter().map(|episode| episode.until).max().unwrap_or_default();
         let restored_s = self.trace.restored_s(ended.as_secs_f64(), f64::INFINITY);
         let wait_s = restored_s.unwrap_or(limit.0.as_secs_f64()) + TAIL_S;

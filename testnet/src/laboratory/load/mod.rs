@@ -1,6 +1,6 @@
 //! Outside load in a scenario: real processes that compete with a node for its cores or its memory.
 //!
-//! - [`plan`]: the scenario keys that describe the load; pure.
+//! - [`plan`]: the episodes that a scenario's events describe; pure.
 //! - [`programs`]: the competing processes.
 //! - [`machine`]: the emulated memory size that a node shares with those processes.
 //! - [`driver`]: starts and stops the processes on schedule.
@@ -17,5 +17,5 @@ mod trace;
 
 pub use chart::chart;
 pub use driver::LoadDriver;
-pub use plan::LoadPlan;
+pub use plan::{Amount, LoadPlan};
 pub use report::LoadReport;

@@ -1,26 +1,14 @@
-//! Parses the scenario keys for outside load and for the [`RoutePlan`]. Pure, apart from reading the file.
-//!
-//! [`Scenario`] is a released, exhaustive type, so it cannot gain fields. These keys are therefore removed from the
-//! document first, and the rest is parsed as a `Scenario`, with its line numbers intact.
+//! Pairs a scenario's load events into episodes, and checks them. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use coel_node::config::Size;
-use coel_node::config::toml_file::Document;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
-use toml::de::{DeTable, DeValue, Deserializer, Error};
-use toml::{Spanned, Table};
 
-use crate::laboratory::routes::RoutePlan;
-use crate::laboratory::scenario::{self, EventError, Scenario};
+use crate::laboratory::scenario::{Action, Event, Scenario};
 use crate::laboratory::values::{Share, Time, ValueError, deserialize_from_text};
 
-/// The actions of load events.
-const ACTIONS: [&str; 3] = ["cpu_load", "memory_load", "end_load"];
 /// More processes than this only slow down the testnet itself.
 const PROCESSES_MAX: i64 = 64;
 /// The end of an episode whose `end_load` event has not been added yet.
@@ -29,15 +17,8 @@ const NOT_ENDED: Duration = Duration::MAX;
 /// The outside load of a scenario. The default is none.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct LoadPlan {
-    /// The nodes that run with `--shed true`, by index.
-    pub shedding: BTreeSet<usize>,
     /// Sorted by start time.
     pub episodes: Vec<Episode>,
-    /// The deadline for a node to free memory for a memory load.
-    pub memory_returned: Option<Time>,
-    /// The deadline after a load for the former precision and replicas to be restored.
-    pub restored: Option<Time>,
-    pub routes: RoutePlan,
 }
 
 /// One load on one node, from its start to its end.
@@ -98,100 +79,27 @@ impl Amount {
     }
 }
 
-#[derive(Debug, Deserialize)]
-#[serde(try_from = "Table")]
-struct Event {
-    at: Time,
-    action: Action,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields, rename_all = "snake_case")]
-enum Action {
-    #[serde(rename = "cpu_load")]
-    Cpu { node: String, processes: Option<i64> },
-    #[serde(rename = "memory_load")]
-    Memory { node: String, size: Amount },
-    #[serde(rename = "end_load")]
-    End(String),
-}
-
-impl TryFrom<Table> for Event {
-    type Error = EventError;
-
-    fn try_from(table: Table) -> Result<Self, EventError> {
-        scenario::timed_action(table).map(|(at, action)| Self { at, action })
-    }
-}
-
 impl LoadPlan {
-    /// Reads and checks a scenario file or a built-in scenario, including its outside load.
-    pub fn read(path: &Path) -> Result<(Scenario, Self)> {
-        let text = scenario::text_of(path)?;
-        let folder = path.parent().unwrap_or(Path::new(""));
-        Self::parse(&text, folder).with_context(|| format!("{} is not a valid scenario", path.display()))
-    }
-
-    pub fn parse(text: &str, folder: &Path) -> Result<(Scenario, Self)> {
+    /// The plan of these load events, whose nodes `scenario` defines.
+    pub(in crate::laboratory) fn new(mut events: Vec<Event>, scenario: &Scenario) -> Result<Self> {
         let mut plan = Self::default();
-        let document = Document::new(text).map_err(anyhow::Error::msg)?;
-        let (scenario, mut events) = plan.split(document.text()).map_err(|error| anyhow!(document.explain(&error)))?;
-        let scenario = scenario.checked(folder)?;
         events.sort_by_key(|event| event.at);
-        events.into_iter().try_for_each(|event| plan.add(event, &scenario))?;
-        plan.check(&scenario)?;
-        plan.routes.check(&scenario)?;
-        Ok((scenario, plan))
-    }
-
-    /// Moves this plan's keys from the document into `self`. Returns the remaining scenario and the load events.
-    fn split(&mut self, text: &str) -> Result<(Scenario, Vec<Event>), Error> {
-        let mut document = DeTable::parse(text)?;
-        let root = document.get_mut();
-        self.routes.split = take_from(root, "split")?;
-        if let Some(DeValue::Array(nodes)) = root.get_mut("nodes").map(Spanned::get_mut) {
-            for (index, node) in nodes.iter_mut().enumerate() {
-                if take(node, "shed")? == Some(true) {
-                    self.shedding.insert(index);
-                }
-            }
-        }
-        if let Some(expect) = root.get_mut("expect") {
-            self.memory_returned = take(expect, "memory_returned")?;
-            self.restored = take(expect, "restored")?;
-            self.routes.work = take(expect, "work")?.unwrap_or_default();
-            self.routes.entry_only = take(expect, "entry_only")?.unwrap_or_default();
-        }
-        let mut events = Vec::new();
-        if let Some(DeValue::Array(all)) = root.get_mut("events").map(Spanned::get_mut) {
-            let is_load = |event: &Spanned<DeValue>| ACTIONS.iter().any(|key| event.get_ref().get(*key).is_some());
-            for event in all.iter().filter(|event| is_load(event)) {
-                // `take_from` parses a table's entry, so wrap the event in a table.
-                let mut alone = DeTable::from_iter([(Spanned::new(event.span(), "event".into()), event.clone())]);
-                events.extend(take_from::<Event>(&mut alone, "event")?);
-            }
-            *all = all.iter().filter(|event| !is_load(event)).cloned().collect();
-        }
-        Ok((Scenario::deserialize(Deserializer::from(document))?, events))
+        events.into_iter().try_for_each(|event| plan.add(event, scenario))?;
+        plan.check(scenario)?;
+        Ok(plan)
     }
 
     fn add(&mut self, Event { at: Time(at), action }: Event, scenario: &Scenario) -> Result<()> {
-        let (Action::Cpu { node: name, .. } | Action::Memory { node: name, .. } | Action::End(name)) = &action;
-        scenario.check_name("events", name)?;
+        let (Action::CpuLoad { node: name, .. } | Action::MemoryLoad { node: name, .. } | Action::EndLoad(name)) = &action
+        else {
+            unreachable!("{action:?} is no load event");
+        };
         let node = scenario.index(name);
         let table = &scenario.nodes[node];
         ensure!(table.run.is_none(), "events: {name} has a custom command; outside load is for nodes that run coel");
         let mut running = self.episodes.iter_mut().filter(|one| one.node == node && one.until == NOT_ENDED).peekable();
         let load = match action {
-            Action::End(_) => {
-                ensure!(
-                    running.peek().is_some(),
-                    "events: end_load = \"{name}\" at {at:?}, but {name} has no load then; add an earlier cpu_load or memory_load"
-                );
-                running.for_each(|episode| episode.until = at);
-                return Ok(());
-            }
-            Action::Cpu { processes, .. } => {
+            Action::CpuLoad { processes, .. } => {
                 ensure!(
                     !table.cores.is_empty(),
                     "events: cpu_load on {name} would slow down every node; pin {name} to cores, e.g. cores = [1]"
@@ -203,7 +111,15 @@ impl LoadPlan {
                 );
                 Load::Cpu(processes as usize)
             }
-            Action::Memory { size, .. } => Load::Memory(size),
+            Action::MemoryLoad { size, .. } => Load::Memory(size),
+            _ => {
+                ensure!(
+                    running.peek().is_some(),
+                    "events: end_load = \"{name}\" at {at:?}, but {name} has no load then; add an earlier cpu_load or memory_load"
+                );
+                running.for_each(|episode| episode.until = at);
+                return Ok(());
+            }
         };
         let kind = load.name();
         ensure!(
@@ -220,15 +136,12 @@ impl LoadPlan {
             let kind = endless.load.name();
             bail!("events: the {kind}_load on {name} never ends; add a later end_load = \"{name}\"");
         }
-        if let Some(node) = self.shedding.iter().map(|index| &scenario.nodes[*index]).find(|node| node.run.is_some()) {
-            bail!("nodes: {} has shed and run; shed applies only to nodes that run coel", node.name);
-        }
         ensure!(
-            self.restored.is_none() || !self.episodes.is_empty(),
+            scenario.expect.restored.is_none() || !self.episodes.is_empty(),
             "expect: restored needs a cpu_load or memory_load event"
         );
         ensure!(
-            self.memory_returned.is_none() || (0..scenario.nodes.len()).any(|node| self.has_memory_load(node)),
+            scenario.expect.memory_returned.is_none() || (0..scenario.nodes.len()).any(|node| self.has_memory_load(node)),
             "expect: memory_returned needs a memory_load event"
         );
         Ok(())
@@ -245,31 +158,20 @@ impl LoadPlan {
     }
 }
 
-/// Removes a key from a table and parses its value.
-fn take<T: DeserializeOwned>(table: &mut Spanned<DeValue>, key: &str) -> Result<Option<T>, Error> {
-    let DeValue::Table(table) = table.get_mut() else { return Ok(None) };
-    take_from(table, key)
-}
-
-fn take_from<T: DeserializeOwned>(table: &mut DeTable, key: &str) -> Result<Option<T>, Error> {
-    let Some((name, value)) = table.remove_entry(key) else { return Ok(None) };
-    // Only a table's deserializer adds the value's position to a conversion error.
-    let alone = Spanned::new(value.span(), DeTable::from_iter([(name, value)]));
-    Ok(BTreeMap::<String, T>::deserialize(Deserializer::from(alone))?.remove(key))
-}
-
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
-    fn parse(text: &str) -> Result<(Scenario, LoadPlan)> {
+    fn parse(text: &str) -> Result<Scenario> {
         let nodes = "nodes = [{ name = 'a' }, { name = 'b', cores = [2, 3], shed = true }]";
-        LoadPlan::parse(&format!("{nodes}\n{text}"), Path::new(""))
+        Scenario::parse(&format!("{nodes}\n{text}"), Path::new(""))
     }
 
     #[test]
     fn load_events_are_paired_and_other_events_stay() {
-        let (scenario, plan) = parse(
+        let scenario = parse(
             "events = [
                 { at = '9s', end_load = 'b' },
                 { at = '1s', cpu_load = { node = 'b' } },
@@ -281,8 +183,9 @@ mod tests {
         .unwrap();
         let seconds = Duration::from_secs;
         let episode = |load, from| Episode { node: 1, load, from: seconds(from), until: seconds(9) };
-        assert_eq!(plan.episodes, [episode(Load::Cpu(2), 1), episode(Load::Memory(Amount::Share(0.5)), 3)]);
-        assert_eq!((plan.shedding, plan.restored), ([1].into(), Some(Time(seconds(60)))));
+        assert_eq!(scenario.load.episodes, [episode(Load::Cpu(2), 1), episode(Load::Memory(Amount::Share(0.5)), 3)]);
+        assert_eq!(Vec::from_iter(scenario.nodes.iter().map(|node| node.shed)), [false, true]);
+        assert_eq!(scenario.expect.restored, Some(Time(seconds(60))));
         assert_eq!((scenario.events.len(), scenario.expect.errors), (1, 1));
     }
 
@@ -315,7 +218,7 @@ mod tests {
             let error = format!("{:#}", parse(&text).unwrap_err());
             assert!(error.contains(expected), "{text}: {error}");
         }
-        let error = LoadPlan::parse("nodes = [{ name = 'a', shed = 'yes' }]", Path::new("")).unwrap_err().to_string();
+        let error = Scenario::parse("nodes = [{ name = 'a', shed = 'yes' }]", Path::new("")).unwrap_err().to_string();
         assert!(error.contains("shed = 'yes'") && error.contains("boolean"), "{error}");
     }
 }

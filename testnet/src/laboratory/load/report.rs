@@ -5,7 +5,7 @@ use std::fmt;
 use coel_node::config::Size;
 use serde::Serialize;
 
-use super::plan::{Episode, Load, LoadPlan};
+use super::plan::{Episode, Load};
 use super::trace::{Observation, POLL, Trace};
 use crate::laboratory::report::{quantile, table};
 use crate::laboratory::scenario::Scenario;
@@ -47,7 +47,8 @@ pub struct EpisodeReport {
 }
 
 impl LoadReport {
-    pub fn new(scenario: &Scenario, plan: &LoadPlan, trace: &Trace, outcomes: &[Outcome]) -> Self {
+    pub fn new(scenario: &Scenario, trace: &Trace, outcomes: &[Outcome]) -> Self {
+        let plan = &scenario.load;
         let name = |node: usize| scenario.nodes[node].name.clone();
         let episodes = plan.episodes.iter().enumerate().map(|(index, episode)| {
             let from_s = episode.from.as_secs_f64();
@@ -84,13 +85,13 @@ impl LoadReport {
     }
 
     /// The expectations that do not hold.
-    pub fn failures(&self, plan: &LoadPlan) -> Vec<String> {
+    pub fn failures(&self, scenario: &Scenario) -> Vec<String> {
         let mut failures = Vec::new();
-        for (report, episode) in self.episodes.iter().zip(&plan.episodes) {
-            let return_limit = plan.memory_returned.filter(|_| matches!(episode.load, Load::Memory(_)));
+        for (report, episode) in self.episodes.iter().zip(&scenario.load.episodes) {
+            let return_limit = scenario.expect.memory_returned.filter(|_| matches!(episode.load, Load::Memory(_)));
             for (limit, found, what) in [
                 (return_limit, report.memory_returned_s, "memory was not returned"),
-                (plan.restored, report.restored_s, "precision and replicas were not restored"),
+                (scenario.expect.restored, report.restored_s, "precision and replicas were not restored"),
             ] {
                 let Some(limit) = limit.map(|limit| limit.0) else { continue };
                 if found.is_none_or(|seconds| seconds > limit.as_secs_f64()) {
@@ -161,11 +162,11 @@ mod tests {
     const FULL: Holdings = Holdings { best: Counts { q4: 0, q8: 0, exact: 10 }, replicas: 20, replicas_min: 2 };
 
     /// Node 2 is loaded from 10 s to 20 s. Its peers notice at 11 s and 12 s, and precision is lower until `back_s`.
-    fn report(back_s: u32) -> (LoadReport, LoadPlan) {
+    fn report(back_s: u32) -> (LoadReport, Scenario) {
         let text = "nodes = [{ name = 'a' }, { name = 'b' }, { name = 'c' }]
             events = [{ at = '10s', memory_load = { node = 'c', size = '50%' } }, { at = '20s', end_load = 'c' }]
             expect = { memory_returned = '5s', restored = '15s' }";
-        let (scenario, plan) = LoadPlan::parse(text, Path::new("")).unwrap();
+        let scenario = Scenario::parse(text, Path::new("")).unwrap();
         let observe = |(second, observer): (u32, u32)| {
             let headroom = if (11 + observer..20).contains(&second) { 0.5 } else { 1.0 };
             let lowered = Holdings { best: Counts { q4: 0, q8: 1, exact: 9 }, ..FULL };
@@ -186,25 +187,25 @@ mod tests {
         let failed = |at_s| Outcome { at_s, error: Some("lost".into()), ..Outcome::default() };
         let outcomes =
             [failed(5.0), Outcome { at_s: 11.0, tokens_per_s: Some(7.0), ..Outcome::default() }, failed(25.0)];
-        (LoadReport::new(&scenario, &plan, &trace, &outcomes), plan)
+        (LoadReport::new(&scenario, &trace, &outcomes), scenario)
     }
 
     #[test]
     fn reaction_times_are_relative_to_the_start_or_end_of_the_load() {
-        let (report, plan) = report(32);
+        let (report, scenario) = report(32);
         let episode = &report.episodes[0];
         assert_eq!([episode.visible_s, episode.memory_returned_s, episode.restored_s], [2.0, 4.0, 12.0].map(Some));
         assert_eq!((episode.rss_before_bytes, episode.rss_min_bytes), (Some(100), Some(55)));
         assert_eq!((episode.requests, episode.failed_requests, episode.tokens_per_s_median), (2, 1, Some(7.0)));
-        assert_eq!(report.failures(&plan), [""; 0]);
+        assert_eq!(report.failures(&scenario), [""; 0]);
     }
 
     #[test]
     fn a_late_or_missing_recovery_fails_the_run() {
         let missed = "memory load on c: precision and replicas were not restored within 15s";
         for (back_s, expected) in [(40, format!("{missed}; it took 20.0 s")), (99, missed.to_owned())] {
-            let (report, plan) = report(back_s);
-            assert_eq!(report.failures(&plan), [expected]);
+            let (report, scenario) = report(back_s);
+            assert_eq!(report.failures(&scenario), [expected]);
         }
     }
 }

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use coel_node::control::{self, Request};
-use coel_node::status::{Counts, FullStatus};
+use coel_node::control::{ControlRequest, Scope};
+use coel_node::status::{Counts, StatusDocument};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
@@ -88,7 +88,7 @@ impl Trace {
 }
 
 impl Observation {
-    pub fn new(at_s: f64, observer: usize, status: &FullStatus, names: &[String]) -> Self {
+    pub fn new(at_s: f64, observer: usize, status: &StatusDocument, names: &[String]) -> Self {
         let members = status.nodes.iter().filter_map(|node| {
             let Counts { q4, q8, exact } = node.precisions;
             let memory_headroom = node.memory_headroom;
@@ -107,13 +107,13 @@ impl Observation {
 }
 
 /// Sends the status of the node on `data` with its arrival time, until the receiver is dropped.
-pub async fn poll(observer: usize, data: PathBuf, statuses: mpsc::Sender<(Instant, usize, FullStatus)>) {
+pub async fn poll(observer: usize, data: PathBuf, statuses: mpsc::Sender<(Instant, usize, StatusDocument)>) {
     let mut period = tokio::time::interval(POLL);
     period.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while !statuses.is_closed() {
         period.tick().await;
         // Other events may have stopped the node.
-        if let Ok(status) = control::ask(&data, &Request::Status, |_, _, _| ()).await {
+        if let Ok(status) = Scope::from(data.as_path()).ask(ControlRequest::Status).await {
             let _ = statuses.send((Instant::now(), observer, status)).await;
         }
     }

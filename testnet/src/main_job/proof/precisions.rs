@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use coel_model::budget::inventory::range_needs;
 use coel_model::weights::config::ModelSpec;
 use coel_model::weights::parts::PartKind;
-use coel_node::status::Status;
+use coel_node::status::StatusDocument;
 use coel_store::{ExpertId, Precision};
 
 use crate::cluster::layout::Route;
@@ -22,7 +22,7 @@ pub(super) struct Precisions {
 
 impl Precisions {
     /// A stage uses its own replica of an expert, and otherwise the most precise one.
-    pub fn along(route: &Route, statuses: &[Status]) -> Result<Self> {
+    pub fn along(route: &Route, statuses: &[StatusDocument]) -> Result<Self> {
         let mut precisions = Self::default();
         for hop in &route.0 {
             let status = statuses.iter().find(|status| status.name == hop.node);
@@ -87,7 +87,7 @@ mod tests {
             "0.1": [on(1, None), on(2, Some("q4")), on(3, Some("q8"))],
             "1.0": [on(1, Some("q4")), on(2, Some("exact"))],
         });
-        let statuses = [1, 2].map(|id| Status {
+        let statuses = [1, 2].map(|id| StatusDocument {
             placement: serde_json::from_value(placement.clone()).unwrap(),
             ..status(&format!("node-{id}"), &json!({"node_id": id}))
         });

@@ -164,10 +164,10 @@ impl Step<'_> {
 mod tests {
     use std::assert_matches;
 
-    use coel_model::serve::device::Device;
     use coel_model::text::chat::Message;
 
     use super::*;
+    use crate::checkpoint::reference::load_on_cpu;
     use crate::ask::Answer;
     use crate::ask::scored::Alternative;
 
@@ -194,7 +194,7 @@ mod tests {
     #[test]
     fn only_a_near_tie_excuses_another_token() {
         const QUESTION: &str = "What is the capital of France?";
-        let model = LocalModel::open(&crate::bundled_model(), Device::Cpu).unwrap();
+        let model = load_on_cpu(&crate::bundled_model()).unwrap();
         let prompt = model.text.chat_prompt(&vec![Message::user(QUESTION)].into()).unwrap();
         let spell = |id| model.text.tokenizer.token_bytes(id).to_vec();
         let params = GenerateParams { sampling: SamplingParams::greedy(), logprobs: Some(2), ..Default::default() };
