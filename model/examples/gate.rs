@@ -7,8 +7,8 @@
 use std::{error::Error, fs, path::Path};
 
 use coel_model::{
-    internal::{LocalSettings, Purpose},
     gate::{ExpertCosts, Fitter, SAMPLE_TOKENS, evaluate},
+    internal::{LocalSettings, Purpose},
     nn::batch::Want,
     serve::engine::block_on,
     tools::local::LocalModel,

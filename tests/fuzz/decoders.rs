@@ -27,7 +27,7 @@ use coel_model::weights::packed::Encoding;
 use coel_model::weights::tensors::Tensors;
 use coel_node::dashboard::stats::NodeStats;
 use coel_node::experts::wire as experts;
-use coel_node::http::{anthropic, openai, responses};
+use coel_node::http::fuzzing::{accepts_chat, accepts_completion, accepts_message, accepts_response};
 use coel_node::import::pull::wire as pull;
 use coel_node::internal::updates::Stager;
 use coel_node::internal::{InviteSignature, KeyReport};
@@ -132,10 +132,10 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "report", accepts: is_cbor::<HomeReport>, samples: || vec![cbor_of(&HomeReport::default())] },
     Decoder { name: "stats", accepts: is_cbor::<NodeStats>, samples: || vec![cbor_of(&NodeStats::default())] },
     Decoder { name: "control-request", accepts: coel_node::internal::is_control_request, samples: control_requests },
-    Decoder { name: "http-chat", accepts: |body| openai::read_chat(body, 1, &|_| false).is_ok(), samples: chats },
-    Decoder { name: "http-completion", accepts: |body| openai::read_completion(body, 1).is_ok(), samples: completions },
-    Decoder { name: "http-response", accepts: |body| responses::read_without_store(body, 1).is_ok(), samples: response_bodies },
-    Decoder { name: "http-message", accepts: |body| anthropic::read(body, 1, &|_| false).is_ok(), samples: message_bodies },
+    Decoder { name: "http-chat", accepts: accepts_chat, samples: chats },
+    Decoder { name: "http-completion", accepts: accepts_completion, samples: completions },
+    Decoder { name: "http-response", accepts: accepts_response, samples: response_bodies },
+    Decoder { name: "http-message", accepts: accepts_message, samples: message_bodies },
     Decoder { name: "cache-entry", accepts: disk::fuzz, samples: cache_entries },
     Decoder { name: "cache-report", accepts: is_cbor::<Result<Stored, String>>, samples: cache_reports },
     Decoder { name: "safetensors", accepts: is_safetensors, samples: safetensors },

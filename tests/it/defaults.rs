@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::time::Duration;
 
-use coel_node::control::{ControlRequest, Scope};
 use coel_model::nn::wire_costs::WireCosts;
 use coel_model::weights::folder::ModelFolder;
 use coel_node::budget::ModelSizes;
+use coel_node::control::{ControlRequest, Scope};
 use coel_node::status::StatusDocument;
 use coel_store::Precision;
 use serde_json::{Value, json};
@@ -78,7 +78,8 @@ async fn trunk_and_kv_cache_follow_the_memory_of_the_mesh() {
     let invite = coel_at(&small, ["invite"]).await;
     let memory = fixed + sizes.experts_bytes(Precision::Exact) + step / 2;
     let mut joined = node(&large, &["join", invite.printed(), "--quality", "auto"], memory);
-    let is_exact = |status: &StatusDocument| status.nodes.iter().all(|node| node.precisions.q4 + node.precisions.q8 == 0);
+    let is_exact =
+        |status: &StatusDocument| status.nodes.iter().all(|node| node.precisions.q4 + node.precisions.q8 == 0);
     let whole = serving(&large, exact, |status| status.own.experts == 144 && is_exact(status)).await;
     assert_eq!(whole.own.kv_tokens, Some(4096), "the KV cache costs no precision and no replica");
     let whole = serving(&large, exact, |status| status.own.wire.costs != WireCosts::assumed().to_map()).await;
@@ -101,8 +102,7 @@ async fn trunk_and_kv_cache_follow_the_memory_of_the_mesh() {
     assert!(set.printed().is_empty() && set.stderr.contains("Precision is set to 'q4'."), "{}", set.stderr);
     serving(&large, exact, |status| status.own.kv_tokens > Some(4096)).await;
     coel_at(&large, ["model", "precision", "auto"]).await.printed();
-    serving(&large, exact, |status| status.own.precisions.exact == 144 && status.own.kv_tokens == Some(4096))
-        .await;
+    serving(&large, exact, |status| status.own.precisions.exact == 144 && status.own.kv_tokens == Some(4096)).await;
 
     coel_at(&large, ["leave"]).await.printed();
     assert!(guarded(joined.wait()).await.unwrap().success());

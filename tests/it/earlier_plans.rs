@@ -24,7 +24,8 @@ async fn set_precision(mesh: &mut Mesh, argument: &str, precision: Precision) {
     for node in mesh.nodes() {
         coel_at(&node.data(), ["model", "precision", argument]).await.printed();
     }
-    let is_served = |status: &StatusDocument| status.placement.values().flatten().all(|it| it.serves == Some(precision));
+    let is_served =
+        |status: &StatusDocument| status.placement.values().flatten().all(|it| it.serves == Some(precision));
     until(mesh, 0, argument, is_served).await;
     stages::wait_for(mesh, Goal::STAGED).await.unwrap();
 }

@@ -114,7 +114,8 @@ async fn wait_until_survivors_serve(mesh: &mut Mesh, victim: usize) {
 async fn request_waits_for_the_suspended_sole_host_of_an_expert() {
     let _turn = turn().await;
     let (mut mesh, ..) = expert_mesh(3, 40).await;
-    let all_exact = |status: &StatusDocument| status.nodes.iter().all(|node| node.precisions.q4 + node.precisions.q8 == 0);
+    let all_exact =
+        |status: &StatusDocument| status.nodes.iter().all(|node| node.precisions.q4 + node.precisions.q8 == 0);
     let status = until(&mut mesh, 0, "everything exactly", all_exact).await;
     let mut sole = status.placement.values().filter(|replicas| replicas.len() == 1).map(|replicas| replicas[0].node);
     let sole = sole.find(|node| *node != status.node_id).expect("an expert that one other node holds");

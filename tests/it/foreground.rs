@@ -25,7 +25,8 @@ async fn pair(flags: &[&str]) -> Mesh {
     mesh.join(vec![spec("b", flags)], &invite).await.unwrap();
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     for node in 0..2 {
-        let serves = |status: &StatusDocument| is_settled(status) && status.own.ledger.is_some_and(|it| it.trunk_bytes > 0);
+        let serves =
+            |status: &StatusDocument| is_settled(status) && status.own.ledger.is_some_and(|it| it.trunk_bytes > 0);
         until(&mut mesh, node, "serving", |status| status.readiness.ready && serves(status)).await;
     }
     mesh

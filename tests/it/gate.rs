@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use coel_testnet::load_on_cpu;
 use coel_model::gate::{ExpertCosts, Fitter, SAMPLE_TOKENS, evaluate};
 use coel_model::nn::batch::Want;
 use coel_model::serve::session::SessionOptions;
 use coel_model::tools::local::LocalModel;
 use coel_store::Split;
 use coel_testnet::client::Client;
+use coel_testnet::load_on_cpu;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 use coel_testnet::progress::Progress;

@@ -1,11 +1,11 @@
 //! Tests imports that are interrupted, repeated, renamed, or of a second model.
 
-use coel_testnet::requests;
 use coel_node::import::Until;
 use coel_node::service::ModelInfo;
 use coel_node::status::StatusDocument;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
+use coel_testnet::requests;
 
 use crate::precision::is_settled;
 use crate::support::{CALIBRATIONS, Copy, MODEL, coel_at, fixture, guarded, launcher, lone_node, spec, turn, until};
@@ -126,7 +126,8 @@ async fn hub_cache_snapshot_takes_the_repository_name_and_survives_a_new_downloa
     }
     let model = import(&mesh, 0, snapshot.clone()).await;
     assert_eq!(model.name, "org/tiny");
-    let served = |status: &StatusDocument| is_settled(status) && status.readiness.ready && status.readiness.problem.is_none();
+    let served =
+        |status: &StatusDocument| is_settled(status) && status.readiness.ready && status.readiness.problem.is_none();
     until(&mut mesh, 0, "serving", served).await;
 
     // Replace each file with an identical copy, as a new download would.

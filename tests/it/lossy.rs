@@ -2,12 +2,11 @@
 
 use std::sync::{Arc, Mutex, mpsc};
 
-use coel_model::offload::trained::PredictorMode;
 use coel_model::internal::EngineSettings;
-use coel_testnet::load_on_cpu;
 use coel_model::lossy::{LossySettings, Reduction};
 use coel_model::nn::batch::Want;
 use coel_model::nn::codec::RowFormat;
+use coel_model::offload::trained::PredictorMode;
 use coel_model::serve::device::Device;
 use coel_model::serve::engine::{Engine, block_on};
 use coel_model::serve::expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource};
@@ -15,6 +14,7 @@ use coel_model::serve::session::SessionOptions;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_store::Split;
 use coel_testnet::client::Client;
+use coel_testnet::load_on_cpu;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::NodeSpec;
 use coel_testnet::progress::Progress;
@@ -58,7 +58,13 @@ impl ExpertSource for Remote {
 /// An engine without experts, whose batches have at most `rows_max` rows.
 fn home(host: &Engine, rows_max: usize, kv_tokens: usize) -> (Engine, Arc<Remote>) {
     let checkpoint = Checkpoint::open(&fixture()).unwrap();
-    let settings = EngineSettings { rows_max, kv_tokens, threads: 1, predictor: PredictorMode::Lookahead, ..EngineSettings::default() };
+    let settings = EngineSettings {
+        rows_max,
+        kv_tokens,
+        threads: 1,
+        predictor: PredictorMode::Lookahead,
+        ..EngineSettings::default()
+    };
     let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
     block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
     let ((requests, asked), host) = (mpsc::channel(), host.clone());

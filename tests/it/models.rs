@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use coel_node::control::{ControlRequest, Scope};
 use coel_model::tools::synth::SynthSpec;
-use coel_node::status::{StatusDocument, ModelState, ModelSummary};
+use coel_node::control::{ControlRequest, Scope};
+use coel_node::status::{ModelState, ModelSummary, StatusDocument};
 use coel_testnet::budget::Budget;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};

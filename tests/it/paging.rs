@@ -1,10 +1,10 @@
 //! Experts on disk: two nodes without enough memory for the model serve it from disk, until a third one joins.
 
-use coel_node::control::ControlRequest;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::parts::parts;
 use coel_model::weights::slices::Precision as Slices;
 use coel_model::weights::slicing::part_slices::part_bytes;
+use coel_node::control::ControlRequest;
 use coel_node::status::{Counts, StatusDocument};
 use coel_store::Split;
 use coel_testnet::ask;

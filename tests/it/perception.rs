@@ -37,7 +37,8 @@ async fn calls_avoid_the_host_that_gossips_load_and_the_reply_stays_the_same() {
     mesh.join(vec![spec("b")], &invite).await.unwrap();
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     mesh.join(vec![home()], &invite).await.unwrap();
-    let is_replicated = |status: &StatusDocument| status.readiness.ready && is_settled(status) && status.replicas_min == 2;
+    let is_replicated =
+        |status: &StatusDocument| status.readiness.ready && is_settled(status) && status.replicas_min == 2;
     until(&mut mesh, HOME, "two replicas of every expert", is_replicated).await;
     // Until its trunk is loaded, the home hands whole requests to a host and makes no expert calls.
     until(&mut mesh, HOME, "the home has loaded its trunk", |status| {

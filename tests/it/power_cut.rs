@@ -11,11 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use coel_store::internal::MeshState;
 use coel_node::control::{ControlRequest, Scope};
 use coel_node::internal::invite_verifier;
 use coel_node::mesh::admission::invite::Invite;
 use coel_node::status::StatusDocument;
+use coel_store::internal::MeshState;
 use coel_store::{Recovery, TokenHash};
 use coel_testnet::disk::copy_folder;
 use coel_testnet::mesh::Mesh;

@@ -160,7 +160,8 @@ fn experts_are_promoted_to_the_gpu_ahead_of_use() {
 
     // With disk offload, the GPU computes every expert, so the logits must be bit-identical.
     let settings = EngineSettings { disk_cache_bytes: 48 * EXPERT_BYTES, ..EngineSettings::default() };
-    let [off, trained] = [PredictorMode::Off, PredictorMode::Trained].map(|mode| engine(device, settings.clone(), mode));
+    let [off, trained] =
+        [PredictorMode::Off, PredictorMode::Trained].map(|mode| engine(device, settings.clone(), mode));
     assert!(decode(&trained, 2, 1) == decode(&off, 2, 1) && trained.offload_stats().prefetched > 0);
 }
 

@@ -62,11 +62,12 @@ async fn a_node_under_memory_pressure_sheds_experts_while_serving_and_takes_them
         let readings = json!({"memory": allowed as f64 / budget.bytes(70) as f64, "critical": true});
         std::fs::write(&file, readings.to_string()).unwrap();
         let allowed = allowed + budget.bytes(70) / 255;
-        let shed = until(&mut mesh, 1, "spare replicas are dropped and the rest is paged", |status: &StatusDocument| {
-            let own = &status.own;
-            own.experts <= budget.experts / 3 && own.paged > 0 && own.memory_bytes <= allowed && is_settled(status)
-        })
-        .await;
+        let shed =
+            until(&mut mesh, 1, "spare replicas are dropped and the rest is paged", |status: &StatusDocument| {
+                let own = &status.own;
+                own.experts <= budget.experts / 3 && own.paged > 0 && own.memory_bytes <= allowed && is_settled(status)
+            })
+            .await;
         assert_eq!(kv_bytes(&shed.own), kv_bytes(&before));
 
         std::fs::remove_file(&file).unwrap();

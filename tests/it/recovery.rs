@@ -75,7 +75,8 @@ async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
     mesh.node(0).start(&Start::Again).await.unwrap();
     until(&mut mesh, 0, "the recovery is noticed", |status| warns(status, "recovered without its other members")).await;
     // The survivor is running, but in another mesh, so the returned node sees it as down.
-    let is_gone = |status: &StatusDocument| status.nodes.iter().any(|node| node.name == "node-2" && node.liveness == "down");
+    let is_gone =
+        |status: &StatusDocument| status.nodes.iter().any(|node| node.name == "node-2" && node.liveness == "down");
     until(&mut mesh, 0, "the survivor is shown as down", is_gone).await;
     mesh.node(0).stop().await;
     let invite = mesh.nodes()[1].ask(ControlRequest::Invite { uses: 1, ttl_s: 60 }).await;
@@ -95,7 +96,8 @@ async fn an_operator_recovers_a_mesh_that_lost_its_only_voter() {
 
     // The node is killed and removed with `coel forget`, then returns and joins as a new member.
     mesh.node(0).kill();
-    let is_down = |status: &StatusDocument| status.nodes.iter().any(|node| node.name == "node-1" && node.liveness == "down");
+    let is_down =
+        |status: &StatusDocument| status.nodes.iter().any(|node| node.name == "node-1" && node.liveness == "down");
     until(&mut mesh, 1, "its death is noticed", is_down).await;
     coel_at(&data, ["forget", "node-7"]).await.refused(1, &["no member is called 'node-7'"]);
     coel_at(&data, ["forget", "node-2"]).await.refused(1, &["coel leave"]);
@@ -386,7 +388,8 @@ async fn a_member_that_was_offline_while_the_founder_was_replaced_can_rejoin() {
     mesh.node(0).kill();
     let invite = coel_at(&successor, ["invite"]).await.printed().trim().to_owned();
     mesh.node(LAPTOP).start(&Start::Join(invite)).await.unwrap();
-    let knows = |status: &StatusDocument| status.nodes.len() == 2 && status.nodes.iter().any(|node| node.name == "successor");
+    let knows =
+        |status: &StatusDocument| status.nodes.len() == 2 && status.nodes.iter().any(|node| node.name == "successor");
     until(&mut mesh, LAPTOP, "the new members", knows).await;
     coel_at(&mesh.nodes()[LAPTOP].data(), ["invite"]).await.printed();
 }

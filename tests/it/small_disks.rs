@@ -48,7 +48,8 @@ async fn a_disk_that_fills_during_the_download_is_planned_around() {
     import(&mesh).await;
     until(&mut mesh, 1, "b downloads its part", |status| status.readiness.bytes_assigned > 8 << 20).await;
     crowd(&mesh.nodes()[1].data());
-    let is_settled = |status: &StatusDocument| warns(status) && status.readiness.ready && status.readiness.problem.is_none();
+    let is_settled =
+        |status: &StatusDocument| warns(status) && status.readiness.ready && status.readiness.problem.is_none();
     until(&mut mesh, 1, "the plan fits b's disk", is_settled).await;
     continue_tokens(&mesh.nodes()[1].api().unwrap(), &[5, 6], 4, |_| ()).await.unwrap();
     mesh.shut_down().await;
@@ -69,7 +70,8 @@ async fn a_node_without_space_forwards_requests_and_takes_experts_once_it_has_so
     until(&mut mesh, 0, "b has no room even for the manifest", |status| warns(status) && status.readiness.ready).await;
 
     fs::remove_file(data.join("film")).unwrap();
-    let holds = |status: &StatusDocument| status.placement.values().flatten().any(|it| it.node == status.node_id && it.ready);
+    let holds =
+        |status: &StatusDocument| status.placement.values().flatten().any(|it| it.node == status.node_id && it.ready);
     assert!(!holds(&until(&mut mesh, 1, "b forwards", |status| warns(status) && status.readiness.ready).await));
     continue_tokens(&mesh.nodes()[1].api().unwrap(), &[5, 6], 4, |_| ()).await.unwrap();
 

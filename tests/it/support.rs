@@ -226,7 +226,12 @@ pub fn spec(name: &str) -> NodeSpec {
 }
 
 /// Waits until the status of node `index` satisfies `wanted`.
-pub async fn until(mesh: &mut Mesh, index: usize, what: &str, wanted: impl Fn(&StatusDocument) -> bool) -> StatusDocument {
+pub async fn until(
+    mesh: &mut Mesh,
+    index: usize,
+    what: &str,
+    wanted: impl Fn(&StatusDocument) -> bool,
+) -> StatusDocument {
     let waiting = async {
         loop {
             if let Ok(status) = mesh.nodes()[index].status().await

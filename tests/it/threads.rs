@@ -23,7 +23,11 @@ async fn threads_setting_sizes_the_compute_pool() {
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let node = tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap();
     guarded(async {
-        while !Scope::from(data.path()).ask::<StatusDocument>(ControlRequest::Status).await.is_ok_and(|it| it.readiness.ready) {
+        while !Scope::from(data.path())
+            .ask::<StatusDocument>(ControlRequest::Status)
+            .await
+            .is_ok_and(|it| it.readiness.ready)
+        {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })

@@ -37,10 +37,6 @@ const INNER: [(&str, &[&str]); 20] = [
 const UNIFY: &str = ".cargo/unify";
 /// The operating-system layer, which is below every other crate.
 const OS: &str = "node/os";
-/// The module with a crate's deprecated paths. It may import any other, and nothing may use it.
-const COMPAT: &str = "compat";
-/// The module with the items that are public only for another crate. It may import any other module.
-const INTERNAL: &str = "internal";
 
 pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
@@ -149,7 +145,7 @@ fn imports(name: &str) -> BTreeMap<String, BTreeSet<String>> {
         let module =
             inner.components().next().unwrap().as_os_str().to_str().unwrap().trim_end_matches(".rs").to_owned();
         let is_test = inner.components().any(|part| part.as_os_str().to_string_lossy().contains("tests"));
-        if is_test || ["lib", "main", COMPAT, INTERNAL].contains(&module.as_str()) {
+        if is_test || ["lib", "main"].contains(&module.as_str()) {
             continue;
         }
         let named = imports.entry(module.clone()).or_default();
@@ -245,8 +241,7 @@ fn large_crates_have_few_modules_on_few_levels() {
 fn the_api_and_weight_transfer_do_not_import_the_replicated_state() {
     // `INNER` already keeps these crates from depending on the planner and the node, and the API on gossip. The log is
     // part of the store, so it is checked by name.
-    let agreed =
-        ["Log", "State", "Command", "Update", "Extensions", "Placement", "Deployment", "Member", "log", "state"];
+    let agreed = ["Log", "MeshState", "ModelSnapshot", "Command", "Update", "Placement", "Deployment", "Member"];
     for name in ["node/api", "node/transfer", "node/base"] {
         for (path, text) in sources(name) {
             for named in code(&text).split("coel_store::").skip(1).flat_map(heads) {
@@ -319,55 +314,19 @@ fn sampling_does_not_use_the_math_library_of_the_platform() {
 }
 
 #[test]
-fn compat_modules_are_only_re_exported() {
-    for name in CRATES.into_iter().filter(|&name| name != "tests") {
-        for (path, text) in sources(name) {
-            for line in text.lines().filter(|line| line.contains(&format!("crate::{COMPAT}::"))) {
-                assert!(line.trim_start().starts_with("pub use "), "{}: {line}", path.display());
-            }
-        }
+fn no_item_is_hidden_deprecated_or_exported_by_a_second_crate() {
+    let marks = ["#[doc(hidden)]", "#[deprecated", "#[non_exhaustive]", "modcompat;", "modinternal", "pubusecoel_"];
+    for (name, code) in core_code(&CRATES) {
+        assert_eq!(marks.iter().find(|mark| code.contains(**mark)), None, "{name}");
     }
 }
 
-#[test]
-fn core_code_does_not_read_the_released_views() {
-    let views = ["State", "Extensions", "Replicated", "Recovery", "gather", "views"];
-    let readers = [
-        "MeshFacts",
-        "MeshContext",
-        ".extensions()",
-        ".replicated()",
-        "log().state()",
-        "view.state()",
-        "view.facts()",
-        ".state().node_of",
-        ".state().members",
-        ".state().borrow",
-    ];
-    for (path, text) in sources("node") {
-        let name = relative(&path);
-        // The API crate has a stricter test of its own, and uses the `extensions` of HTTP requests.
-        if name.starts_with("node/api") || name.contains(COMPAT) || name.contains("tests") || name.ends_with("lib.rs") {
-            continue;
-        }
-        let code = code(&text);
-        for prefix in ["coel_store::", "coel_store::state::", "coel_store::internal::"] {
-            for named in code.split(prefix).skip(1).flat_map(heads) {
-                let is_core = prefix.contains(INTERNAL) && named == "Recovery";
-                assert!(is_core || !views.contains(&named.as_str()), "{name} imports {prefix}{named}");
-            }
-        }
-        let joined: String = code.split_whitespace().collect();
-        assert_eq!(readers.iter().find(|reader| joined.contains(**reader)), None, "{name}");
-    }
-}
-
-/// The name and the code of each file of these crates that is neither an adapter nor a test.
+/// The name and the code of each file of these crates that is not a test.
 fn core_code(crates: &[&str]) -> Vec<(String, String)> {
     let all = crates.iter().flat_map(|name| sources(name)).map(|(path, text)| (relative(&path), code(&text)));
     // Without white space, a call that spans several lines is found too.
     let joined = all.map(|(name, code)| (name, code.split_whitespace().collect::<String>()));
-    joined.filter(|(name, _)| !name.contains(COMPAT) && !name.contains("tests")).collect()
+    joined.filter(|(name, _)| !name.contains("tests")).collect()
 }
 
 #[test]
@@ -375,14 +334,6 @@ fn a_mutex_is_locked_in_one_way() {
     for (name, code) in core_code(&CRATES) {
         let is_spelled_out = code.contains(".lock().unwrap_or_else(") || code.contains(".lock().unwrap()");
         assert_eq!(is_spelled_out, name == "node/os/src/sync.rs", "{name}: use coel_os::sync::lock");
-    }
-}
-
-#[test]
-fn only_adapters_limit_the_state_to_one_model() {
-    let limits = [".unscoped(", ".limited_to(", "log.for_model(", "log().for_model(", "view.served(", "view().served("];
-    for (name, code) in core_code(&["node", "store"]) {
-        assert_eq!(limits.iter().find(|call| code.contains(**call)), None, "{name}: take a ModelView");
     }
 }
 
@@ -397,26 +348,6 @@ fn code_for_one_model_does_not_read_the_default_model() {
         let is_in = |folders: &[&str]| folders.iter().any(|folder| name.starts_with(folder));
         if is_in(&folders) && !is_in(&exceptions) {
             assert_eq!(reads.iter().find(|read| code.contains(**read)), None, "{name}: read the view's own model");
-        }
-    }
-}
-
-#[test]
-fn core_code_does_not_use_the_released_options_or_the_flat_config() {
-    let options = ["EngineOptions", "EngineSetup", "LocalOptions", "Engine::start", "LocalModel::open_"];
-    let others = ["ModelConfig", ".config()", "meta.config", "submit_traced", "submit_with"];
-    // These hold a released field, lend a released type, or declare the released methods.
-    let holders = ["node/src/catalog/registry.rs", "model/src/serve/state.rs", "node/api/src/service/mod.rs"];
-    for (path, text) in ["model", "node"].into_iter().flat_map(sources) {
-        let name = relative(&path);
-        let is_client = name.contains("tests") || name.contains("examples");
-        if is_client || name.contains(COMPAT) || holders.contains(&name.as_str()) {
-            continue;
-        }
-        for line in code(&text).lines() {
-            let is_exempt = line.starts_with("pub use ") || line.contains("a ModelConfig cannot");
-            let found = options.iter().chain(&others).find(|released| line.contains(**released));
-            assert!(is_exempt || found.is_none(), "{name}: {line}");
         }
     }
 }
@@ -495,9 +426,7 @@ fn the_modules_of_a_node_import_only_lower_levels() {
     let level = |module: &str| levels.get(module);
     for (module, named) in imports("node") {
         let own = level(&module).unwrap_or_else(|| panic!("{module} is not in the table of node/src/lib.rs"));
-        // `budget` and `placement` are re-exports of the planner's crate. Any other re-export would hide the level of
-        // an import.
-        for other in named.iter().filter(|other| !["budget", "placement", COMPAT].contains(&other.as_str())) {
+        for other in &named {
             let theirs = level(other).unwrap_or_else(|| panic!("{module} imports the re-export crate::{other}"));
             assert!(theirs < own, "{module} imports {other}, which is not below it");
         }

@@ -184,8 +184,9 @@ async fn stages_models_and_training_open_without_loss(release: &str) {
     // Use the limits that the folders were written with, under which no node holds all layers.
     let limited = |name: &str| NodeSpec { kv_tokens: 65536, ..spec(name) };
     let (mut mesh, expected) = unpack(&format!("{release}-models"), limited).await;
-    let is_ready =
-        |status: &StatusDocument| status.readiness.ready && status.leader.is_some() && json!(status.model) == expected["model"];
+    let is_ready = |status: &StatusDocument| {
+        status.readiness.ready && status.leader.is_some() && json!(status.model) == expected["model"]
+    };
     let unpacked_bytes = [0, 1].map(|index| blob_bytes(&mesh.nodes()[index].data()));
     for index in 0..2 {
         mesh.node(index).start(&Start::Again).await.unwrap();

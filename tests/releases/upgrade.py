@@ -121,13 +121,18 @@ def in_place(nodes: Sequence[Node], old_folders: Path, new: Path, kills: int, be
             node.stop()
 
 
+def has_same_entry(one: Json, other: Json) -> bool:
+    return all(one[key] == other[key] for key in ("applied", "epoch", "models", "precisions", "placement"))
+
+
 def check_mixed(nodes: Sequence[Node], linger: float, before: Json, text: str) -> None:
     for node in nodes:
         node.until("a whole mesh of both releases", is_whole)
     time.sleep(linger)
     for node in nodes:
         node.run("invite")
-        status = node.until("the same state", lambda status: status["state_hash"] == nodes[0].status()["state_hash"])
+        # Releases hash different parts of the state, so their hashes cannot be compared.
+        status = node.until("the same entry", lambda status: has_same_entry(status, nodes[0].status()))
         require(identity(status) == before, f"{node.name} has {identity(status)}, not {before}")
         require(node.complete() == text, f"{node.name} generates other text in a mesh of both releases")
 

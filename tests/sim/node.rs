@@ -20,8 +20,8 @@ use coel_node::placement::{Allowance, Effect, HomeReport, Leader, MemberFacts};
 use coel_store::internal::{MeshState, ModelSnapshot};
 use coel_store::simulation::{self, Process, SimulatedDisk, Simulation};
 use coel_store::{
-    Command, Log, MemberInfo, MeshId, NodeId, Outcome, Peer, Presence, Refusal, Standing, Timing, TokenHash,
-    Transport, Update,
+    Command, Log, MemberInfo, MeshId, NodeId, Outcome, Peer, Presence, Refusal, Standing, Timing, TokenHash, Transport,
+    Update,
 };
 use futures::FutureExt;
 use rand::SeedableRng;
@@ -577,7 +577,8 @@ async fn follow_state(setup: Setup, node: Node, log: Log, members: Members) {
         if !state.members.is_empty() {
             // With several models, the default model's placement is occasionally replaced, so `models` checks
             // placements instead, and the checker is shown no default model.
-            let unplaced = setup.scene.is_some().then(|| Arc::new(MeshState { default: None, ..MeshState::clone(&state) }));
+            let unplaced =
+                setup.scene.is_some().then(|| Arc::new(MeshState { default: None, ..MeshState::clone(&state) }));
             setup.checker.applied(setup.simulation.elapsed(), setup.process, &me, unplaced.as_ref().unwrap_or(&state));
             let peers = state.members.values().filter_map(|member| peer_id(&member.peer));
             *members.lock().unwrap() = Some(peers.collect());

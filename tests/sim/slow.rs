@@ -77,7 +77,11 @@ fn placement(world: &World, leader: usize) -> Command {
     let state = world.log_of(leader).expect("it runs").state().borrow().clone();
     let experts = (0..LAYERS).flat_map(|layer| (0..EXPERTS).map(move |index| ExpertId::new(layer, index)));
     let hosts = || state.members.keys().map(|node| (*node, Precision::Exact)).collect();
-    Command::Place { expect: state.default_record().epoch(), model: LARGE_MODEL, replicas: experts.map(|id| (id, hosts())).collect() }
+    Command::Place {
+        expect: state.default_record().epoch(),
+        model: LARGE_MODEL,
+        replicas: experts.map(|id| (id, hosts())).collect(),
+    }
 }
 
 /// A placement of [`PLACEMENT_BYTES`], whatever the encoding. It names nodes that are not members, so it is replicated

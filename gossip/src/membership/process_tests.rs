@@ -1,9 +1,9 @@
 //! Simulates several processes with one identity, with delayed, lost, duplicated and reordered messages.
 
 use proptest::prelude::{ProptestConfig, Strategy, any, prop_assert, prop_assert_eq, proptest};
-use rand::{RngExt, SeedableRng};
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
+use rand::{RngExt, SeedableRng};
 
 use super::copies::{ECHO_TIMEOUT, SIGHTING_TIMEOUT, SUSPECTED_COPY_TIMEOUT};
 use super::tests::{advert, identity, peer, process, started};

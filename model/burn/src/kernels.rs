@@ -164,7 +164,8 @@ impl<B: Backend> Kernels for BurnKernels<B> {
             let expert_pairs = pairs.get(index).copied().flatten();
             // One low-rank term for each of the expert's matrices that the adapter updates.
             let by_matrix = expert_pairs.into_iter().flat_map(GatedPairs::each).enumerate();
-            let terms = by_matrix.filter_map(|(matrix, pair)| Some(Term { matrix, pair: pair.as_ref()?, rows: 0..rows.len() }));
+            let terms =
+                by_matrix.filter_map(|(matrix, pair)| Some(Term { matrix, pair: pair.as_ref()?, rows: 0..rows.len() }));
             let x = x.clone().rows(rows.iter().map(|&row| row as usize));
             ops::adapted_gated(platform, x, expert, &terms.collect::<Vec<_>>())
         };

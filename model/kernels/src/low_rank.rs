@@ -189,7 +189,8 @@ impl<'a> Term<'a> {
         }
         let roles: Vec<_> = roles.into_iter().collect();
         let terms = adapted.iter().flat_map(|(rows, pairs)| {
-            let term = |(matrix, role): (usize, &Role)| Some(Self { matrix, pair: pairs.get(*role)?, rows: rows.clone() });
+            let term =
+                |(matrix, role): (usize, &Role)| Some(Self { matrix, pair: pairs.get(*role)?, rows: rows.clone() });
             roles.iter().enumerate().filter_map(term)
         });
         terms.collect()

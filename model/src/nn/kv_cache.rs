@@ -169,8 +169,13 @@ impl CachePlan {
                 Mixer::Latent(latent) => Group::Latent(table, shape(latent.heads, 1, latent.row_width())),
                 Mixer::Compressed(attention) => Group::Latent(table, shape(attention.heads, 1, attention.head_dim)),
                 Mixer::DeltaNet(net) => {
-                    let delta =
-                        DeltaShape { key_heads: net.key_heads, value_heads: net.value_heads, key_dim: net.key_dim, value_dim: net.value_dim, taps: net.conv_kernel };
+                    let delta = DeltaShape {
+                        key_heads: net.key_heads,
+                        value_heads: net.value_heads,
+                        key_dim: net.key_dim,
+                        value_dim: net.value_dim,
+                        taps: net.conv_kernel,
+                    };
                     Group::Recurrent(StateShape { layers: 0, slots: self.state_slots, delta })
                 }
                 Mixer::None => {

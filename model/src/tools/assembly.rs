@@ -312,7 +312,11 @@ mod tests {
 
     use super::*;
     use crate::weights::internal::safetensors_where;
-    use crate::weights::{checkpoint::Checkpoint, layout::canonical, parts::{part_kinds, parts}};
+    use crate::weights::{
+        checkpoint::Checkpoint,
+        layout::canonical,
+        parts::{part_kinds, parts},
+    };
 
     /// Checkpoints that also store an image encoder, an MTP layer or constants. Only their text model is reassembled.
     const WITH_OTHER_TENSORS: &[&str] = &[

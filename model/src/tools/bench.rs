@@ -261,7 +261,12 @@ mod tests {
     fn start(family: &str, threads: usize) -> Engine {
         let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families").join(family);
         let checkpoint = Checkpoint::open(&dir).unwrap();
-        let settings = EngineSettings { kv_tokens: 512, threads, predictor: PredictorMode::Lookahead, ..EngineSettings::default() };
+        let settings = EngineSettings {
+            kv_tokens: 512,
+            threads,
+            predictor: PredictorMode::Lookahead,
+            ..EngineSettings::default()
+        };
         let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
         block_on(engine.load_checkpoint(&checkpoint)).unwrap();
         engine

@@ -130,7 +130,13 @@ fn write_safetensors(out: &Path, header: String, tensors: [File; 2]) -> io::Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{serve::device::Device, tools::{local::settings::{LocalSettings, Purpose}, popularity::CALIBRATION_TEXT}};
+    use crate::{
+        serve::device::Device,
+        tools::{
+            local::settings::{LocalSettings, Purpose},
+            popularity::CALIBRATION_TEXT,
+        },
+    };
 
     #[test]
     fn a_streamed_trace_matches_one_recorded_in_memory() {

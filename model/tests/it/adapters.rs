@@ -71,7 +71,13 @@ impl Model {
             precision: Precision::Exact,
             device: Device::Cpu,
             executor: ExecutorKind::Tuned,
-            settings: EngineSettings { kv_tokens: 256, page_tokens: 4, threads: 2, predictor: PredictorMode::Lookahead, ..EngineSettings::default() },
+            settings: EngineSettings {
+                kv_tokens: 256,
+                page_tokens: 4,
+                threads: 2,
+                predictor: PredictorMode::Lookahead,
+                ..EngineSettings::default()
+            },
         }
     }
 
@@ -117,7 +123,8 @@ impl Model {
             }
             for (index, expert) in &pairs.experts {
                 let names = layout::expert_tensors(&self.spec, ExpertId { layer: *layer as u16, index: *index });
-                let parts = [(&expert.gate_up, 0), (&expert.gate_up, self.spec.moe_intermediate_size()), (&expert.down, 0)];
+                let parts =
+                    [(&expert.gate_up, 0), (&expert.gate_up, self.spec.moe_intermediate_size()), (&expert.down, 0)];
                 for (tensor, (lora, first)) in names.into_iter().zip(parts) {
                     updates.extend(lora.as_ref().map(|lora| (tensor.name, (lora, first))));
                 }
@@ -161,7 +168,8 @@ impl Model {
 
     /// An engine for `layers`, with those of their experts that are `held`.
     fn part(&self, layers: Range<usize>, held: impl Fn(ExpertId) -> bool) -> Engine {
-        let settings = EngineSettings { executor: self.executor, layers: Some(layers.clone()), ..self.settings.clone() };
+        let settings =
+            EngineSettings { executor: self.executor, layers: Some(layers.clone()), ..self.settings.clone() };
         let engine = Engine::launch(self.device, self.spec.clone(), settings).unwrap();
         block_on(engine.load_trunk_tensors(self.trunk(layers.clone()))).unwrap();
         for id in self.spec.experts().filter(|id| layers.contains(&id.layer.into()) && held(*id)) {
@@ -473,7 +481,8 @@ fn a_local_model_uses_a_peft_folder_within_its_budget() {
     peft::export(&model.adapter(1), &model.spec, dir.path(), false).unwrap();
     let adapter = Some(Arc::new(LoadedAdapter::from_peft(&model.spec, dir.path()).unwrap()));
     let open = |memory| {
-        let settings = LocalSettings { device: Device::Cpu, memory, adapter: adapter.clone(), ..LocalSettings::default() };
+        let settings =
+            LocalSettings { device: Device::Cpu, memory, adapter: adapter.clone(), ..LocalSettings::default() };
         LocalModel::load(&family(MIXED), &settings, Purpose::Any)
     };
     let local = open(None).unwrap();

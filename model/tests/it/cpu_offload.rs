@@ -20,11 +20,7 @@ use coel_model::{
         eval::eval_reference,
         generate::{LocalError, LocalModel},
     },
-    weights::{
-        checkpoint::Checkpoint,
-        layout::ExpertId,
-        slices::Precision,
-    },
+    weights::{checkpoint::Checkpoint, layout::ExpertId, slices::Precision},
 };
 
 use crate::{
@@ -40,7 +36,13 @@ const EXPERT_BUFFER: u64 = EXPERT + 3 * 2 * 4096;
 const EXPERTS: u64 = 6 * 24;
 
 fn start(device_expert_bytes: Option<u64>, disk_cache_bytes: u64) -> Engine {
-    let settings = EngineSettings { kv_tokens: 1024, device_expert_bytes, disk_cache_bytes, predictor: PredictorMode::Lookahead, ..EngineSettings::default() };
+    let settings = EngineSettings {
+        kv_tokens: 1024,
+        device_expert_bytes,
+        disk_cache_bytes,
+        predictor: PredictorMode::Lookahead,
+        ..EngineSettings::default()
+    };
     Engine::launch(device(), checkpoint().spec().clone(), settings).expect("the device opened earlier")
 }
 
@@ -325,7 +327,8 @@ fn a_local_model_keeps_to_both_budgets() {
     }
     let open = |vram, memory| {
         let device = device();
-        let settings = LocalSettings { device, vram: Some(vram), memory, kv_tokens: Some(64), ..LocalSettings::default() };
+        let settings =
+            LocalSettings { device, vram: Some(vram), memory, kv_tokens: Some(64), ..LocalSettings::default() };
         LocalModel::load(&whole::fixture(), &settings, Purpose::Any)
     };
     let Err(LocalError::DeviceTooSmall(short)) = open(1, None) else {

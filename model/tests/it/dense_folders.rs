@@ -6,10 +6,7 @@ use coel_model::{
     internal::{LocalSettings, Purpose},
     nn::batch::Want,
     serve::{device::Device, engine::block_on},
-    tools::{
-        generate::LocalModel,
-        synth::SynthSpec,
-    },
+    tools::{generate::LocalModel, synth::SynthSpec},
     weights::{
         checkpoint::Checkpoint,
         config::ModelSpec,
@@ -23,7 +20,8 @@ use serde_json::json;
 use crate::{families::family, synth};
 
 fn logits(dir: &Path, precision: Precision) -> Vec<f32> {
-    let settings = LocalSettings { device: Device::Cpu, trunk: precision, experts: precision, ..LocalSettings::default() };
+    let settings =
+        LocalSettings { device: Device::Cpu, trunk: precision, experts: precision, ..LocalSettings::default() };
     let model = LocalModel::load(dir, &settings, Purpose::Any).unwrap();
     let mut session = model.engine.open_session(8).unwrap();
     block_on(session.advance(&[5, 17, 300, 9], Want::All)).unwrap().logits

@@ -15,11 +15,7 @@ use coel_model::{
     },
     text::tokenizer::Tokenizer,
     weights::{
-        checkpoint::Checkpoint,
-        folder::ModelFolder,
-        layout::ExpertId,
-        memory::ReadError,
-        slices::Precision,
+        checkpoint::Checkpoint, folder::ModelFolder, layout::ExpertId, memory::ReadError, slices::Precision,
         slicing::slice_checkpoint,
     },
 };
@@ -34,7 +30,13 @@ fn start(checkpoint: &Checkpoint, disk_cache_bytes: u64) -> Engine {
 }
 
 fn start_with(checkpoint: &Checkpoint, settings: EngineSettings) -> Engine {
-    let settings = EngineSettings { kv_tokens: 2048, page_tokens: 16, yields: Yields::Always, predictor: PredictorMode::Lookahead, ..settings };
+    let settings = EngineSettings {
+        kv_tokens: 2048,
+        page_tokens: 16,
+        yields: Yields::Always,
+        predictor: PredictorMode::Lookahead,
+        ..settings
+    };
     Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).expect("the CPU is always available")
 }
 

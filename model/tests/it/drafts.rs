@@ -224,7 +224,12 @@ fn drafts_work_with_experts_on_disk_and_on_a_peer() {
 fn check_offloaded(name: &str) {
     let checkpoint = open(name);
     let host = whole(&checkpoint);
-    let settings = EngineSettings { disk_cache_bytes: 128 << 10, predictor: PredictorMode::Lookahead, measure_recall: true, ..settings() };
+    let settings = EngineSettings {
+        disk_cache_bytes: 128 << 10,
+        predictor: PredictorMode::Lookahead,
+        measure_recall: true,
+        ..settings()
+    };
     let home = chain(&checkpoint, &[], &settings).remove(0);
     home.set_source(Arc::new(Peer { host: host.clone(), is_batch_invariant: false }));
     assert!(home.is_batch_invariant(), "the engine makes no remote calls");

@@ -109,7 +109,8 @@ fn pages_used_at_rest(engine: &Engine) -> usize {
 #[test]
 fn concurrent_sessions_finish_in_a_pool_that_fits_only_one() {
     let (_dir, checkpoint) = small();
-    let engine = start_with(&checkpoint, EngineSettings { kv_tokens: 100, page_tokens: 20, ..EngineSettings::default() });
+    let engine =
+        start_with(&checkpoint, EngineSettings { kv_tokens: 100, page_tokens: 20, ..EngineSettings::default() });
     assert_matches!(engine.open_session(1), Err(EngineError::NoTrunk));
     block_on(engine.load_checkpoint(&checkpoint)).unwrap();
     let refused = engine.open_session(101).unwrap_err();

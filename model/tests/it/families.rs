@@ -10,8 +10,8 @@ use std::{
 };
 
 use coel_model::{
-    internal::EngineSettings,
     budget::footprint::Footprint,
+    internal::EngineSettings,
     kernels::cpu::CpuKernels,
     nn::batch::Want,
     serve::{
@@ -510,8 +510,7 @@ fn another_familys_tensors_are_refused() {
     // shapes.
     let qwen3 = json!({"architectures": ["Qwen3MoeForCausalLM"], "intermediate_size": 19});
     let error = open_changed(&json!({"architectures": ["OlmoeForCausalLM"], "intermediate_size": 19}), |tensors| {
-        *tensors =
-            synth::weights(&ModelSpec::parse(&synth::config(qwen3).to_string()).unwrap(), DType::BF16, 1);
+        *tensors = synth::weights(&ModelSpec::parse(&synth::config(qwen3).to_string()).unwrap(), DType::BF16, 1);
     });
     let message = error.unwrap_err().to_string();
     assert!(message.contains("q_norm.weight") && message.contains("[14]") && message.contains("[84]"), "{message}");
@@ -540,7 +539,9 @@ fn fused(checkpoint: &Checkpoint) -> Vec<Stored> {
     let mut rest: BTreeMap<&str, _> = checkpoint.tensors().iter().collect();
     for id in spec.experts() {
         let block = format!("model.layers.{}.mlp.experts", id.layer);
-        for (tensor, whole) in layout::expert_tensors(spec, id).iter().zip(["gate_up_proj", "gate_up_proj", "down_proj"]) {
+        for (tensor, whole) in
+            layout::expert_tensors(spec, id).iter().zip(["gate_up_proj", "gate_up_proj", "down_proj"])
+        {
             let view = rest.remove(tensor.name.as_str()).unwrap();
             wholes.entry(format!("{block}.{whole}")).or_default().extend_from_slice(view.bytes.as_slice());
         }

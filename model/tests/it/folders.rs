@@ -4,8 +4,8 @@ use std::assert_matches;
 use std::{fs, io, path::Path};
 
 use coel_model::{
-    internal::{LocalSettings, Purpose},
     budget::inventory::Inventory,
+    internal::{LocalSettings, Purpose},
     nn::batch::Want,
     serve::{device::Device, engine::block_on},
     tools::{
@@ -352,7 +352,8 @@ fn write_sliced_matches_slicing_the_random_checkpoint() {
         let read = |dir: &Path| fs::read(dir.join(&name)).unwrap();
         assert!(read(sliced.path()) == read(direct.path()), "{name}");
     }
-    let settings = LocalSettings { device: Device::Cpu, trunk: Precision::Q8, experts: Precision::Q4, ..LocalSettings::default() };
+    let settings =
+        LocalSettings { device: Device::Cpu, trunk: Precision::Q8, experts: Precision::Q4, ..LocalSettings::default() };
     let model = LocalModel::load(direct.path(), &settings, Purpose::Any).unwrap();
     assert_eq!(model.engine.held().len(), 24);
 }

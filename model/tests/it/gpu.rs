@@ -19,10 +19,7 @@ use coel_model::{
         verify::Verify,
     },
     text::sampling::{Sampler, SamplingParams},
-    tools::{
-        eval::eval_reference,
-        generate::LocalModel,
-    },
+    tools::{eval::eval_reference, generate::LocalModel},
     weights::{checkpoint::Checkpoint, slices::Precision},
 };
 use safetensors::{SafeTensors, tensor::TensorView};

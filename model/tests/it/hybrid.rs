@@ -40,7 +40,8 @@ fn settings() -> EngineSettings {
 }
 
 fn start(checkpoint: &Checkpoint, settings: EngineSettings, executor: ExecutorKind) -> Engine {
-    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), EngineSettings { executor, ..settings }).unwrap();
+    let engine =
+        Engine::launch(Device::Cpu, checkpoint.spec().clone(), EngineSettings { executor, ..settings }).unwrap();
     block_on(engine.load_checkpoint(checkpoint)).unwrap();
     engine
 }
@@ -149,7 +150,12 @@ fn reserved_cache_memory_matches_the_footprint() {
 fn prefetching_from_disk_does_not_advance_the_state() {
     for case in Case::new_families().filter(|case| case.checkpoint.spec().sparse_layers().count() > 1) {
         let checkpoint = &case.checkpoint;
-        let settings = EngineSettings { disk_cache_bytes: 128 << 10, predictor: PredictorMode::Lookahead, measure_recall: true, ..settings() };
+        let settings = EngineSettings {
+            disk_cache_bytes: 128 << 10,
+            predictor: PredictorMode::Lookahead,
+            measure_recall: true,
+            ..settings()
+        };
         let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
         block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
         for id in checkpoint.spec().experts() {

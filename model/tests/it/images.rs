@@ -8,7 +8,8 @@ use std::{
 };
 
 use coel_model::{
-    internal::{EngineSettings, ImageLayout, ImageReply, ImageRows, ImageSource, ImageSpan, ImageStyle, cache_tokens,
+    internal::{
+        EngineSettings, ImageLayout, ImageReply, ImageRows, ImageSource, ImageSpan, ImageStyle, cache_tokens,
         disk::PromptCache,
         encoder::{
             Cpu,
@@ -27,11 +28,7 @@ use coel_model::{
         verify::Verify,
     },
     weights::{
-        checkpoint::Checkpoint,
-        config::ModelSpec,
-        internal::exported_name,
-        layout::trunk_tensors,
-        memory::WeightBytes,
+        checkpoint::Checkpoint, config::ModelSpec, internal::exported_name, layout::trunk_tensors, memory::WeightBytes,
         tensors::Tensors,
     },
 };
@@ -160,7 +157,12 @@ impl Case {
     }
 
     fn start(&self, device: Device, executor: ExecutorKind, splits: &[usize]) -> Vec<Engine> {
-        let settings = EngineSettings { kv_tokens: 3 * CONTEXT, threads: 1, predictor: PredictorMode::Lookahead, ..EngineSettings::default() };
+        let settings = EngineSettings {
+            kv_tokens: 3 * CONTEXT,
+            threads: 1,
+            predictor: PredictorMode::Lookahead,
+            ..EngineSettings::default()
+        };
         Chain::on(device, executor, &self.model, splits, &settings).0
     }
 

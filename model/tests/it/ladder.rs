@@ -37,7 +37,13 @@ pub fn rung(dir: &TempDir, encoding: Option<Encoding>) -> Checkpoint {
 }
 
 fn start(file: &Checkpoint) -> Engine {
-    let settings = EngineSettings { kv_tokens: 256, page_tokens: 16, disk_cache_bytes: 1 << 20, predictor: PredictorMode::Lookahead, ..Default::default() };
+    let settings = EngineSettings {
+        kv_tokens: 256,
+        page_tokens: 16,
+        disk_cache_bytes: 1 << 20,
+        predictor: PredictorMode::Lookahead,
+        ..Default::default()
+    };
     Engine::launch(Device::Cpu, file.spec().clone(), settings).unwrap()
 }
 

@@ -3,8 +3,8 @@
 use std::fs;
 
 use coel_model::{
-    internal::{EngineSettings, LocalSettings, Purpose},
     budget::inventory::Inventory,
+    internal::{EngineSettings, LocalSettings, Purpose},
     nn::batch::Want,
     serve::{
         device::Device,
@@ -30,7 +30,8 @@ fn logits(engine: &Engine, salt: u32) -> Result<Vec<f32>, EngineError> {
 }
 
 fn local(trunk: Precision) -> LocalModel {
-    let settings = LocalSettings { trunk, device: Device::Cpu, engine: whole::one_thread(), ..LocalSettings::default() };
+    let settings =
+        LocalSettings { trunk, device: Device::Cpu, engine: whole::one_thread(), ..LocalSettings::default() };
     LocalModel::load(&family("qwen4-exp"), &settings, Purpose::Any).unwrap()
 }
 

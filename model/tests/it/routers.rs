@@ -3,8 +3,8 @@
 use std::{fs, path::Path};
 
 use coel_model::{
-    internal::EngineSettings,
     gate::Fitter,
+    internal::EngineSettings,
     nn::{
         batch::Want,
         router::{GateBias, Selector},
@@ -28,7 +28,8 @@ fn open(path: &str) -> Checkpoint {
 }
 
 fn start(checkpoint: &Checkpoint, executor: ExecutorKind, settings: EngineSettings) -> Engine {
-    let settings = EngineSettings { executor, kv_tokens: 128, threads: 1, predictor: PredictorMode::Lookahead, ..settings };
+    let settings =
+        EngineSettings { executor, kv_tokens: 128, threads: 1, predictor: PredictorMode::Lookahead, ..settings };
     Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap()
 }
 

@@ -12,7 +12,10 @@ use std::{
 
 use coel_gpu::internal::{TEST_SPEEDUP, plant};
 use coel_model::{
-    internal::{EngineSettings, LocalSettings, Purpose, DraftModel, DraftRequest, DraftSetup, Drafter, Yields, recorded_verdicts},
+    internal::{
+        DraftModel, DraftRequest, DraftSetup, Drafter, EngineSettings, LocalSettings, Purpose, Yields,
+        recorded_verdicts,
+    },
     kernels::kv::KvPrecision,
     nn::batch::Want,
     serve::{
@@ -21,16 +24,8 @@ use coel_model::{
         setup::ExecutorKind,
     },
     text::model::TextModel,
-    tools::{
-        generate::LocalModel,
-        report::DeviceReport,
-    },
-    weights::{
-        checkpoint::Checkpoint,
-        layout::ExpertId,
-        matrix::DType,
-        slices::Precision,
-    },
+    tools::{generate::LocalModel, report::DeviceReport},
+    weights::{checkpoint::Checkpoint, layout::ExpertId, matrix::DType, slices::Precision},
 };
 use serde_json::json;
 

@@ -13,7 +13,10 @@ use std::{
 use coel_adapters::{Adapter, Lora, Target};
 use coel_model::{
     generation::{Driver, Guide, generate},
-    internal::{EngineSettings, LocalSettings, DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window, generate_speculating},
+    internal::{
+        DraftCounts, DraftRequest, Drafter, Drafting, EngineSettings, LocalSettings, Speculation, Verifier, Window,
+        generate_speculating,
+    },
     nn::{
         adapter::{LoadedAdapter, RowAdapter},
         batch::Want,
@@ -307,7 +310,12 @@ fn speculation_changes_no_token_in_1000_requests() {
 
 /// Compares a greedy reply with and without the default drafters, and returns their counts.
 fn check_local(dir: &Path, executor: ExecutorKind, bias: f32) -> DraftCounts {
-    let settings = LocalSettings { device: Device::Cpu, engine: whole::one_thread(), kv_tokens: Some(CONTEXT), ..LocalSettings::default() };
+    let settings = LocalSettings {
+        device: Device::Cpu,
+        engine: whole::one_thread(),
+        kv_tokens: Some(CONTEXT),
+        ..LocalSettings::default()
+    };
     let model = crate::mtp::open_with_mtp(dir, &settings, executor);
     let sampling = SamplingParams { logit_bias: [(70, bias)].into(), ..SamplingParams::greedy() };
     let params = GenerateParams { max_tokens: Some(30), sampling, ignore_eos: true, ..GenerateParams::default() };

@@ -4,8 +4,8 @@ use std::assert_matches;
 use std::{fs, ops::Range, thread};
 
 use coel_model::{
-    internal::EngineSettings,
     budget::inventory::range_needs,
+    internal::EngineSettings,
     nn::batch::Want,
     serve::{
         device::Device,
@@ -13,13 +13,7 @@ use coel_model::{
         setup::ExecutorKind,
         stage::{Lineage, StageError, StageSession},
     },
-    weights::{
-        checkpoint::Checkpoint,
-        layout::ExpertId,
-        memory::WeightBytes,
-        parts::parts,
-        slices::Precision,
-    },
+    weights::{checkpoint::Checkpoint, layout::ExpertId, memory::WeightBytes, parts::parts, slices::Precision},
 };
 
 pub use self::route::Route;

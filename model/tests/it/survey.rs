@@ -226,7 +226,8 @@ fn calibrate_matches_survey_and_measures_wire_costs() {
 fn an_engine_counts_the_same_rows_and_gate_weights_in_prefill_and_decode() {
     let checkpoint = checkpoint();
     let (spec, tokens) = (checkpoint.spec(), &tokens(&checkpoint)[..40]);
-    let found = Calibration::measure(spec.clone(), &checkpoint.trunk(), tokens, 2, &mut Slicing::of(&checkpoint)).unwrap();
+    let found =
+        Calibration::measure(spec.clone(), &checkpoint.trunk(), tokens, 2, &mut Slicing::of(&checkpoint)).unwrap();
     let settings = EngineSettings { kv_tokens: WINDOW_TOKENS, ..EngineSettings::default() };
     let engine = Engine::launch(Device::Cpu, spec.clone(), settings).unwrap();
     block_on(engine.load_checkpoint(&checkpoint)).unwrap();

@@ -7,7 +7,10 @@ use std::{
 
 use coel_model::{
     internal::{EngineSettings, LocalSettings, Purpose},
-    kernels::{DeviceExpert, DeviceWork, DynKernels, kv::{CacheShape, KvPrecision}},
+    kernels::{
+        DeviceExpert, DeviceWork, DynKernels,
+        kv::{CacheShape, KvPrecision},
+    },
     nn::{
         batch::{CHUNK_ROWS, SequenceChunk, Step, Want},
         expert_call::{ExpertCall, by_expert},
@@ -16,12 +19,7 @@ use coel_model::{
     },
     serve::device::Device,
     tools::local::LocalModel,
-    weights::{
-        checkpoint::Checkpoint,
-        config::LayerSpec,
-        layout::ExpertId,
-        tensors::Tensors,
-    },
+    weights::{checkpoint::Checkpoint, config::LayerSpec, layout::ExpertId, tensors::Tensors},
 };
 
 pub fn fixture() -> PathBuf {

@@ -48,7 +48,8 @@ fn a_session_longer_than_its_window_pool_matches_a_full_cache() {
         let ((checkpoint, _dir), tokens) = (lengthened(name), tokens(1200, 1));
         let expected = reference(Box::new(CpuKernels::default()), &checkpoint, &tokens);
         let vocab = checkpoint.spec().vocab_size();
-        let settings = EngineSettings { kv_tokens: 1200, page_tokens, measure_recall: true, ..EngineSettings::default() };
+        let settings =
+            EngineSettings { kv_tokens: 1200, page_tokens, measure_recall: true, ..EngineSettings::default() };
         let engine = start(Device::Cpu, ExecutorKind::Tuned, &checkpoint, settings);
         let mut session = engine.open_session(1200).unwrap();
         let mut check = |from: usize, to: usize| {

@@ -421,8 +421,7 @@ impl Metrics {
     }
 }
 
-impl Metrics {
-}
+impl Metrics {}
 
 /// Load from other programs on this node, and the mesh settings that affect placement.
 #[derive(Debug, Default)]

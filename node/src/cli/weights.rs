@@ -28,8 +28,7 @@ use crate::catalog::progress::Report as Progress;
 use crate::config::Size;
 use crate::control::data_folder::unusable_folder;
 use crate::control::weights::{
-    Did, ExportFiles, FetchFrom, FullListing, Report, Step, Talk, Task, leftover_notice, precision_named,
-    run_stopped,
+    Did, ExportFiles, FetchFrom, FullListing, Report, Step, Talk, Task, leftover_notice, precision_named, run_stopped,
 };
 use crate::control::{ControlError, ControlRequest, Reply, Scope};
 use crate::mesh::now_ms;

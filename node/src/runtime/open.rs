@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::Handle;
-use coel_store::{Recovery, Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Peer, Timing, replace_file};
+use coel_store::{Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Peer, Recovery, Timing, replace_file};
 use tokio::time::timeout;
 use tracing::{info, warn};
 

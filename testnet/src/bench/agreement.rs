@@ -12,8 +12,8 @@ use crate::cluster::mesh::Mesh;
 use crate::cluster::node::Start;
 use crate::cluster::settle::Wanted;
 use crate::main_job::job::{Job, Source, settle};
-use coel_node::control::ControlRequest;
 use crate::progress::Progress;
+use coel_node::control::ControlRequest;
 
 /// Timed commands per node.
 const COMMITS: usize = 200;

@@ -13,9 +13,9 @@ use coel_cloud::testing::Hub;
 use coel_model::tools::synth::SynthSpec;
 use coel_node::service::ModelInfo;
 
-use crate::cluster::requests;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{Node, NodeSpec};
+use crate::cluster::requests;
 use crate::progress::Progress;
 use crate::system::process::Launcher;
 

@@ -28,8 +28,8 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
-use crate::checkpoint::reference::load_on_cpu;
 use crate::bench::eplb;
+use crate::checkpoint::reference::load_on_cpu;
 
 /// Each home's workload: texts and their token counts.
 const WORKLOADS: [[(&str, usize); 2]; 3] =

@@ -12,17 +12,17 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use coel_node::import::Until;
 use coel_cloud::internal::{delay, list_hashes};
 use coel_cloud::testing::Hub;
 use coel_model::weights::input::fault;
+use coel_node::import::Until;
 use coel_node::service::ModelInfo;
 
-use crate::cluster::requests;
 use crate::bench::weights::synthesize;
 use crate::checkpoint::budget::Budget;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::NodeSpec;
+use crate::cluster::requests;
 use crate::progress::Progress;
 use crate::system::process::Launcher;
 

@@ -25,13 +25,13 @@ use coel_node::status::StatusDocument;
 use coel_store::{Assignment, Bounds, NodeId, Precision};
 use serde_json::json;
 
-use crate::cluster::requests;
 use crate::ask;
 use crate::checkpoint::bundled;
 use crate::checkpoint::remote;
 use crate::cluster::flags::ExecutorArg;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::NodeSpec;
+use crate::cluster::requests;
 use crate::progress::Progress;
 use quality::Evaluator;
 
@@ -216,7 +216,8 @@ async fn settled(mesh: &mut Mesh, hub: &Hub) -> Result<Snapshot> {
     let mut ready_since: Option<(u64, Instant)> = None;
     while start.elapsed() < SETTLE_LIMIT {
         let statuses: Vec<StatusDocument> = mesh.statuses().await.into_iter().collect::<Result<_>>()?;
-        let is_ready = |status: &StatusDocument| status.readiness.ready && status.placement.values().flatten().all(|r| r.ready);
+        let is_ready =
+            |status: &StatusDocument| status.readiness.ready && status.placement.values().flatten().all(|r| r.ready);
         // Also wait for disk replication, whose bytes would otherwise count as transfers of the shift.
         let is_copying = statuses[0].single_copies.first().is_some_and(|copy| !copy.copying_to.is_empty());
         let epoch = statuses[0].epoch;

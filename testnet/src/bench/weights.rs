@@ -11,12 +11,12 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use coel_node::control::ControlRequest;
 use coel_gossip::{FrameStream, Multiaddr, PeerId};
 use coel_model::nn::codec::{RowFormat, SumFormat};
 use coel_model::nn::expert_call::ExpertCall;
 use coel_model::nn::router::Route;
 use coel_model::nn::sums::SumStep;
+use coel_node::control::ControlRequest;
 use coel_node::control::weights::{FetchFrom, Listing, Report, Task};
 use coel_node::experts::wire::{Call, PROTOCOL, ReplyHeader, decode_reply, encode_call, model_tag};
 use coel_node::internal::phrases::SENT_WRONG_WEIGHTS;

@@ -44,7 +44,8 @@ pub(crate) struct Reference(LocalModel);
 impl Reference {
     pub fn open(dir: &Path, kv_tokens: usize) -> Result<Self> {
         let engine = EngineSettings { kv: KvPrecision::default(), ..EngineSettings::default() };
-        let settings = LocalSettings { device: Device::Cpu, kv_tokens: Some(kv_tokens), engine, ..LocalSettings::default() };
+        let settings =
+            LocalSettings { device: Device::Cpu, kv_tokens: Some(kv_tokens), engine, ..LocalSettings::default() };
         Ok(Self(LocalModel::load(dir, &settings, Purpose::Any)?))
     }
 

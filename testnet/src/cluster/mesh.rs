@@ -7,8 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use coel_node::control::ControlRequest;
 use coel_model::weights::input::{fault, path, target};
+use coel_node::control::ControlRequest;
 use coel_node::status::StatusDocument;
 use coel_os::channel::short_temp_dir;
 use coel_store::Split;

@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use coel_node::import::Until;
-use coel_node::service::ModelInfo;
 use coel_cloud::Environment;
 use coel_model::serve::setup::ExecutorKind;
 use coel_node::control::{ControlRequest, NodeFile};
+use coel_node::import::Until;
+use coel_node::service::ModelInfo;
 use coel_node::status::StatusDocument;
 use coel_os::child::Signal;
 use serde::de::DeserializeOwned;
@@ -325,7 +325,11 @@ impl Node {
     ///
     /// # Errors
     /// The node refuses the request or is not running.
-    pub async fn follow<T: DeserializeOwned>(&self, request: ControlRequest, progress: impl FnMut(&str, u64, u64)) -> Result<T> {
+    pub async fn follow<T: DeserializeOwned>(
+        &self,
+        request: ControlRequest,
+        progress: impl FnMut(&str, u64, u64),
+    ) -> Result<T> {
         requests::follow(&self.data(), request, progress).await.with_context(|| format!("asking {}", self.name()))
     }
 

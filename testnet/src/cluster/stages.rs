@@ -73,7 +73,12 @@ impl Goal {
     }
 
     /// The first unmet condition in one node's view, which is among `views`.
-    fn missing_in_view(&self, status: &StatusDocument, layout: &Layout, views: &[(StatusDocument, Layout)]) -> Option<String> {
+    fn missing_in_view(
+        &self,
+        status: &StatusDocument,
+        layout: &Layout,
+        views: &[(StatusDocument, Layout)],
+    ) -> Option<String> {
         let is_up = |name: &String| {
             status.nodes.iter().any(|node| node.name == *name && ["self", "up"].contains(&node.liveness.as_str()))
         };

@@ -4,14 +4,14 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use coel_node::import::Until;
 use coel_node::control::ControlRequest;
+use coel_node::import::Until;
 use coel_node::service::ModelInfo;
 use coel_node::status::StatusDocument;
 use tokio::sync::Notify;
 
-use super::requests;
 use super::mesh::Mesh;
+use super::requests;
 use super::settle::{Decision, Patience, Wanted, judge};
 use crate::progress::Progress;
 

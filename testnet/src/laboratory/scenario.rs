@@ -245,7 +245,18 @@ pub struct Expect {
 
 impl Default for Expect {
     fn default() -> Self {
-        Self { errors: 0, same_answers: true, first_token: None, tokens_per_s: None, pause: None, remote_rounds: None, memory_returned: None, restored: None, work: Vec::new(), entry_only: Vec::new() }
+        Self {
+            errors: 0,
+            same_answers: true,
+            first_token: None,
+            tokens_per_s: None,
+            pause: None,
+            remote_rounds: None,
+            memory_returned: None,
+            restored: None,
+            work: Vec::new(),
+            entry_only: Vec::new(),
+        }
     }
 }
 
@@ -430,7 +441,8 @@ impl Scenario {
     }
 
     fn resolve_paths(&mut self, folder: &Path) -> Result<()> {
-        self.model = self.model.take().map(|model| resolve(folder, &model.to_string_lossy()).context("model")).transpose()?;
+        self.model =
+            self.model.take().map(|model| resolve(folder, &model.to_string_lossy()).context("model")).transpose()?;
         let Workload { domains, shift_to, .. } = &mut self.workload;
         for domain in domains.iter_mut().chain(shift_to) {
             let is_file = domain.contains('.');

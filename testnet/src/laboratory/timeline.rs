@@ -21,8 +21,8 @@ use crate::faults::fault;
 use crate::faults::power_cut::Disk;
 use crate::network::Links;
 use crate::network::link::Shape;
-use coel_node::control::ControlRequest;
 use crate::network::switch::Traffic;
+use coel_node::control::ControlRequest;
 
 /// The duty cycle period of a throttled node: long relative to the OS timer's resolution, but too short for a user to
 /// notice.

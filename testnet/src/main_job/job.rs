@@ -7,23 +7,23 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use anyhow::{Context, Result, anyhow, bail};
-use coel_node::import::Until;
 use coel_cloud::Location;
 use coel_model::nn::wire_costs::WireSetting;
 use coel_node::cli::console::note;
 use coel_node::config::Size;
+use coel_node::import::Until;
 use coel_node::internal::await_model;
 use coel_node::status::StatusDocument;
 use coel_os::process::data_bytes;
 use coel_store::{Bounds, Precision, Split, free_disk_bytes, voters_among};
 
-use crate::cluster::requests;
 use crate::ask::scored::{self, ScoredAnswer};
 use crate::ask::{self, Answer};
 use crate::checkpoint::budget::Budget;
 use crate::checkpoint::remote::hub_variables;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{NodeSpec, Start};
+use crate::cluster::requests;
 use crate::cluster::settle::Wanted;
 use crate::cluster::stages::{self, Goal};
 use crate::cluster::steps::{POLL, STEP_LIMIT, register};
@@ -133,13 +133,7 @@ impl Job {
         Ok(budget)
     }
 
-    async fn steps(
-        &self,
-        source: Source<'_>,
-        mesh: &mut Mesh,
-        progress: &mut Progress,
-        budget: &Budget,
-    ) -> Result<()> {
+    async fn steps(&self, source: Source<'_>, mesh: &mut Mesh, progress: &mut Progress, budget: &Budget) -> Result<()> {
         let percent = self.percent;
         let split = mesh.launcher().split();
         let is_dense = budget.experts == 0;
@@ -198,13 +192,7 @@ impl Job {
 
     /// Imports or pulls the model once the first node sees every member as up. A member that is not up takes no part in
     /// a pull, and without its memory the planner would have to quantize the model.
-    async fn register(
-        &self,
-        source: Source<'_>,
-        until: Until,
-        mesh: &mut Mesh,
-        progress: &mut Progress,
-    ) -> Result<()> {
+    async fn register(&self, source: Source<'_>, until: Until, mesh: &mut Mesh, progress: &mut Progress) -> Result<()> {
         let name = Some(self.model_name.as_str());
         let (step, request) = match source {
             // The copy was imported before the other nodes joined.

@@ -63,7 +63,12 @@ pub(super) async fn eventually<T>(check: impl AsyncFn() -> Result<T>) -> Result<
 
 /// Waits until `nodes` agree that each expert is served by exactly `replicas` of them, at `rung`. Returns the first
 /// node's status.
-pub(super) async fn until_served(nodes: &[Node], cloud: &LocalCloud, replicas: usize, rung: Rung) -> Result<StatusDocument> {
+pub(super) async fn until_served(
+    nodes: &[Node],
+    cloud: &LocalCloud,
+    replicas: usize,
+    rung: Rung,
+) -> Result<StatusDocument> {
     // A load that nobody waits for would yield the CPU to other programs.
     let _waiter = await_model(&nodes[0].data(), MODEL).await;
     let wanted = Wanted { nodes: nodes.len(), experts: cloud.low.experts, replicas };

@@ -79,7 +79,13 @@ fn layer_cache(
         precision: kv,
     };
     if let Some(net) = layer.delta_net() {
-        let delta = DeltaShape { key_heads: net.key_heads, value_heads: net.value_heads, key_dim: net.key_dim, value_dim: net.value_dim, taps: net.conv_kernel };
+        let delta = DeltaShape {
+            key_heads: net.key_heads,
+            value_heads: net.value_heads,
+            key_dim: net.key_dim,
+            value_dim: net.value_dim,
+            taps: net.conv_kernel,
+        };
         return Some(kernels.state_cache(StateShape { layers: 1, slots: 2, delta }));
     }
     if let Some(compressed) = layer.compressed() {

@@ -47,7 +47,8 @@ fn delta_net(
     recurrence: Recurrence,
     batches: &[Vec<(usize, StateSpan)>],
 ) -> Vec<Vec<f32>> {
-    let (mut pool, heads, mut rng) = (kernels.state_cache(StateShape { layers: 2, slots: 4, delta: shape }), shape.value_heads, rng(30));
+    let (mut pool, heads, mut rng) =
+        (kernels.state_cache(StateShape { layers: 2, slots: 4, delta: shape }), shape.value_heads, rng(30));
     let (decays, normed) = match recurrence {
         Recurrence::Delta { .. } => (heads, shape.value_dim),
         Recurrence::ChannelDelta(_) => (heads * shape.key_dim, shape.value_dim),
@@ -84,7 +85,10 @@ fn delta_net(
 
 #[test]
 fn delta_net_matches_the_cpu_and_has_the_same_bits_however_a_sequence_is_cut() {
-    let (large, small) = (DeltaShape { key_heads: 2, value_heads: 4, key_dim: 128, value_dim: 72, taps: 4 }, DeltaShape { key_heads: 2, value_heads: 6, key_dim: 16, value_dim: 8, taps: 2 });
+    let (large, small) = (
+        DeltaShape { key_heads: 2, value_heads: 4, key_dim: 128, value_dim: 72, taps: 4 },
+        DeltaShape { key_heads: 2, value_heads: 6, key_dim: 16, value_dim: 8, taps: 2 },
+    );
     let delta = |tiled, sigmoid_gate| Recurrence::Delta { tiled, sigmoid_gate };
     check_recurrences(&[(large, delta(false, false)), (small, delta(true, false)), (small, delta(false, true))]);
 }
@@ -94,7 +98,10 @@ fn shared_columns_have_the_same_bits_with_and_without_shuffles() {
     let (Some(mut shuffling), Some(mut plain)) = (gpu(), gpu_with(TensorCores::Emulated)) else { return };
     // Four threads share a column, and the second cube of a head is half empty.
     let shape = DeltaShape { key_heads: 2, value_heads: 2, key_dim: 64, value_dim: 24, taps: 4 };
-    let batches = [vec![(0, StateSpan { rows: 3, read: None, write: 0 })], vec![(3, StateSpan { rows: 1, read: Some(0), write: 1 })]];
+    let batches = [
+        vec![(0, StateSpan { rows: 3, read: None, write: 0 })],
+        vec![(3, StateSpan { rows: 1, read: Some(0), write: 1 })],
+    ];
     for recurrence in [Recurrence::ChannelDelta(None), Recurrence::StateSpace] {
         let outputs = |kernels: &mut dyn DynKernels| delta_net(kernels, shape, recurrence, &batches).concat();
         let found = outputs(&mut *shuffling);
@@ -108,8 +115,14 @@ fn shared_columns_have_the_same_bits_with_and_without_shuffles() {
 fn mamba_and_channel_decay_match_the_cpu() {
     check_recurrences(&[
         (DeltaShape { key_heads: 2, value_heads: 6, key_dim: 8, value_dim: 72, taps: 4 }, Recurrence::StateSpace),
-        (DeltaShape { key_heads: 9, value_heads: 9, key_dim: 8, value_dim: 24, taps: 4 }, Recurrence::ChannelDelta(None)),
-        (DeltaShape { key_heads: 9, value_heads: 9, key_dim: 8, value_dim: 24, taps: 4 }, Recurrence::ChannelDelta(Some(-5.0))),
+        (
+            DeltaShape { key_heads: 9, value_heads: 9, key_dim: 8, value_dim: 24, taps: 4 },
+            Recurrence::ChannelDelta(None),
+        ),
+        (
+            DeltaShape { key_heads: 9, value_heads: 9, key_dim: 8, value_dim: 24, taps: 4 },
+            Recurrence::ChannelDelta(Some(-5.0)),
+        ),
     ]);
 }
 
@@ -119,7 +132,10 @@ fn mamba_and_channel_decay_match_the_cpu_at_full_size() {
     // Nemotron 3 Nano, and GLM-5.3-Flash.
     check_recurrences(&[
         (DeltaShape { key_heads: 8, value_heads: 64, key_dim: 128, value_dim: 64, taps: 4 }, Recurrence::StateSpace),
-        (DeltaShape { key_heads: 64, value_heads: 64, key_dim: 128, value_dim: 128, taps: 4 }, Recurrence::ChannelDelta(Some(-5.0))),
+        (
+            DeltaShape { key_heads: 64, value_heads: 64, key_dim: 128, value_dim: 128, taps: 4 },
+            Recurrence::ChannelDelta(Some(-5.0)),
+        ),
     ]);
 }
 

@@ -31,7 +31,9 @@ fn lora_term_is_added_only_to_its_rows() {
         let weight = weight(precision, outputs, inputs, rng);
         let adapted = |mut kernels: CpuKernels| {
             let (matrix, x) = (kernels.matrix(weight.clone()), kernels.upload(x.clone(), inputs));
-            let output = kernels.adapted_linears(&x, &[(&matrix, None)], &[Term { matrix: 0, pair: &pair, rows: 2..ROWS }]).remove(0);
+            let output = kernels
+                .adapted_linears(&x, &[(&matrix, None)], &[Term { matrix: 0, pair: &pair, rows: 2..ROWS }])
+                .remove(0);
             kernels.download(output)
         };
         let (found, plain) = (adapted(oracle()), linear(&mut oracle(), &x, &weight));

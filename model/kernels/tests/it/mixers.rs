@@ -123,7 +123,11 @@ fn delta_net_follows_its_definition_however_rows_are_split() {
         (DeltaShape { key_heads: 1, value_heads: 1, key_dim: 4, value_dim: 32, taps: 1 }, false, Kind::Delta),
         (DeltaShape { key_heads: 1, value_heads: 2, key_dim: 64, value_dim: 72, taps: 4 }, false, Kind::Delta),
         (DeltaShape { key_heads: 3, value_heads: 3, key_dim: 12, value_dim: 12, taps: 3 }, false, Kind::Channels(None)),
-        (DeltaShape { key_heads: 2, value_heads: 2, key_dim: 72, value_dim: 72, taps: 4 }, false, Kind::Channels(Some(-5.0))),
+        (
+            DeltaShape { key_heads: 2, value_heads: 2, key_dim: 72, value_dim: 72, taps: 4 },
+            false,
+            Kind::Channels(Some(-5.0)),
+        ),
         (DeltaShape { key_heads: 3, value_heads: 6, key_dim: 12, value_dim: 6, taps: 3 }, false, Kind::Mamba),
         (DeltaShape { key_heads: 1, value_heads: 2, key_dim: 128, value_dim: 64, taps: 4 }, false, Kind::Mamba),
     ] {
@@ -155,7 +159,8 @@ fn delta_net_follows_its_definition_however_rows_are_split() {
 #[should_panic = "slot 0 is written while it is in use"]
 fn a_span_cannot_overwrite_the_state_that_another_reads() {
     let spans = [(0, StateSpan { rows: 1, read: Some(0), write: 1 }), (0, StateSpan { rows: 1, read: None, write: 0 })];
-    Delta::new(DeltaShape { key_heads: 1, value_heads: 1, key_dim: 4, value_dim: 4, taps: 2 }, false, Kind::Delta).run(&mut oracle(), &[&spans]);
+    Delta::new(DeltaShape { key_heads: 1, value_heads: 1, key_dim: 4, value_dim: 4, taps: 2 }, false, Kind::Delta)
+        .run(&mut oracle(), &[&spans]);
 }
 
 const TOKENS: usize = 11;

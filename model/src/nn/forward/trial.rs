@@ -244,7 +244,9 @@ pub(crate) fn adapter(mut both: Both<'_>, width: usize) -> Findings {
         let outputs = both.each_mut().map(|kernels| {
             let matrix = kernels.matrix(weight.clone());
             let x = kernels.upload(x.clone(), width);
-            let output = kernels.adapted_linears(&x, &[(&matrix, None)], &[Term { matrix: 0, pair: &pair, rows: 0..1 }]).remove(0);
+            let output = kernels
+                .adapted_linears(&x, &[(&matrix, None)], &[Term { matrix: 0, pair: &pair, rows: 0..1 }])
+                .remove(0);
             kernels.download(output)
         });
         scores.case("adapter, decode".into(), tolerance(false)).compare(1, &outputs, None)

@@ -59,9 +59,7 @@ fn activate(activation: Activation, gate: f32, up: f32) -> f32 {
     match activation {
         Activation::Silu => swish(gate, 1.0) * up,
         Activation::GeluTanh => swish(gate, 1.595_769 * (1.0 + 0.044_715 * gate * gate)) * up,
-        Activation::ClampedSwiglu { alpha, limit } => {
-            swish(gate.min(limit), alpha) * (up.min(limit).max(-limit) + 1.0)
-        }
+        Activation::ClampedSwiglu { alpha, limit } => swish(gate.min(limit), alpha) * (up.min(limit).max(-limit) + 1.0),
         Activation::ClampedSilu { limit } => swish(gate.min(limit), 1.0) * up.min(limit).max(-limit),
         Activation::Relu2 => up.max(0.0).powi(2),
     }

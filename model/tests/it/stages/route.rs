@@ -20,13 +20,7 @@ impl Route {
     pub fn open(engines: &[Engine], capacity: usize, priority: u64) -> Self {
         let sessions = engines.iter().map(|engine| engine.open_stage(capacity, priority).unwrap()).collect();
         let spec = engines[0].spec();
-        Self {
-            sessions,
-            evictions: 0,
-            tokens: Vec::new(),
-            width: spec.residual_width(),
-            vocab: spec.vocab_size(),
-        }
+        Self { sessions, evictions: 0, tokens: Vec::new(), width: spec.residual_width(), vocab: spec.vocab_size() }
     }
 
     /// Replaces the tokens from `position` on, and returns the logits. `hop` runs before each stage.

@@ -318,7 +318,11 @@ fn absent_keys_take_the_familys_default() {
         ];
         assert_eq!(found, sizes, "{family}");
         let shared = spec.shared_expert_intermediate_size().unwrap_or(0);
-        assert_eq!([spec.num_experts(), spec.num_experts_per_tok(), spec.moe_intermediate_size(), shared], experts, "{family}");
+        assert_eq!(
+            [spec.num_experts(), spec.num_experts_per_tok(), spec.moe_intermediate_size(), shared],
+            experts,
+            "{family}"
+        );
         assert_eq!((spec.rms_norm_eps(), attention.rotary.theta, spec.eos_token_id()), (eps, theta, eos), "{family}");
         assert_eq!(spec.multipliers().map(|m| m.attention_multiplier), (family == "granitemoe").then_some(1.0));
     }

@@ -28,7 +28,8 @@ fn filled(specs: &[TensorSpec]) -> Tensors {
 fn layer_tensor_order_is_pinned() {
     let names = |family, changes| {
         let tensors = layer_tensors(&small(family, changes), 1);
-        let short = |(_, tensor): &(Role, TensorSpec)| tensor.name.replace("model.layers.1.", "").replace("self_attn.", "");
+        let short =
+            |(_, tensor): &(Role, TensorSpec)| tensor.name.replace("model.layers.1.", "").replace("self_attn.", "");
         tensors.iter().map(short).collect::<Vec<_>>().join(" ").replace(".weight", "")
     };
     assert_eq!(

@@ -18,7 +18,6 @@ use crate::service::CONTINUE_FINAL_MESSAGE;
 pub(super) use billing::without_billing_line;
 use content::Chat;
 
-
 /// Fields that label a request or configure Anthropic's servers.
 const LABELS: &[&str] =
     &["metadata", "cache_control", "diagnostics", "inference_geo", "user_profile_id", "workspace_id"];

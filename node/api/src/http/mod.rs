@@ -20,6 +20,7 @@
 //! | `auth`, `keys`, `tls`, `protection` | The node's own API key, named keys and HTTPS |
 //! | `cors`, `origin` | Cross-origin requests, and detecting local clients |
 //! | `page` | The dashboard |
+//! | `fuzzing` | Entry points for the fuzzer |
 //!
 //! Quotas are deliberately left to a reverse proxy.
 
@@ -32,6 +33,7 @@ mod cors;
 mod embeddings;
 mod error;
 mod fields;
+pub mod fuzzing;
 pub(crate) mod ignored;
 mod images;
 mod json;

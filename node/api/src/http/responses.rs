@@ -64,7 +64,6 @@ struct Input {
 }
 
 /// Reads a body for a model that reads only text, and finds no stored responses.
-#[cfg(test)]
 pub(super) fn read_without_store(body: &[u8], seed: u64) -> Result<Submission, ApiError> {
     let body = super::json::parse(body)?;
     let references = References::find(&body, &store::Store::default())?;

@@ -253,7 +253,10 @@ mod tests {
         assert_eq!(away(2), Unavailable { waited_for: set(&[B]), gone: set(&[C]) });
         assert_eq!(away(29), away(2));
         assert_eq!(away(30), Unavailable { waited_for: set(&[]), gone: set(&[B, C]) });
-        assert_eq!(down.unavailable_if(|_| false, at(start, 2)), Unavailable { waited_for: set(&[]), gone: set(&[B, C]) });
+        assert_eq!(
+            down.unavailable_if(|_| false, at(start, 2)),
+            Unavailable { waited_for: set(&[]), gone: set(&[B, C]) }
+        );
     }
 
     #[test]

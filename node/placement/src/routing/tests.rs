@@ -304,7 +304,8 @@ fn rows_count_by_their_gate_weights_relative_to_the_import() {
         if is_measured {
             details.gate_energy = routed(&even, gates(0.2)).gate_energy;
         }
-        let record = ModelRecord { registration: registration.clone(), details: Arc::new(details), ..ModelRecord::default() };
+        let record =
+            ModelRecord { registration: registration.clone(), details: Arc::new(details), ..ModelRecord::default() };
         window.record(&RoutingBase::of(MODEL, &record), &routed(&even, gates(gate)), TOP_K);
         (f64::from(window.shares[0][0]) / f64::from(window.shares[0][1]) * 100.0).round() / 100.0
     };

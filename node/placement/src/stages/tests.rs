@@ -24,8 +24,8 @@ use std::time::{Duration, Instant};
 use coel_store::internal::{MeshState, ModelRecord};
 use coel_store::manifest::FORMAT;
 use coel_store::{
-    BlobEntry, Cause, ExpertId, Layout, Manifest, Member, Model, ModelId, Move, Outcome, PartEntry, Peer,
-    RunningStage, Slices, Update,
+    BlobEntry, Cause, ExpertId, Layout, Manifest, Member, Model, ModelId, Move, Outcome, PartEntry, Peer, RunningStage,
+    Slices, Update,
 };
 use coel_weights::config::ModelSpec;
 
@@ -38,8 +38,8 @@ use crate::budget::{DeviceOffer, Limits, Offer, StageOffer};
 use crate::facts::inputs::PlanFacts;
 use crate::tests::state::{record_mut, with_model};
 use crate::{
-    Decisions, Effect, HomeReport, Leader, LeaderReport, Liveness, MemberFacts, ModelFacts,
-    PipelinePlan, Proposal, SpeedReport,
+    Decisions, Effect, HomeReport, Leader, LeaderReport, Liveness, MemberFacts, ModelFacts, PipelinePlan, Proposal,
+    SpeedReport,
 };
 
 const MODEL: ModelId = ModelId([3; 32]);
@@ -329,11 +329,7 @@ impl Mesh {
     }
 
     fn plan_facts(&self) -> PlanFacts {
-        PlanFacts {
-            recent_context: self.recent_context,
-            running: self.running.clone(),
-            ..self.facts.clone()
-        }
+        PlanFacts { recent_context: self.recent_context, running: self.running.clone(), ..self.facts.clone() }
     }
 
     fn device(&mut self, id: u64) -> &mut DeviceOffer {

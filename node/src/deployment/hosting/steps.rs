@@ -12,7 +12,7 @@ use super::HeldExperts;
 use crate::placement::Popularity;
 
 /// The experts of `model` that are assigned to a node. `None` while the model has no placement.
-pub(crate) fn assigned_to(state: &MeshState, model: ModelId, node: NodeId) -> Option<HeldExperts> {
+pub fn assigned_to(state: &MeshState, model: ModelId, node: NodeId) -> Option<HeldExperts> {
     let placement = state.placement_of(model)?;
     Some(placement.of(node).map(|(expert, replica)| (expert, replica.precision)).collect())
 }

@@ -35,7 +35,7 @@ pub fn spoken() -> String {
 /// Two nodes have different version strings. `they` and `we` name the nodes.
 #[derive(Debug, thiserror::Error)]
 #[error("{they} uses {theirs}; {we} uses {}: run the same release of coel on all nodes", spoken())]
-pub(crate) struct VersionMismatch {
+pub struct VersionMismatch {
     they: String,
     we: String,
     theirs: String,

@@ -87,7 +87,7 @@ pub enum Message {
 
 /// Why a host rejects a joiner's hello or proof. The message is sent to the joiner.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Rejection {
+pub enum Rejection {
     #[error("expected Hello")]
     ExpectedHello,
     #[error("admission version {theirs}; this node uses version {VERSION}: run the same release of coel on all nodes")]
@@ -203,7 +203,7 @@ impl Greeted {
 }
 
 /// Host: validates the opening message.
-pub(crate) fn accept_hello(hello: &Message, mesh: MeshId, state: &MeshState) -> Result<(), Rejection> {
+pub fn accept_hello(hello: &Message, mesh: MeshId, state: &MeshState) -> Result<(), Rejection> {
     match hello {
         Message::Hello { version: VERSION, mesh: asked, speaks } if *asked == mesh => {
             Ok(formats::compare(speaks, "this node", "the mesh")?)
@@ -279,7 +279,7 @@ impl Handshake {
     }
 
     /// Host: checks the joiner's answer and returns the log command that admits it.
-    pub(crate) fn admission(
+    pub fn admission(
         &self,
         answer: Message,
         signature: Option<Signature>,

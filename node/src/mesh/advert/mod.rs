@@ -46,7 +46,7 @@ pub use publisher::publish;
 
 /// A member's self-reported state.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Advert {
+pub struct Advert {
     pub(crate) offer: Offer,
     /// The member's mesh, node id and log progress. It is serialized as `log2`, because older releases send a different
     /// kind of digest as `log`. With a shared name, each release would mistake the other's digest for a divergence.

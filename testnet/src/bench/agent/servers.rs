@@ -4,13 +4,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use coel_node::import::Until;
 use coel_model::budget::footprint::Footprint;
 use coel_model::nn::batch::CHUNK_ROWS;
+use coel_node::import::Until;
 use coel_node::internal::await_model;
 use coel_store::Split;
 
-use crate::cluster::requests;
 use crate::bench::full_size::machine::evict;
 use crate::bench::llama::{HttpServer, until_serving};
 use crate::bench::rig::two_cores;
@@ -18,6 +17,7 @@ use crate::checkpoint::shares::Shares;
 use crate::cluster::client::Client;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{NodeSpec, Start, free_port};
+use crate::cluster::requests;
 use crate::cluster::stages::{self, Goal, MODEL};
 use crate::cluster::steps::{POLL, STEP_LIMIT, register};
 use crate::progress::Progress;

@@ -4,13 +4,12 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use coel_node::import::Until;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::packed::Encoding;
+use coel_node::import::Until;
 use coel_store::Precision;
 use serde_json::json;
 
-use crate::cluster::requests;
 use crate::bench::rig::{Link, Rig, two_cores};
 use crate::bench::samples::{Samples, cell};
 use crate::checkpoint::shares::Shares;
@@ -18,6 +17,7 @@ use crate::checkpoint::synthetic;
 use crate::cluster::client::Client;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{Node, NodeSpec, Start};
+use crate::cluster::requests;
 use crate::cluster::stages::{self, Goal, MODEL};
 use crate::cluster::steps;
 use crate::laboratory::report::table;

@@ -9,7 +9,7 @@ use coel_model::nn::wire_costs::WireCosts;
 use coel_model::weights::parts::PartKind;
 use coel_node::ids;
 use coel_node::service::ModelInfo;
-use coel_node::status::{StatusDocument, StageState, expert_key};
+use coel_node::status::{StageState, StatusDocument, expert_key};
 use coel_store::{NodeId, Precision};
 
 use super::files::{Files, Mix};

@@ -5,16 +5,15 @@ use std::path::{Path, PathBuf, absolute};
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use coel_node::import::Until;
-use coel_node::control::{ControlRequest, Plan};
 use coel_model::text::model::TextModel;
 use coel_model::weights::folder::ModelFolder;
+use coel_node::control::{ControlRequest, Plan};
+use coel_node::import::Until;
 use coel_node::internal::await_model;
 use coel_store::Precision;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::cluster::requests;
 use crate::ask::Transcript;
 use crate::bench::full_size::machine::preload;
 use crate::bench::rig::{Link, Rig, two_cores};
@@ -23,6 +22,7 @@ use crate::checkpoint::shares::Shares;
 use crate::cluster::client::Client;
 use crate::cluster::layout::Route;
 use crate::cluster::node::{Node, Start};
+use crate::cluster::requests;
 use crate::cluster::stages::{self, Goal, MODEL};
 use crate::cluster::steps::register;
 use crate::network::switch;

@@ -6,20 +6,20 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use coel_node::import::Until;
-use coel_node::control::{ControlRequest, Scope};
-use coel_node::service::ModelInfo;
 use coel_cloud::internal::list_hashes;
 use coel_cloud::testing::Hub;
 use coel_node::control::weights::{FetchFrom, Report, Task};
+use coel_node::control::{ControlRequest, Scope};
+use coel_node::import::Until;
+use coel_node::service::ModelInfo;
 use coel_node::weights::tools::parts::Selection;
 use coel_store::{Precision, Split};
 
 use super::{CLOUD_BYTES_S, LAN, REPOSITORY};
-use crate::cluster::requests;
 use crate::checkpoint::budget::Budget;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{Node, NodeSpec};
+use crate::cluster::requests;
 use crate::system::process::Launcher;
 
 pub(super) struct Rise {
@@ -45,7 +45,9 @@ pub(super) async fn measure(launcher: &Launcher, checkpoint: &Path) -> Result<[R
     let mut mesh = Mesh::new(launcher.clone())?;
     mesh.set_split(Split::Auto);
     let data = mesh.create(spec("origin", budget.bytes(100))).await?.data();
-    Scope::from(data.as_path()).ask::<ModelInfo>(requests::command_pull(REPOSITORY.parse()?, None, Until::Exact)).await?;
+    Scope::from(data.as_path())
+        .ask::<ModelInfo>(requests::command_pull(REPOSITORY.parse()?, None, Until::Exact))
+        .await?;
     // Nodes without memory store only what they are told to fetch.
     mesh.admit(vec![spec("first", 0), spec("second", 0)]).await?;
     mesh.until_up().await?;

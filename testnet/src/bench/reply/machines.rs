@@ -7,19 +7,19 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use super::situation::Situation;
-use crate::cluster::requests;
 use crate::bench::rig::{Rig, two_cores};
 use crate::checkpoint::shares::Shares;
 use crate::cluster::client::Client;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{NodeSpec, Start};
+use crate::cluster::requests;
 use crate::cluster::stages::{self, Goal, MODEL};
 use crate::cluster::steps;
 use crate::network::link::Shape;
 use crate::progress::Progress;
 use crate::system::linux;
-use coel_node::import::Until;
 use crate::system::process::{Launcher, Process, pinned};
+use coel_node::import::Until;
 
 const PROMPT_TOKENS: u32 = 64;
 pub(super) const REPLY_TOKENS: usize = 96;

@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use coel_node::control::ControlRequest;
 use coel_model::internal::image::test_png;
 use coel_node::cli::console::note;
 use coel_node::config::Size;
+use coel_node::control::ControlRequest;
 use coel_os::process::{data_bytes, memory};
 use data_encoding::BASE64;
 use rand::rngs::SmallRng;

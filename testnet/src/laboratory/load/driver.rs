@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use coel_node::config::Size;
 use coel_node::mesh::now_ms;
-use coel_node::status::{StatusDocument, MoveStatus};
+use coel_node::status::{MoveStatus, StatusDocument};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 

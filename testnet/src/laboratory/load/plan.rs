@@ -90,7 +90,8 @@ impl LoadPlan {
     }
 
     fn add(&mut self, Event { at: Time(at), action }: Event, scenario: &Scenario) -> Result<()> {
-        let (Action::CpuLoad { node: name, .. } | Action::MemoryLoad { node: name, .. } | Action::EndLoad(name)) = &action
+        let (Action::CpuLoad { node: name, .. } | Action::MemoryLoad { node: name, .. } | Action::EndLoad(name)) =
+            &action
         else {
             unreachable!("{action:?} is no load event");
         };
@@ -141,7 +142,8 @@ impl LoadPlan {
             "expect: restored needs a cpu_load or memory_load event"
         );
         ensure!(
-            scenario.expect.memory_returned.is_none() || (0..scenario.nodes.len()).any(|node| self.has_memory_load(node)),
+            scenario.expect.memory_returned.is_none()
+                || (0..scenario.nodes.len()).any(|node| self.has_memory_load(node)),
             "expect: memory_returned needs a memory_load event"
         );
         Ok(())

@@ -167,9 +167,9 @@ mod tests {
     use coel_model::text::chat::Message;
 
     use super::*;
-    use crate::checkpoint::reference::load_on_cpu;
     use crate::ask::Answer;
     use crate::ask::scored::Alternative;
+    use crate::checkpoint::reference::load_on_cpu;
 
     #[test]
     fn the_text_must_be_the_whole_completion_without_its_reasoning() {

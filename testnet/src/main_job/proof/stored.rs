@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow};
-use coel_model::offload::trained::PredictorMode;
 use coel_model::internal::EngineSettings;
 use coel_model::kernels::kv::KvPrecision;
+use coel_model::offload::trained::PredictorMode;
 use coel_model::serve::device::Device;
 use coel_model::serve::engine::{Engine, block_on};
 use coel_model::text::model::TextModel;
@@ -32,7 +32,12 @@ pub(super) fn load(nodes: &[StoredModel], precisions: &Precisions, kv_tokens: us
     }
     let spec = ModelSpec::from_bytes(files.get("config.json").context("the first node has no config.json")?)?;
     let text = TextModel::load(&spec, &files)?;
-    let settings = EngineSettings { kv_tokens, kv: KvPrecision::default(), predictor: PredictorMode::Lookahead, ..EngineSettings::default() };
+    let settings = EngineSettings {
+        kv_tokens,
+        kv: KvPrecision::default(),
+        predictor: PredictorMode::Lookahead,
+        ..EngineSettings::default()
+    };
     let engine = Engine::launch(Device::Cpu, spec, settings)?;
 
     let mut trunk = Vec::new();

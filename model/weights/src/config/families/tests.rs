@@ -3,10 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{Activation, CacheKind, Family, Groups, LayerSpec};
-use crate::{
-    config::ModelSpec,
-    layout,
-};
+use crate::{config::ModelSpec, layout};
 
 fn qwen3_5() -> Value {
     json!({"architectures": ["Qwen3_5MoeForConditionalGeneration"], "model_type": "qwen3_5_moe",

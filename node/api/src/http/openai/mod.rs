@@ -23,7 +23,6 @@ use super::thinking::Thinking;
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
 use tools::Tools;
 
-
 /// OpenAI's own limits.
 pub(super) const CHAT_TOP_LOGPROBS_MAX: i64 = 20;
 pub(super) const TEXT_LOGPROBS_MAX: i64 = 5;

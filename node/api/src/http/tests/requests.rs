@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use super::{chat_body, parse_chat, parse_completion, text_body};
 use crate::http::ignored::texts;
 use crate::http::request::ParsedRequest;
-use crate::service::callable::partition_tools;
 use crate::service::Prompt;
+use crate::service::callable::partition_tools;
 
 const SEED: u64 = 77;
 

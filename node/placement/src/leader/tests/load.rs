@@ -204,8 +204,7 @@ fn a_node_under_pressure_covers_for_a_peer_that_is_down() {
     mesh.world.set(3, Liveness::Down);
     mesh.settle();
     mesh.second += 2;
-    let covering =
-        mesh.world.leader.decide(&mesh.world.facts, mesh.world.start + Duration::from_secs(mesh.second));
+    let covering = mesh.world.leader.decide(&mesh.world.facts, mesh.world.start + Duration::from_secs(mesh.second));
     let is_covered = |effect: &Effect| {
         let Effect::Propose { command: Command::Place { replicas, .. }, .. } = effect else { return false };
         replicas.values().all(|nodes| nodes.keys().any(|node| node.0 != 3))

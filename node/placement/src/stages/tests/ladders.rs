@@ -46,8 +46,7 @@ impl Mesh {
 
     /// The expected loss of the layout relative to that of a single file.
     fn loss_over(&self, file: Precision) -> f64 {
-        let (facts, sizes, Layout { stages, replicas, .. }) =
-            (&self.facts, self.sizes(), self.layout());
+        let (facts, sizes, Layout { stages, replicas, .. }) = (&self.facts, self.sizes(), self.layout());
         let trunk = stages.values().map(|stage| stage.trunk).min().or(facts.offer(NodeId(1)).unwrap().trunk).unwrap();
         let loss = facts.expected_loss();
         let uniform: f64 = sizes.experts().keys().map(|expert| loss.of(*expert, file)).sum();
@@ -142,9 +141,7 @@ fn rungs_follow_the_machines_and_their_free_memory_in_every_split() {
         assert!(is_covered && mesh.loss_over(Q4) > three && mesh.report.problem.is_none(), "{split}");
 
         let before = mesh.loss_over(Q4);
-        mesh.facts
-            .allowances
-            .insert(NodeId(2), Allowance { memory_bytes: Some(each / 5 * 4), ..Allowance::default() });
+        mesh.facts.allowances.insert(NodeId(2), Allowance { memory_bytes: Some(each / 5 * 4), ..Allowance::default() });
         mesh.after(60);
         assert!(mesh.loss_over(Q4) > before, "{split}: it steps down and does not page");
     }

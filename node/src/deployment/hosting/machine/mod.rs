@@ -40,7 +40,7 @@ use self::device::{DeviceStep, DeviceView};
 pub(super) use self::limit::short_members;
 use self::limit::{Limit, Tracker};
 pub use self::protocol::*;
-pub use self::reports::Holding;
+pub use self::reports::{Holding, correction};
 use self::resize::Allotment;
 pub use self::roles::Role;
 use self::settled::Settled;

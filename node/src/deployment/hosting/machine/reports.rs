@@ -54,7 +54,7 @@ pub(crate) fn stage_correction(
 }
 
 /// The replicas to report. Those that are no longer held are withdrawn first, so that peers stop calling them.
-pub(crate) fn correction(
+pub fn correction(
     state: &ModelSnapshot,
     node: NodeId,
     held: &HeldExperts,
