@@ -155,5 +155,7 @@ async fn piped_text_goes_before_the_prompt_unless_a_script_reads_it() {
     }
     let kept = node.shell(r#"echo "$QUESTION" > file; { coel chat Answer: > /dev/null; cat; } < file"#).await;
     assert_eq!(kept.printed(), QUESTION);
-    node.shell(r"printf '\037\213\010\000' | coel chat Answer:").await.refused(1, &["cannot read stdin", "gzip"]);
+    node.shell(r"printf '\037\213\010\000' | coel chat Answer:")
+        .await
+        .refused(1, &["cannot read stdin", "line 1 is not UTF-8"]);
 }

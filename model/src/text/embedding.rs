@@ -62,7 +62,7 @@ impl EmbeddingTokenizer {
         let declared = TokenizerConfig::read(files)
             .map_err(|ConfigError { file, reason }| EmbeddingTokenizerError::Config { file, reason })?;
         let tokenizer = guarded(|| {
-            let json = coel_weights::input::text::decode(json).map_err(|error| damaged(&error.to_string()))?;
+            let json = coel_os::text::decode(json).map_err(|error| damaged(&error.to_string()))?;
             serde_json::from_str::<serde::de::IgnoredAny>(&json).map_err(|error| damaged(&error.to_string()))?;
             tokenizer::limits::check(&json, &declared)?;
             let build = || tokenizer::encoder::<ModelWrapper>(json.as_bytes(), &declared, config.vocab_size);

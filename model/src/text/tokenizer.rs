@@ -133,7 +133,7 @@ impl Tokenizer {
     }
 
     fn parse(tokenizer_json: &[u8], config: &TokenizerConfig, vocab_size: usize) -> Result<Self, TokenizerError> {
-        let decoded = coel_weights::input::text::decode(tokenizer_json);
+        let decoded = coel_os::text::decode(tokenizer_json);
         let decoded = decoded.map_err(|error| TokenizerError::Malformed(error.to_string()))?;
         limits::check(&decoded, config)?;
         let tokenizer_json = decoded.as_bytes();

@@ -34,7 +34,7 @@ pub fn checkpoint(dir: &Path) -> PathBuf {
         return dir.to_owned();
     }
     let commit = read_regular(&dir.join("refs/main"), REF_BYTES_MAX).ok();
-    let main = commit.map(|commit| snapshots.join(String::from_utf8_lossy(&commit).trim()));
+    let main = commit.and_then(|commit| Some(snapshots.join(coel_os::text::decode(&commit).ok()?.trim())));
     if let Some(main) = main.filter(|snapshot| snapshot.is_dir()) {
         return main;
     }

@@ -37,5 +37,6 @@ pub mod signals;
 pub mod stdin;
 pub mod sync;
 pub mod terminal;
+pub mod text;
 #[cfg(windows)]
 mod windows;

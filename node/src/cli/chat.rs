@@ -202,22 +202,18 @@ async fn scripted(conversation: &mut Conversation, args: ChatArgs) -> Result<(),
         let message = read_input(move || stdin::before_prompt(prompt, args.stdin)).await?;
         return conversation.send(&message).await;
     }
-    let mut lines_read = 0;
+    let mut lines = stdin::Lines::default();
     loop {
-        let text = read_input(move || stdin::next_lines(lines_read)).await?;
-        if text.is_empty() {
-            return Ok(());
+        let (line, rest) = read_input(move || Ok((lines.read()?, lines))).await?;
+        let Some(line) = line else { return Ok(()) };
+        if !line.is_empty() {
+            conversation.send(&line).await?;
         }
-        for line in text.lines().map(str::trim) {
-            lines_read += 1;
-            if !line.is_empty() {
-                conversation.send(line).await?;
-            }
-        }
+        lines = rest;
     }
 }
 
-async fn read_input(read: impl FnOnce() -> io::Result<String> + Send + 'static) -> Result<String, ReplyError> {
+async fn read_input<T: Send + 'static>(read: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, ReplyError> {
     let read = until_ctrl_c(input::on_thread(read)).await.ok_or(ReplyError::Interrupted)?;
     // The outer error is from the thread, and the inner one from the read.
     read.and_then(|text| text).map_err(ReplyError::Input)

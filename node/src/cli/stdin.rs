@@ -8,8 +8,8 @@ use std::io::{self, BufRead, IsTerminal, Read, Seek};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
-use coel_model::weights::input::text::{DecodeError, decode_lines};
 use coel_os::stdin::{self, Kind};
+use coel_os::text::{self, Decoder};
 
 use super::console::note;
 use crate::config::Size;
@@ -36,24 +36,40 @@ pub fn before_prompt(prompt: String, is_forced: bool) -> io::Result<String> {
     })
 }
 
-/// Reads the next line of stdin, or all of stdin if it is UTF-16. Returns an empty string at the end of the input.
-/// `lines_read` counts the earlier lines, for line numbers in errors. Blocking.
-pub fn next_lines(lines_read: u64) -> io::Result<String> {
-    read_lines(io::stdin().lock(), lines_read).map_err(failure)
+/// The lines of stdin. It does not read ahead, so a script may wait for a reply before it writes its next line.
+#[derive(Default)]
+pub struct Lines {
+    decoder: Decoder,
+    /// The part of the next line that is decoded already.
+    start: String,
+    is_at_end: bool,
 }
 
-fn read_lines(input: impl BufRead, lines_read: u64) -> io::Result<String> {
-    let mut input = input.take(BYTES_MAX + 1);
-    let mut bytes = Vec::new();
-    input.read_until(b'\n', &mut bytes)?;
-    let is_utf16 = lines_read == 0 && (bytes.contains(&0) || matches!(bytes[..], [0xff, 0xfe, ..] | [0xfe, 0xff, ..]));
-    if is_utf16 {
-        input.read_to_end(&mut bytes)?;
+impl Lines {
+    /// The next line without white space at its ends, or `None` at the end of the input. Blocking.
+    pub fn read(&mut self) -> io::Result<Option<String>> {
+        self.read_from(&mut io::stdin().lock()).map_err(failure)
     }
-    if bytes.len() as u64 > BYTES_MAX {
-        return Err(too_large());
+
+    fn read_from(&mut self, input: &mut impl BufRead) -> io::Result<Option<String>> {
+        let mut line = std::mem::take(&mut self.start);
+        while !self.is_at_end {
+            let mut bytes = Vec::new();
+            input.by_ref().take(BYTES_MAX + 1).read_until(b'\n', &mut bytes)?;
+            if (line.len() + bytes.len()) as u64 > BYTES_MAX {
+                return Err(too_large());
+            }
+            self.is_at_end = bytes.is_empty();
+            let piece = self.decoder.decode(&bytes, self.is_at_end)?;
+            // In UTF-16, the byte 0x0A is only half of a character, so a line may end inside the next piece.
+            if let Some((end, rest)) = piece.split_once('\n') {
+                self.start = rest.to_owned();
+                return Ok(Some((line + end).trim().to_owned()));
+            }
+            line += &piece;
+        }
+        Ok((!line.is_empty()).then(|| line.trim().to_owned()))
     }
-    decode(&bytes, lines_read)
 }
 
 fn failure(error: io::Error) -> io::Error {
@@ -95,18 +111,7 @@ fn piped_text(is_forced: bool) -> io::Result<String> {
         // Rewind, because the file offset is shared with the calling script, which may want to read the file later.
         stdin.rewind()?;
     }
-    decode(&bytes, 0)
-}
-
-fn decode(bytes: &[u8], lines_read: u64) -> io::Result<String> {
-    let error = match decode_lines(bytes) {
-        Ok(text) if !text.contains('\0') => return Ok(text.into()),
-        Ok(_) => DecodeError::Binary("binary data"),
-        Err(DecodeError::NotUtf8 { line, byte }) => DecodeError::NotUtf8 { line: lines_read + line, byte },
-        Err(DecodeError::Truncated { line }) => DecodeError::Truncated { line: lines_read + line },
-        Err(error) => error,
-    };
-    Err(io::Error::other(error))
+    Ok(text::decode(&bytes)?.replace("\r\n", "\n"))
 }
 
 /// Reads on its own thread, so that the read can be abandoned. The channel closes at the end of the input.
@@ -176,13 +181,22 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_read_one_by_one_unless_they_are_utf16() {
-        assert_eq!(read_lines("\u{feff}é\r\nb\r\n".as_bytes(), 0).unwrap(), "é\n");
-        let utf16: Vec<_> = "\u{feff}é\r\nb\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
-        assert_eq!(read_lines(&utf16[..], 0).unwrap(), "é\nb\n");
-        let error = |bytes: &[u8]| read_lines(bytes, 6).unwrap_err().to_string();
-        assert!(error(b"caf\xe9 au lait\n").starts_with("line 7 is not UTF-8"));
-        assert!(error(&[0; 512]).contains("binary data"));
+    fn lines_are_read_one_by_one() {
+        let all = |mut input: &[u8]| {
+            let mut lines = Lines::default();
+            std::iter::from_fn(|| lines.read_from(&mut input).transpose()).collect::<io::Result<Vec<_>>>()
+        };
+        for text in ["\u{feff}é\r\n\r\n上 b\r\n", "\u{feff}é\n\n上 b"] {
+            let utf16 = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<_>>();
+            for bytes in [text.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+                assert_eq!(all(&bytes).unwrap(), ["é", "", "上 b"]);
+            }
+        }
+        let mut input = &b"a\nb\n"[..];
+        assert_eq!(Lines::default().read_from(&mut input).unwrap().unwrap(), "a");
+        assert_eq!(input, b"b\n");
+        assert!(all(b"a\ncaf\xe9 au lait\n").unwrap_err().to_string().starts_with("line 2 is not UTF-8"));
+        assert!(all(&[0; 512]).unwrap_err().to_string().contains("binary data"));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use coel_model::weights::error::LoadError;
 use coel_model::weights::input::fault;
 use coel_model::weights::internal::UnusedTensor;
 use coel_model::weights::slicing::source::SourceError;
+use coel_os::text::DecodeError;
 use coel_store::state::apply::MODELS_MAX;
 use coel_store::{BlobError, ManifestError, ParseIdError, UpdateRefusal};
 use serde::{Deserialize, Serialize};
@@ -52,6 +53,8 @@ pub(crate) enum ImportError {
     /// The error names its path.
     #[error(transparent)]
     File(io::Error),
+    #[error("{file}: {cause}")]
+    Undecodable { file: String, cause: DecodeError },
     #[error(transparent)]
     Ollama(#[from] OllamaError),
     #[error(transparent)]

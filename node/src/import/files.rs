@@ -7,8 +7,8 @@ use coel_model::internal::USER_TEMPLATE;
 use coel_model::text::model::TextModel;
 use coel_model::weights::checkpoint::Checkpoint;
 use coel_model::weights::config::ModelSpec;
-use coel_model::weights::input::text;
 use coel_model::weights::model_files::is_extra;
+use coel_os::text;
 use coel_store::ModelDetails;
 use tracing::warn;
 
@@ -27,15 +27,14 @@ pub(super) fn read_files(checkpoint: &Checkpoint) -> Result<Files, ImportError> 
         if is_extra(&name) {
             // Convert extra files to UTF-8, which the log requires. The other files are left unchanged, because the
             // model's id depends on their bytes.
-            if let Ok(Cow::Owned(decoded)) = text::decode(&bytes) {
-                bytes = decoded.into_bytes();
+            match text::decode(&bytes) {
+                Ok(Cow::Owned(decoded)) => bytes = decoded.into_bytes(),
+                Ok(Cow::Borrowed(_)) => {}
+                Err(cause) => return Err(ImportError::Undecodable { file: name, cause }),
             }
             let size = name.len() + bytes.len();
-            if size > room || str::from_utf8(&bytes).is_err() {
-                warn!(
-                    file = name,
-                    "ignored: extra tokenizer files must be UTF-8 or UTF-16, and at most 1 MiB together"
-                );
+            if size > room {
+                warn!(file = name, "ignored: extra tokenizer files must be at most 1 MiB together");
                 continue;
             }
             room -= size;

@@ -49,7 +49,8 @@ fn local_place(importer: &Importer, path: &str) -> String {
 /// A commit-independent name for `path`, if it is in the Hugging Face cache's snapshot of the default branch.
 fn on_cached_branch(path: &Path) -> Option<String> {
     let repository = path.ancestors().filter(|dir| hub_cache::repository(dir).is_some()).last()?;
-    let commit = String::from_utf8(read_model_file("main", &repository.join("refs/main")).ok()?).ok()?;
+    let commit = read_model_file("main", &repository.join("refs/main")).ok()?;
+    let commit = coel_os::text::decode(&commit).ok()?;
     let file = path.strip_prefix(repository.join("snapshots").join(commit.trim())).ok()?;
     Some(format!("main/{} in {}", file.display(), repository.display()))
 }

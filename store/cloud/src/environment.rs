@@ -10,8 +10,10 @@ use object_store::gcp::GoogleConfigKey;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use crate::error::Problem;
 use crate::text;
 
 const TOKEN_VARIABLES: [&str; 2] = ["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"];
@@ -141,14 +143,21 @@ impl Environment {
 
     /// The Hugging Face token, from a variable or from the token file of `huggingface_hub`. The file is read on each
     /// call, so a login takes effect without a restart.
-    pub(crate) fn hugging_face_token(&self) -> Option<Secret> {
-        let token = match self.first_of(&TOKEN_VARIABLES) {
-            Some(token) => token.to_owned(),
-            None => {
-                text::unquote(&text::read(&self.hugging_face_token_file()?, text::SETTINGS_BYTES_MAX).ok()?).to_owned()
+    ///
+    /// # Errors
+    /// If the file is not text. One that cannot be opened means no token: a service may have no access to home folders.
+    pub(crate) fn hugging_face_token(&self) -> Result<Option<Secret>, Problem> {
+        if let Some(token) = self.first_of(&TOKEN_VARIABLES) {
+            return Ok(Some(Secret(token.to_owned())));
+        }
+        let Some(file) = self.hugging_face_token_file() else { return Ok(None) };
+        match text::read(&file, text::SETTINGS_BYTES_MAX) {
+            Ok(text) => Ok(Some(text::unquote(&text).to_owned()).filter(|token| !token.is_empty()).map(Secret)),
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                Err(Problem::Environment(format!("{}: {error}", file.display())))
             }
-        };
-        (!token.is_empty()).then_some(Secret(token))
+            Err(_) => Ok(None),
+        }
     }
 
     /// The variable or the file that the token comes from.
@@ -195,10 +204,10 @@ mod tests {
         std::fs::create_dir_all(&folder).unwrap();
         std::fs::write(folder.join("token"), "hf_file\n").unwrap();
         let of_file = Environment::new([("HOME", home.path().to_str().unwrap()), ("HF_TOKEN", "")]);
-        assert_eq!(of_file.hugging_face_token().unwrap().reveal(), "hf_file");
+        assert_eq!(of_file.hugging_face_token().unwrap().unwrap().reveal(), "hf_file");
         let both = Environment::new([("HOME", home.path().to_str().unwrap()), ("HF_TOKEN", "hf_variable")]);
-        assert_eq!(both.hugging_face_token().unwrap().reveal(), "hf_variable");
-        assert_eq!(Environment::default().hugging_face_token(), None);
+        assert_eq!(both.hugging_face_token().unwrap().unwrap().reveal(), "hf_variable");
+        assert_eq!(Environment::default().hugging_face_token().unwrap(), None);
     }
 
     #[test]

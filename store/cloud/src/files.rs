@@ -47,8 +47,9 @@ pub(crate) fn shards(index: &[u8]) -> Result<BTreeSet<String>, Problem> {
     struct Index {
         weight_map: BTreeMap<String, String>,
     }
-    let index: Index = serde_json::from_str(&crate::text::decode(index))
-        .map_err(|error| Problem::Malformed(format!("{INDEX} cannot be read: {error}")))?;
+    let malformed = |cause: &dyn std::fmt::Display| Problem::Malformed(format!("{INDEX} cannot be read: {cause}"));
+    let index = coel_os::text::decode(index).map_err(|error| malformed(&error))?;
+    let index: Index = serde_json::from_str(&index).map_err(|error| malformed(&error))?;
     Ok(index.weight_map.into_values().collect())
 }
 

@@ -171,7 +171,7 @@ impl Cloud {
 
     fn error(&self, location: &Location, file: Option<&str>, problem: Problem) -> Error {
         let Client { environment, http, .. } = &*self.0;
-        let token = if location.is_on_hub() { environment.hugging_face_token() } else { None };
+        let token = if location.is_on_hub() { environment.hugging_face_token().unwrap_or_default() } else { None };
         let rejected = token.filter(|token| http.has_rejected(token));
         let origin = rejected.and_then(|_| environment.hugging_face_token_origin());
         Error::new(location, file, problem).with_rejected_token(origin)

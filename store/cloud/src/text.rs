@@ -1,4 +1,4 @@
-//! Reads and decodes the small text files that this crate reads itself: tokens, credentials and shard indexes.
+//! Reads the small text files that this crate reads itself: tokens, credentials and shard indexes.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -7,7 +7,7 @@ use std::path::Path;
 /// The size limit of a file with a token, credentials or a commit's hash.
 pub(crate) const SETTINGS_BYTES_MAX: u64 = 4 << 20;
 
-/// Reads a file of at most `bytes_max` bytes, as [`decode`] does.
+/// Reads a file of at most `bytes_max` bytes. One that is not text gives [`ErrorKind::InvalidData`].
 pub(crate) fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?.take(bytes_max + 1).read_to_end(&mut bytes)?;
@@ -15,19 +15,7 @@ pub(crate) fn read(path: &Path, bytes_max: u64) -> io::Result<String> {
         let cause = format!("it is longer than {} MiB, the limit for such a file", bytes_max >> 20);
         return Err(io::Error::new(ErrorKind::FileTooLarge, cause));
     }
-    Ok(decode(&bytes))
-}
-
-/// The text of a file in UTF-8, or in UTF-16 with a byte order mark as PowerShell writes it. The mark is dropped.
-pub(crate) fn decode(bytes: &[u8]) -> String {
-    let utf16 = |units: &[u8], unit: fn([u8; 2]) -> u16| {
-        String::from_utf16_lossy(&units.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-    };
-    match bytes {
-        [0xff, 0xfe, units @ ..] => utf16(units, u16::from_le_bytes),
-        [0xfe, 0xff, units @ ..] => utf16(units, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, text @ ..] | text => String::from_utf8_lossy(text).into_owned(),
-    }
+    Ok(coel_os::text::decode(&bytes)?.into_owned())
 }
 
 /// `value` without the white space and quotes that an environment file leaves around it.
@@ -52,7 +40,19 @@ mod tests {
         for bytes in [text.into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
             std::fs::write(home.path().join("token"), bytes).unwrap();
             let token = Environment::new([("HF_HOME", folder)]).hugging_face_token();
-            assert_eq!(token.unwrap().reveal(), "hf_a");
+            assert_eq!(token.unwrap().unwrap().reveal(), "hf_a");
+        }
+    }
+
+    #[test]
+    fn a_token_file_that_is_not_text_is_named() {
+        let home = tempfile::tempdir().unwrap();
+        let environment = Environment::new([("HF_HOME", home.path().to_str().unwrap())]);
+        for (bytes, cause) in [(&b"hf_\xe9a"[..], "token: line 1 is not UTF-8"), (b"h\0f\0", "token: line 1 has a NUL")]
+        {
+            std::fs::write(home.path().join("token"), bytes).unwrap();
+            let error = environment.hugging_face_token().unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
         }
     }
 

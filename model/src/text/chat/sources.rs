@@ -49,7 +49,7 @@ struct Named {
 
 /// The checkpoint's templates by name. If there are any, one is called `default`.
 pub(super) fn find(files: &Files, config: &TokenizerConfig) -> Result<BTreeMap<String, Source>, ChatError> {
-    let text = |file, bytes: &[u8]| match input::text::decode(bytes) {
+    let text = |file, bytes: &[u8]| match coel_os::text::decode(bytes) {
         Ok(text) => Ok(Source { file, text: text.into_owned() }),
         Err(error) => Err(ChatError::Malformed { file, reason: error.to_string() }),
     };

@@ -4,7 +4,7 @@
 
 use std::collections::HashSet;
 
-use coel_weights::input::text::{self, DecodeError};
+use coel_os::text::{self, DecodeError};
 use coel_weights::model_files::TIKTOKEN_PATTERN;
 use data_encoding::BASE64;
 use serde_json::{Value, json};

@@ -8,7 +8,6 @@ use super::{
     ConfigError, ExpertForm, Family, Indexer, LayerSpec, Mixer, RotaryScaling, Storage, Streams, common::Common,
     invalid, sizes::Sizes, storage::Source,
 };
-use crate::input::text;
 
 /// Granite's scalar multipliers. Gemma has the first two.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -42,7 +41,7 @@ pub struct ModelSpec {
 impl ModelSpec {
     /// Like [`parse`](Self::parse), for the file's bytes in UTF-8 or UTF-16.
     pub fn from_bytes(json: &[u8]) -> Result<Self, ConfigError> {
-        Self::parse(&text::decode(json).map_err(serde_json::Error::custom)?)
+        Self::parse(&coel_os::text::decode(json).map_err(serde_json::Error::custom)?)
     }
 
     /// Reads and validates the text of a `config.json`.

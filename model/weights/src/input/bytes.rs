@@ -36,7 +36,7 @@ pub fn check_regular(path: &Path) -> io::Result<()> {
 }
 
 /// The length of a regular file, or 0 for any other.
-fn checked_length(file: &File, bytes_max: u64) -> io::Result<u64> {
+pub(super) fn checked_length(file: &File, bytes_max: u64) -> io::Result<u64> {
     let length = file.metadata().ok().filter(fs::Metadata::is_file).map_or(0, |found| found.len());
     if length > bytes_max { Err(too_long(bytes_max)) } else { Ok(length) }
 }

@@ -2,11 +2,10 @@
 
 use std::borrow::Cow;
 
+use coel_os::text;
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::{Error, Value};
 use serde_path_to_error::Segment;
-
-use super::text;
 
 /// The most characters of a value or a line that a message quotes.
 const QUOTED_MAX: usize = 60;

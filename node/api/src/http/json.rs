@@ -1,11 +1,9 @@
 //! Parses a request body as JSON, with errors that name the position and the likely cause.
 //!
-//! Bodies come from editors and shells as well as from SDKs. Any unambiguous encoding is read. Broken syntax is never
-//! repaired, because a guess could change the prompt.
+//! Bodies come from editors and shells as well as from SDKs. Broken syntax is never repaired, because a guess could
+//! change the prompt.
 
-use std::borrow::Cow;
-
-use coel_model::weights::input::text::{self, DecodeError};
+use coel_os::text::{self, DecodeError};
 use serde_json::Value;
 
 use super::error::ApiError;
@@ -16,37 +14,25 @@ pub(super) const NESTING_MAX: usize = 127;
 
 const FROM_A_FILE: &str = "save the JSON in a file and send it with `curl --data-binary @FILE`";
 
-/// Parses a body in UTF-8 or UTF-16, with or without a byte order mark.
+/// Parses a body in UTF-8, or in UTF-16 with a byte order mark.
 pub(super) fn parse(body: &[u8]) -> Result<Value, ApiError> {
-    if let Ok(value) = serde_json::from_slice(body) {
-        return Ok(value);
-    }
-    let decoded = decode(body).map_err(|error| {
-        let remedy = match error {
-            DecodeError::NotUtf8 { .. } => {
-                ", or name its encoding, as in `Content-Type: application/json; charset=windows-1252`. Windows \
-                 PowerShell sends UTF-8 with `-ContentType 'application/json; charset=utf-8'`"
-            }
-            _ if body.starts_with(b"\x1f\x8b") => "; send `Content-Encoding: gzip` with it",
-            _ => "",
-        };
-        ApiError::request(format!("the request body cannot be read as text: {error}{remedy}"))
-    })?;
+    let decoded = text::decode(body).map_err(undecodable)?;
     // cmd.exe's `copy` ends a file with Ctrl-Z.
     let json = decoded.trim_end_matches('\u{1a}');
+    if let Ok(value) = serde_json::from_str(json) {
+        return Ok(value);
+    }
     // The replacement has the same length, so error positions stay valid.
     serde_json::from_slice(&replace_lone_surrogates(json.as_bytes())).map_err(|error| explain(json, &error))
 }
 
-/// JSON begins with an ASCII character, so its first bytes tell the encoding even without a byte order mark.
-fn decode(body: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
-    let mark: &[u8] = match body {
-        [1..=0x7f, 0, 0, 0, ..] | [0, 0, 0, 1..=0x7f, ..] => return Err(DecodeError::Utf32),
-        [1..=0x7f, 0, ..] => b"\xff\xfe",
-        [0, 1..=0x7f, ..] => b"\xfe\xff",
-        _ => return text::decode(body),
-    };
-    Ok(text::decode(&[mark, body].concat())?.into_owned().into())
+/// The refusal of a body that is not text.
+pub(super) fn undecodable(error: DecodeError) -> ApiError {
+    ApiError::request(format!(
+        "the request body cannot be read as text: {error}, or name its encoding, as in `Content-Type: \
+         application/json; charset=windows-1252`. Windows PowerShell sends UTF-8 with `-ContentType \
+         'application/json; charset=utf-8'`"
+    ))
 }
 
 /// Describes a syntax error, with the field that it is in and its likely cause.
@@ -203,8 +189,9 @@ mod tests {
             let value = json!({ "prompt": prompt });
             let saved = serde_json::to_string_pretty(&value).unwrap().replace('\n', "\r\n");
             for text in [saved.clone(), format!("\u{feff}{saved}\r\n"), format!("{saved}\r\n\u{1a}")] {
-                let utf16 = |unit: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(unit).collect::<Vec<_>>();
-                for bytes in [text.clone().into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+                let marked = format!("\u{feff}{}", text.trim_start_matches('\u{feff}'));
+                let utf16 = |unit: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(unit).collect::<Vec<_>>();
+                for bytes in [text.into_bytes(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
                     assert_eq!(parse(&bytes).unwrap(), value);
                 }
             }
@@ -215,9 +202,9 @@ mod tests {
     fn a_broken_body_is_refused_with_its_cause() {
         let cases: [(&[u8], &[&str]); 22] = [
             (b" ", &["empty"]),
-            (b"{\n\"prompt\": \"caf\xe9\"}", &["line 2", "0xE9", "charset=windows-1252"]),
-            (b"{\0\0\0}\0\0\0", &["UTF-32"]),
-            (b"\x1f\x8b\x08\0\0", &["Content-Encoding: gzip"]),
+            (b"{\n\"prompt\": \"caf\xe9\"}", &["line 2 is not UTF-8", "charset=windows-1252"]),
+            (b"{\0}\0", &["NUL", "UTF-16 without a byte order mark"]),
+            (b"\x1f\x8b\x08\0\0", &["line 1 is not UTF-8"]),
             (b"'{prompt:", &["single quote", "cmd.exe", "@FILE"]),
             (b"{prompt:Hi}", &["lack double quotes", "PowerShell"]),
             (br#"{\"prompt\": \"Hi\"}"#, &["still escaped"]),

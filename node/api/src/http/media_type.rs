@@ -6,15 +6,13 @@
 
 use axum::http::header::{CONTENT_TYPE, ORIGIN, REFERER};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use coel_os::text;
+use encoding_rs::{Encoding, UTF_8};
 
 use super::cors::Cors;
 use super::error::ApiError;
 use super::fields::shorten;
-
-/// Labels that mean Windows-1252, as in the WHATWG Encoding Standard.
-const WESTERN: [&str; 5] = ["windows-1252", "cp1252", "iso-8859-1", "iso8859-1", "latin1"];
-/// Windows-1252's characters for the bytes 0x80 to 0x9F. Every other byte is its own code point.
-const WESTERN_EXTRAS: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}\u{90}‘’“”•–—˜™š›œ\u{9d}žŸ";
+use super::json::undecodable;
 
 /// A JSON content type.
 #[derive(Debug)]
@@ -41,27 +39,17 @@ impl JsonType {
         )))
     }
 
-    /// Converts a body in a legacy character set to UTF-8. Some clients mislabel UTF-8 as a legacy character set, so a
-    /// body that is valid UTF-8 is left unchanged.
+    /// Converts a body to UTF-8 if its type names another character set of the WHATWG Encoding Standard.
     ///
     /// # Errors
-    /// 415 for a character set that is not known here.
+    /// 415 for an unknown character set, and 400 for a body that is not in the named one.
     pub fn transcode(&self, body: Vec<u8>) -> Result<Vec<u8>, ApiError> {
-        let is_unicode = |name: &&str| name.starts_with("utf") || name.starts_with("unicode");
-        let Some(charset) = self.charset.as_deref().filter(|name| !is_unicode(name)) else { return Ok(body) };
-        // JSON has zero bytes only in UTF-16 and UTF-32.
-        if str::from_utf8(&body).is_ok() || body.contains(&0) {
-            return Ok(body);
+        let Some(charset) = &self.charset else { return Ok(body) };
+        match Encoding::for_label_no_replacement(charset.as_bytes()) {
+            Some(encoding) if encoding == UTF_8 => Ok(body),
+            Some(encoding) => Ok(text::decode_as(encoding, &body).map_err(undecodable)?.into_owned().into_bytes()),
+            None => Err(unsupported(format!("the charset {} is not supported: send UTF-8", shorten(charset)))),
         }
-        if !WESTERN.contains(&charset) {
-            let charset = shorten(charset);
-            return Err(unsupported(format!(
-                "the body is not UTF-8, and its charset {charset} is not supported: send UTF-8"
-            )));
-        }
-        let extras: Vec<_> = WESTERN_EXTRAS.chars().collect();
-        let character = |byte: u8| extras.get(usize::from(byte.wrapping_sub(0x80))).copied().unwrap_or(byte.into());
-        Ok(body.into_iter().map(character).collect::<String>().into_bytes())
     }
 }
 
@@ -90,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_named_character_set_applies_unless_the_body_is_unicode() {
+    fn a_named_character_set_applies_unless_the_body_has_a_byte_order_mark() {
         let read = |charset: &str, body: &[u8]| {
             JsonType::parse(&format!("Application/JSON; Charset={charset}"))?.transcode(body.to_vec())
         };
@@ -99,12 +87,14 @@ mod tests {
                 read(charset, b"caf\xe9 \x80 \x93a\x94 \x9f\xa0\xff").unwrap(),
                 "café € “a” Ÿ\u{a0}ÿ".as_bytes()
             );
-            assert_eq!(read(charset, "café".as_bytes()).unwrap(), "café".as_bytes());
-            assert_eq!(read(charset, b"\xff\xfe{\0").unwrap(), b"\xff\xfe{\0");
+            assert_eq!(read(charset, "\u{feff}café".as_bytes()).unwrap(), "café".as_bytes());
+            assert_eq!(read(charset, b"\xff\xfe{\0").unwrap(), b"{");
         }
         assert_eq!(read("utf-8", b"caf\xe9").unwrap(), b"caf\xe9");
-        assert_eq!(read("shift_jis", b"plain").unwrap(), b"plain");
-        let refused = read("shift_jis", b"\x93\xfa").unwrap_err();
-        assert!(refused.status == 415 && refused.message.contains("shift_jis"), "{refused:?}");
+        assert_eq!(read("shift_jis", b"plain \x93\xfa").unwrap(), "plain 日".as_bytes());
+        let refused = read("shift_jis", b"\x93").unwrap_err();
+        assert!(refused.status == 400 && refused.message.contains("line 1 is not Shift_JIS"), "{refused:?}");
+        let refused = read("ebcdic", b"\xc0\xd0").unwrap_err();
+        assert!(refused.status == 415 && refused.message.contains("ebcdic"), "{refused:?}");
     }
 }

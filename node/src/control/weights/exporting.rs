@@ -20,7 +20,7 @@ use coel_base::internal::shell_path;
 use coel_model::internal::encoder::vision::TowerConfig;
 use coel_model::tools::assembly::{Assembly, expected, expected_like};
 use coel_model::weights::config::ModelSpec;
-use coel_model::weights::input::target;
+use coel_model::weights::input::{json, target};
 use coel_model::weights::matrix::DType;
 use coel_model::weights::model_files::is_extra;
 use coel_model::weights::parts::{Part, PartKind, part_kinds};
@@ -185,7 +185,7 @@ async fn obtain_tower(model: &Stock, model_config: &[u8]) -> anyhow::Result<Opti
         run_blocking(move || read_note(&data, id)).await.map(Arc::new)
     };
     let Some(entry) = entry else {
-        let settings: serde_json::Value = serde_json::from_slice(model_config).unwrap_or_default();
+        let settings: serde_json::Value = json::parse(model_config).unwrap_or_default();
         let unknown = "this node has no record of it, so keep the original files for images";
         return if settings["vision_config"].is_object() { Err(anyhow!(unknown)) } else { Ok(None) };
     };

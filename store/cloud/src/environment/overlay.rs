@@ -120,7 +120,7 @@ mod tests {
     }
 
     fn token(environment: &Environment) -> Option<String> {
-        environment.hugging_face_token().map(|token| token.reveal().to_owned())
+        environment.hugging_face_token().unwrap().map(|token| token.reveal().to_owned())
     }
 
     #[test]

@@ -77,7 +77,7 @@ impl Cloud {
             revision: revision.to_owned(),
             folder: files_url(&self.hub_endpoint()?, name, &commit),
             commit,
-            token: environment.hugging_face_token(),
+            token: environment.hugging_face_token()?,
             cache: Cache::of(environment, name),
             is_offline: environment.is_offline(),
             hashes: OnceLock::new(),
@@ -108,7 +108,7 @@ impl Cloud {
             return description.ok_or_else(|| not_cached(cache.as_ref()));
         }
         let url = description_url(&self.hub_endpoint()?, name, revision);
-        let token = environment.hugging_face_token();
+        let token = environment.hugging_face_token()?;
         let url = &url;
         let token = token.as_ref();
         let request = move |is_retry| async move {

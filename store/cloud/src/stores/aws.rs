@@ -82,8 +82,9 @@ fn profile(environment: &Environment, name: &str) -> Result<Option<Section>, Pro
         let Some(path) = environment.path(variable).or_else(|| environment.in_home(file)) else { continue };
         let text = match crate::text::read(&path, crate::text::SETTINGS_BYTES_MAX) {
             Ok(text) => text,
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
             // A service may have no access to home folders.
-            Err(error) if error.kind() == ErrorKind::NotFound || environment.get(variable).is_none() => continue,
+            Err(error) if error.kind() != ErrorKind::InvalidData && environment.get(variable).is_none() => continue,
             Err(error) => return Err(Problem::Environment(format!("{} ({variable}): {error}", path.display()))),
         };
         if let Some(section) = section(&text, &headers) {
@@ -98,7 +99,7 @@ fn section(text: &str, headers: &[&str]) -> Option<Section> {
     let mut found = None::<Section>;
     let mut is_inside = false;
     let mut key_indent = usize::MAX;
-    for line in text.trim_start_matches('\u{feff}').lines() {
+    for line in text.lines() {
         let indent = line.len() - line.trim_start().len();
         let line = line.trim();
         if let Some((header, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -151,6 +152,16 @@ mod tests {
         let keys = [("AWS_PROFILE", "work"), ("AWS_ACCESS_KEY_ID", "E"), ("AWS_SECRET_ACCESS_KEY", "e")];
         assert_eq!(settings(&keys).unwrap(), "E e - us-west-2");
         assert_eq!(settings(&[("AWS_SHARED_CREDENTIALS_FILE", "~/none")]).unwrap(), "- - - eu-west-1");
+    }
+
+    #[test]
+    fn a_file_that_is_not_text_is_named() {
+        let home = tempfile::tempdir().unwrap();
+        std::fs::create_dir(home.path().join(".aws")).unwrap();
+        std::fs::write(home.path().join(".aws/credentials"), b"[default]\nkey = \xe9a").unwrap();
+        let environment = Environment::new([("HOME", home.path().to_str().unwrap())]);
+        let error = profile(&environment, "default").unwrap_err().to_string();
+        assert!(error.contains("credentials") && error.contains("line 2 is not UTF-8"), "{error}");
     }
 
     #[test]

@@ -119,7 +119,8 @@ async fn bodies_from_windows_reach_the_service_unchanged() {
         let latin: Vec<u8> = body.chars().map(|character| character as u8).collect();
         for (content_type, bytes) in [
             ("application/json", marked.encode_utf16().flat_map(u16::to_le_bytes).collect()),
-            ("application/json; charset=utf-16", body.encode_utf16().flat_map(u16::to_be_bytes).collect()),
+            ("application/json; charset=utf-16", marked.encode_utf16().flat_map(u16::to_be_bytes).collect()),
+            ("application/json; charset=utf-16be", body.encode_utf16().flat_map(u16::to_be_bytes).collect()),
             ("application/json", marked.clone().into_bytes()),
             ("application/json;charset=ISO-8859-1", latin.clone()),
         ] {
@@ -127,7 +128,7 @@ async fn bodies_from_windows_reach_the_service_unchanged() {
             assert_eq!(direct.conversation().messages[0].content, "Café");
         }
         let (status, reply) = direct.send("POST", api.path(), "application/json", latin).await;
-        assert!(status == 400 && message(api.path(), &reply).contains("Windows-1252"), "{reply}");
+        assert!(status == 400 && message(api.path(), &reply).contains("charset=windows-1252"), "{reply}");
         let shallow = merge(api.request(Vec::new(), false), json!({"tools": ["System.Collections.Hashtable"]}));
         assert!(direct.post(api.path(), shallow).await.1.contains("-Depth"));
     }
