@@ -159,7 +159,7 @@ fn all_file_encodings_give_the_same_records() {
 fn every_bad_line_is_reported_with_its_number() {
     let text = text_model(None);
     let faults = [
-        ("{'text': 'a'}", "double quotes"),
+        ("{'text': 'a'}", "key must be a string"),
         (r#"{"text": "a"#, "ends early"),
         (r#"{"promt": "a", "completion": "b"}"#, "`promt`"),
         (r#"{"prompt": "a", "completion": " "}"#, "`completion` is empty"),

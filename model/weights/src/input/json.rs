@@ -68,7 +68,6 @@ fn wrong_syntax(json: &str, error: &Error, extent: Extent) -> String {
     let names_line = extent == Extent::File || error.line() != 1;
     match json.trim_start() {
         "" => return "the file is empty".into(),
-        start if start.starts_with('<') => return "it is a web page, not JSON; download the raw file".into(),
         start if start.starts_with("version https://git-lfs") => {
             return "it is a Git LFS pointer; run `git lfs pull` in its folder".into();
         }
@@ -79,24 +78,13 @@ fn wrong_syntax(json: &str, error: &Error, extent: Extent) -> String {
         _ => {}
     }
     let line = json.lines().nth(error.line().saturating_sub(1)).unwrap_or_default();
-    let (before, rest) = line.split_at(line.floor_char_boundary(error.column().saturating_sub(1)));
-    let starts = |words: &[&str]| words.iter().any(|word| rest.starts_with(word));
-    let cause = match message(error) {
-        _ if starts(&["//", "/*", "#"]) => "JSON has no comments".into(),
-        _ if starts(&["'", "“", "”", "‘"]) => "JSON needs straight double quotes".into(),
-        _ if starts(&["True", "False", "None"]) => "JSON spells these true, false and null".into(),
-        _ if starts(&["NaN", "Infinity"]) => "JSON has only finite numbers".into(),
-        _ if starts(&["\u{a0}"]) => "a non-breaking space is not allowed here".into(),
-        cause if cause == "trailing comma" => "remove the comma before this bracket".into(),
-        cause if cause.starts_with("expected `,`") && starts(&["\""]) => "a comma is missing before this".into(),
-        cause => cause,
-    };
+    let before = &line[..line.floor_char_boundary(error.column().saturating_sub(1))];
     // The quotation starts before the error, which it shows at about two thirds of its length.
     let near = &line[line.floor_char_boundary(before.len().saturating_sub(QUOTED_MAX * 2 / 3))..];
     let column = before.chars().count() + 1;
     let position =
         if names_line { format!("line {}, column {column}", error.line()) } else { format!("column {column}") };
-    format!("{position}: {cause}: `{}`", shortened(near.trim()))
+    format!("{position}: {}: `{}`", message(error), shortened(near.trim()))
 }
 
 /// Explains why the well-formed `json` does not deserialize as a `T`. `root` is its parsed value.
@@ -127,8 +115,7 @@ fn wrong_value<T: DeserializeOwned>(json: &str, root: &Value) -> Option<String> 
     } else if message.starts_with("invalid ")
         && let Some((_, expected)) = message.rsplit_once(", expected ")
     {
-        let is_quoted = value.as_str().is_some_and(|text| text.parse::<f64>().is_ok() || text.parse::<bool>().is_ok());
-        format!("{key} is {shown}; expected {}{}", plain(expected), if is_quoted { ", without quotes" } else { "" })
+        format!("{key} is {shown}; expected {}", plain(expected))
     } else if message.contains("untagged enum") {
         format!("{key} is {shown}, which is not a supported form")
     } else {
@@ -178,7 +165,7 @@ mod tests {
     #[test]
     fn errors_name_the_key_the_value_and_the_cause() {
         for (json, expected) in [
-            (r#"{"size": "64"}"#, r#"size is "64"; expected a whole number of at least 0, without quotes"#),
+            (r#"{"size": "64"}"#, r#"size is "64"; expected a whole number of at least 0"#),
             (r#"{"size": -1}"#, "size is -1; expected a whole number of at least 0"),
             (r#"{"tied": 1}"#, "tied is 1; expected true or false"),
             (r#"{"layers": 2}"#, "layers is 2; expected a list"),
@@ -188,14 +175,15 @@ mod tests {
             ("[]", "the content is []; expected an object"),
             ("[{}]", "the content is [{}]; expected an object"),
             ("{\"size\": 1,\n\"size\": 2}", "`size` is set twice, the second time on line 2; remove one"),
-            ("{\n\"tied\": True}", "line 2, column 9: JSON spells these true, false and null: `\"tied\": True}`"),
-            ("{\"size\": 1 // é\n}", "line 1, column 12: JSON has no comments: `{\"size\": 1 // é`"),
-            ("{“size”: 1}", "line 1, column 2: JSON needs straight double quotes: `{“size”: 1}`"),
-            ("{\"size\": 1,\n}", "line 2, column 1: remove the comma before this bracket: `}`"),
-            ("{\"size\": 1\n\"a\": 2}", "line 2, column 1: a comma is missing before this: `\"a\": 2}`"),
+            ("{\n\"tied\": True}", "line 2, column 9: expected value: `\"tied\": True}`"),
+            ("{\"size\": 1 // é\n}", "line 1, column 12: expected `,` or `}`: `{\"size\": 1 // é`"),
+            ("{“size”: 1}", "line 1, column 2: key must be a string: `{“size”: 1}`"),
+            ("{\"size\": 1,\n}", "line 2, column 1: trailing comma: `}`"),
+            ("{\"size\": 1\n\"a\": 2}", "line 2, column 1: expected `,` or `}`: `\"a\": 2}`"),
             ("{\"size\": 1", "it ends early, on line 1: it is cut off or lacks a bracket"),
             (" \n", "the file is empty"),
-            ("<!doctype html>", "it is a web page, not JSON; download the raw file"),
+            ("<!doctype html>", "line 1, column 1: expected value: `<!doctype html>`"),
+            ("version https://git-lfs.github.com/", "it is a Git LFS pointer; run `git lfs pull` in its folder"),
         ] {
             assert_eq!(parse_text::<Keys>(json).unwrap_err().to_string(), expected);
         }
@@ -205,8 +193,8 @@ mod tests {
     fn a_record_omits_its_first_line_number_and_is_quoted_unchanged() {
         for (json, expected) in [
             ("{\"size\": 1", "it ends early: it is cut off or lacks a bracket"),
-            ("{'line 1, column'}", "column 2: JSON needs straight double quotes: `{'line 1, column'}`"),
-            ("{\"size\": 1,\n}", "line 2, column 1: remove the comma before this bracket: `}`"),
+            ("{'line 1, column'}", "column 2: key must be a string: `{'line 1, column'}`"),
+            ("{\"size\": 1,\n}", "line 2, column 1: trailing comma: `}`"),
         ] {
             assert_eq!(parse_record::<Keys>(json).unwrap_err().to_string(), expected);
         }
