@@ -10,6 +10,7 @@ use coel_cloud::Wait;
 use coel_node::cli::console::{note, printable, printable_json, single_line};
 use coel_node::config::Size;
 use indicatif::{ProgressBar, ProgressStyle};
+use textwrap::{Options, WordSplitter};
 
 /// Interval between detail lines when stderr is not a terminal.
 const REPEAT: Duration = Duration::from_secs(5);
@@ -122,24 +123,8 @@ fn cut(text: &str) -> String {
 
 /// Makes `text` printable, and breaks its long lines, at a space if possible.
 pub(crate) fn wrapped(text: &str) -> String {
-    let mut lines = Vec::new();
-    for mut rest in printable(text).split('\n') {
-        let mut indent = "";
-        loop {
-            let head = fitting(rest, COLUMNS - indent.len());
-            let overflows = head.len() < rest.len();
-            // A break among the first columns would leave a nearly empty line.
-            let space = head.rfind(' ').filter(|space| overflows && *space > INDENT.len());
-            let (line, tail) = rest.split_at(space.unwrap_or(head.len()));
-            lines.push(format!("{indent}{line}"));
-            rest = tail.trim_start();
-            indent = INDENT;
-            if rest.is_empty() {
-                break;
-            }
-        }
-    }
-    lines.join("\n")
+    let options = Options::new(COLUMNS).subsequent_indent(INDENT).word_splitter(WordSplitter::NoHyphenation);
+    Vec::from_iter(printable(text).split('\n').map(|line| textwrap::fill(line, &options))).join("\n")
 }
 
 /// Prints a report with control characters made printable, since it may quote replies, names and errors. In JSON they
@@ -163,8 +148,8 @@ mod tests {
         let word = |chars| "x".repeat(chars);
         assert_eq!(wrapped("\na b\n"), "\na b\n");
         assert_eq!(wrapped(&format!("{} and so on", word(95))), format!("{} and\n  so on", word(95)));
-        assert_eq!(wrapped(&word(200)), format!("{}\n  {}\n  xx", word(100), word(98)));
-        assert_eq!(wrapped(&"語".repeat(51)), format!("{}\n  語", "語".repeat(50)));
+        assert_eq!(wrapped(&word(200)), format!("{0}\n  {0}\n  xxxx", word(98)));
+        assert_eq!(wrapped(&"語".repeat(51)), format!("{}\n  語語", "語".repeat(49)));
         assert_eq!(cut(&format!("a; b; {}", word(100))), "a; b");
         assert_eq!([cut("a b"), cut(&word(200))], ["a b".to_owned(), format!("{}…", word(97))]);
     }

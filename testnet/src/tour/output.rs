@@ -1,6 +1,7 @@
 //! Prints the tour on stdout, wrapped to fit a terminal.
 
 use anyhow::Result;
+use textwrap::{Options, WordSplitter};
 
 use crate::progress::print_report;
 
@@ -35,14 +36,7 @@ fn print(prefix: &str, text: &str) -> Result<()> {
 
 /// Breaks `text` between words, and indents further lines by the width of `prefix`.
 fn wrapped(prefix: &str, text: &str) -> String {
-    let indent = prefix.chars().count();
-    let mut lines = Vec::<String>::new();
-    for word in text.split(' ') {
-        match lines.last_mut() {
-            Some(line) if line.chars().count() + word.chars().count() < COLUMNS => line.extend([" ", word]),
-            Some(_) => lines.push(" ".repeat(indent) + word),
-            None => lines.push(format!("{prefix}{word}")),
-        }
-    }
-    lines.join("\n")
+    let indent = " ".repeat(prefix.chars().count());
+    let options = Options::new(COLUMNS).initial_indent(prefix).subsequent_indent(&indent);
+    textwrap::fill(text, options.break_words(false).word_splitter(WordSplitter::NoHyphenation))
 }

@@ -5,10 +5,11 @@ use std::io::{self, Write};
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{ColumnConstraint, Table, Width};
+use textwrap::{Options, WordSplitter};
 use unicode_width::UnicodeWidthStr;
 
 use crate::cli::console::printable;
-use crate::cli::wrap::{WordWrap, terminal_columns};
+use crate::cli::wrap::terminal_columns;
 
 const WIDTH: u16 = 80;
 /// The column at which the value of a labelled line starts.
@@ -69,14 +70,12 @@ fn wrap_line(line: &str, columns: usize) -> String {
     let is_label = |label: &str| label.starts_with(char::is_lowercase) && label.ends_with(' ');
     let labelled = line.split_at_checked(LABEL_WIDTH.into()).filter(|(label, _)| is_label(label));
     let (label, value) = labelled.unwrap_or(("", line));
-    let indent = label.width();
-    let room = columns - indent;
-    if line.width() <= columns || value.split(' ').any(|word| word.width() > room) {
+    let indent = " ".repeat(label.width());
+    if line.width() <= columns || value.split(' ').any(|word| indent.len() + word.width() > columns) {
         return line.to_owned();
     }
-    let mut wrap = WordWrap::new(room);
-    let value = wrap.push(value) + &wrap.finish();
-    format!("{label}{}", value.replace('\n', &format!("\n{:indent$}", "")))
+    let options = Options::new(columns).initial_indent(label).subsequent_indent(&indent);
+    textwrap::fill(value, options.word_splitter(WordSplitter::NoHyphenation))
 }
 
 /// The table in 80 columns.
