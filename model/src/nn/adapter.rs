@@ -116,7 +116,7 @@ impl LoadedAdapter {
 
 impl fmt::Debug for LoadedAdapter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let version: String = self.version[..6].iter().map(|byte| format!("{byte:02x}")).collect();
+        let version = data_encoding::HEXLOWER.encode(&self.version[..6]);
         f.debug_struct("LoadedAdapter").field("version", &version).field("layers", &self.loaded).finish_non_exhaustive()
     }
 }

@@ -402,7 +402,7 @@ fn sha256(path: &Path) -> io::Result<String> {
     while let read @ 1.. = io::Read::read(&mut file, &mut block)? {
         hasher.update(&block[..read]);
     }
-    Ok(hasher.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+    Ok(data_encoding::HEXLOWER.encode(hasher.finish().as_ref()))
 }
 
 fn unescaped(path: &str) -> String {

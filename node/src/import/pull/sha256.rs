@@ -104,7 +104,7 @@ impl Sha256 {
             Self::Local(hasher) => hasher.finish().as_ref().to_vec(),
             Self::Shared(hasher) => hasher.finalize().to_vec(),
         };
-        hash.iter().map(|byte| format!("{byte:02x}")).collect()
+        data_encoding::HEXLOWER.encode(&hash)
     }
 }
 

@@ -9,6 +9,7 @@ use crate::cache::{Cache, usable};
 use crate::error::{Error, Problem};
 use coel_os::durable;
 use coel_os::sync::lock;
+use data_encoding::HEXLOWER;
 use futures::{StreamExt, TryStreamExt, stream};
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use std::fs::TryLockError;
@@ -215,7 +216,7 @@ pub(super) fn mismatch(hash: &str) -> Problem {
 }
 
 fn hex(hasher: Context) -> String {
-    hasher.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(hasher.finish().as_ref())
 }
 
 fn hex_digest(text: &str) -> String {

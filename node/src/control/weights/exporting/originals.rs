@@ -188,7 +188,7 @@ fn sha256(path: &Path) -> io::Result<String> {
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
         match file.read(&mut buffer)? {
-            0 => return Ok(hasher.finish().as_ref().iter().map(|byte| format!("{byte:02x}")).collect()),
+            0 => return Ok(data_encoding::HEXLOWER.encode(hasher.finish().as_ref())),
             bytes => hasher.update(&buffer[..bytes]),
         }
     }
