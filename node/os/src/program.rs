@@ -2,13 +2,11 @@
 
 use std::ffi::OsStr;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 
-/// npm installs a `.cmd` file on Windows, which [`Command`] runs but does not look for.
-const SUFFIXES: &[&str] = if cfg!(windows) { &[".com", ".exe", ".bat", ".cmd"] } else { &[""] };
-
-/// The first program of this name on `PATH`.
+/// The first program of this name on `PATH`. On Windows that may be the `.cmd` file that npm installs, which
+/// [`Command`] runs but does not look for.
 pub fn find(name: &str) -> Option<PathBuf> {
     find_in(&std::env::var_os("PATH")?, name)
 }
@@ -16,16 +14,7 @@ pub fn find(name: &str) -> Option<PathBuf> {
 /// Searches a `PATH` value. Relative folders are skipped, so that a file in the working directory is never mistaken for
 /// an installed program.
 fn find_in(folders: &OsStr, name: &str) -> Option<PathBuf> {
-    let folders = std::env::split_paths(folders).filter(|folder| folder.is_absolute());
-    let mut paths = folders.flat_map(|folder| SUFFIXES.iter().map(move |end| folder.join(format!("{name}{end}"))));
-    paths.find(|path| is_executable(path))
-}
-
-fn is_executable(path: &Path) -> bool {
-    #[cfg(unix)]
-    return path.is_file() && rustix::fs::access(path, rustix::fs::Access::EXEC_OK).is_ok();
-    #[cfg(windows)]
-    path.is_file()
+    which::which_in_global(name, Some(folders)).ok()?.find(|path| path.is_absolute())
 }
 
 /// Replaces this process with the command, which gets its terminal and signals and decides its exit status. Returns

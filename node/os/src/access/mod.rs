@@ -7,8 +7,6 @@ use std::path::Path;
 #[cfg_attr(unix, path = "unix.rs")]
 #[cfg_attr(windows, path = "windows.rs")]
 mod system;
-#[cfg(unix)]
-mod users;
 
 pub use system::{check_writable, create_private_folder, home_of, is_private, make_private, owner_id, ownership};
 

@@ -6,7 +6,9 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use super::{Ownership, users};
+use nix::unistd::{Uid, User};
+
+use super::Ownership;
 
 pub(super) fn open_private(path: &Path, options: &mut OpenOptions, is_new: bool) -> io::Result<File> {
     options.create(true).create_new(is_new).mode(0o600).open(path)
@@ -33,13 +35,17 @@ pub fn owner_id(path: &Path) -> Option<u32> {
 }
 
 pub fn ownership(found: &Metadata) -> Option<Ownership> {
-    let name = |id| users::by_id(id).map_or_else(|| id.to_string(), |user| user.name);
-    Some(Ownership { user: name(users::own_id()), owner: name(found.uid()), mode: found.mode() & 0o7777 })
+    let name = |id| User::from_uid(id).ok().flatten().map_or_else(|| id.to_string(), |user| user.name);
+    Some(Ownership { user: name(Uid::effective()), owner: name(found.uid().into()), mode: found.mode() & 0o7777 })
 }
 
 /// The home folder of `user`, or of the current user, from the user database instead of the environment.
 pub fn home_of(user: Option<&[u8]>) -> Option<PathBuf> {
-    user.map_or_else(|| users::by_id(users::own_id()), users::by_name).map(|user| user.home)
+    let found = match user {
+        Some(name) => User::from_name(str::from_utf8(name).ok()?),
+        None => User::from_uid(Uid::effective()),
+    };
+    found.ok().flatten().map(|user| user.dir)
 }
 
 /// Fails if it is certain that an existing file or folder cannot be written. Changes nothing.
