@@ -152,12 +152,8 @@ fn avoid_proxy(
     file: &Path,
     inherited: &BTreeMap<String, String>,
 ) -> Result<(), Conflict> {
-    let mut in_file = BTreeMap::new();
-    for (name, value) in read_settings(file).unwrap_or_default().lines().filter_map(|line| line.split_once('=')) {
-        let name = name.trim().trim_start_matches("export ").trim();
-        let value = value.split(" #").next().unwrap_or_default().trim().trim_matches(['"', '\'']);
-        in_file.insert(name.to_owned(), value.to_owned());
-    }
+    let text = read_settings(file).unwrap_or_default();
+    let in_file: BTreeMap<String, String> = dotenvy::from_read_iter(text.as_bytes()).flatten().collect();
     let variables = inherited.clone().into_iter().chain(in_file.clone()).collect();
     let Some(hosts) = proxy_exceptions(target.address, &variables) else { return Ok(()) };
     let node = target.address.ip().to_string();
