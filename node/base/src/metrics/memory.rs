@@ -3,37 +3,32 @@
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::{Registry, Unit};
+
+use super::declare::metrics;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ByKind {
     kind: String,
 }
 
-/// The memory that the node counts, beside the operating system's reading.
-#[derive(Debug, Default)]
-pub struct MemoryMetrics {
-    by_use: Family<ByKind, Gauge>,
-    pub excess_bytes: Gauge,
-    pub measured_bytes: Gauge,
-    pub total_bytes: Gauge,
+metrics! {
+    /// The memory that the node counts, beside the operating system's reading.
+    pub struct MemoryMetrics {
+        /// Memory of each use, within the budget or not.
+        by_use: Family<ByKind, Gauge> = "memory_by_use" in Bytes,
+        /// Counted host memory beyond the budget.
+        pub excess_bytes: Gauge = "memory_excess" in Bytes,
+        /// Resident memory according to the operating system.
+        pub measured_bytes: Gauge = "memory_measured" in Bytes,
+        /// Memory of all uses together.
+        pub total_bytes: Gauge = "memory_total" in Bytes,
+    }
 }
 
 impl MemoryMetrics {
-    pub(super) fn register(registry: &mut Registry) -> Self {
-        let own = Self::default();
-        let help = "Memory of each use, within the budget or not";
-        registry.register_with_unit("memory_by_use", help, Unit::Bytes, own.by_use.clone());
-        for (name, help, gauge) in [
-            ("memory_excess", "Counted host memory beyond the budget", &own.excess_bytes),
-            ("memory_measured", "Resident memory according to the operating system", &own.measured_bytes),
-            ("memory_total", "Memory of all uses together", &own.total_bytes),
-        ] {
-            registry.register_with_unit(name, help, Unit::Bytes, gauge.clone());
-        }
-        // A family without any series is left out of the text.
-        own.set_use("models", 0);
-        own
+    /// A family without any series would be left out of the text.
+    pub(super) fn create_series(&self) {
+        self.by_use.get_or_create(&ByKind { kind: "models".to_owned() }).inc_by(0);
     }
 
     pub fn set_use(&self, name: &str, bytes: u64) {

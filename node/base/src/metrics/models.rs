@@ -9,7 +9,8 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::{Registry, Unit};
+
+use super::declare::metrics;
 
 /// The values of the `state` label.
 const STATES: [&str; 5] = ["unloaded", "loading", "loaded", "unloading", "removing"];
@@ -40,46 +41,30 @@ pub struct ModelFigures {
     pub loads: u64,
 }
 
-/// The series of all models.
-#[derive(Debug, Default)]
-pub(super) struct ModelMetrics {
-    state: Family<ByState, Gauge>,
-    share_bytes: Family<ByModel, Gauge>,
-    memory_bytes: Family<ByModel, Gauge>,
-    requests_running: Family<ByModel, Gauge>,
-    requests_waiting: Family<ByModel, Gauge>,
-    requests: Family<ByModel, Counter>,
-    loads: Family<ByModel, Counter>,
-    /// The models that have series.
-    names: Mutex<BTreeSet<String>>,
+metrics! {
+    /// The series of all models.
+    pub(super) struct ModelMetrics {
+        /// 1 for the model's state: unloaded, loading, loaded, unloading or removing.
+        state: Family<ByState, Gauge> = "model_state",
+        /// The model's share of this node's memory budget.
+        share_bytes: Family<ByModel, Gauge> = "model_share" in Bytes,
+        /// Reserved for the model on this node.
+        memory_bytes: Family<ByModel, Gauge> = "model_memory" in Bytes,
+        /// This node's admitted requests for the model.
+        requests_running: Family<ByModel, Gauge> = "model_requests_running",
+        /// This node's requests that wait for the model to load.
+        requests_waiting: Family<ByModel, Gauge> = "model_requests_waiting",
+        /// Requests admitted for the model on this node.
+        requests: Family<ByModel, Counter> = "model_requests",
+        /// Loads of the model since this node started.
+        loads: Family<ByModel, Counter> = "model_loads",
+    } with {
+        /// The models that have series.
+        names: Mutex<BTreeSet<String>>,
+    }
 }
 
 impl ModelMetrics {
-    pub fn register(registry: &mut Registry) -> Self {
-        let own = Self::default();
-        let help = "1 for the model's state: unloaded, loading, loaded, unloading or removing";
-        registry.register("model_state", help, own.state.clone());
-        for (name, help, family) in [
-            ("model_share", "The model's share of this node's memory budget", &own.share_bytes),
-            ("model_memory", "Reserved for the model on this node", &own.memory_bytes),
-        ] {
-            registry.register_with_unit(name, help, Unit::Bytes, family.clone());
-        }
-        for (name, help, family) in [
-            ("model_requests_running", "This node's admitted requests for the model", &own.requests_running),
-            ("model_requests_waiting", "This node's requests that wait for the model to load", &own.requests_waiting),
-        ] {
-            registry.register(name, help, family.clone());
-        }
-        for (name, help, family) in [
-            ("model_requests", "Requests admitted for the model on this node", &own.requests),
-            ("model_loads", "Loads of the model since this node started", &own.loads),
-        ] {
-            registry.register(name, help, family.clone());
-        }
-        own
-    }
-
     pub fn set(&self, models: &[ModelFigures]) {
         let mut names = lock(&self.names);
         let gauges = [&self.share_bytes, &self.memory_bytes, &self.requests_running, &self.requests_waiting];

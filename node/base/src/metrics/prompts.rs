@@ -4,7 +4,8 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
+
+use super::declare::metrics;
 
 /// Why a long part of a prompt was not in the prefix cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,29 +60,30 @@ struct ByReason {
     reason: &'static str,
 }
 
-/// Hits by tier and misses by reason.
-#[derive(Debug, Default)]
-pub struct PromptMetrics {
-    hits: Family<ByTier, Counter>,
-    hit_tokens: Family<ByTier, Counter>,
-    computed_tokens: Counter,
-    misses: Family<ByReason, Counter>,
-    last_miss: Family<ByReason, Gauge>,
+metrics! {
+    /// Hits by tier and misses by reason.
+    pub struct PromptMetrics {
+        /// Prompts that took tokens from memory, or from disk.
+        hits: Family<ByTier, Counter> = "prefix_cache_hits",
+        /// Prompt tokens taken from each tier.
+        hit_tokens: Family<ByTier, Counter> = "prefix_cache_hit_tokens",
+        /// Prompt tokens that were computed.
+        computed_tokens: Counter = "prefix_cache_miss_tokens",
+        /// Long prompts that missed the prefix cache.
+        misses: Family<ByReason, Counter> = "prefix_cache_misses",
+        /// 1 for the cause of the latest cache miss on a long prompt.
+        last_miss: Family<ByReason, Gauge> = "prefix_cache_last_miss",
+    }
 }
 
 impl PromptMetrics {
-    pub(super) fn register(registry: &mut Registry) -> Self {
-        let own = Self::default();
-        registry.register("prefix_cache_hits", "Prompts that took tokens from memory, or from disk", own.hits.clone());
-        registry.register("prefix_cache_hit_tokens", "Prompt tokens taken from each tier", own.hit_tokens.clone());
-        registry.register("prefix_cache_miss_tokens", "Prompt tokens that were computed", own.computed_tokens.clone());
-        registry.register("prefix_cache_misses", "Long prompts that missed the prefix cache", own.misses.clone());
-        let help = "1 for the cause of the latest cache miss on a long prompt";
-        registry.register("prefix_cache_last_miss", help, own.last_miss.clone());
-        // Every series starts at zero, so that `increase()` sees its first event.
-        own.note_prompt(0, 0, 0);
-        own.set_last_miss(None);
-        own
+    /// Every series starts at zero, so that `increase()` sees its first event.
+    pub(super) fn create_series(&self) {
+        self.note_prompt(0, 0, 0);
+        for label in MissReason::ALL.map(|reason| ByReason { reason: reason.name() }) {
+            self.misses.get_or_create(&label).inc_by(0);
+            self.last_miss.get_or_create(&label).inc_by(0);
+        }
     }
 
     /// Counts one prompt's tokens by where they came from.
@@ -93,14 +95,10 @@ impl PromptMetrics {
         self.computed_tokens.inc_by(computed);
     }
 
-    pub fn note_miss(&self, reason: MissReason) {
-        self.set_last_miss(Some(reason));
-    }
-
-    fn set_last_miss(&self, last: Option<MissReason>) {
+    pub fn note_miss(&self, last: MissReason) {
         for reason in MissReason::ALL {
             let label = ByReason { reason: reason.name() };
-            let is_last = last == Some(reason);
+            let is_last = last == reason;
             self.misses.get_or_create(&label).inc_by(u64::from(is_last));
             self.last_miss.get_or_create(&label).set(i64::from(is_last));
         }
