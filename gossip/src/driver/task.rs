@@ -8,20 +8,21 @@
 //! Frames never pass through this task: streams run in their own.
 
 mod dialling;
+mod machines;
 mod shutdown;
+mod swarm_events;
 mod ticks;
 mod traversal;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use coel_os::sync::lock;
 use futures::StreamExt;
-use libp2p::core::ConnectedPoint;
-use libp2p::swarm::{ConnectionError, ConnectionId, SwarmEvent};
-use libp2p::{Multiaddr, PeerId, Swarm, identify, mdns, ping};
+use libp2p::swarm::ConnectionId;
+use libp2p::{Multiaddr, PeerId, Swarm};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -33,8 +34,8 @@ use super::paths::Paths;
 use crate::beat;
 use crate::config::Config;
 use crate::error::DialError;
-use crate::membership::addresses::{AddressBook, is_tcp, split_peer};
-use crate::membership::liveness::{self, Detector, Liveness};
+use crate::membership::addresses::{AddressBook, split_peer};
+use crate::membership::liveness::{self, Detector};
 use crate::membership::measure::RttFilter;
 use crate::membership::message::Message;
 use crate::membership::process::Process;
@@ -43,10 +44,8 @@ use crate::membership::status::Status;
 use crate::membership::view::{PeerView, Peers, is_uneventful};
 use crate::transport::endpoint::Endpoint;
 use crate::transport::pool::StreamPool;
-use crate::transport::probe::Answered;
 use crate::transport::slots::Slots;
-use crate::transport::swarm::{Behaviour, BehaviourEvent, Listening, connection_limits};
-use crate::transport::traversal::is_relayed;
+use crate::transport::swarm::{Behaviour, Listening, connection_limits};
 
 /// Timer resolution of the state machines. While nothing is due, ticks follow the [`beat`] instead.
 const TICK: Duration = Duration::from_millis(100);
@@ -341,142 +340,6 @@ impl Driver {
         }
     }
 
-    fn on_swarm(&mut self, event: SwarmEvent<BehaviourEvent>) {
-        match event {
-            SwarmEvent::ConnectionEstablished { peer_id, connection_id, endpoint, .. } => {
-                self.on_established(peer_id, connection_id, &endpoint);
-            }
-            SwarmEvent::ConnectionClosed { peer_id, connection_id, cause, .. } => {
-                tracing::debug!(peer = %peer_id, ?cause, "a connection closed");
-                let is_broken = matches!(cause, Some(ConnectionError::IO(_)));
-                self.on_closed(peer_id, connection_id, is_broken);
-            }
-            SwarmEvent::OutgoingConnectionError { connection_id, error, .. } => {
-                self.on_dial_failed(connection_id, &error);
-            }
-            SwarmEvent::NewListenAddr { address, .. } => self.listens_on(address),
-            SwarmEvent::ExpiredListenAddr { address, .. } => self.on_expired(&[address]),
-            SwarmEvent::ListenerClosed { listener_id, addresses, reason } => {
-                self.on_listener_closed(listener_id, &addresses, reason);
-            }
-            SwarmEvent::Behaviour(BehaviourEvent::Ping(event)) => self.on_ping(&event),
-            SwarmEvent::Behaviour(BehaviourEvent::Probe(Answered { peer, connection })) => {
-                self.on_answered(peer, connection);
-                if self.members.contains(&peer) {
-                    self.on_heard(peer);
-                }
-            }
-            SwarmEvent::Behaviour(BehaviourEvent::Identify(identify::Event::Received {
-                peer_id,
-                connection_id,
-                info,
-            })) => self.on_identified(peer_id, connection_id, &info),
-            SwarmEvent::Behaviour(BehaviourEvent::Mdns(mdns::Event::Discovered(found))) => {
-                let mut by_peer: BTreeMap<PeerId, Vec<Multiaddr>> = BTreeMap::new();
-                for (peer, address) in found {
-                    by_peer.entry(peer).or_default().push(address);
-                }
-                for (peer, addresses) in by_peer {
-                    if self.book.announced(peer, &addresses) {
-                        self.feed_detector(liveness::Input::AddressLearned(peer));
-                    }
-                }
-            }
-            _ => {}
-        }
-    }
-
-    fn on_established(&mut self, peer: PeerId, id: ConnectionId, endpoint: &ConnectedPoint) {
-        self.unsettle();
-        let remote = endpoint.get_remote_address();
-        if endpoint.is_dialer() {
-            self.book.confirm(peer, remote);
-        } else if !self.members.contains(&peer)
-            && let Some((_, oldest)) = self.strangers.take(remote, (peer, id))
-        {
-            self.swarm.close_connection(oldest);
-        }
-        self.paths.established(peer, id, endpoint, Instant::now());
-        if let Some(surplus) = self.connections.add(peer, id, endpoint, Instant::now()) {
-            self.swarm.close_connection(surplus);
-        }
-        self.direct_streams(&peer);
-        self.endpoint.ensure_link(peer);
-        self.dials.connected(id, peer);
-        if !self.neighbours.contains(&peer) && self.state.liveness(&peer) == Liveness::Down {
-            // One of the two nodes has come back, and they may not be overlay neighbours.
-            self.feed_state(state::Input::Used(peer));
-        }
-        if self.members.contains(&peer) {
-            self.heard.insert(peer, Instant::now());
-        }
-        if self.neighbours.contains(&peer) {
-            self.greet(peer);
-        }
-        // If the peer's address changed, its older connections are dead.
-        self.probe_connections(peer);
-        self.urgent = true;
-    }
-
-    fn on_closed(&mut self, peer: PeerId, id: ConnectionId, is_broken: bool) {
-        self.unsettle();
-        self.strangers.retain(|(_, stranger)| *stranger != id);
-        if is_broken && let Some(remote) = self.connections.remote(&peer, id) {
-            // Probe the port directly, since a dial may hang on another address. Repeat, because an exiting process may
-            // close its listener last.
-            for pause in [TICK, 2 * TICK, 4 * TICK] {
-                self.check_port(peer, remote, pause);
-            }
-        }
-        self.paths.closed(&peer, id);
-        let was_tcp = self.connections.remote(&peer, id).is_some_and(is_tcp);
-        let was_last = self.connections.remove(&peer, id);
-        if !was_last {
-            self.direct_streams(&peer);
-            let last_tcp_broke = is_broken && was_tcp && !self.connections.has_tcp(&peer);
-            if last_tcp_broke {
-                // Consume earlier frames first, so that the next tick does not take them as a sign of life.
-                self.take_heard(peer);
-                // TCP reports a dead process at once, but the remaining QUIC connection does not.
-                self.feed_detector(liveness::Input::Doubted(peer));
-            }
-            return;
-        }
-        lock(&self.endpoint.identified).disconnected(&peer, self.members.contains(&peer), Instant::now());
-        self.cut_link(&peer);
-        self.unlink(peer);
-        self.feed_detector(liveness::Input::ConnectionLost(peer));
-        self.urgent = true;
-    }
-
-    fn on_ping(&mut self, event: &ping::Event) {
-        let peer = event.peer;
-        let sample = match &event.result {
-            Ok(sample) => *sample,
-            Err(ping::Failure::Unsupported) => return,
-            Err(_) => {
-                self.swarm.close_connection(event.connection);
-                return;
-            }
-        };
-        self.on_answered(peer, event.connection);
-        self.on_round_trip(peer, sample);
-    }
-
-    /// Handles a connection's answer to a ping or a probe.
-    fn on_answered(&mut self, peer: PeerId, id: ConnectionId) {
-        for spare in self.connections.answered(&peer, id, Instant::now()) {
-            self.swarm.close_connection(spare);
-        }
-        self.direct_streams(&peer);
-        self.paths.answered(&peer, id, Instant::now());
-    }
-
-    /// Sends new streams to the peer's preferred connections.
-    fn direct_streams(&self, peer: &PeerId) {
-        self.endpoint.streams.prefer(peer, &self.connections.preferred(peer));
-    }
-
     fn on_round_trip(&mut self, peer: PeerId, sample: Duration) {
         if self.members.contains(&peer) {
             let previous = self.rtt.get(&peer).map(|(filter, _)| *filter);
@@ -506,22 +369,6 @@ impl Driver {
         // Silence counts from the tick after the frame, even if that tick was skipped.
         self.on_heard_at(peer, Instant::now().min(last + TICK));
         frames
-    }
-
-    fn on_identified(&mut self, peer: PeerId, id: ConnectionId, info: &identify::Info) {
-        let Some(remote) = self.connections.remote(&peer, id) else { return };
-        let protocols = info.protocols.iter().map(AsRef::<str>::as_ref);
-        lock(&self.endpoint.identified).received(peer, &info.agent_version, protocols, Instant::now());
-        self.urgent |= self.members.contains(&peer);
-        // A relayed connection's remote address is that of the relay.
-        let remote = if is_relayed(remote) { &Multiaddr::empty() } else { remote };
-        if self.book.identified(peer, &info.listen_addrs, remote) {
-            self.feed_detector(liveness::Input::AddressLearned(peer));
-        }
-        for lost in self.book.retract(peer, &info.listen_addrs) {
-            self.on_moved(peer, &lost);
-        }
-        self.on_seen(peer, id, info);
     }
 
     /// Fails all pending stream operations with `peer` and drops its idle streams.
@@ -575,116 +422,6 @@ impl Driver {
             neighbours::Event::Answered { peer, took } => self.on_round_trip(peer, took),
             neighbours::Event::Message { peer, message } => self.feed_state(state::Input::Received(peer, message)),
         }
-    }
-
-    /// Writes `message` back on each of the member's inbound streams. Returns whether there are any.
-    fn reflect(&mut self, to: &PeerId, message: &Message) -> bool {
-        let Some(streams) = self.reflections.get_mut(to) else { return false };
-        streams.retain(|stream| !stream.is_closed());
-        for stream in &*streams {
-            // Dropped if the queue is full.
-            let _ = stream.try_send(message.clone());
-        }
-        !streams.is_empty()
-    }
-
-    fn feed_state(&mut self, input: state::Input) {
-        let outputs = self.state.handle(input, Instant::now(), &mut self.rng);
-        *lock(&self.endpoint.update_counts) = self.state.update_counts();
-        for output in outputs {
-            self.on_state_output(output);
-        }
-    }
-
-    fn on_state_output(&mut self, output: state::Output) {
-        match output {
-            state::Output::Send { to, message } => self.send_gossip(to, message),
-            state::Output::Reflect { to, message } => {
-                self.reflect(&to, &message);
-            }
-            state::Output::Neighbours(neighbours) => self.set_neighbours(neighbours),
-            state::Output::Restarted(peer) => self.on_restarted(peer),
-            state::Output::Alternates(peer) => {
-                self.urgent = true;
-                tracing::warn!(
-                    %peer,
-                    "two processes run with the identity of one member: its data folder was copied. The later one stops by itself"
-                );
-            }
-            state::Output::Confirmed => self.endpoint.confirm(),
-            state::Output::Duplicate(earlier) => self.endpoint.set_duplicate(earlier.started_ms),
-            state::Output::Changed(_) => self.on_news(),
-            state::Output::Left(peer) => {
-                tracing::info!(%peer, "a member announced its shutdown");
-                self.feed_detector(liveness::Input::Left(peer));
-            }
-        }
-    }
-
-    /// Sends on the neighbour's writer, or else back on the member's own streams.
-    fn send_gossip(&mut self, to: PeerId, message: Message) {
-        if let Some(writer) = self.writers.get(&to) {
-            writer.send(message);
-        } else if !self.reflect(&to, &message) {
-            self.feed_state(state::Input::Unlinked(to));
-        }
-    }
-
-    fn on_restarted(&mut self, peer: PeerId) {
-        self.paths.restarted(&peer);
-        self.detector.restarted(peer, Instant::now());
-        self.probe_connections(peer);
-        // The peer is reachable again, so redial without waiting for the backoff.
-        self.feed_detector(liveness::Input::AddressLearned(peer));
-    }
-
-    fn feed_detector(&mut self, input: liveness::Input) {
-        self.feed_detector_at(input, Instant::now());
-    }
-
-    fn feed_detector_at(&mut self, input: liveness::Input, at: Instant) {
-        // A dial can fail immediately, which is another input for the detector.
-        let mut inputs = VecDeque::from([input]);
-        while let Some(input) = inputs.pop_front() {
-            for output in self.detector.handle(input, at, &mut self.rng) {
-                match output {
-                    liveness::Output::Dial { peer, attempt } => inputs.extend(self.dial_member(peer, attempt)),
-                    liveness::Output::Ask(peer) => self.ask_for_sign_of_life(peer),
-                    liveness::Output::Close(peer) => self.cut(peer),
-                    liveness::Output::Changed(peer, liveness) => self.on_verdict(peer, liveness),
-                }
-            }
-        }
-    }
-
-    fn ask_for_sign_of_life(&mut self, peer: PeerId) {
-        if let Some(writer) = self.writers.get(&peer) {
-            writer.send(Message::Ask);
-        }
-        self.probe_connections(peer);
-        // A TCP connection would already have reported a dead process.
-        if let Some(remote) = self.connections.latest(&peer)
-            && !self.connections.has_tcp(&peer)
-        {
-            self.check_port(peer, remote, Duration::ZERO);
-        }
-    }
-
-    /// Passes the failure detector's verdict to the membership state.
-    fn on_verdict(&mut self, peer: PeerId, liveness: Liveness) {
-        let before = self.state.liveness(&peer);
-        self.feed_state(state::Input::Noticed(peer, liveness));
-        let after = self.state.liveness(&peer);
-        // In a large mesh, most verdicts only confirm what gossip has reported.
-        if after == before {
-            return;
-        }
-        match after {
-            Liveness::Up => tracing::info!(%peer, "a member is up"),
-            Liveness::Suspect => tracing::debug!(%peer, "a member is suspect"),
-            Liveness::Down => tracing::info!(%peer, "a member is down"),
-        }
-        self.urgent = true;
     }
 
     /// Publishes a new peer view. If only `last_heard` changed, watchers are woken only with `must_notify`.

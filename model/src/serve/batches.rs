@@ -15,13 +15,13 @@ use std::{
 };
 
 use self::{
-    long::{LongChunk, LongChunks},
+    long::LongChunks,
     reuse::{Attempts, OpenResume},
     segments::Fetch,
 };
 use super::{
-    admission::{Admission, Request, Role, Rows, Start},
-    batch::{BatchEntry, InFlightBatch},
+    admission::{Admission, Request, Role, Start},
+    batch::InFlightBatch,
     disk::ModelCache,
     error::EngineError,
     executor::Executor,
@@ -29,24 +29,21 @@ use super::{
     jobs::JobReply,
     load::Load,
     requests::{Advance, SessionOptions, StepKind, Terms},
-    results::{Advanced, Routes},
     saved_rows::SavedRows,
-    scheduler::{Decision, Limits, RequestId, ScheduledChunk, Scheduler, SessionId},
-    state::{Activity, EngineState, health::is_finite},
+    scheduler::{Decision, Limits, RequestId, Scheduler, SessionId},
+    state::{Activity, EngineState},
     tier::Tier,
     verify::Verified,
 };
 use crate::nn::{
-    adapter::BatchAdapters,
-    batch::{BatchInput, CHUNK_ROWS, DecodeError, SequenceChunk, Want},
-    images::BatchImages,
-    journal::{Journal, Journaled},
+    batch::{CHUNK_ROWS, Want},
+    journal::Journal,
     mtp::CachedSequence,
-    ngrams::history_tokens,
-    shares::call::PART_ROWS_MAX,
 };
 
+mod launch;
 mod long;
+mod outcome;
 mod reuse;
 mod row_limit;
 mod segments;
@@ -503,248 +500,11 @@ impl Batches {
             wanted
         });
     }
-
-    /// Commits the recurrent state after a session's accepted drafts.
-    fn accept(&mut self, executor: &mut Executor, session: SessionId) -> Result<(), EngineError> {
-        let Some(journal) = self.journals.get(&session) else { return Ok(()) };
-        self.admission.accept(session, |rows, slots| executor.replay(journal, rows, slots))
-    }
-
-    fn launch(
-        &mut self,
-        executor: &mut Executor,
-        scheduled: &[ScheduledChunk],
-        long: Option<LongChunk>,
-        clock: &dyn Fn() -> Instant,
-    ) {
-        let since = clock();
-        let arrangement = executor.state().arrangement();
-        self.load.begin_batch(self.requests.values().map(|request| request.session));
-        self.state.active_sessions.store(self.load.sessions(), Ordering::Relaxed);
-        let requests = scheduled.iter().map(|chunk| (*chunk, &self.requests[&chunk.request]));
-        let mut entries: Vec<_> =
-            requests.map(|(chunk, request)| BatchEntry::new(chunk, request.session, &request.options)).collect();
-        if let Err(error) = entries.iter().try_for_each(|entry| self.accept(executor, entry.session)) {
-            return self.fail(entries, error);
-        }
-        let mut chunks = Vec::new();
-        let mut journals = Vec::new();
-        // The number of best logits to keep per row, or `None` for all.
-        let mut shortlist_len = Some(0);
-        let mut hidden = None::<Vec<f32>>;
-        let width = self.state.spec.residual_width();
-        let mut adapters = BatchAdapters::default();
-        let mut images = BatchImages::default();
-        let mut gates = Vec::new();
-        for (chunk, entry) in scheduled.iter().zip(&mut entries) {
-            let OpenRequest { session, past: request_start, end, kind, rows: ref input_rows, ref options, .. } =
-                self.requests[&chunk.request];
-            adapters.push(chunk.rows, &options.adapter);
-            gates.push(options.gate.clone());
-            images.layouts.push(options.images.clone());
-            images.rows.push(self.image_rows(session));
-            let Rows { tokens, past, pages, .. } = self.admission.take_rows(session, chunk.rows);
-            if let Some(input_rows) = input_rows {
-                let chunk_rows = &input_rows[(past - request_start) * width..][..chunk.rows * width];
-                hidden.get_or_insert_default().extend_from_slice(chunk_rows);
-            }
-            // The number of the chunk's rows at `position` or later.
-            let rows_from = |position: usize| (past + chunk.rows).saturating_sub(position).min(chunk.rows);
-            // An engine without the model's last layer outputs every row. Otherwise only sampled rows need logits.
-            let wanted = if self.saved_rows.is_some() {
-                chunk.rows
-            } else {
-                let first_sampled = end - kind.sampled(end - request_start);
-                rows_from(first_sampled)
-            };
-            if wanted > 0 {
-                // The batch keeps the longest shortlist, or all logits if any request needs them.
-                shortlist_len = shortlist_len.zip(kind.top()).map(|(others, count)| count.max(others));
-            }
-            entry.watch = rows_from(kind.first_watched(request_start, end)) > 0;
-            entry.drafts = rows_from(kind.verified(end));
-            chunks.push(SequenceChunk { tokens, past, pages, wanted });
-            let journaled = |start| Journaled { journal: self.journals.entry(session).or_default().clone(), start };
-            journals.push(self.admission.journal_start(session).map(journaled));
-        }
-        executor.state().count(|activity| {
-            activity.batches += 1;
-            activity.chunks += scheduled.len() as u64;
-            activity.rows += scheduled.iter().map(|chunk| chunk.rows as u64).sum::<u64>();
-        });
-        let windows = entries.iter().map(|entry| self.admission.window_pages(entry.session)).collect();
-        let reach = history_tokens(&self.state.spec);
-        let history = entries.iter().map(|entry| self.admission.history(entry.session, reach).to_vec()).collect();
-        let has_bad_input = self.state.checks_outputs() && hidden.as_deref().is_some_and(|rows| !is_finite(rows));
-        let input = BatchInput { chunks, windows, history, hidden, adapters, images, gates };
-        let skipped = self.requests[&scheduled[0].request].options.skipped;
-        let is_skipped = matches!(&input.chunks[..], [only] if only.past + only.tokens.len() <= skipped);
-        if is_skipped && executor.can_export_pages() {
-            return match executor.skip(input) {
-                Ok(batch) => {
-                    let batch = InFlightBatch::new(batch, entries, since, arrangement);
-                    self.complete(executor, batch, vec![Vec::new()], clock());
-                }
-                Err(error) => self.fail(entries, error),
-            };
-        }
-        let stream = long.as_ref().and_then(|long| long.loan_bytes).map(|bytes| executor.begin_stream(bytes));
-        let is_wide = long.is_none() && executor.is_wide(scheduled[0].rows);
-        let begun = match long {
-            Some(long) => {
-                let snapshots = self.admission.begin_snapshots(entries[0].session, &long.snapshots);
-                executor.begin_tiles(input, &snapshots).map(|(batch, tiles)| (batch, Some(tiles)))
-            }
-            None => executor.begin(input, journals).map(|batch| (batch, None)),
-        };
-        match begun {
-            Ok((mut batch, tiles)) => {
-                batch.top = shortlist_len;
-                let batch = InFlightBatch::new(batch, entries, since, arrangement);
-                self.in_flight.push_back(InFlightBatch { tiles, stream, has_bad_input, ..batch });
-            }
-            Err(error) => {
-                if let Some(stream) = &stream {
-                    executor.end_stream(stream);
-                }
-                let is_retried = (stream.is_some() || is_wide) && self.retry_shorter(&entries[0], &error);
-                if !is_retried {
-                    self.fail(entries, error);
-                }
-            }
-        }
-    }
-
-    fn complete(&mut self, executor: &Executor, mut batch: InFlightBatch, logits: Vec<Vec<f32>>, now: Instant) {
-        let chunks = batch.chunks();
-        // The planner predicts reads from the disk's rate, so a timing is that of the computation alone.
-        let took = now.saturating_duration_since(batch.since).saturating_sub(batch.stalled);
-        let arrangement = executor.state().arrangement_since(batch.arrangement);
-        if let Some(tier) = &mut self.tier {
-            tier.note_batch(now);
-        }
-        self.long.device_limit.note_computed(chunks.iter().map(|chunk| chunk.rows).sum());
-        self.completed_at = Some(now);
-        // Only a lone chunk without drafts, and with logits for at most one row, is a sample of the engine's speed.
-        // Helpers change the time of a short one.
-        if let [BatchEntry { drafts: 0, .. }] = &batch.entries[..]
-            && let [chunk] = batch.batch.chunks()
-            && (chunk.wanted <= 1 || self.saved_rows.is_some())
-            && (chunk.tokens.len() > PART_ROWS_MAX || !executor.was_helped())
-        {
-            self.state.pace(|pace| pace.note_batch(chunk.past, chunk.tokens.len(), took));
-        }
-        let sessions: Vec<SessionId> = batch.entries.iter().map(|entry| entry.session).collect();
-        let mut shortlists = std::mem::take(&mut batch.batch.shortlists).into_iter();
-        for ((entry, mut logits), chunk) in batch.entries.into_iter().zip(logits).zip(batch.batch.chunks()) {
-            let shortlists: Vec<_> = shortlists.by_ref().take(chunk.wanted).collect();
-            let computed_by =
-                if entry.has_fallback { None } else { arrangement.map(|id| (id, entry.advanced.origin())) };
-            if let Some(saved) = &mut self.saved_rows {
-                saved.write(&chunk.pages, chunk.past, &std::mem::take(&mut logits));
-            }
-            self.admission.computed(entry.session, entry.chunk.rows, computed_by);
-            if let Some(saved) = &mut self.saved_rows
-                && let Some((table, _)) = self.admission.stored(entry.session, 0)
-            {
-                saved.follow(&chunk.pages, table);
-            }
-            if let Some(request) = self.requests.get_mut(&entry.chunk.request) {
-                request.position = chunk.past + chunk.tokens.len();
-                if let Some(watch) = &request.options.watch {
-                    watch.advance(request.position);
-                }
-                let unwatched = request.kind.first_watched(request.past, request.end).saturating_sub(chunk.past);
-                let ran = &mut request.result.ran;
-                ran.advanced.add(&entry.advanced);
-                ran.reduced += entry.reduced;
-                add_routes(&mut ran.routes, &entry.routes, unwatched);
-                request.add_logits(logits, shortlists, self.state.spec.vocab_size());
-                for (row, pairs) in request.result.sampled.iter_mut().rev().zip(entry.drafts_elsewhere) {
-                    row.pairs_elsewhere = pairs;
-                }
-            }
-        }
-        for id in self.scheduler.completed(&chunks, now, took) {
-            self.continue_or_reply(id);
-        }
-        // A request without window pages for its next rows is resubmitted once it has them.
-        for (chunk, session) in chunks.iter().zip(sessions) {
-            if self.admission.waits(session) {
-                self.scheduler.cancel(chunk.request);
-            }
-        }
-    }
-
-    /// Resubmits a request whose scheduled rows are computed, or sends its result if it has no more.
-    fn continue_or_reply(&mut self, id: RequestId) {
-        if let Some(request) = self.requests.get(&id).filter(|request| request.position < request.end) {
-            if !self.admission.waits(request.session) {
-                self.submit(id);
-            }
-        } else if let Some(OpenRequest { session, past, end, reply, mut result, .. }) = self.requests.remove(&id) {
-            // `None` reports that the session was evicted.
-            let result = self.saved(session, past..end).map(|(rows, lineage)| {
-                result.ran.rows = rows;
-                result.ran.lineage = lineage;
-                result
-            });
-            let _ = reply.send(Ok(result));
-        }
-    }
-
-    fn fail(&mut self, entries: Vec<BatchEntry>, error: EngineError) {
-        if matches!(error, EngineError::Decode(DecodeError::Embedding { .. })) {
-            self.state.has_unreadable_trunk.store(true, Ordering::Relaxed);
-        }
-        let chunks: Vec<_> = entries.iter().map(|entry| entry.chunk).collect();
-        entries.iter().for_each(|entry| self.admission.left_batch(entry.session));
-        let failed = self.scheduler.failed(&chunks);
-        if let Some(id) = failed
-            && let Some(request) = self.requests.remove(&id)
-        {
-            self.admission.cancel(request.session, id);
-            request.fail(error);
-        } else {
-            tracing::debug!(%error, requests = chunks.len(), "a batch failed; trying its requests one by one");
-        }
-    }
 }
 
 impl OpenRequest {
-    /// Appends a chunk's logits to the result. A row has one logit per token of its shortlist, or `vocab` logits if
-    /// `shortlists` is empty.
-    fn add_logits(&mut self, mut logits: Vec<f32>, mut shortlists: Vec<Vec<u32>>, vocab: usize) {
-        if let StepKind::Final { .. } = self.kind {
-            let advanced = &mut self.result.ran.advanced;
-            advanced.shortlist = shortlists.pop();
-            if advanced.logits.is_empty() {
-                advanced.logits = logits;
-            } else {
-                advanced.logits.append(&mut logits);
-            }
-            return;
-        }
-        let mut shortlists = shortlists.into_iter();
-        let mut rest = logits.as_slice();
-        while !rest.is_empty() {
-            let shortlist = shortlists.next();
-            let (row, later_rows) = rest.split_at(shortlist.as_ref().map_or(vocab, Vec::len));
-            rest = later_rows;
-            self.result.sampled.push(Advanced { logits: row.to_vec(), shortlist, ..Advanced::default() });
-        }
-    }
-
     /// Replies with `error`, unless the receiver was dropped.
     fn fail(self, error: EngineError) {
         let _ = self.reply.send(Err(error));
-    }
-}
-
-/// Appends a chunk's routes, skipping its first `without` rows.
-fn add_routes(routes: &mut Routes, chunk: &Routes, without: usize) {
-    routes.resize(routes.len().max(chunk.len()), Vec::new());
-    for (layer, chunk) in routes.iter_mut().zip(chunk) {
-        layer.extend(chunk.iter().skip(without).cloned());
     }
 }

@@ -17,13 +17,7 @@ use std::{
 
 use coel_adapters::BaseModel;
 use coel_kernels::{internal::Profile, speed::ExpertSpeed};
-use coel_weights::{
-    checkpoint::Checkpoint,
-    config::ModelSpec,
-    layout::ExpertId,
-    slices::{PartBlobs, Precision},
-    tensors::Tensors,
-};
+use coel_weights::{config::ModelSpec, layout::ExpertId, slices::Precision};
 
 pub use super::{block_on::block_on, error::EngineError, ledger::Ledger, state::Activity};
 use super::{
@@ -33,8 +27,7 @@ use super::{
     ids::SessionId,
     jobs::{Job, JobQueue, Reconfiguration},
     options::EngineSettings,
-    requests::{RemoteCall, Terms},
-    results::Computed,
+    requests::Terms,
     session::{Session, SessionOptions},
     stage::StageSession,
     state::{EngineState, health::Health},
@@ -44,17 +37,17 @@ use super::{
 use crate::{
     budget::footprint::Footprint,
     nn::{
-        adapter::{BatchAdapters, LoadedAdapter, RowAdapter},
+        adapter::LoadedAdapter,
         batch::CHUNK_ROWS,
-        codec::RowFormat,
-        expert_call::ExpertCall,
         router::GateBias,
         shares::call::{CopyDigests, HelpRefusal, PartCall, PartReply},
         sums::ExpertSums,
-        trunk::needed_tensors,
     },
     offload::{meter::OffloadStats, trained::PredictorHandle},
 };
+
+mod expert_calls;
+mod loading;
 
 /// The result of an expert call.
 #[derive(Clone, Debug, PartialEq)]
@@ -404,48 +397,6 @@ impl Engine {
         self.queue.state.keys.merge(own, peer)
     }
 
-    /// Loads the trunk from the blobs of its parts. Each part has an exact blob, a base slice, or base and refine
-    /// slices. On the CPU, the bytes are used in place.
-    pub async fn load_trunk(&self, parts: Vec<impl Into<PartBlobs>>) -> Result<(), EngineError> {
-        let parts = parts.into_iter().enumerate();
-        let parts = parts.map(|(index, blobs)| Tensors::parse_part(blobs.into(), &format!("trunk part {index}")));
-        self.load_trunk_tensors(Tensors::merge(parts.collect::<Result<Vec<_>, _>>()?)?).await
-    }
-
-    /// Loads the trunk from parsed tensors, such as a mapped checkpoint. An engine for a range of layers takes their
-    /// [`range_tensors`](coel_weights::layout::range_tensors), their n-gram tables and nothing else.
-    pub async fn load_trunk_tensors(&self, tensors: Tensors) -> Result<(), EngineError> {
-        self.queue.ask(|reply| Job::LoadTrunk { tensors, embedding_on_disk: false, reply }).await
-    }
-
-    /// Like [`load_trunk_tensors`](Self::load_trunk_tensors), but reads embedding rows from disk on demand, unless the
-    /// table is tied to the output head.
-    pub async fn load_trunk_without_embedding(&self, tensors: Tensors) -> Result<(), EngineError> {
-        self.queue.ask(|reply| Job::LoadTrunk { tensors, embedding_on_disk: true, reply }).await
-    }
-
-    /// Frees the trunk so that another can be [loaded](Self::load_trunk). Requests wait until then, and are recomputed
-    /// with the new trunk. Expert calls are served meanwhile.
-    pub async fn unload_trunk(&self) -> Result<(), EngineError> {
-        self.queue.ask(|reply| Job::Reconfigure { change: Reconfiguration::UnloadTrunk, reply }).await
-    }
-
-    /// Loads or frees the MTP layer, which the ledger counts with the trunk. An engine without the model's first layer
-    /// also needs the embedding table in `tensors`. Unloading the trunk or resizing the KV pool frees the layer too.
-    pub async fn set_mtp(&self, tensors: Option<Tensors>) -> Result<(), EngineError> {
-        self.queue.ask(|reply| Job::SetMtp { tensors, reply }).await
-    }
-
-    /// Whether sessions can propose drafts.
-    pub fn has_mtp(&self) -> bool {
-        self.queue.state.has_mtp()
-    }
-
-    /// Cache bytes of an MTP layer, excluding its weights. `None` if this engine cannot use one.
-    pub fn mtp_cache_bytes(&self) -> Option<u64> {
-        self.queue.state.mtp_plan().map(|(spec, pool)| pool.mtp_bytes(&spec))
-    }
-
     /// Gives the prefix cache a disk tier. Only the first call has an effect.
     pub async fn set_prompt_cache(&self, cache: ModelCache) -> Result<(), EngineError> {
         self.queue.ask(|reply| Job::SetPromptCache { cache, reply }).await
@@ -474,65 +425,6 @@ impl Engine {
     pub async fn resize_kv_keeping_cache(&self, tokens: usize) -> Result<(), EngineError> {
         let tokens = if self.layers().is_empty() { 0 } else { tokens };
         self.queue.ask(|reply| Job::Reconfigure { change: Reconfiguration::CarryKv { tokens }, reply }).await
-    }
-
-    /// Loads expert `id` from its exact blob, its base blob, or base and refine; one already held is replaced.
-    pub async fn load_expert(&self, id: ExpertId, blobs: impl Into<PartBlobs>) -> Result<(), EngineError> {
-        let tensors = Tensors::parse_part(blobs.into(), &id.to_string())?;
-        self.load_expert_tensors(id, tensors).await
-    }
-
-    /// Loads expert `id` from parsed tensors.
-    pub async fn load_expert_tensors(&self, id: ExpertId, tensors: Tensors) -> Result<(), EngineError> {
-        self.check_expert(id)?;
-        self.queue.ask(|reply| Job::LoadExpert { id, tensors, reply }).await
-    }
-
-    /// Registers expert `id` on disk, to be loaded on demand into the cache of [`EngineSettings::disk_cache_bytes`].
-    /// Replaces any copy already held.
-    ///
-    /// The blobs must be whole files, [mapped sparsely](coel_weights::memory::WeightBytes::map_sparsely). They do not
-    /// stay mapped.
-    pub async fn load_expert_on_disk(&self, id: ExpertId, blobs: impl Into<PartBlobs>) -> Result<(), EngineError> {
-        let tensors = Tensors::parse_part(blobs.into(), &id.to_string())?;
-        self.load_expert_tensors_on_disk(id, tensors).await
-    }
-
-    /// Registers expert `id` on disk, from file-backed tensors.
-    pub async fn load_expert_tensors_on_disk(&self, id: ExpertId, tensors: Tensors) -> Result<(), EngineError> {
-        self.check_expert(id)?;
-        self.queue.ask(|reply| Job::LoadExpertOnDisk { id, tensors, reply }).await
-    }
-
-    /// Resizes the memory cache for experts on disk, and waits until it fits.
-    ///
-    /// Growing takes effect at once. When shrinking, pinned experts stay until they are computed, and the
-    /// [ledger](Self::memory) counts them until then. A later call ends the wait early.
-    pub async fn set_disk_cache_bytes(&self, bytes: u64) -> Result<(), EngineError> {
-        self.queue.ask(|reply| Job::SetDiskCacheBytes { bytes, reply }).await
-    }
-
-    /// Loads the trunk and the experts of the engine's layers directly from a checkpoint.
-    pub async fn load_checkpoint(&self, checkpoint: &Checkpoint) -> Result<(), EngineError> {
-        let layers = self.layers();
-        let trunk = match self.settings().layers {
-            None => checkpoint.trunk(),
-            Some(_) if layers.is_empty() => return Ok(()),
-            Some(_) => {
-                let names = needed_tensors(self.spec(), layers.clone());
-                checkpoint.trunk().select(names.iter().map(|tensor| tensor.name.as_str()))
-            }
-        };
-        self.load_trunk_tensors(trunk).await?;
-        for id in checkpoint.spec().experts().filter(|id| layers.contains(&usize::from(id.layer))) {
-            self.load_expert_tensors(id, checkpoint.expert(id)).await?;
-        }
-        Ok(())
-    }
-
-    /// Unloads expert `id`, and returns whether it was held.
-    pub async fn drop_expert(&self, id: ExpertId) -> Result<bool, EngineError> {
-        self.queue.ask(|reply| Job::DropExpert { id, reply }).await
     }
 
     /// Opens a session of up to `capacity_tokens`. It allocates KV pages as it grows, and waits if none are free.
@@ -595,75 +487,6 @@ impl Engine {
         self.queue.state.set_pipeline_depth(stages);
     }
 
-    /// Runs experts of one layer on `rows`, `[n, expert_row_width]`. Each call is `(expert, row indices)`, and yields
-    /// one output row per index, in call order. All arguments are validated.
-    pub async fn run_experts(
-        &self,
-        layer: u16,
-        rows: Vec<f32>,
-        calls: Vec<(u16, Vec<u32>)>,
-    ) -> Result<Vec<f32>, EngineError> {
-        Ok(self.compute_experts(layer, rows, RowFormat::F32, calls).await?.outputs)
-    }
-
-    /// Runs the experts of a call and sums their weighted outputs per row. `format` is the wire format that the rows
-    /// arrived in. The call may come from a peer, so it is fully validated.
-    pub async fn sum_experts(&self, call: ExpertCall, format: RowFormat) -> Result<Summed, EngineError> {
-        self.sum_adapted_experts(call, format, &[]).await
-    }
-
-    /// Like [`sum_experts`](Self::sum_experts), with LoRA adapters. `adapters` has one entry per row, or is empty. An
-    /// adapter needs only the call's layer.
-    pub async fn sum_adapted_experts(
-        &self,
-        call: ExpertCall,
-        format: RowFormat,
-        adapters: &[RowAdapter],
-    ) -> Result<Summed, EngineError> {
-        let ExpertCall { layer, hidden, rows, routes, steps } = call;
-        let expected = self.queue.state.spec.expert_row_width();
-        if hidden != expected || routes.len() != rows.len() / hidden || steps.len() != routes.len() {
-            let count = steps.len();
-            return Err(EngineError::Call(format!(
-                "got {count} rows of {hidden} values; each row needs {expected} values, a list of routes and a step"
-            )));
-        }
-        if !adapters.is_empty() && adapters.len() != routes.len() {
-            return Err(EngineError::Call(format!(
-                "got {} adapters for {} rows; expected one per row",
-                adapters.len(),
-                routes.len()
-            )));
-        }
-        let mut batch_adapters = BatchAdapters::default();
-        adapters.iter().for_each(|adapter| batch_adapters.push(1, adapter));
-        let only_layer = usize::from(layer)..usize::from(layer) + 1;
-        batch_adapters.iter().try_for_each(|adapter| self.check_adapter(adapter, only_layer.clone()))?;
-        let groups = batch_adapters.groups(layer, &routes);
-        let (experts, terms) = groups.iter().map(|group| ((group.expert, group.rows()), group.terms.clone())).unzip();
-        let Computed { outputs, cpu_class } = self.call(RemoteCall { layer, rows, format, experts, terms }).await?;
-        let mut sums = ExpertSums::new(steps, hidden);
-        for (pair, output) in groups.iter().flat_map(|group| &group.pairs).zip(outputs.chunks_exact(hidden)) {
-            sums.add(pair.row as usize, pair.weight, output);
-        }
-        Ok(Summed { sums, cpu_class })
-    }
-
-    pub(crate) async fn compute_experts(
-        &self,
-        layer: u16,
-        rows: Vec<f32>,
-        format: RowFormat,
-        calls: Vec<(u16, Vec<u32>)>,
-    ) -> Result<Computed, EngineError> {
-        self.call(RemoteCall { layer, rows, format, experts: calls, terms: Vec::new() }).await
-    }
-
-    async fn call(&self, call: RemoteCall) -> Result<Computed, EngineError> {
-        self.check_call(call.layer, &call.rows, &call.experts)?;
-        self.queue.ask(|reply| Job::RunExperts { call, reply }).await
-    }
-
     fn check_adapter(&self, adapter: &LoadedAdapter, layers: Range<usize>) -> Result<(), EngineError> {
         if *adapter.base() != *self.base {
             return Err(EngineError::Call(format!("the adapter is for another model, {}", adapter.base())));
@@ -676,35 +499,5 @@ impl Engine {
 
     fn check_expert(&self, id: ExpertId) -> Result<(), EngineError> {
         self.spec().has_expert(id).then_some(()).ok_or(EngineError::NoSuchExpert(id))
-    }
-
-    fn check_call(&self, layer: u16, rows: &[f32], calls: &[(u16, Vec<u32>)]) -> Result<(), EngineError> {
-        let spec = self.spec();
-        let hidden = self.queue.state.spec.expert_row_width();
-        let rows_max = self.queue.state.whole_rows_max();
-        let malformed = |why: String| Err(EngineError::Call(why));
-        if !rows.len().is_multiple_of(hidden) {
-            return malformed(format!("{} values are not a whole number of rows of {hidden}", rows.len()));
-        }
-        let n = rows.len() / hidden;
-        if n > rows_max {
-            return malformed(format!("got {n} rows, but the limit per call is {rows_max}"));
-        }
-        let mut pairs = 0;
-        for (index, indices) in calls {
-            self.check_expert(ExpertId { layer, index: *index })?;
-            if let Some(row) = indices.iter().find(|row| **row as usize >= n) {
-                return malformed(format!("row {row} of {n} is out of range"));
-            }
-            pairs += indices.len();
-        }
-        // A row has at most top-k experts, which bounds the size of the reply.
-        let pairs_max = n * spec.num_experts_per_tok();
-        if pairs > pairs_max {
-            return malformed(format!(
-                "the call asks for {pairs} outputs for {n} rows, but top-k routing allows at most {pairs_max}"
-            ));
-        }
-        Ok(())
     }
 }

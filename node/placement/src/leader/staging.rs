@@ -7,21 +7,25 @@
 //!
 //! The first cut relies on benchmarks. The timings of real requests may correct it for a small gain, but only twice.
 
+mod goal;
+mod unstaging;
+
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::internal::{MeshState, Rounded};
-use coel_store::{Cause, Deployment, Layout, ModelId, NodeId, Slot, Split, Stages};
+use coel_store::internal::MeshState;
+use coel_store::{Cause, Deployment, Layout, NodeId, Slot, Split, Stages};
 
+use self::goal::{LayoutGoal, first_reason};
+use self::unstaging::without_stages;
 use super::HOUR;
 use super::causes::Reason;
 use super::interim::Interim;
 use super::placing::as_plan;
 use super::rollout::{Rollout, RolloutStep};
 use super::takeover;
-use super::target::{Settings, why_absent};
 use super::unavailable::Unavailable;
 use crate::budget::StageTimes;
 use crate::budget::disk_rate::DiskRates;
@@ -31,10 +35,8 @@ use crate::cost::report::HomeReport;
 use crate::cost::timed::is_too_small_to_time;
 use crate::experts::loss::ExpectedLoss;
 use crate::facts::devices::Resources;
-use crate::facts::inputs::{ModelFacts, PlanFacts, evidence, why_unobtainable};
-use crate::plan::Current;
-use crate::search::outlook::PlannerInput;
-use crate::stages::{Decision, Device, GAIN_MIN, Mode, NoChain, Pressure, SETTLED_GAIN, StageInput, StagedPlan};
+use crate::facts::inputs::{ModelFacts, PlanFacts};
+use crate::stages::{Decision, GAIN_MIN, Mode, NoChain, Pressure, SETTLED_GAIN, StageInput, StagedPlan};
 use crate::usage::concurrency::Concurrency;
 
 /// After layers have moved, they stay this long unless another layout is [`LARGE_GAIN`] times as fast.
@@ -57,19 +59,6 @@ const PING_WAIT: Duration = Duration::from_secs(2);
 
 const NO_SOURCE: &str = "the model stays split by layers, because no member has the whole trunk at the precision that \
                          a node would need; import the model again, or limit that node's --trunk";
-
-/// A layout's inputs other than measurements.
-#[derive(Debug, Clone, PartialEq)]
-struct LayoutGoal {
-    model: ModelId,
-    resources: Resources,
-    split: Split,
-    settings: Settings,
-    pressure: Pressure,
-    routing: Option<Vec<Vec<u32>>>,
-    /// A ladder's rungs have stopped arriving from the cloud.
-    is_stalled: bool,
-}
 
 /// The leader's target layout.
 #[derive(Debug)]
@@ -568,141 +557,4 @@ fn is_reshuffle(deployed: &Stages, decision: &Decision) -> bool {
     let Mode::Staged(plan) = &decision.mode else { return false };
     let chain_len = |stages: &Stages| stages.values().map(|stage| stage.layers.start).collect::<BTreeSet<_>>().len();
     !decision.is_incumbent && plan.stages.keys().eq(deployed.keys()) && chain_len(&plan.stages) == chain_len(deployed)
-}
-
-/// The refusal of `--split experts`, with an amount that holds the trunk under any member's settings.
-fn no_trunk(facts: &PlanFacts, model: &ModelFacts) -> String {
-    let missing = facts.stage_offers.iter().filter_map(|(node, stages)| {
-        let offer = facts.members.get(node)?.offer.as_ref()?;
-        let kv = offer.kv.unwrap_or_default();
-        let needed = model.sizes.fixed_bytes_with(offer.kv_tokens as usize, kv, stages.trunk.lowest());
-        let missing = needed.saturating_sub(stages.devices.first()?.fixed_bytes_max);
-        Some(missing * stages.devices.len() as u64)
-    });
-    let amount = missing.max().filter(|bytes| *bytes > 0).map(|bytes| format!(" by {}", Rounded::Up(bytes)));
-    format!(
-        "the model stays split by layers, because --split experts needs a node that holds the whole trunk; raise \
-         --memory on a node{}, or use --split auto",
-        amount.unwrap_or_default()
-    )
-}
-
-/// The layout that takes a staged mesh back to running all layers on every node.
-fn without_stages(
-    facts: &PlanFacts,
-    model: &ModelFacts,
-    goal: &LayoutGoal,
-    absent: &BTreeSet<NodeId>,
-    copies: &BTreeSet<NodeId>,
-    reports: &BTreeMap<NodeId, HomeReport>,
-    can_wait: bool,
-) -> Aim {
-    let candidates = facts.candidates(model, absent, facts.state.precision().bounds).unwrap_or_default();
-    let Some(registered) = facts.state.registration(model.id).filter(|_| !candidates.is_empty()) else {
-        return Aim::Problem(no_trunk(facts, model));
-    };
-    let experts = &goal.resources.experts;
-    let nothing = Current::new();
-    let evidence = evidence(registered, model, facts, reports, candidates.iter().map(|candidate| candidate.node));
-    let input = PlannerInput {
-        experts,
-        candidates: &candidates,
-        current: facts.state.placement_of(model.id).map_or(&nothing, |placed| &placed.replicas),
-        loss: &facts.expected_loss().with_stall(goal.is_stalled),
-        evidence: &evidence,
-        homes: &evidence.load.trunk_bytes,
-        preference: goal.settings.preference,
-        replicas: goal.settings.replicas,
-        copies,
-    };
-    // Nodes that kept their stages' layers would take turns at their disks, so paged experts are dealt anew.
-    let planned = match input.plan() {
-        Ok(full) if full.paged_bytes.len() > 1 => PlannerInput { current: &nothing, ..input }.plan(),
-        planned => planned,
-    };
-    match planned {
-        Ok(full) => {
-            let experts = facts.loads(model, &candidates).shed(&full, &input);
-            Aim::Layout { plan: StagedPlan { stages: Stages::new(), experts, candidates }, can_wait }
-        }
-        Err(shortfall) => {
-            let why = why_unobtainable(model, experts, &candidates).unwrap_or_else(|| shortfall.to_string());
-            Aim::Problem(facts.explain(
-                model,
-                format!("the model stays split by layers, because it cannot be split by experts: {why}"),
-            ))
-        }
-    }
-}
-
-impl LayoutGoal {
-    fn new(facts: &PlanFacts, model: ModelId, resources: Resources, is_stalled: bool) -> Self {
-        Self {
-            model,
-            split: facts.state.settings.split,
-            settings: Settings::of(&facts.state),
-            pressure: facts.pressure(&resources.devices),
-            routing: facts.routing(model),
-            resources,
-            is_stalled,
-        }
-    }
-
-    fn nodes(&self) -> BTreeSet<NodeId> {
-        self.resources.devices.iter().map(|device| device.slot.node).collect()
-    }
-
-    /// Whether both have the same devices, budgets and settings, apart from the allowed precisions.
-    fn has_constraints_of(&self, other: &Self) -> bool {
-        let budgets = |device: &Device| Device { accepts: None, whole_trunk: None, ..device.clone() };
-        self.resources.devices.iter().map(budgets).eq(other.resources.devices.iter().map(budgets))
-            && self.pressure.memory_bytes == other.pressure.memory_bytes
-            && self.split == other.split
-            && self.settings.preference == other.settings.preference
-            && self.settings.replicas == other.settings.replicas
-            && self.settings.context_floor == other.settings.context_floor
-    }
-
-    /// The cause of the change from this goal to `new`. Routing counts and stalls only affect expert precisions, and
-    /// are ignored.
-    fn change_to(&self, new: &Self, state: &MeshState) -> Option<Reason> {
-        let before = self.nodes();
-        let after = new.nodes();
-        let absent = before.difference(&after).map(|&node| (node, why_absent(node, state)));
-        let members = absent.chain(after.difference(&before).map(|&node| (node, Cause::Joined))).collect();
-        let load = after.iter().filter_map(|&node| {
-            let allowed_bytes = |goal: &Self| goal.pressure.memory_bytes.get(&node).copied().unwrap_or(u64::MAX);
-            let old_bytes = allowed_bytes(self);
-            let new_bytes = allowed_bytes(new);
-            let was_busy = self.pressure.busy.contains(&node);
-            let is_busy = new.pressure.busy.contains(&node);
-            if new_bytes < old_bytes {
-                Some((node, Cause::MemoryPressure))
-            } else if is_busy && !was_busy {
-                Some((node, Cause::Busy))
-            } else {
-                (new_bytes > old_bytes || is_busy != was_busy).then_some((node, Cause::LoadEnded))
-            }
-        });
-        let resized = new.resources.devices.iter().filter(|device| !self.resources.devices.contains(device));
-        let nodes = |causes: BTreeMap<NodeId, Cause>| (!causes.is_empty()).then_some(Reason::Nodes(causes));
-        let has_new_settings = self.settings != new.settings || self.split != new.split;
-        nodes(members)
-            .or_else(|| has_new_settings.then_some(Reason::Mesh(Cause::Setting)))
-            .or_else(|| nodes(load.collect()))
-            .or_else(|| nodes(resized.map(|device| (device.slot.node, Cause::Budget)).collect()))
-            .or_else(|| (self.resources != new.resources).then_some(Reason::Mesh(Cause::Budget)))
-    }
-}
-
-/// The likely reason for a change by a leader that has no earlier goal to compare with.
-fn first_reason(goal: &LayoutGoal, deployed: &Stages, state: &MeshState) -> Reason {
-    let present = goal.nodes();
-    let absent = deployed.keys().filter(|slot| !present.contains(&slot.node));
-    let causes: [BTreeMap<_, _>; 3] = [
-        absent.map(|slot| (slot.node, why_absent(slot.node, state))).collect(),
-        goal.pressure.memory_bytes.keys().map(|&node| (node, Cause::MemoryPressure)).collect(),
-        goal.pressure.busy.iter().map(|&node| (node, Cause::Busy)).collect(),
-    ];
-    causes.into_iter().find(|nodes| !nodes.is_empty()).map_or(Reason::Mesh(Cause::Budget), Reason::Nodes)
 }
