@@ -46,7 +46,6 @@ pub use retry::Limits;
 pub use waits::{Wait, Waits};
 
 /// Items that are public only for coel's other crates. They are unsupported, and may change in any release.
-#[doc(hidden)]
 pub mod internal {
     pub use crate::testing::controls::{hold_from, release};
 

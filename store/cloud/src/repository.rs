@@ -79,7 +79,6 @@ struct Inner {
 
 /// One quantization of a GGUF model in a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Quantization {
     /// Such as `Q4_K_M`, or the file's stem if its name has no tag.
     pub tag: String,

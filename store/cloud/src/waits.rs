@@ -17,7 +17,6 @@ const QUEUED_MAX: usize = 16;
 
 /// A pause before a request is repeated. Its `Display` form is a sentence for users, without URLs or credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Wait {
     /// The cause of the last attempt's failure.
     pub problem: Problem,

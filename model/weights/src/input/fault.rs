@@ -42,7 +42,6 @@ pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error + '_ {
 }
 
 /// The cause alone if [`at`] added `path` to `error`, and otherwise the whole message.
-#[doc(hidden)]
 pub fn without_path(path: &Path, error: &io::Error) -> String {
     match error.get_ref().and_then(|payload| payload.downcast_ref::<PathError>()) {
         Some(found) if found.path == path => found.cause.clone(),

@@ -29,7 +29,6 @@ pub fn parse_text<T: DeserializeOwned>(json: &str) -> Result<T, Error> {
 }
 
 /// Like [`parse_text`], for one record of a file. A syntax error on the record's first line has no line number.
-#[doc(hidden)]
 pub fn parse_record<T: DeserializeOwned>(json: &str) -> Result<T, Error> {
     parse_extent(json, Extent::Record)
 }

@@ -22,7 +22,6 @@ const QUOTES: [(&str, &str); 4] = [("\"", "\""), ("'", "'"), ("“", "”"), ("�
 
 /// The reason that a value cannot be used as a path.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum PathError {
     #[error("the path is empty")]
     Empty,
