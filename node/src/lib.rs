@@ -11,13 +11,14 @@
 //! |---|---|---|
 //! | 1 | `util` | [`ids`], [`system`], [`metrics`], and shutdown ([`lifecycle`]) |
 //! | 1 | [`config`] | flags, file and environment, validated once |
-//! | 1 | `catalog` | known models ([`registry`]), their checkpoints in the [`cloud`], and the holders of each part |
+//! | 1 | [`catalog`] | known models ([`registry`]), their checkpoints in the [`cloud`], and the holders of each part |
 //! | 2 | [`mesh`] | admission, the log's network, this node's view of the mesh, the leader's driver |
 //! | 3 | [`import`] | turns a checkpoint into a registered model |
 //! | 3 | `deployment` | the serving path of a model: [`hosting`], stages, calls to [`experts`], [`generation`], readiness |
 //! | 4 | [`perception`] | measures the memory and CPU that other programs leave |
 //! | 4 | `monitor` | read-only views: [`status`] and the [`dashboard`] |
 //! | 4 | `training` | this node's layers of a fine-tuning run, and the relay for `coel train` |
+//! | 4 | [`weights`] | the tools of `coel weights`, on a running node or a stopped one |
 //! | 5 | [`control`] | commands on the control socket |
 //! | 6 | [`runtime`] | startup, wiring and shutdown |
 //! | 7 | [`cli`] | the commands of `coel` |
@@ -27,7 +28,7 @@
 // These macros panic if the write fails; use `cli::console::note` or `writeln!`.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-mod catalog;
+pub mod catalog;
 pub mod cli;
 pub mod config;
 pub mod control;
@@ -40,6 +41,7 @@ pub mod perception;
 pub mod runtime;
 pub mod training;
 mod util;
+pub mod weights;
 
 pub use catalog::{cloud, registry};
 #[doc(inline)]
@@ -57,14 +59,6 @@ pub mod generation {
 pub mod placement {
     #[doc(inline)]
     pub use coel_placement::*;
-}
-
-/// The crate `coel-transfer`, and the decision logic of `coel weights`.
-pub mod weights {
-    #[doc(inline)]
-    pub use coel_transfer::*;
-
-    pub use crate::catalog::inventory as tools;
 }
 
 pub use coel_placement::budget;

@@ -34,8 +34,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
 use crate::config::{Limits, NodeConfig, Size, TlsFiles};
-use crate::control::data_folder::no_mesh;
-use crate::control::former_member::LEFT_MARKER;
 use crate::control::{Listener, NodeFile, dispatch};
 use crate::deployment::hosting::Broker;
 use crate::deployment::hosting::broker::Devices;
@@ -44,6 +42,8 @@ use crate::mesh;
 use crate::mesh::admission::invite::Invite;
 use crate::mesh::admission::protocol::JoinError;
 use crate::mesh::keys::MeshKeys;
+use crate::mesh::membership::data_folder::no_mesh;
+use crate::mesh::membership::former_member::LEFT_MARKER;
 use crate::mesh::membership::identity::{self, IdentityError};
 use crate::mesh::membership::readmission::Readmitted;
 use crate::mesh::membership::{duplicate, removal};

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::Once;
 
 use coel_node::control::Request;
-use coel_node::control::weights::{Report, Task};
+use coel_node::weights::{Report, Task};
 use coel_node::service::ModelInfo;
 use coel_node::status::Status;
 use coel_testnet::disk;

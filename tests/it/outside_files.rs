@@ -231,7 +231,7 @@ const UNLIMITED: [&str; 26] = [
     "node/os/",
     // Files whose length was compared first.
     "model/weights/src/input/target.rs",
-    "node/src/control/weights/exporting/folder.rs",
+    "node/src/weights/exporting/folder.rs",
     // Files that coel wrote itself.
     "gossip/src/compat.rs",
     "model/src/serve/self_check/verdicts.rs",

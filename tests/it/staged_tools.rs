@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use coel_node::control::weights::SliceRow;
+use coel_node::weights::SliceRow;
 use coel_store::{Precision, Split};
 use coel_testnet::client::Client;
 use coel_testnet::layout::{Layout, Route};

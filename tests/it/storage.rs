@@ -1,7 +1,7 @@
 //! A store-only node computes no experts, and restores the weights that others lose.
 
 use coel_node::control::Request;
-use coel_node::control::weights::SliceRow;
+use coel_node::weights::SliceRow;
 use coel_node::service::ModelInfo;
 use coel_store::ExpertId;
 use coel_testnet::node::{NodeSpec, Start};

@@ -10,7 +10,7 @@ use coel_node::experts::wire as experts;
 use coel_node::mesh::admission::handshake::{MESSAGE_BYTES_MAX, Message, VERSION};
 use coel_node::mesh::admission::protocol as admit;
 use coel_node::mesh::raft_network as raft;
-use coel_node::weights::wire as weights;
+use coel_transfer::wire as weights;
 use coel_store::{MeshId, cbor};
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::Node;

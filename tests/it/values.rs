@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_node::control::weights::Listing;
+use coel_node::weights::Listing;
 
 use crate::support::{coel, coel_at, fixture, mesh, run, turn, unloaded};
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coel_node::control::Request;
-use coel_node::control::weights::{Did, Listing, Report, SliceRow};
+use coel_node::weights::{Did, Listing, Report, SliceRow};
 use coel_node::service::ModelInfo;
 use coel_os::file::FileExt;
 use coel_store::{BlobId, ExpertId};

@@ -150,10 +150,7 @@ mod tests {
         put_manifest(&blobs, b"never arrived");
         blobs.put(b"part of a pull").unwrap();
         let mut log = MeshState::default();
-        let details = ModelDetails {
-            embedder: Some(Arc::new(entry(b"removed"))),
-            ..ModelDetails::default()
-        };
+        let details = ModelDetails { embedder: Some(Arc::new(entry(b"removed"))), ..ModelDetails::default() };
         let model = Model { name: "m".into(), ..Model::default() };
         log.apply_update(&Update::RegisterModel { id: removed, model, details }, None).unwrap();
         log.apply_update(&Update::Wish { model: removed, wish: Wish::Remove }, None).unwrap();

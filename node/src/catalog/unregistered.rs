@@ -149,11 +149,7 @@ impl Unregistered {
             return None;
         }
         let frame = self.details.frame.clone()?;
-        let details = ModelDetails {
-            frame: Some(frame),
-            embedder: known.embedder.clone(),
-            ..ModelDetails::default()
-        };
+        let details = ModelDetails { frame: Some(frame), embedder: known.embedder.clone(), ..ModelDetails::default() };
         Some(Update::RegisterModel { id: self.id, model: Model { name: name.into(), ..self.model.clone() }, details })
     }
 

@@ -233,10 +233,7 @@ impl Merge {
             inputs.push(Self::read(source, &spec, mesh, &published).await?);
         }
         let weights = self.weights.iter().copied().chain(std::iter::repeat(1.0));
-        let options = MergeOptions {
-            rank: self.rank.map(|rank| rank as usize),
-            sum: self.sum,
-        };
+        let options = MergeOptions { rank: self.rank.map(|rank| rank as usize), sum: self.sum };
         let merged = merge(&inputs.iter().zip(weights).collect::<Vec<_>>(), &options)?;
         if inputs.iter().any(|input| input.metadata.chat_format != merged.adapter.metadata.chat_format) {
             note(

@@ -13,7 +13,7 @@ use super::Failure;
 use super::console::{note, printable};
 use super::detach::LOG_NAME;
 use crate::config::DataArgs;
-use crate::control::data_folder::unusable_folder;
+use crate::mesh::membership::data_folder::unusable_folder;
 
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 const BLOCK_BYTES: u64 = 64 << 10;

@@ -12,11 +12,11 @@ use super::joined::NOT_SYNCED;
 use super::on_demand::{self, Found, Models};
 use super::print::{self, Progress};
 use super::{ClientArgs, Failure, until_ctrl_c};
-use crate::control::data_folder::unusable_folder;
 use crate::control::description::Description;
-use crate::control::former_member::FormerMember;
 use crate::control::models::{self, Removed};
 use crate::control::{ControlError, ControlRequest, Scope};
+use crate::mesh::membership::data_folder::unusable_folder;
+use crate::mesh::membership::former_member::FormerMember;
 use crate::monitor::status::{ModelState, ModelSummary};
 use crate::runtime::{self, Origin};
 

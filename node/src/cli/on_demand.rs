@@ -11,9 +11,9 @@ use coel_store::drop_ballast;
 use super::up::{self, Lifetime};
 use super::{Failure, arguments, provision};
 use crate::config::{StartArgs, stored_formats};
-use crate::control::data_folder::unusable_folder;
 use crate::control::stopped::StoppedModels;
 use crate::control::{ControlError, Scope};
+use crate::mesh::membership::data_folder::unusable_folder;
 use crate::monitor::status::StatusDocument;
 use crate::runtime::{self, Origin, RunError};
 

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 
 use coel_store::internal::{MeshState, make_logs_private};
-use coel_store::{Recovery, LogEnd, NodeId, drop_ballast};
+use coel_store::{LogEnd, NodeId, Recovery, drop_ballast};
 
 use super::{Failure, console};
 use crate::config::stored_formats;

@@ -9,7 +9,7 @@ use super::detach::{self, DetachArgs, Role};
 use super::up::{self, Lifetime};
 use super::{Failure, logs, stop};
 use crate::config::{DataArgs, StartArgs, Startup};
-use crate::control::former_member::FormerMember;
+use crate::mesh::membership::former_member::FormerMember;
 use crate::runtime::{self, Origin, RunError};
 
 /// `coel restart`.

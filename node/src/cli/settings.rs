@@ -11,11 +11,11 @@ use serde_json::json;
 
 use super::console::{note, single_line};
 use super::{ClientArgs, Failure, ScopedArgs, print};
-use crate::monitor::status::PlanDocument;
 use crate::config::spelling;
 use crate::control::request::Plan;
 use crate::control::settings::SettingsReply;
 use crate::control::{ControlRequest, Scope};
+use crate::monitor::status::PlanDocument;
 use crate::util::rung_names::RungNames;
 
 /// The arguments of `coel model precision`.

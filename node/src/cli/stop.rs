@@ -10,8 +10,8 @@ use super::console::{note, single_line};
 use super::models::Named;
 use super::{ClientArgs, Failure, Output};
 use crate::config::DataArgs;
-use crate::control::data_folder::unusable_folder;
 use crate::control::{ControlError, ControlRequest, NodeFile, Scope};
+use crate::mesh::membership::data_folder::unusable_folder;
 use crate::runtime::{self, RunError};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);

@@ -13,7 +13,7 @@ use tracing_subscriber::EnvFilter;
 use super::console::{LogWriter, note};
 use escape::{JsonLines, TextFields};
 use plain::PlainLines;
-pub(super) use plain::from_log as plain_line;
+pub(super) use plain::plain_line;
 
 /// A node's default filter: coel's own events, and dependency warnings except those that unauthenticated peers can
 /// trigger at will. Targets match by prefix, so `coel` covers all of its crates.

@@ -95,10 +95,7 @@ impl Train {
 
     /// The parts of the job that do not depend on the model.
     fn job(&self) -> Result<Job, Failure> {
-        let mut job = Job {
-            settings: self.settings().map_err(Failure::usage)?,
-            ..Job::default()
-        };
+        let mut job = Job { settings: self.settings().map_err(Failure::usage)?, ..Job::default() };
         self.device().map_err(Failure::usage)?;
         let read_text = |path: &Option<PathBuf>| {
             path.as_deref().map(|path| input::text::read_at_most(path, TEXT_BYTES_MAX)).transpose()

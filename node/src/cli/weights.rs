@@ -26,14 +26,13 @@ use super::{Failure, ScopedArgs, print, until_ctrl_c, until_interrupted};
 use crate::catalog::inventory::parts::{Extent, Selection};
 use crate::catalog::progress::Report as Progress;
 use crate::config::Size;
-use crate::control::data_folder::unusable_folder;
-use crate::control::weights::{
-    Did, ExportFiles, FetchFrom, FullListing, Report, Step, Talk, Task, leftover_notice, precision_named,
-    run_stopped,
-};
 use crate::control::{ControlError, ControlRequest, Reply, Scope};
+use crate::mesh::membership::data_folder::unusable_folder;
 use crate::mesh::now_ms;
 use crate::runtime::{self, RunError};
+use crate::weights::{
+    Did, ExportFiles, FetchFrom, Listing, Report, Step, Talk, Task, leftover_notice, precision_named, run_stopped,
+};
 use summary::Totals;
 use which::Which;
 
@@ -250,7 +249,7 @@ impl Weights {
 }
 
 /// Runs a [`Task::Ls`].
-async fn listing(scope: Scope<'_>, task: Task) -> Result<FullListing, Failure> {
+async fn listing(scope: Scope<'_>, task: Task) -> Result<Listing, Failure> {
     run_task(scope, task, ExportFiles::All, &mut Screen::new(false)).await
 }
 
@@ -261,7 +260,7 @@ async fn list(client: &ScopedArgs, task: Task, row_per_slice: bool, verbose: boo
         return print::json(&first);
     }
     let mut out = std::io::stdout();
-    let mut show = |listing: FullListing| {
+    let mut show = |listing: Listing| {
         if let Some(name) = &listing.name {
             writeln!(out, "model     {}", single_line(name))?;
         }
@@ -353,11 +352,11 @@ async fn run_offline(
     let done = loop {
         tokio::select! {
             done = &mut work => break done,
-            Some(reply) = replies.recv() => screen.show(&reply),
+            Some(reply) = replies.recv() => screen.show(&reply.into()),
         }
     };
     while let Ok(reply) = replies.try_recv() {
-        screen.show(&reply);
+        screen.show(&reply.into());
     }
     done.map_err(Failure::new)
 }

@@ -556,8 +556,7 @@ mod tests {
 
     #[test]
     fn values_that_conflict_are_both_named() {
-        let vram =
-            |device: &str| resolve("vram = '4GiB'", Flags { device: Some(device.into()), ..Flags::default() });
+        let vram = |device: &str| resolve("vram = '4GiB'", Flags { device: Some(device.into()), ..Flags::default() });
         let error = vram("cpu").unwrap_err().to_string();
         assert!(error.contains("--vram 4") && error.contains("--device cpu"), "{error}");
         let error = resolve("vram = '4GiB'\nstore_only = true", Flags::default()).unwrap_err().to_string();

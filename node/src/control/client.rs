@@ -10,8 +10,9 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use super::protocol::{Reply, is_unknown_request};
 use super::request::{ControlRequest, RequestLine};
-use super::{NodeFile, Scope, data_folder};
+use super::{NodeFile, Scope};
 use crate::catalog::progress::Report;
+use crate::mesh::membership::data_folder;
 use crate::monitor::status::StatusDocument;
 
 /// A failed control request.

@@ -1,12 +1,10 @@
 //! Handles the requests that remove members, set precisions or run long work.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use coel_cloud::Waits;
-use coel_store::internal::MeshState;
-use coel_store::{Bounds, Command, ExpertId, NodeId, NodeLabels, Outcome, Precision, Preference, Refusal};
+use coel_store::{Bounds, Command, ExpertId, NodeId, Outcome, Precision, Preference, Refusal};
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -16,29 +14,18 @@ use super::handles::{ModelHandles, NodeHandles};
 use super::leave::leave;
 use super::paging_notice::paging_notice;
 use super::progress::{self, Reporter};
-use super::{Conversation, Reply, invites, losses, settings, weights};
+use super::{Conversation, Reply, invites, losses, settings};
 use crate::catalog::progress::Report;
 use crate::mesh::membership::members::FAREWELL;
+use crate::mesh::membership::names::{find_member, to_forget};
 use crate::mesh::view::Changes;
 use crate::mesh::{MeshView, ModelView, PROPOSE_DEADLINE, ProposalError, now_ms};
 use crate::placement::Unplaceable;
 use crate::placement::models::Unloadable;
+use crate::weights;
 
 /// Interval for retrying a member's removal, and for polling until it has taken effect.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-
-/// A name that identifies no single member, or one that cannot be forgotten.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum MemberError {
-    #[error("no member is called '{name}'; `coel status` lists them")]
-    Unknown { name: String },
-    #[error("several members are called '{name}'; give one of {labels}, or one of their ids: {}", list_ids(.found))]
-    Ambiguous { name: String, labels: String, found: BTreeSet<NodeId> },
-    #[error("this node cannot forget itself; `coel leave` leaves the mesh")]
-    IsSelf,
-    #[error("{label} is not down; run `coel leave` on it, or stop it and try again")]
-    IsUp { label: String },
-}
 
 /// Runs long work and sends its progress. The work is cancelled if the client disconnects.
 pub(super) async fn run_with_progress<T, F>(
@@ -60,7 +47,7 @@ pub(super) async fn run_leave(conversation: &mut Conversation, node: &NodeHandle
     let (talk, mut said) = weights::Talk::new();
     let forward = async {
         while let Some(reply) = said.recv().await {
-            conversation.say(&reply).await;
+            conversation.say(&reply.into()).await;
         }
     };
     let (left, ()) = tokio::join!(Box::pin(leave(node, talk)), forward);
@@ -78,7 +65,8 @@ pub(super) async fn run_weights_task(
     files: weights::ExportFiles,
 ) -> anyhow::Result<Value> {
     let (talk, said) = weights::Talk::new();
-    let work = weights::run_named(node, asked, task, files, &talk);
+    let tools = node.weight_tools();
+    let work = weights::run_named(&tools, asked, task, files, &talk);
     forward_replies(conversation, said, node.importer.cloud.waits(), work).await
 }
 
@@ -86,7 +74,7 @@ pub(super) async fn run_weights_task(
 /// if the client disconnects.
 async fn forward_replies(
     conversation: &mut Conversation,
-    mut said: mpsc::Receiver<Reply>,
+    mut said: mpsc::Receiver<impl Into<Reply>>,
     mut waits: Waits,
     work: impl Future<Output = anyhow::Result<Value>>,
 ) -> anyhow::Result<Value> {
@@ -94,7 +82,7 @@ async fn forward_replies(
     let answer = loop {
         tokio::select! {
             answer = &mut work => break answer,
-            Some(reply) = said.recv() => conversation.say(&reply).await,
+            Some(reply) = said.recv() => conversation.say(&reply.into()).await,
             wait = waits.next() => conversation.report(wait.into()).await,
             () = conversation.closed() => return Err(Disconnected.into()),
         }
@@ -211,59 +199,6 @@ pub(super) async fn kick(view: &MeshView, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The members that match `name`. An id takes precedence over a name.
-fn members_named(state: &MeshState, name: &str) -> BTreeSet<NodeId> {
-    if let Ok(node) = name.parse().map(NodeId)
-        && state.members.contains_key(&node)
-    {
-        return BTreeSet::from([node]);
-    }
-    let named = state.members.iter().filter(|(node, member)| NodeLabels::matches(name, **node, &member.name));
-    named.map(|(&node, _)| node).collect()
-}
-
-/// The member with this id or name.
-pub(crate) fn find_member(state: &MeshState, name: &str) -> Result<NodeId, MemberError> {
-    let found = members_named(state, name);
-    match found.iter().collect::<Vec<_>>()[..] {
-        [] => Err(MemberError::Unknown { name: name.to_owned() }),
-        [node] => Ok(*node),
-        _ => Err(ambiguous(name, &found, &state.labels())),
-    }
-}
-
-fn ambiguous(name: &str, found: &BTreeSet<NodeId>, labels: &NodeLabels) -> MemberError {
-    let labels = labels.list(found.iter().copied());
-    MemberError::Ambiguous { name: name.to_owned(), labels, found: found.clone() }
-}
-
-fn list_ids(nodes: &BTreeSet<NodeId>) -> String {
-    let ids: Vec<_> = nodes.iter().map(ToString::to_string).collect();
-    ids.join(", ")
-}
-
-/// The member that `name` identifies, if it may be forgotten.
-fn to_forget(state: &MeshState, own: NodeId, down: &BTreeSet<NodeId>, name: &str) -> Result<NodeId, MemberError> {
-    // The name may be that of a member of a former mesh.
-    if members_named(state, name).is_empty() {
-        let former = state.former.iter().flat_map(|former| &former.members);
-        let former = former.map(|(&node, member)| (node, member.name.as_str()));
-        let is_meant =
-            |&(node, known): &(NodeId, &str)| NodeLabels::matches(name, node, known) || node.to_string() == name;
-        let found: BTreeSet<_> = former.clone().filter(is_meant).map(|(node, _)| node).collect();
-        match found.first() {
-            Some(&node) if found.len() == 1 => return Ok(node),
-            Some(_) => return Err(ambiguous(name, &found, &NodeLabels::new(former))),
-            None => {}
-        }
-    }
-    match find_member(state, name)? {
-        node if node == own => Err(MemberError::IsSelf),
-        node if !down.contains(&node) => Err(MemberError::IsUp { label: state.labels().of(node) }),
-        node => Ok(node),
-    }
-}
-
 /// Runs the check `asked`. If the check lacks information about the mesh, it is repeated whenever `changes` fires, for
 /// up to [`PROPOSE_DEADLINE`].
 pub(super) async fn once_known(
@@ -342,8 +277,6 @@ pub(super) async fn let_go(view: &MeshView, command: &Command) -> anyhow::Result
 
 #[cfg(test)]
 mod tests {
-    use coel_store::{Member, Peer};
-
     use super::*;
 
     #[tokio::test]
@@ -357,33 +290,6 @@ mod tests {
             let mut answers = [Err(ProposalError::Refused { refusal: first }), Ok(Outcome::Done)].into_iter();
             let ended = retry_refused(patience, &still_up, || std::future::ready(answers.next().unwrap())).await;
             assert_eq!(ended.is_ok(), succeeds, "{ended:?}");
-        }
-    }
-
-    #[test]
-    fn forget_requires_an_unambiguous_member_that_is_down() {
-        let member = |id: u8, name: &str| Member {
-            peer: Peer(vec![id]),
-            name: name.into(),
-            addresses: Vec::new(),
-            ..Member::default()
-        };
-        let members = [(1, "attic"), (2, "cellar"), (3, "cellar"), (4, "2")];
-        let members = members.map(|(id, name)| (NodeId(id.into()), member(id, name)));
-        let state = MeshState { members: members.into(), ..MeshState::default() };
-        let down = BTreeSet::from([NodeId(1), NodeId(2), NodeId(3), NodeId(4)]);
-        let chosen = |name, down: &BTreeSet<NodeId>| to_forget(&state, NodeId(1), down, name);
-        assert_eq!(chosen("2", &down), Ok(NodeId(2)), "an id comes before a name");
-        assert_eq!(chosen("4", &down), Ok(NodeId(4)));
-        for (name, down, why) in [
-            ("attic", &down, "coel leave"),
-            ("cellar", &down, "2, 3"),
-            ("roof", &down, "no member"),
-            ("9", &down, "no member"),
-            ("3", &BTreeSet::new(), "is not down"),
-        ] {
-            let refused = chosen(name, down).unwrap_err().to_string();
-            assert!(refused.contains(why), "{name}: {refused}");
         }
     }
 }

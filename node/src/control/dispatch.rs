@@ -13,7 +13,6 @@ use super::error::NoLogYet;
 use super::handles::{ModelHandles, NodeHandles};
 use super::models::ModelCommands;
 use super::request::{ControlRequest, RequestLine};
-use super::weights::{ExportFiles, Task};
 use super::{Conversation, Reply, adapters, adding, cache, history, invites, keys, losses, plan, settings};
 use crate::import::recognition::registered_as;
 use crate::import::restore::brought;
@@ -21,6 +20,7 @@ use crate::mesh::prompt_cache::Caches;
 use crate::mesh::{ModelView, now_ms};
 use crate::monitor::dashboard::stats::clock_offsets;
 use crate::training::Training;
+use crate::weights::{ExportFiles, Task};
 
 const NO_MODEL: &str = "no model is registered; import or pull one first";
 

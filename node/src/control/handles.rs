@@ -1,6 +1,6 @@
 //! The handles that control requests use: those of the node, and those of each model.
 
-use coel_store::{BlobId, ModelId};
+use coel_store::BlobId;
 use tokio::sync::mpsc;
 
 use crate::deployment::generation::AnswerGate;
@@ -12,6 +12,7 @@ use crate::mesh::planning::reports::ModelMeasurements;
 use crate::mesh::{MeshView, ModelView};
 use crate::monitor::status::StatusSource;
 use crate::util::lifecycle::Lifecycle;
+use crate::weights::ToolHandles;
 
 /// The handles of the whole node.
 #[derive(Clone)]
@@ -53,6 +54,16 @@ impl From<LocalDeployment> for ModelHandles {
 }
 
 impl NodeHandles {
+    pub fn weight_tools(&self) -> ToolHandles {
+        ToolHandles {
+            view: self.view.clone(),
+            deployments: self.deployments.clone(),
+            importer: self.importer.clone(),
+            parts: self.parts.clone(),
+            complain: self.complain.clone(),
+        }
+    }
+
     pub fn models(&self) -> Vec<ModelHandles> {
         self.deployments.all().into_iter().map(ModelHandles::from).collect()
     }
@@ -60,9 +71,5 @@ impl NodeHandles {
     /// The model with this name, alias or id, or else the default model if there is one.
     pub fn find_model(&self, asked: Option<&str>) -> anyhow::Result<Option<ModelHandles>> {
         Ok(self.deployments.find_or_default(asked)?.map(ModelHandles::from))
-    }
-
-    pub fn model(&self, id: ModelId) -> Option<ModelHandles> {
-        self.models().into_iter().find(|model| model.view.id() == id)
     }
 }

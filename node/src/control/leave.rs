@@ -19,11 +19,11 @@ use super::error::NoLogYet;
 use super::handles::{ModelHandles, NodeHandles};
 use super::handover::{Handover, Takeover};
 use super::paging_notice::paging_notice;
-use super::weights::{self, Talk};
 use crate::catalog::imports::Imports;
 use crate::catalog::inventory::checks::Checks;
 use crate::catalog::progress::Phase;
 use crate::mesh::{MeshView, ModelView, prompt_cache};
+use crate::weights::{self, Talk};
 
 /// Time limit for other nodes to take over, which may mean downloading all of this node's weights.
 const HANDOVER_DEADLINE: Duration = Duration::from_secs(600);
@@ -147,7 +147,7 @@ impl LeaveSteps for Leaving<'_> {
                 if let Ok(adapters) = model.loaded.adapters().registry() {
                     adapters.hand_over().await?;
                 }
-                weights::hand_over(self.handles, model, checks, &self.talk).await?;
+                weights::hand_over(&self.handles.weight_tools(), &model.deployment, checks, &self.talk).await?;
             }
             Ok(())
         })

@@ -6,12 +6,13 @@ use coel_store::internal::MeshState;
 use coel_store::{BlobId, Blobs, NodeId};
 use serde::{Deserialize, Serialize};
 
-use super::commands::{check_quorum, find_member};
+use super::commands::check_quorum;
 use crate::catalog::blob_users::adapter_layers;
 use crate::catalog::encoders::owner;
 use crate::catalog::inventory::leaving::Loss;
 use crate::catalog::inventory::replicas::DiskFacts;
 use crate::import::Importer;
+use crate::mesh::membership::names::find_member;
 use crate::mesh::weights::quota::Disk;
 use crate::util::system::run_blocking;
 

@@ -13,11 +13,9 @@ mod adding;
 pub(crate) mod cache;
 mod client;
 pub mod commands;
-pub(crate) mod data_folder;
 pub(crate) mod description;
 pub(crate) mod dispatch;
 mod error;
-pub(crate) mod former_member;
 pub(crate) mod handles;
 pub(crate) mod handover;
 mod heap;
@@ -42,7 +40,6 @@ pub(crate) mod template;
 #[cfg(test)]
 mod tests;
 pub(crate) mod training;
-pub mod weights;
 
 pub use crate::catalog::progress::{Phase, Report};
 pub use client::ControlError;

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::weights;
 use crate::catalog::progress::Report;
+use crate::weights::{Step, TaskReply};
 
 /// The start of the reply to a line that does not parse. Commands of every release depend on it.
 pub(super) const NOT_A_REQUEST: &str = "not a request: ";
@@ -35,23 +35,27 @@ pub enum Reply {
     /// with `done` and `total` both 0.
     Progress { what: String, done: u64, total: u64 },
     /// One step of a `coel weights` task.
-    Step(weights::Step),
+    Step(Step),
     /// The result.
     Done(serde_json::Value),
     /// The error message.
     Failed(String),
 }
 
-impl Reply {
-    /// The final line of a response.
-    pub(super) fn of(outcome: anyhow::Result<serde_json::Value>) -> Self {
-        outcome.map_or_else(|error| Self::Failed(error.to_string()), Self::Done)
-    }
-}
-
 impl From<Report> for Reply {
     fn from(report: Report) -> Self {
         let (what, done, total) = report.encode();
         Self::Progress { what, done, total }
+    }
+}
+
+impl From<TaskReply> for Reply {
+    fn from(reply: TaskReply) -> Self {
+        match reply {
+            TaskReply::Progress { what, done, total } => Self::Progress { what, done, total },
+            TaskReply::Step(step) => Self::Step(step),
+            TaskReply::Done(result) => Self::Done(result),
+            TaskReply::Failed(why) => Self::Failed(why),
+        }
     }
 }

@@ -11,8 +11,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-use super::weights::{FetchFrom, Task};
 use crate::import::Until;
+use crate::weights::{FetchFrom, Task};
 
 /// The first line of a connection.
 #[derive(Debug, Serialize, Deserialize)]

@@ -10,7 +10,7 @@ use coel_api::service::ModelDetails;
 use coel_model::text::model::TextModel;
 use coel_model::weights::config::ModelSpec;
 use coel_store::internal::MeshState;
-use coel_store::{Recovery, BlobError, Blobs, Log, LogError, Manifest, ModelId, NodeId, Wish};
+use coel_store::{BlobError, Blobs, Log, LogError, Manifest, ModelId, NodeId, Recovery, Wish};
 
 use super::description::{Description, Holder};
 use crate::budget::ModelSizes;

@@ -38,7 +38,7 @@ use gate::OwnGate;
 use generation::{AnswerGate, RequestHandles, Requests};
 pub(crate) use hosting::adapters;
 use hosting::{Broker, Loaded, ModelHosting, PartStore};
-pub(crate) use models::{Admitter, Hold, LocalDeployments, Supervisor, UnknownModel, resolve as resolve_model};
+pub(crate) use models::{Admitter, Hold, LocalDeployments, Supervisor, UnknownModel, resolve_model};
 pub use models::{ModelShare, ModelState, ModelSummary};
 use readiness::ModelReadiness;
 use stages::{StageHandles, Stages};

@@ -159,10 +159,7 @@ mod tests {
     fn is_same(known: &Tower, relation: Relation, tower: &Tower, files: &ExtraFiles) -> bool {
         let manifest = &describe("llama", &Default::default(), &[], Vec::new());
         let id = id_of(manifest).unwrap();
-        let mut details = ModelDetails {
-            tower: known.entry().cloned(),
-            ..ModelDetails::default()
-        };
+        let mut details = ModelDetails { tower: known.entry().cloned(), ..ModelDetails::default() };
         details.files.insert(USER_TEMPLATE.into(), "custom".into());
         let content = Content { manifest, tower, files };
         assert_eq!(identify(&content, &[]).unwrap().architecture, "llama", "alone, it has its released id");
@@ -207,10 +204,7 @@ mod tests {
                 assert_eq!(found.registered, step.checked_sub(order.len()).map(|first| models[first].id));
                 if found.registered.is_none() {
                     assert!(mesh.iter().all(|(known, _)| known.architecture != found.architecture));
-                    let details = ModelDetails {
-                        tower: tower.entry().cloned(),
-                        ..ModelDetails::default()
-                    };
+                    let details = ModelDetails { tower: tower.entry().cloned(), ..ModelDetails::default() };
                     mesh.push((Manifest { architecture: found.architecture, ..plain.clone() }, details));
                 }
             }
@@ -224,10 +218,7 @@ mod tests {
         let files = |all: &[(&str, &str)]| -> ExtraFiles {
             all.iter().map(|&(name, text)| (name.to_owned(), text.to_owned())).collect()
         };
-        let known = ModelDetails {
-            files: files(&[template, (USER_TEMPLATE, "custom")]),
-            ..ModelDetails::default()
-        };
+        let known = ModelDetails { files: files(&[template, (USER_TEMPLATE, "custom")]), ..ModelDetails::default() };
         assert!(!would_overwrite(&known, &files(&[])));
         assert!(!would_overwrite(&known, &files(&[template, tokens])));
         assert!(would_overwrite(&known, &files(&[tokens])));

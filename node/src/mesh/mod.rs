@@ -42,10 +42,10 @@ pub(crate) use view::model::ModelView;
 pub(crate) use view::models::ModelMember;
 
 // The public paths of modules that are in private folders. Code in this crate uses the folder paths.
-pub use consensus::{divergence as standing, leader_failure as suspicion, quorum, raft_network, updates};
-pub use membership::{bootstrap as welcome, duplicate as original, exclusion, identity, members, readmission};
-pub use planning::{churn as flips, leader, reports};
-pub use rpc::fan_out as questions;
+pub use consensus::{divergence, leader_failure, quorum, raft_network, updates};
+pub use membership::{bootstrap, duplicate, exclusion, identity, members, readmission};
+pub use planning::{churn, leader, reports};
+pub use rpc::fan_out;
 
 /// Timeout for a proposal, including an election.
 pub const PROPOSE_DEADLINE: Duration = Duration::from_secs(15);

@@ -8,16 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::Handle;
-use coel_store::{Recovery, Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Peer, Timing, replace_file};
+use coel_store::{Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Peer, Recovery, Timing, replace_file};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
 use crate::catalog::records;
 use crate::config::{NodeConfig, stored_formats};
-use crate::control::former_member::LEFT_MARKER;
 use crate::mesh::admission::handshake::{Greeted, Newcomer};
 use crate::mesh::admission::protocol::{self, Admitted, JoinError};
 use crate::mesh::consensus::raft_network;
+use crate::mesh::membership::former_member::LEFT_MARKER;
 use crate::mesh::membership::readmission::{Readmitted, remove_note};
 use crate::mesh::membership::{bootstrap, members, orphan, removal};
 use crate::util::ids;

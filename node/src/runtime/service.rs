@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use coel_api::internal::{EmbedRequest, Embeddings, ModelKind, RequestError, SubmittedRequest, Tokenizing};
 use coel_api::service::{
-    AdapterInfo, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull,
-    PullRefusal, Readiness, Selected, Service, ServiceError, TracedAnswer,
+    AdapterInfo, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull, PullRefusal, Readiness,
+    Selected, Service, ServiceError, TracedAnswer,
 };
 use coel_base::internal::{MemoryLedger, shell_operand};
 use coel_model::internal::ChatImages;
 use coel_model::serve::device::Device;
-use futures::future::BoxFuture;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::api_pull::ApiPuller;
@@ -283,12 +283,7 @@ impl Service for NodeService {
         self.puller.as_ref().ok_or(PullRefusal::Disabled)?.start(name)
     }
 
-    fn count(
-        &self,
-        pinned_id: &str,
-        prompt: Prompt,
-        images: ChatImages,
-    ) -> BoxFuture<'_, Result<usize, ServiceError>> {
+    fn count(&self, pinned_id: &str, prompt: Prompt, images: ChatImages) -> BoxFuture<'_, Result<usize, ServiceError>> {
         self.call_current(pinned_id.to_owned(), move |model| {
             let prompt = prompt.clone();
             let images = images.clone();

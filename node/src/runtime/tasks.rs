@@ -9,7 +9,6 @@ use coel_transfer::derive::Deriver;
 use coel_transfer::downloads::Downloads;
 use coel_transfer::serve::{FindSlice, ServeHandles};
 use coel_transfer::uploads::Uploads;
-use coel_transfer::{self as weights, wire as weight_wire};
 use futures::FutureExt;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -18,7 +17,6 @@ use super::keep_ballast;
 use super::service::NodeService;
 use super::wiring::{Node, Parts};
 use crate::control::handles::NodeHandles;
-use crate::control::weights::pushing;
 use crate::deployment::hosting::repair::{self, RepairHandles};
 use crate::deployment::hosting::{preload, reclaim};
 use crate::deployment::{LocalDeployments, Supervisor, purge, served};
@@ -39,6 +37,7 @@ use crate::perception::{self, PerceptionHandles};
 use crate::training::{self, Training};
 use crate::util::ids;
 use crate::util::metrics::Metrics;
+use crate::weights::pushing;
 
 /// A started node's tasks, and the handles that its commands and its shutdown need.
 pub(super) struct Running {
@@ -258,9 +257,11 @@ impl Starter<'_> {
         };
         self.tasks.spawn("downloads", downloads.run());
         self.tasks.spawn("repairs", repair::follow(repairs, damaged));
-        self.serve_members("weights", weight_wire::PROTOCOL, |calls| weights::serve::serve(calls, serving));
-        let commands = self.commands.clone();
-        self.serve_members("pushes", pushing::PROTOCOL, |calls| pushing::accept(calls, commands));
+        self.serve_members("weights", coel_transfer::wire::PROTOCOL, |calls| {
+            coel_transfer::serve::serve(calls, serving)
+        });
+        let tools = self.commands.weight_tools();
+        self.serve_members("pushes", pushing::PROTOCOL, |calls| pushing::accept(calls, tools));
     }
 
     fn start_planning(&mut self) {

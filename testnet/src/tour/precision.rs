@@ -5,7 +5,7 @@
 
 use anyhow::{Context, Result, ensure};
 use coel_node::config::Size;
-use coel_node::control::weights::{Listing, SliceRow};
+use coel_node::weights::{Listing, SliceRow};
 
 use super::cloud::{HIGH, LOW, LocalCloud, MIDDLE, Rung};
 use super::failover::answer;

@@ -318,9 +318,10 @@ mod tests {
         let hub = Hub::start("coel/tiny", served.path()).await.unwrap();
         let cloud = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), Limits::default()).unwrap();
         let repository = cloud.open(&"coel/tiny:Q8_0".parse().unwrap()).await.unwrap();
-        let opened = CloudCheckpoint::open_temporary(repository, dir.path().join("headers"), |_| false, HeaderRead::Exact)
-            .await
-            .unwrap();
+        let opened =
+            CloudCheckpoint::open_temporary(repository, dir.path().join("headers"), |_| false, HeaderRead::Exact)
+                .await
+                .unwrap();
         let blobs = Arc::new(Blobs::open(dir.path().join("blobs")).unwrap());
 
         let experts: Vec<_> = opened.parts().iter().filter(|part| matches!(part.kind, PartKind::Expert(_))).collect();

@@ -252,10 +252,14 @@ pub(super) mod tests {
         }
         copies.cloud = true;
         let part = &ModelPart::all(&manifest)[6];
-        let ways = [Slice::Exact, Slice::Refine].map(|slice| holders(&copies).way(part, slice, copies.cloud, |_| false));
+        let ways =
+            [Slice::Exact, Slice::Refine].map(|slice| holders(&copies).way(part, slice, copies.cloud, |_| false));
         assert_eq!(ways, [Way::Fetched(nodes([3])), Way::Fetched(nodes([3]))], "peers come first");
         copies.others.clear();
-        assert_eq!(holders(&copies).way(part, Slice::Refine, copies.cloud, |_| false).fetched_bytes(part, Slice::Refine), Some(16));
+        assert_eq!(
+            holders(&copies).way(part, Slice::Refine, copies.cloud, |_| false).fetched_bytes(part, Slice::Refine),
+            Some(16)
+        );
     }
 
     #[test]

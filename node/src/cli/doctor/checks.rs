@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use super::reach::{Endpoint, Reply, Transport};
 use crate::config::{Size, TlsFiles};
-use crate::control::former_member::FormerMember;
+use crate::mesh::membership::former_member::FormerMember;
 use crate::monitor::status::{DeploymentStatus, GpuFallback, MemberStatus, ModelSummary, StageStatus, StatusDocument};
 use crate::util::system::ProcessLimits;
 

@@ -33,7 +33,7 @@ fn label(level: Level) -> &'static str {
 }
 
 /// A warning or an error from a text log, as a plain line. `None` for any other line.
-pub fn from_log(line: &str) -> Option<String> {
+pub fn plain_line(line: &str) -> Option<String> {
     let (_time, record) = line.split_once(' ')?;
     let (level, record) = record.trim_start().split_once(' ')?;
     let level = [Level::WARN, Level::ERROR].into_iter().find(|known| known.as_str() == level)?;
@@ -134,15 +134,15 @@ mod tests {
 
     #[test]
     fn a_logged_warning_loses_its_time_and_target() {
-        let plain = from_log("2026-01-01T00:00:01Z  WARN coel_node::runtime: slow: very");
+        let plain = plain_line("2026-01-01T00:00:01Z  WARN coel_node::runtime: slow: very");
         assert_eq!(plain.as_deref(), Some("Warning: slow: very"));
-        assert_eq!(from_log("desk is up: http://127.0.0.1:4680"), None);
+        assert_eq!(plain_line("desk is up: http://127.0.0.1:4680"), None);
     }
 
     #[test]
     fn a_logged_warning_reads_like_one_of_a_foreground_node() {
         let logged = r#"2026-01-01T00:00:01Z  WARN epoch{epoch=1}: coel_node::hosting: cannot load reason="x \"y\" z=1" size=2 GiB"#;
-        assert_eq!(from_log(logged).unwrap(), r#"Warning: cannot load (size 2 GiB): x "y" z=1"#);
+        assert_eq!(plain_line(logged).unwrap(), r#"Warning: cannot load (size 2 GiB): x "y" z=1"#);
         assert_eq!(parse_fields(r#"failed error="x" is not valid"#).to_string(), r#"failed: "x" is not valid"#);
     }
 }

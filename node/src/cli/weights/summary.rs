@@ -6,7 +6,7 @@ use comfy_table::Table;
 
 use crate::cli::print;
 use crate::config::Size;
-use crate::control::weights::{Did, Group, Listing, Report, SliceRow, Step};
+use crate::weights::{Did, Group, Listing, Report, SliceRow, Step};
 
 /// The precision that a slice or a rung stands for, and its place in a list.
 fn precision(slice: &str) -> (u8, &str) {
@@ -163,7 +163,7 @@ mod tests {
     use coel_store::BlobId;
 
     use super::*;
-    use crate::control::weights::{Details, Tally};
+    use crate::weights::{Details, Tally};
 
     #[test]
     fn times_are_shown_in_the_largest_unit() {
@@ -235,6 +235,11 @@ mod tests {
             others: Vec::new(),
             fetch_bytes: here.then_some(0),
             from: Vec::new(),
+            other_ids: Vec::new(),
+            from_ids: Vec::new(),
+            single_copy: false,
+            rung: None,
+            pending: false,
         };
         let slices = [
             ("config.json", "file", true),
@@ -244,7 +249,7 @@ mod tests {
             ("0.1", "exact", false),
             ("0.2", "exact", true),
         ];
-        let rows = by_precision(&Listing { model: "m".into(), node: "a".into(), slices: slices.map(row).into() });
+        let rows = by_precision(&Listing { slices: slices.map(row).into(), ..Listing::default() });
         let said = Vec::from_iter(rows.iter().map(|it| format!("{} {} {}", it.row.slice, it.what, it.row.bytes)));
         assert_eq!(said, ["base trunk 10", "exact trunk, 2 experts 30", "exact 1 expert 10", "file other files 10"]);
     }

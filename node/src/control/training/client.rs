@@ -21,7 +21,7 @@ use coel_train::{Base, Device, MESSAGE_BYTES_MAX, Pipeline, Request, Rows, Stage
 use serde::de::DeserializeOwned;
 
 use crate::control::request::RequestLine;
-use crate::control::{explain_older, ControlError, ControlRequest, NodeFile, Reply, Scope};
+use crate::control::{ControlError, ControlRequest, NodeFile, Reply, Scope, explain_older};
 use crate::training::entry::{Ask, ModelFiles, TrainingPlan};
 use crate::training::tables::Lookup;
 use crate::training::wire::{self, Assembler, Fault, Hello, Job, Packet, Ready, SILENCE};

@@ -61,8 +61,8 @@ use crate::util::metrics::Metrics;
 use crate::util::rung_names::{RungNames, source_type};
 use adapter::RequestAdapter;
 pub use answers::{AnswerGate, Answering};
-pub use hits::{CacheHits, Miss};
 use hits::HitLog;
+pub use hits::{CacheHits, Miss};
 use permits::Permits;
 use prompt::Encoding;
 

@@ -25,7 +25,7 @@ use tracing::{debug, info, warn};
 
 use super::corruption::{CorruptBlobs, is_corrupt};
 use super::roles::Role;
-use super::slicing::make;
+use super::slicing::make_slices;
 use super::{Hosted, HostingError, ModelHosting};
 use crate::catalog::registry::ModelMeta;
 use crate::util::ids;
@@ -429,7 +429,7 @@ impl PartStore {
         let slices = wanted.slices.clone();
         let made = run_blocking(move || {
             let _turn = turn;
-            make(&blobs, kind, &slices, &which)
+            make_slices(&blobs, kind, &slices, &which)
         })
         .await;
         match made {

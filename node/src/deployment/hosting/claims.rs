@@ -214,7 +214,11 @@ mod tests {
         assert_eq!(correction(&state, NODE, &now, Some(MODEL), true), Some(ready), "7 is not assigned");
         let told = placed(&[(0, Some(Q8)), (1, Some(Q4)), (2, Some(Q8))], true);
         assert_eq!(correction(&told, NODE, &now, Some(MODEL), true), None);
-        assert_eq!(correction(&placed(&[(0, None)], false), NODE, &held(&[(0, Q8)]), None, true), None, "nothing serves yet");
+        assert_eq!(
+            correction(&placed(&[(0, None)], false), NODE, &held(&[(0, Q8)]), None, true),
+            None,
+            "nothing serves yet"
+        );
         let trunk = Command::Ready { node: NODE, epoch: Epoch(3), experts: BTreeMap::new(), trunk: true };
         assert_eq!(correction(&placed(&[(0, None)], false), NODE, &held(&[]), Some(MODEL), true), Some(trunk));
         let empty = ModelSnapshot::new(MODEL, MeshState::default().into());

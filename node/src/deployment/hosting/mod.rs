@@ -63,7 +63,7 @@ pub(crate) use driver::run_until;
 pub(crate) use kv_growth::KvNeed;
 pub(crate) use kv_holds::KvHold;
 pub use loaded::{HeldExperts, LoadProgress, Loaded, LoadedModel, Released, WeakLoaded};
-pub use slicing::make as make_slices;
+pub use slicing::make_slices;
 pub(crate) use space::watch_space;
 pub(crate) use tasks::keep;
 

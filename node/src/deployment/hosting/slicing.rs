@@ -1,6 +1,6 @@
 //! Makes slices locally from exact weights, instead of fetching them.
 //!
-//! Slicing is deterministic, so a correct slice matches its hash in the manifest, and [`make`] keeps no other. The
+//! Slicing is deterministic, so a correct slice matches its hash in the manifest, and [`make_slices`] keeps no other. The
 //! exact weights therefore need no verification beforehand, and are verified only after a failure, to find its cause.
 //! Memory use does not grow with the size of the part. The caller decides whether to slice or to fetch.
 
@@ -33,7 +33,7 @@ pub enum MakeError {
 ///
 /// # Errors
 /// [`MakeError`]. Some of the wanted slices may still have been stored.
-pub fn make(blobs: &Blobs, part: PartKind, slices: &Slices, wanted: &[Slice]) -> Result<(), MakeError> {
+pub fn make_slices(blobs: &Blobs, part: PartKind, slices: &Slices, wanted: &[Slice]) -> Result<(), MakeError> {
     let made = try_make(blobs, part, slices, wanted);
     if made.is_err() {
         blobs.verify(&slices.exact)?;
@@ -141,15 +141,15 @@ mod tests {
         let blobs = Blobs::open(dir.path()).unwrap();
         let (kind, slices) = expert(&blobs);
         let (base, refine) = (slices.base.clone().unwrap(), slices.refine.clone().unwrap());
-        make(&blobs, kind.clone(), &slices, &[Slice::Refine]).unwrap();
+        make_slices(&blobs, kind.clone(), &slices, &[Slice::Refine]).unwrap();
         assert_eq!((blobs.has(&base.id), blobs.verify(&refine).is_ok()), (false, true));
-        make(&blobs, kind.clone(), &slices, &[Slice::Base, Slice::Refine]).unwrap();
+        make_slices(&blobs, kind.clone(), &slices, &[Slice::Base, Slice::Refine]).unwrap();
         blobs.verify(&base).unwrap();
         assert_eq!(blobs.usage().used_bytes, slices.blobs().map(|blob| blob.bytes).sum::<u64>());
 
         // A slice that does not match the manifest is rejected.
         let other = Slices { base: Some(BlobEntry::of(b"another format's")), ..slices };
-        let refused = make(&blobs, kind, &other, &[Slice::Base]).unwrap_err();
+        let refused = make_slices(&blobs, kind, &other, &[Slice::Base]).unwrap_err();
         assert!(matches!(refused, MakeError::Blob(BlobError::MadeOther { .. })), "{refused}");
     }
 
@@ -166,7 +166,7 @@ mod tests {
             let mut spoilt = whole.clone();
             spoilt[at] ^= 0x40;
             std::fs::write(&path, spoilt).unwrap();
-            let refused = make(&blobs, kind.clone(), &slices, &[Slice::Base, Slice::Refine]).unwrap_err();
+            let refused = make_slices(&blobs, kind.clone(), &slices, &[Slice::Base, Slice::Refine]).unwrap_err();
             assert!(
                 matches!(refused, MakeError::Blob(BlobError::Corrupt { id, .. }) if id == slices.exact.id),
                 "{refused}"
@@ -174,7 +174,7 @@ mod tests {
         }
         assert_eq!(blobs.usage().used_bytes, slices.exact.bytes, "nothing is left of it");
         blobs.remove(&slices.exact.id).unwrap();
-        let missing = make(&blobs, kind, &slices, &[Slice::Base]).unwrap_err();
+        let missing = make_slices(&blobs, kind, &slices, &[Slice::Base]).unwrap_err();
         assert!(matches!(missing, MakeError::Blob(BlobError::Missing { .. })), "{missing}");
     }
 }

@@ -145,7 +145,7 @@ impl LocalDeployments {
     /// The model with this name, alias, id or id prefix.
     pub fn find(&self, asked: &str) -> Result<LocalDeployment, UnknownModel> {
         let log = self.view().mesh();
-        resolve(&log, asked).and_then(|id| self.get(id)).ok_or_else(|| self.why_unknown(&log, asked))
+        resolve_model(&log, asked).and_then(|id| self.get(id)).ok_or_else(|| self.why_unknown(&log, asked))
     }
 
     /// The model that is [asked for](Self::find), or else the default model if there is one.
@@ -255,7 +255,7 @@ impl LocalDeployments {
 }
 
 /// Resolves any name that the API accepts, or a unique prefix of an id.
-pub(crate) fn resolve(state: &MeshState, asked: &str) -> Option<ModelId> {
+pub(crate) fn resolve_model(state: &MeshState, asked: &str) -> Option<ModelId> {
     let default = || state.default.filter(|_| DEFAULT_NAMES.contains(&asked));
     let by_api_name = || {
         let models = registered_models(state);

@@ -370,7 +370,10 @@ mod tests {
         let (hub, dir) = (Hub::start("coel/tiny", &model).await.unwrap(), tempfile::tempdir().unwrap());
         let cloud = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), Limits::default()).unwrap();
         let repository = cloud.open(&"coel/tiny".parse().unwrap()).await.unwrap();
-        let checkpoint = CloudCheckpoint::open_temporary(repository, dir.path().join("headers"), is_model_file, HeaderRead::Ahead).await.unwrap();
+        let checkpoint =
+            CloudCheckpoint::open_temporary(repository, dir.path().join("headers"), is_model_file, HeaderRead::Ahead)
+                .await
+                .unwrap();
         let checkpoint = Arc::new(checkpoint);
         let bytes = |part: &Part| part.header().len() as u64 + part.data_bytes();
         let (largest, part) = checkpoint.parts().iter().enumerate().max_by_key(|(_, part)| bytes(part)).unwrap();

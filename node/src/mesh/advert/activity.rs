@@ -107,8 +107,8 @@ impl Activity {
             space_taken_bytes,
             context_tokens: self.contexts.advertised(),
             offload_bytes_s: self
-            .offload
-            .and_then(|both| Some([NonZeroU64::new(both.gpu.bytes_s)?, NonZeroU64::new(both.host.bytes_s)?])),
+                .offload
+                .and_then(|both| Some([NonZeroU64::new(both.gpu.bytes_s)?, NonZeroU64::new(both.host.bytes_s)?])),
         }
     }
 

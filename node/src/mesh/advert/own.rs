@@ -24,8 +24,8 @@ use super::models::ModelAdverts;
 use crate::budget::{Holdings, Offer};
 use crate::catalog::work::Work;
 use crate::config::Limits;
-use crate::placement::models::NodeBudget;
 use crate::placement::Allowance;
+use crate::placement::models::NodeBudget;
 
 pub(super) const PROBLEM_CHARS_MAX: usize = 400;
 

@@ -9,12 +9,17 @@
 //! - [`removal`]: remembers a removal that the log may lack.
 //! - [`readmission`]: rejoins under a new id after the log was rolled back or diverged.
 //! - [`orphan`]: detects that the mesh has lost this node's admission.
+//! - [`names`]: finds a member by id or name.
+//! - [`former_member`], [`data_folder`]: explain why no member runs on a data folder.
 
 pub mod bootstrap;
+pub(crate) mod data_folder;
 pub mod duplicate;
 pub mod exclusion;
+pub(crate) mod former_member;
 pub mod identity;
 pub mod members;
+pub(crate) mod names;
 pub(crate) mod orphan;
 pub mod readmission;
 pub(crate) mod releases;

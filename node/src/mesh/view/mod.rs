@@ -1,8 +1,10 @@
 //! The mesh as this node sees it: the agreed state, liveness and each member's offer.
 //!
-//! [`MeshView`] bundles the handles to gossip and the log. It turns their state into plain values, and proposes this
-//! node's commands. The submodules derive more from it:
+//! [`MeshView`] bundles the handles to gossip and the log. It turns their state into plain values. The submodules
+//! derive more from it:
 //!
+//! - `proposals`: the quorum, and this node's commands.
+//! - `changes`: waits until the view changes.
 //! - `model`: `ModelView`, for the code that serves one model.
 //! - `models`: each member's state for a model, and the inputs for deciding which models are loaded.
 //! - `progress`: the imports, loads and background work of all members.
@@ -13,18 +15,19 @@
 //! - `serving`: whether this node is serving.
 
 mod busy_nodes;
+mod changes;
 mod entry_only;
 pub(super) mod model;
 pub(super) mod models;
 pub(crate) mod polling;
 pub(crate) mod progress;
+mod proposals;
 mod rest;
 pub(crate) mod serving;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use coel_gossip::{Handle, PeerId, PeerView};
 use coel_model::internal::disk::PromptCache;
@@ -32,33 +35,23 @@ use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::{KlBudget, WireCosts};
 use coel_placement::internal::MembershipFacts;
 use coel_store::internal::MeshState;
-use coel_store::{Command, ExpertId, Log, ModelId, NodeId, Outcome, Placement, Precision, ProposeError};
-use futures::future::BoxFuture;
+use coel_store::{ExpertId, Log, ModelId, NodeId, Placement, Precision};
 use tokio::sync::watch;
 
+pub use self::changes::Changes;
 use self::models::Adverts;
-use self::rest::WatcherRest;
 use self::serving::ServingSignal;
 use super::advert::heard::Heard;
 use super::advert::{self, ModelAdvert, ModelOffer, OwnOffer};
-use super::consensus::divergence::{explain, parted_from_voter};
-use super::consensus::quorum::Quorum;
 use super::foreground::Waiters;
 use super::keys::KeyUses;
 use super::local::Local;
 use super::membership::exclusion::ExclusionReason;
 use super::membership::releases::{OtherRelease, Releases};
-use super::{PROPOSE_DEADLINE, ProposalError};
 use crate::budget::Offer;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::placement::{HomeReport, Liveness, MemberFacts};
 use crate::util::ids;
-
-/// A commit normally takes less than this, unless the leader or the quorum is lost.
-const TYPICAL_COMMIT_TIME: Duration = Duration::from_millis(250);
-/// Time, on top of two round trips, after which a voter counts as unresponsive for an interactive command.
-const VOTER_TIMEOUT: Duration = Duration::from_millis(500);
-const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 
 type Reports = Arc<BTreeMap<NodeId, HomeReport>>;
 
@@ -190,160 +183,6 @@ impl MeshView {
     pub fn leader(&self) -> Option<NodeId> {
         let leader = *self.log.leader().borrow();
         leader.filter(|leader| !self.down().contains(leader))
-    }
-
-    /// The voters, classified by gossip's liveness.
-    pub fn quorum(&self) -> Quorum {
-        let voters = self.log.voters().borrow().clone();
-        self.quorum_of(voters)
-    }
-
-    /// The quorum that tolerates the fewest further failures. During a change of voters, a commit also needs a quorum
-    /// of the old voters, which may be the weaker one.
-    pub fn weakest_quorum(&self) -> Quorum {
-        let all = self.quorum();
-        let old = self.quorum_of(self.log.settled_voters());
-        if !old.voters.is_empty() && old.spare() < all.spare() { old } else { all }
-    }
-
-    fn quorum_of(&self, voters: BTreeSet<NodeId>) -> Quorum {
-        let state = self.mesh();
-        let peers = self.peers();
-        // `None` for a voter that is not a member, or that gossip does not list. It counts as neither up nor down.
-        let liveness_of = |node: &NodeId| {
-            let member = state.members.get(node)?;
-            if *node == self.node() {
-                Some(Liveness::Up)
-            } else {
-                peers.get(&ids::peer_id(&member.peer)?).map(liveness)
-            }
-        };
-        let (down, rest): (BTreeSet<_>, BTreeSet<_>) =
-            voters.iter().copied().partition(|node| liveness_of(node) == Some(Liveness::Down));
-        let (disqualified, rest): (BTreeSet<_>, BTreeSet<_>) =
-            rest.into_iter().partition(|node| self.has_lost_log(*node));
-        let up = rest.into_iter().filter(|node| liveness_of(node).is_some()).collect();
-        Quorum { voters, up, down, disqualified }
-    }
-
-    /// Whether a member reports that its log was rolled back or diverged.
-    fn has_lost_log(&self, node: NodeId) -> bool {
-        if node == self.node() {
-            return self.log.standing().borrow().is_lost();
-        }
-        let peer = self.mesh().members.get(&node).and_then(|member| ids::peer_id(&member.peer));
-        peer.and_then(|peer| self.peers().get(&peer).map(advert::has_lost_log)).unwrap_or(false)
-    }
-
-    /// Explains a lost quorum and how to restore it. `None` unless the quorum is lost.
-    pub fn quorum_lost(&self) -> Option<String> {
-        if let Some(why) = self.only_voter_lost() {
-            return Some(why);
-        }
-        let general_reason = self.quorum().why_lost(&self.mesh().labels())?;
-        Some(self.exclusion().or_else(|| self.upgrade_blocks_quorum()).unwrap_or(general_reason))
-    }
-
-    /// The explanation if the only voter cannot commit because its log was rolled back or diverged.
-    fn only_voter_lost(&self) -> Option<String> {
-        let standing = *self.log.standing().borrow();
-        if standing.is_lost() && self.votes_alone() {
-            return Some(explain(standing, true));
-        }
-        let voters = self.log.voters().borrow().clone();
-        if voters.len() != 1 {
-            return None;
-        }
-        let only = voters.first()?;
-        let has_diverged = self.log.parted().borrow().contains_key(only) || self.has_lost_log(*only);
-        has_diverged.then(|| parted_from_voter(self.mesh().labels().get(*only).unwrap_or("it")))
-    }
-
-    /// Resolves with [`Self::quorum_lost`] as soon as there is such a reason.
-    pub(super) async fn until_quorum_lost(&self) -> String {
-        let mut peers = self.gossip.peers();
-        let mut voters = self.log.voters();
-        loop {
-            peers.mark_unchanged();
-            voters.mark_unchanged();
-            if let Some(why) = self.quorum_lost() {
-                return why;
-            }
-            let changed = tokio::select! {
-                changed = peers.changed() => changed,
-                changed = voters.changed() => changed,
-            };
-            if changed.is_err() {
-                // The node is shutting down. Never resolve, because the caller's proposal fails with the log's own
-                // error.
-                return std::future::pending().await;
-            }
-        }
-    }
-
-    /// Resolves once too few voters respond to form a majority.
-    pub(super) async fn until_too_few_answer(&self) -> String {
-        loop {
-            tokio::time::sleep(TYPICAL_COMMIT_TIME).await;
-            let quorum = self.quorum();
-            let round_trips = self.round_trips_us();
-            let farthest_us = quorum.voters.iter().filter_map(|voter| round_trips.get(voter)).max().copied();
-            let round_trip = Duration::from_micros(farthest_us.unwrap_or(0).into()).min(ROUND_TRIP_MAX);
-            let answering = self.log.answering_voters(VOTER_TIMEOUT + 2 * round_trip).await;
-            let able_to_vote = &answering - &quorum.disqualified;
-            let why_too_few = quorum.absent(&able_to_vote, &self.mesh().labels());
-            // The voters may have changed during the check.
-            if let Some(why) = why_too_few
-                && *self.log.voters().borrow() == quorum.voters
-            {
-                return why;
-            }
-        }
-    }
-
-    /// [Proposes](Self::propose) an interactive command, and fails as soon as too few voters respond. The user can
-    /// simply retry, so this does not wait for gossip's slower failure detector.
-    ///
-    /// # Errors
-    /// [`ProposalError`].
-    pub async fn propose_for_person(&self, command: Command) -> Result<Outcome, ProposalError> {
-        tokio::select! {
-            proposed = self.propose(command) => proposed,
-            why = self.until_too_few_answer() => Err(ProposalError::QuorumLost { why }),
-        }
-    }
-
-    /// Proposes a command, retrying across leader changes.
-    ///
-    /// # Errors
-    /// [`ProposalError`]; at once if the quorum is lost, or as soon as it is.
-    pub async fn propose(&self, command: Command) -> Result<Outcome, ProposalError> {
-        self.with_quorum(self.log.propose(command, PROPOSE_DEADLINE)).await
-    }
-
-    /// Awaits a proposal for as long as there is a quorum, and turns a refusal into an error.
-    async fn with_quorum(
-        &self,
-        proposal: BoxFuture<'_, Result<Outcome, ProposeError>>,
-    ) -> Result<Outcome, ProposalError> {
-        if let Some(why) = self.quorum_lost() {
-            return Err(ProposalError::NoQuorum { why });
-        }
-        let outcome = tokio::select! {
-            outcome = proposal => outcome?,
-            why = self.until_quorum_lost() => return Err(ProposalError::QuorumLost { why }),
-        };
-        match outcome {
-            Outcome::Refused(refusal) => Err(ProposalError::Refused { refusal }),
-            outcome => Ok(outcome),
-        }
-    }
-
-    /// Whether this node is the only voter.
-    pub fn votes_alone(&self) -> bool {
-        let voters = self.log.voters();
-        let voters = voters.borrow();
-        voters.len() == 1 && voters.contains(&self.node())
     }
 
     /// The explanation and remedy if a member rejects this node. Either the mesh was recovered without this node, or
@@ -580,107 +419,6 @@ impl MeshView {
     /// Whether this node's log has caught up to its own admission.
     pub(crate) fn is_member(&self, state: &MeshState) -> bool {
         state.members.contains_key(&self.node())
-    }
-
-    /// Subscribes to changes of the view.
-    pub fn changes(&self) -> Changes {
-        Changes {
-            state: self.log.shown_state(),
-            leader: self.log.leader(),
-            peers: self.gossip.peers(),
-            offer: self.offer.subscribe(),
-            direct: self.heard.offer_changes(),
-            models: self.registry.subscribe(),
-            releases: self.releases.clone(),
-            seen: Vec::new(),
-            rest: WatcherRest::default(),
-        }
-    }
-}
-
-/// Waits for changes of a [`MeshView`].
-pub struct Changes {
-    state: watch::Receiver<Arc<MeshState>>,
-    leader: watch::Receiver<Option<NodeId>>,
-    peers: watch::Receiver<Arc<BTreeMap<PeerId, PeerView>>>,
-    offer: watch::Receiver<Arc<Offer>>,
-    direct: watch::Receiver<()>,
-    models: watch::Receiver<BTreeMap<ModelId, Arc<ModelMeta>>>,
-    releases: Releases,
-    /// The peers as last reported.
-    seen: Vec<PeerSummary>,
-    rest: WatcherRest,
-}
-
-/// The state of a peer, without the measurements that change even in an idle mesh.
-#[derive(PartialEq)]
-struct PeerSummary {
-    peer: PeerId,
-    liveness: Liveness,
-    started_ms: u64,
-    facts_version: u64,
-    is_heard: bool,
-}
-
-impl PeerSummary {
-    fn new(peer: PeerId, view: &PeerView) -> Self {
-        Self {
-            peer,
-            liveness: liveness(view),
-            started_ms: view.started_ms,
-            facts_version: view.facts_version,
-            is_heard: view.last_heard.is_some(),
-        }
-    }
-}
-
-impl Changes {
-    /// Waits until something has changed since the last call. `false` once the log or the network has stopped.
-    pub async fn changed(&mut self) -> bool {
-        self.next(true).await
-    }
-
-    /// Like [`Self::changed`], but ignores round trips and load from other programs, which change even in an idle mesh.
-    pub(crate) async fn changed_ignoring_measurements(&mut self) -> bool {
-        self.next(false).await
-    }
-
-    /// Ends the reaction to the last change, and returns the end of the [rest] that follows. A watcher that sleeps before
-    /// its next wait calls this first, so that the sleep does not count as work.
-    pub(crate) fn end_reaction(&mut self) -> Option<Instant> {
-        let members = self.state.borrow().members.len();
-        self.rest.end(Instant::now(), members)
-    }
-
-    async fn next(&mut self, with_measurements: bool) -> bool {
-        if let Some(until) = self.end_reaction() {
-            tokio::time::sleep_until(until.into()).await;
-        }
-        let peers = async {
-            loop {
-                let changed = self.peers.changed().await;
-                if with_measurements || changed.is_err() {
-                    break changed;
-                }
-                let peers = self.peers.borrow().clone();
-                let peers = self.releases.split(peers).usable;
-                let current: Vec<_> = peers.iter().map(|(peer, view)| PeerSummary::new(*peer, view)).collect();
-                if current != self.seen {
-                    self.seen = current;
-                    break changed;
-                }
-            }
-        };
-        let changed = tokio::select! {
-            changed = self.state.changed() => changed,
-            changed = self.leader.changed() => changed,
-            changed = peers => changed,
-            changed = self.offer.changed() => changed,
-            changed = self.direct.changed() => changed,
-            changed = self.models.changed() => changed,
-        };
-        self.rest = WatcherRest::ReactingSince(Instant::now());
-        changed.is_ok()
     }
 }
 

@@ -79,7 +79,7 @@ impl ModelView {
 
     /// Like [`MeshView::changes`], without those of other models.
     pub fn changes(&self) -> Changes {
-        Changes { state: self.watch_model(), offer: self.offer.subscribe(), ..self.whole.changes() }
+        self.whole.changes().narrowed(self.watch_model(), self.offer.subscribe())
     }
 
     /// See [`MeshView::for_planner`].

@@ -31,9 +31,7 @@ use crate::catalog::imports::ImportProgress;
 use crate::deployment::ModelSummary;
 use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::role::Role;
-use crate::monitor::status::{
-    DeploymentStatus, HopStatus, MoveStatus, NodeAllowance, PlacementDetails, record_of,
-};
+use crate::monitor::status::{DeploymentStatus, HopStatus, MoveStatus, NodeAllowance, PlacementDetails, record_of};
 use coel_api::service::{Audience, Overview, Readiness};
 
 /// A layer's live routing counts replace those from calibration once they average this many per expert.

@@ -11,10 +11,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     AdapterStatus, Counts, DeploymentStatus, DeviceStatus, GossipStatus, GpuFallback, LadderStatus, MemberStatus,
-    MemoryStatus, ModelState, ModelSummary, PlacementDetails, RemovalStatus, ReplicaStatus, SingleCopy, WireStatus,
+    MemoryStatus, ModelState, ModelSummary, PlacementDetails, RemovalStatus, ReplicaStatus, WireStatus,
 };
 use crate::catalog::imports::ImportProgress;
 use crate::mesh::view::progress::{WorkKind, WorkStatus};
+use crate::mesh::weights::single_copies::SingleCopy;
 use crate::util::system::ProcessLimits;
 
 /// A node's view of itself, the mesh and one selected model, as `coel status --json` prints it.

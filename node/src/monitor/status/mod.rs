@@ -19,7 +19,6 @@ mod moves;
 mod paging;
 mod plan;
 mod report;
-mod single_copies;
 pub(crate) mod unused;
 pub(crate) mod warnings;
 
@@ -52,7 +51,6 @@ pub use models::RemovalStatus;
 pub use moves::{Handover, MoveStatus};
 pub use plan::PlanDocument;
 pub(crate) use report::{Selected, StatusSource};
-pub use single_copies::SingleCopy;
 
 /// The record of `model`. Without a model, it has the settings that the first one will get.
 pub(crate) fn record_of(state: &MeshState, model: Option<ModelId>) -> &ModelRecord {

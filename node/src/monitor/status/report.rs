@@ -18,7 +18,7 @@ use super::unused::{LossyFlags, Traffic};
 use super::warnings::{diverged_log, full_disk, vote_note, warnings, wrong_weights};
 use super::{
     Counts, DeploymentStatus, GossipStatus, LadderStatus, MemberStatus, OwnFigures, PlacementDetails, ReplicaStatus,
-    SingleCopy, StatusDocument, WireStatus, expert_key, record_of,
+    StatusDocument, WireStatus, expert_key, record_of,
 };
 use crate::budget::Limits;
 use crate::catalog::imports::Imports;
@@ -28,6 +28,7 @@ use crate::deployment::readiness::{self, ModelReadiness};
 use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::mesh::consensus::divergence::explain;
 use crate::mesh::membership::readmission::lost_decisions;
+use crate::mesh::weights::single_copies::SingleCopy;
 use crate::mesh::{MeshView, ModelView, Quorum};
 use crate::util::metrics::Metrics;
 use crate::util::system::ProcessLimits;

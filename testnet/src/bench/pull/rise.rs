@@ -9,9 +9,9 @@ use anyhow::{Result, bail};
 use coel_cloud::internal::list_hashes;
 use coel_cloud::testing::Hub;
 use coel_node::control::Request;
-use coel_node::control::weights::{FetchFrom, Report, Task};
+use coel_node::weights::{FetchFrom, Report, Task};
 use coel_node::internal::add_model;
-use coel_node::weights::tools::parts::Selection;
+use coel_node::catalog::inventory::parts::Selection;
 use coel_store::{Precision, Split};
 
 use super::{CLOUD_BYTES_S, LAN, REPOSITORY};

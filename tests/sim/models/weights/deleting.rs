@@ -7,7 +7,7 @@ use coel_node::internal::inventory::{
     Checks, DiskLedger, DiskShare, Fate, Judged, Tenant, UsedBlobs, WeightFile, Worth, fate, is_whole, plan,
 };
 use coel_node::internal::last_copies;
-use coel_node::weights::tools::parts::ModelPart;
+use coel_node::catalog::inventory::parts::ModelPart;
 use coel_store::{BlobId, ModelId, Precision, Update};
 
 use crate::models::checks::machine_of;

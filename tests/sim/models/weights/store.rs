@@ -7,7 +7,7 @@ use std::time::Duration;
 use coel_node::budget::Holdings;
 use coel_node::internal::inventory::{DiskShare, plan};
 use coel_node::placement::internal::SpaceReading;
-use coel_node::weights::tools::parts::ModelPart;
+use coel_node::catalog::inventory::parts::ModelPart;
 use coel_store::internal::Standing;
 use coel_store::{BlobEntry, ModelId, Precision, Slices};
 

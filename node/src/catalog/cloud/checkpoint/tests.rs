@@ -18,7 +18,10 @@ async fn remote_checkpoint_matches_local_and_reads_only_headers() {
     let (hub, dir) = (Hub::start("coel/tiny", fixture()).await.unwrap(), tempfile::tempdir().unwrap());
     let cloud = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), Limits::default()).unwrap();
     let repository = cloud.open(&"coel/tiny".parse().unwrap()).await.unwrap();
-    let opened = CloudCheckpoint::open_temporary(repository, dir.path().join("headers"), is_model_file, HeaderRead::Ahead).await.unwrap();
+    let opened =
+        CloudCheckpoint::open_temporary(repository, dir.path().join("headers"), is_model_file, HeaderRead::Ahead)
+            .await
+            .unwrap();
     let local = Checkpoint::open(&fixture()).unwrap();
     assert_eq!(opened.parts(), parts(&local));
     let weights = std::fs::read(fixture().join("model.safetensors")).unwrap();
@@ -50,7 +53,10 @@ async fn part_keys_are_stable_until_the_file_changes() {
     let cloud = Cloud::new(Environment::new(environment), Limits::default()).unwrap();
     let keys = async |location: &str| {
         let repository = cloud.open(&location.parse().unwrap()).await.unwrap();
-        let opened = CloudCheckpoint::open_temporary(repository, dir.path().join("headers"), is_model_file, HeaderRead::Ahead).await.unwrap();
+        let opened =
+            CloudCheckpoint::open_temporary(repository, dir.path().join("headers"), is_model_file, HeaderRead::Ahead)
+                .await
+                .unwrap();
         opened.parts().iter().map(|part| opened.part_key(part)).collect::<Vec<_>>()
     };
     let folder = served.path().display().to_string();
@@ -118,7 +124,10 @@ async fn a_tiktoken_vocabulary_is_fetched_with_the_headers() {
     let hub = Hub::start("coel/tiny", served.path()).await.unwrap();
     let cloud = Cloud::new(Environment::new([("HF_ENDPOINT", hub.endpoint())]), Limits::default()).unwrap();
     let repository = cloud.open(&"coel/tiny".parse().unwrap()).await.unwrap();
-    let opened = CloudCheckpoint::open_temporary(repository, dir.path().join("headers"), is_model_file, HeaderRead::Ahead).await.unwrap();
+    let opened =
+        CloudCheckpoint::open_temporary(repository, dir.path().join("headers"), is_model_file, HeaderRead::Ahead)
+            .await
+            .unwrap();
     assert!(opened.files().iter().any(|file| file.name == TIKTOKEN));
     assert!(opened.headers().read_files().unwrap().iter().any(|(name, _)| name == TIKTOKEN));
 }
@@ -133,7 +142,11 @@ async fn an_ngram_hash_must_agree_with_the_configuration() {
     let check = async |config: &serde_json::Value| {
         std::fs::write(served.path().join(CONFIG), config.to_string()).unwrap();
         let repository = cloud.open(&"coel/tiny".parse().unwrap()).await.unwrap();
-        CloudCheckpoint::open_temporary(repository, dir.path().join("headers"), is_model_file, HeaderRead::Ahead).await.unwrap().check_ngram_hash().await
+        CloudCheckpoint::open_temporary(repository, dir.path().join("headers"), is_model_file, HeaderRead::Ahead)
+            .await
+            .unwrap()
+            .check_ngram_hash()
+            .await
     };
     let mut config = serde_json::from_slice(&std::fs::read(source.join(CONFIG)).unwrap()).unwrap();
     check(&config).await.unwrap();

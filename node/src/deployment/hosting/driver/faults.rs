@@ -123,8 +123,7 @@ impl Driver {
 
     /// Deletes the model's entries on all members.
     pub(super) async fn clear_prompt_caches(&self) {
-        if let Err(why) = self.settings.caches.begin_clear(self.node.view.id()).await
-        {
+        if let Err(why) = self.settings.caches.begin_clear(self.node.view.id()).await {
             warn!(why, "cannot clear the prompt cache");
         }
     }

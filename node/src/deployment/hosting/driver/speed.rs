@@ -32,10 +32,7 @@ impl Driver {
         Hosted { device, engine, .. }: &Hosted,
         earlier: Option<Benchmark>,
     ) -> Result<DeviceOffer, EngineError> {
-        let mut offer = DeviceOffer {
-            speed: Some(engine.measure_speed().await?.into()),
-            ..DeviceOffer::default()
-        };
+        let mut offer = DeviceOffer { speed: Some(engine.measure_speed().await?.into()), ..DeviceOffer::default() };
         offer.set_prefill_speedup(engine.prefill_speedup());
         offer.offload = engine.offload_benchmark().map(benchmark::offload_speeds);
         offer.is_disturbed = self.has_outside_load() || engine.benchmark_wait_share() > WAIT_SHARE_MAX;

@@ -127,10 +127,7 @@ impl ModelOffer {
     /// Tells the planners that this node has no disk space for the model. The node's first regular offer replaces this.
     pub fn offer_no_space(&self) {
         let mut stages = StageOffer::default();
-        let device = DeviceOffer {
-            memory_bytes: self.limits().memory_bytes,
-            ..DeviceOffer::default()
-        };
+        let device = DeviceOffer { memory_bytes: self.limits().memory_bytes, ..DeviceOffer::default() };
         stages.devices = vec![device];
         stages.space_bytes = Some(0);
         self.details().activity.space_bytes = (Some(0), 0);

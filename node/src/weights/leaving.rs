@@ -6,9 +6,9 @@ use anyhow::anyhow;
 use coel_store::{NodeId, Precision, Update};
 use tracing::info;
 
-use super::Talk;
 use super::pushing::{PARTS_MAX, push_parts};
 use super::stock::{Stock, StockError};
+use super::{Talk, ToolHandles};
 use crate::catalog::blob_users::manifest_of;
 use crate::catalog::imports::rungs_path;
 use crate::catalog::inventory::checks::Checks;
@@ -19,7 +19,7 @@ use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::inventory::spare::WeightFile;
 use crate::catalog::progress::Phase;
 use crate::config::Size;
-use crate::control::handles::{ModelHandles, NodeHandles};
+use crate::deployment::LocalDeployment;
 use crate::mesh::weights::quota::Disk;
 use crate::util::system::run_blocking;
 
@@ -35,8 +35,8 @@ const FILES_PER_REPORT: usize = 64;
 /// A part cannot be copied. This is an error for a pulled model too, since its cloud source may be gone. Only a
 /// ladder's disposable ranges may be left behind.
 pub(crate) async fn hand_over(
-    node: &NodeHandles,
-    model: &ModelHandles,
+    node: &ToolHandles,
+    model: &LocalDeployment,
     checks: &mut Checks,
     talk: &Talk,
 ) -> anyhow::Result<()> {
@@ -61,7 +61,7 @@ pub(crate) async fn hand_over(
     Ok(())
 }
 
-async fn hand_over_stock(node: &NodeHandles, stock: &Stock, checks: &mut Checks, talk: &Talk) -> anyhow::Result<()> {
+async fn hand_over_stock(node: &ToolHandles, stock: &Stock, checks: &mut Checks, talk: &Talk) -> anyhow::Result<()> {
     let importer = &node.importer;
     check_hashed(stock)?;
     stock.rehash_changed().await;

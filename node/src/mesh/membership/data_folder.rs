@@ -24,7 +24,7 @@ pub(crate) fn unusable_folder(data: &Path) -> Option<String> {
 }
 
 /// The error message for finding no node on `data`.
-pub(super) fn no_node(data: &Path) -> String {
+pub(crate) fn no_node(data: &Path) -> String {
     if let Some(why) = unusable_folder(data) {
         return why;
     }

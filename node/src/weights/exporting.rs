@@ -36,7 +36,7 @@ use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of};
 use crate::catalog::progress::Phase;
 use crate::catalog::registry::held_extra_files;
 use crate::config::Size;
-use crate::control::former_member::FormerMember;
+use crate::mesh::membership::former_member::FormerMember;
 use crate::util::system::run_blocking;
 
 /// Writes the checkpoint to `dir`, in weight files of at most `shard_bytes` bytes of tensors, unless `wanted` leaves

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use anyhow::anyhow;
 use coel_store::internal::MeshState;
-use coel_store::{Recovery, BlobId, Blobs, Deployment, Log, Manifest, ModelId, NodeId};
+use coel_store::{BlobId, Blobs, Deployment, Log, Manifest, ModelId, NodeId, Recovery};
 use tracing::warn;
 
 use super::stock::{Stock, StockError};

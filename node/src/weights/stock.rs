@@ -14,6 +14,7 @@ use coel_store::{
 
 use super::running::Running;
 
+use super::ToolHandles;
 use crate::budget::Offer;
 use crate::catalog::blob_users::manifest_of;
 use crate::catalog::inventory::copies::Copies;
@@ -21,10 +22,10 @@ use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, slot_of, s
 use crate::catalog::inventory::ranges::disposable;
 use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::registry::RegistryError;
-use crate::control::commands::{MemberError, find_member};
-use crate::control::data_folder::no_node;
-use crate::control::handles::{ModelHandles, NodeHandles};
+use crate::deployment::LocalDeployment;
 use crate::deployment::hosting::HeldExperts;
+use crate::mesh::membership::data_folder::no_node;
+use crate::mesh::membership::names::{MemberError, find_member};
 use crate::placement::Liveness;
 use crate::util::ids;
 use crate::util::rung_names::RungNames;
@@ -65,7 +66,7 @@ impl Stock {
     ///
     /// # Errors
     /// The model has been removed, or its metadata cannot be obtained.
-    pub(crate) async fn of(node: &NodeHandles, handles: &ModelHandles) -> Result<Self, StockError> {
+    pub(crate) async fn of(node: &ToolHandles, handles: &LocalDeployment) -> Result<Self, StockError> {
         let view = &handles.view;
         let model = view.id();
         let importer = &node.importer;

@@ -16,7 +16,7 @@ use coel_store::internal::reclaim_space;
 use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, free_disk_bytes, replace_file};
 
 use crate::config::Size;
-use crate::control::weights::details::ExportedFile;
+use crate::weights::details::ExportedFile;
 
 /// Suffix of an incomplete weight file.
 pub(super) const PARTIAL: &str = ".partial";

@@ -13,9 +13,9 @@ use super::stock::Stock;
 use super::{Did, FetchFrom, Report, Step, Stocks, Talk};
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::progress::Phase;
-use crate::control::former_member::FormerMember;
 use crate::deployment::hosting::corruption::is_corrupt;
 use crate::deployment::hosting::make_slices;
+use crate::mesh::membership::former_member::FormerMember;
 use crate::mesh::prompt_cache::clear_stopped;
 use crate::util::system::run_blocking;
 

@@ -19,11 +19,9 @@ use tracing::{debug, info};
 
 use super::fetching::{fetch, fetch_tower};
 use super::stock::Stock;
-use super::{Details, FetchFrom, Report, Shares, Talk, leftovers, until_removed};
+use super::{Details, FetchFrom, Report, Shares, Talk, TaskReply, ToolHandles, leftovers, until_removed};
 use crate::catalog::inventory::parts::{ModelPart, Selection};
 use crate::catalog::progress::Phase;
-use crate::control::Reply;
-use crate::control::handles::NodeHandles;
 use crate::mesh::MeshView;
 use crate::util::ids;
 
@@ -156,23 +154,23 @@ pub(super) async fn converse(
             .map_err(|error| broken(&error))?
             .ok_or_else(|| broken(&"it is not accepting more pushes at the moment"))?;
         match decode(&frame)? {
-            Reply::Progress { what, done, total } => {
+            TaskReply::Progress { what, done, total } => {
                 let phase = Phase::parse(&what);
                 talk.progress(&phase.renamed(format!("{name} is {}", phase.name)), done, total);
             }
-            Reply::Step(step) => talk.did(step).await,
-            Reply::Done(report) => {
+            TaskReply::Step(step) => talk.did(step).await,
+            TaskReply::Done(report) => {
                 let mut report: Report = serde_json::from_value(report).map_err(|error| broken(&error))?;
                 *lock(&talk.details) = std::mem::take(&mut report.details);
                 return Ok(Report { fault: report.fault.map(|fault| format!("{name}: {fault}")), ..report });
             }
-            Reply::Failed(why) => bail!("{name}: {why}"),
+            TaskReply::Failed(why) => bail!("{name}: {why}"),
         }
     }
 }
 
 /// Serves push requests until the swarm stops.
-pub(crate) async fn accept(mut incoming: Incoming, node: NodeHandles) {
+pub(crate) async fn accept(mut incoming: Incoming, node: ToolHandles) {
     let permits = Arc::new(Semaphore::new(PUSHES_MAX));
     while let Some((peer, stream)) = incoming.next().await {
         // Dropping the stream tells the sender that this node takes no more pushes at the moment.
@@ -187,7 +185,7 @@ pub(crate) async fn accept(mut incoming: Incoming, node: NodeHandles) {
     }
 }
 
-async fn answer(mut stream: FrameStream, node: &NodeHandles) -> anyhow::Result<()> {
+async fn answer(mut stream: FrameStream, node: &ToolHandles) -> anyhow::Result<()> {
     let Some(frame) = stream.recv().await? else { return Ok(()) };
     let peer = stream.peer();
     let (talk, mut heard) = Talk::new();
@@ -201,7 +199,7 @@ async fn answer(mut stream: FrameStream, node: &NodeHandles) -> anyhow::Result<(
         if request.version != VERSION {
             bail!("push protocol version {}; this node uses version {VERSION}", request.version);
         }
-        let model = node.model(request.model);
+        let model = node.deployments.all().into_iter().find(|model| model.view.id() == request.model);
         let model = model.with_context(|| format!("this node does not know the model {} yet", request.model))?;
         let mut stock = Stock::of(node, &model).await?;
         if request.is_extra {
@@ -244,10 +242,10 @@ async fn answer(mut stream: FrameStream, node: &NodeHandles) -> anyhow::Result<(
     while let Ok(reply) = heard.try_recv() {
         send(&mut stream, &reply).await?;
     }
-    send(&mut stream, &Reply::of(done)).await
+    send(&mut stream, &done.map_or_else(|error| TaskReply::Failed(error.to_string()), TaskReply::Done)).await
 }
 
-async fn send(stream: &mut FrameStream, reply: &Reply) -> anyhow::Result<()> {
+async fn send(stream: &mut FrameStream, reply: &TaskReply) -> anyhow::Result<()> {
     Ok(stream.send(&encode(reply)?).await?)
 }
 
@@ -273,9 +271,9 @@ mod tests {
         let report = Report { did: [(Did::Fetched, Tally { blobs: 2, bytes: 1 << 40 })].into(), ..Report::default() };
         let step = Step { did: Did::Failed, part: "3.17".into(), slice: None, bytes: 3, note: Some("why".into()) };
         for reply in [
-            Reply::Step(step),
-            Reply::Progress { what: "fetching".into(), done: 1, total: 2 },
-            Reply::Done(serde_json::to_value(report).unwrap()),
+            TaskReply::Step(step),
+            TaskReply::Progress { what: "fetching".into(), done: 1, total: 2 },
+            TaskReply::Done(serde_json::to_value(report).unwrap()),
         ] {
             assert_eq!(decode(&encode(&reply).unwrap()), Ok(reply));
         }

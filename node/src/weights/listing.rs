@@ -13,18 +13,35 @@ use crate::catalog::encoders::census_id;
 use crate::catalog::inventory::copies::{Holders, Way};
 use crate::catalog::inventory::parts::{ModelPart, PartName, Selection, slice_name, stored_precision};
 use crate::catalog::inventory::share::DiskShare;
-use crate::monitor::status::SingleCopy;
+use crate::mesh::weights::single_copies::SingleCopy;
 use crate::util::system::run_blocking;
 
 /// The output of `coel weights ls`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listing {
     /// The model's id.
     pub model: String,
     /// The name of the node that made this listing.
     pub node: String,
+    #[serde(default)]
+    pub node_id: Option<NodeId>,
+    /// The display label of each member.
+    #[serde(default)]
+    pub labels: BTreeMap<NodeId, String>,
     /// One row per slice, in manifest order.
     pub slices: Vec<SliceRow>,
+    /// Covers all models. Empty for a stopped node.
+    #[serde(default)]
+    pub single_copies: Vec<SingleCopy>,
+    /// The size of this node's files that belong to no model.
+    #[serde(default)]
+    pub leftover_bytes: u64,
+    /// The model's name.
+    #[serde(default)]
+    pub name: Option<String>,
+    /// The ids of the mesh's other models, sorted by name.
+    #[serde(default)]
+    pub other_models: Vec<String>,
 }
 
 /// One slice of a part.
@@ -50,58 +67,27 @@ pub struct SliceRow {
     pub fetch_bytes: Option<u64>,
     /// The sources of that download.
     pub from: Vec<String>,
-}
-
-/// A [`Listing`] with a node id for each name.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct FullListing {
-    model: String,
-    node: String,
-    #[serde(default)]
-    node_id: Option<NodeId>,
-    /// The display label of each member.
-    #[serde(default)]
-    labels: BTreeMap<NodeId, String>,
-    slices: Vec<FullRow>,
-    /// Covers all models. Empty for a stopped node.
-    #[serde(default)]
-    pub single_copies: Vec<SingleCopy>,
-    /// The size of this node's files that belong to no model.
-    #[serde(default)]
-    pub leftover_bytes: u64,
-    /// The model's name.
-    #[serde(default)]
-    pub name: Option<String>,
-    /// The ids of the mesh's other models, sorted by name.
-    #[serde(default)]
-    pub other_models: Vec<String>,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-struct FullRow {
-    #[serde(flatten)]
-    row: SliceRow,
     /// In the order of `others`.
     #[serde(default)]
-    other_ids: Vec<NodeId>,
+    pub other_ids: Vec<NodeId>,
     /// In the order of `from`; empty for the cloud.
     #[serde(default)]
-    from_ids: Vec<NodeId>,
+    pub from_ids: Vec<NodeId>,
     /// Whether only one disk has its part at the needed precision.
     #[serde(default)]
-    single_copy: bool,
+    pub single_copy: bool,
     /// For a ladder, the quantization type of the rung that the slice belongs to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    rung: Option<String>,
+    pub rung: Option<String>,
     /// Whether no node has downloaded and hashed this ladder range yet. `blob` is then a placeholder.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pending: bool,
+    pub pending: bool,
 }
 
-impl FullListing {
+impl Listing {
     /// Replaces node names with unique labels, so that nodes of the same name stay distinct, and slice names with rung
     /// names.
-    pub(crate) fn labelled(mut self) -> Listing {
+    pub(crate) fn labelled(mut self) -> Self {
         let relabel = |node: &NodeId, name: &mut String| {
             if let Some(label) = self.labels.get(node) {
                 name.clone_from(label);
@@ -110,18 +96,18 @@ impl FullListing {
         if let Some(node) = &self.node_id {
             relabel(node, &mut self.node);
         }
-        for FullRow { row, other_ids, from_ids, rung, .. } in &mut self.slices {
-            if let Some(rung) = rung.as_ref() {
+        for row in &mut self.slices {
+            if let Some(rung) = &row.rung {
                 row.slice.clone_from(rung);
             }
-            for (node, name) in other_ids.iter().zip(&mut row.others) {
+            for (node, name) in row.other_ids.iter().zip(&mut row.others) {
                 relabel(node, name);
             }
-            for (node, name) in from_ids.iter().zip(&mut row.from) {
+            for (node, name) in row.from_ids.iter().zip(&mut row.from) {
                 relabel(node, name);
             }
         }
-        Listing { model: self.model, node: self.node, slices: self.slices.into_iter().map(|full| full.row).collect() }
+        self
     }
 }
 
@@ -139,7 +125,7 @@ pub(super) async fn list(
     which: Selection,
     missing: bool,
     node: Option<&str>,
-) -> anyhow::Result<FullListing> {
+) -> anyhow::Result<Listing> {
     let stock = stocks.any().clone();
     let node = node.map(|called| stock.member(called)).transpose()?;
     run_blocking(move || {
@@ -166,7 +152,7 @@ pub(super) async fn list(
         let leftover_bytes = ledger.leftover_bytes(&files);
         let mut others = Vec::from_iter(stock.state.registrations().filter(|(id, _)| *id != stock.model));
         others.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
-        Ok(FullListing {
+        Ok(Listing {
             name: Some(stock.model_name()),
             other_models: others.iter().map(|(id, _)| id.to_string()).collect(),
             model: stock.model.to_string(),
@@ -219,7 +205,7 @@ impl<'a> Rows<'a> {
         }
     }
 
-    fn row(&self, part: &ModelPart<'_>, slice: Slice) -> FullRow {
+    fn row(&self, part: &ModelPart<'_>, slice: Slice) -> SliceRow {
         let blobs = &self.stock.blobs;
         let blob = part.blob(slice).expect("a slice of this part");
         let cloud = self.stock.source_of(part, slice).filter(|_| self.stock.running.is_some());
@@ -228,7 +214,7 @@ impl<'a> Rows<'a> {
         let names = |nodes: &[NodeId]| nodes.iter().map(|&node| name(self.stock, node)).collect();
         let other_ids: Vec<_> = self.holders.of(part, slice).into_iter().collect();
         let from_ids: Vec<_> = way.sources().collect();
-        let row = SliceRow {
+        SliceRow {
             part: part.name.to_string(),
             slice: if matches!(part.name, PartName::File(_)) { "file" } else { slice_name(slice) }.into(),
             bytes: blob.bytes,
@@ -242,14 +228,10 @@ impl<'a> Rows<'a> {
                 Way::Cloud => cloud.cloned().into_iter().collect(),
                 _ => names(&from_ids),
             },
-        };
-        let rung = self.stock.rung(&part.name, slice).map(|rung| rung.name.clone());
-        FullRow {
-            row,
             other_ids,
             from_ids,
             single_copy: self.single.contains(&part.name),
-            rung,
+            rung: self.stock.rung(&part.name, slice).map(|rung| rung.name.clone()),
             pending: blob.is_pending(),
         }
     }
@@ -312,6 +294,11 @@ mod tests {
             others: others.iter().map(ToString::to_string).collect(),
             fetch_bytes: Some(if here { 0 } else { 10 }),
             from: if here { Vec::new() } else { others.iter().map(ToString::to_string).collect() },
+            other_ids: Vec::new(),
+            from_ids: Vec::new(),
+            single_copy: false,
+            rung: None,
+            pending: false,
         };
         let slices = vec![
             row("config.json", "file", true, &["b"], Some(5)),
@@ -322,7 +309,7 @@ mod tests {
             row("0.3", "exact", false, &["b"], None),
             row("0.4", "exact", false, &["c"], None),
         ];
-        let listing = Listing { model: "m".into(), node: "a".into(), slices };
+        let listing = Listing { slices, ..Listing::default() };
         let groups = listing.groups();
         let said: Vec<_> =
             groups.iter().map(|group| (group.what.as_str(), group.row.bytes, group.row.fetch_bytes)).collect();

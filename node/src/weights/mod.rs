@@ -22,10 +22,12 @@ mod cleaning;
 mod details;
 mod exporting;
 mod fetching;
+mod handles;
 mod leaving;
 mod leftovers;
 mod listing;
 pub mod pushing;
+mod reply;
 pub(crate) mod running;
 mod shares;
 pub(crate) mod stock;
@@ -43,22 +45,22 @@ use coel_store::{Blobs, Bounds, Deployment, Precision, Slice};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 
-use super::Reply;
-use super::handles::{ModelHandles, NodeHandles};
 use crate::budget::Unmet;
 use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
 use crate::catalog::inventory::succession::successor;
 use crate::catalog::progress::{self, Phase};
 use crate::config::Size;
+use crate::deployment::LocalDeployment;
 use crate::mesh::foreground::Need;
 use crate::util::rung_names::RungNames;
 use crate::util::system::run_blocking;
 
 pub use details::{Details, ExportedFile};
+pub(crate) use handles::ToolHandles;
 pub(crate) use leaving::hand_over;
 pub(crate) use leftovers::leftover_notice;
-pub(crate) use listing::FullListing;
 pub use listing::{Group, Listing, SliceRow};
+pub use reply::TaskReply;
 use shares::Shares;
 use stocks::{Stocks, Wanted};
 
@@ -254,14 +256,14 @@ impl Report {
 /// Sends a task's progress events and totals them for its report.
 #[derive(Debug)]
 pub struct Talk {
-    to: mpsc::Sender<Reply>,
+    to: mpsc::Sender<TaskReply>,
     report: Mutex<Report>,
     details: Mutex<Details>,
 }
 
 impl Talk {
     /// Creates the sender and its receiver.
-    pub fn new() -> (Self, mpsc::Receiver<Reply>) {
+    pub fn new() -> (Self, mpsc::Receiver<TaskReply>) {
         let (to, heard) = mpsc::channel(64);
         (Self { to, report: Mutex::default(), details: Mutex::default() }, heard)
     }
@@ -273,16 +275,16 @@ impl Talk {
             let tally = report.did.entry(step.did).or_default();
             *tally = Tally { blobs: tally.blobs + 1, bytes: tally.bytes + step.bytes };
         }
-        let _ = self.to.send(Reply::Step(step)).await;
+        let _ = self.to.send(TaskReply::Step(step)).await;
     }
 
     /// Reports progress. Only the latest value matters, so it is dropped if the channel is full.
-    pub(super) fn progress(&self, phase: &Phase, done: u64, total: u64) {
+    pub(crate) fn progress(&self, phase: &Phase, done: u64, total: u64) {
         let _ = self.to.try_send(progress::Report::step(phase, done, total).into());
     }
 
     /// Sends a remark for the command to print.
-    pub(super) async fn tell(&self, report: progress::Report) {
+    pub(crate) async fn tell(&self, report: progress::Report) {
         let _ = self.to.send(report.into()).await;
     }
 
@@ -299,7 +301,12 @@ impl Talk {
 }
 
 /// The weights of `model`. If the task lists, moves or deletes slices, waits until the model is sliced.
-async fn stock_for(node: &NodeHandles, model: &ModelHandles, task: &Task, talk: &Talk) -> anyhow::Result<stock::Stock> {
+async fn stock_for(
+    node: &ToolHandles,
+    model: &LocalDeployment,
+    task: &Task,
+    talk: &Talk,
+) -> anyhow::Result<stock::Stock> {
     let needs_slices = match task {
         Task::Verify { .. } | Task::Export { .. } => false,
         Task::Ls { .. } | Task::Gc { .. } => true,
@@ -323,7 +330,7 @@ async fn stock_for(node: &NodeHandles, model: &ModelHandles, task: &Task, talk: 
 /// Runs a task on the model named `asked`. Without a name, `verify` and `gc` cover all models, and other tasks cover
 /// the default model.
 pub(crate) async fn run_named(
-    node: &NodeHandles,
+    node: &ToolHandles,
     asked: Option<&str>,
     task: Task,
     files: ExportFiles,
@@ -343,7 +350,7 @@ pub(crate) async fn run_named(
 
 /// Does the part of [`run_named`] that concerns this node's own disk.
 async fn run_here(
-    node: &NodeHandles,
+    node: &ToolHandles,
     asked: Option<&str>,
     task: Task,
     files: ExportFiles,
@@ -351,7 +358,7 @@ async fn run_here(
 ) -> anyhow::Result<serde_json::Value> {
     let is_importing = node.importer.imports.is_running() || node.view.has_unlisted_blobs();
     let is_stale = matches!(task, Task::Gc { .. }) && !leftovers::catch_up(&node.view).await;
-    let all = node.models();
+    let all = node.deployments.all();
     if asked.is_none() && all.is_empty() {
         // An import may have started while the log caught up.
         let is_importing = is_importing || node.importer.imports.is_running();
@@ -360,7 +367,7 @@ async fn run_here(
         return leftovers::run(data, blobs, Default::default(), is_importing, is_stale, task, talk).await;
     }
     let mut stocks = Vec::new();
-    let chosen = match node.find_model(asked)? {
+    let chosen = match node.deployments.find_or_default(asked)? {
         _ if asked.is_none() && task.covers_disk() => all,
         Some(model) => vec![model],
         // Without a default, the mesh has only embedding models.
@@ -373,7 +380,7 @@ async fn run_here(
     for model in chosen {
         let mut stock = stock_for(node, &model, &task, talk).await;
         if let Ok(stock::Stock { running: Some(running), .. }) = &mut stock {
-            running.hosting = Some(model.deployment.hosting());
+            running.hosting = Some(model.hosting());
         }
         stocks.push(stock.map(|stock| (stock, Deployment::default())));
     }
