@@ -25,6 +25,7 @@ use coel_model::weights::gguf::{self, Metadata, TensorType, Writer};
 use coel_model::weights::matrix::DType;
 use coel_model::weights::packed::Encoding;
 use coel_model::weights::tensors::Tensors;
+use coel_node::catalog::inventory::parts::Selection;
 use coel_node::dashboard::stats::NodeStats;
 use coel_node::experts::wire as experts;
 use coel_node::http::fuzzing::{accepts_chat, accepts_completion, accepts_message, accepts_response};
@@ -35,13 +36,12 @@ use coel_node::mesh::admission::handshake;
 use coel_node::mesh::admission::invite::Invite;
 use coel_node::mesh::advert::Advert;
 use coel_node::placement::HomeReport;
-use coel_node::weights::tools::parts::Selection;
-use coel_node::weights::wire as weights;
 use coel_pipeline::fuzzing as stages;
 use coel_store::internal::{Removal, RemovalKind};
 use coel_store::log::fuzzing as log;
 use coel_store::{BlobEntry, BlobId, ExpertId, FileEntry, Manifest, MeshId, NodeId, PartEntry, Slices, cbor, manifest};
 use coel_train::{Batch, Device, LayerState, Pass, Rows, Segment, Stage, Worker};
+use coel_transfer::wire as weights;
 use data_encoding::BASE64URL_NOPAD;
 
 #[path = "shares.rs"]

@@ -149,7 +149,7 @@ async fn a_chat_resumes_after_its_system_prompt_and_its_last_user_message() {
 
 /// The memory for one of two stages. The planner gives every stage the buffers of the model's widest layer.
 pub fn stage_bytes(shares: &Shares) -> u64 {
-    shares.stage(2) + Footprint::of_spec(shares.sizes.spec()).buffer_bytes(CHUNK_ROWS).saturating_sub(shares.entry())
+    shares.stage(2) + Footprint::of(shares.sizes.spec()).buffer_bytes(CHUNK_ROWS).saturating_sub(shares.entry())
 }
 
 async fn check_family(family: &str) {

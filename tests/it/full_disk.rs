@@ -9,8 +9,8 @@ use std::process::Command;
 use std::sync::Once;
 
 use coel_node::control::ControlRequest;
-use coel_node::control::weights::{Report, Task};
 use coel_node::status::StatusDocument;
+use coel_node::weights::{Report, Task};
 use coel_testnet::disk;
 use coel_testnet::mesh::Mesh;
 use coel_testnet::node::{NodeSpec, Start};

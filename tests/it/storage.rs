@@ -1,6 +1,6 @@
 //! A store-only node computes no experts, and restores the weights that others lose.
 
-use coel_node::control::weights::SliceRow;
+use coel_node::weights::SliceRow;
 use coel_store::ExpertId;
 use coel_testnet::node::{NodeSpec, Start};
 

@@ -5,7 +5,7 @@ use std::fs::Permissions;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coel_node::control::weights::{Did, Listing, Report, SliceRow};
+use coel_node::weights::{Did, Listing, Report, SliceRow};
 use coel_os::file::FileExt;
 use coel_store::{BlobId, ExpertId};
 use coel_testnet::mesh::Mesh;

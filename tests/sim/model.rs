@@ -44,7 +44,7 @@ fn make_facts(id: ModelId, experts: impl Iterator<Item = ExpertId>, exact_bytes:
             .map(|id| (id, slices(&id.to_string(), [exact_bytes, exact_bytes * 5 / 16, exact_bytes / 4])))
             .collect(),
     };
-    let sizes = ModelSizes::of_spec(&manifest, 10, &config);
+    let sizes = ModelSizes::of(&manifest, 10, &config);
     ModelFacts { id, manifest: Arc::new(manifest), sizes: Arc::new(sizes) }
 }
 

@@ -98,7 +98,7 @@ pub struct Footprint {
 
 impl Footprint {
     /// The whole model, at the element type of its checkpoint.
-    pub fn of_spec(spec: &ModelSpec) -> Self {
+    pub fn of(spec: &ModelSpec) -> Self {
         Self::of_range(spec, 0..spec.layers().len())
     }
 
@@ -345,7 +345,7 @@ mod tests {
 
     #[test]
     fn sliding_windows_store_and_read_less_than_full_attention() {
-        let [full, mixed] = [4, 1].map(|full| Footprint::of_spec(&spec(full, false)));
+        let [full, mixed] = [4, 1].map(|full| Footprint::of(&spec(full, false)));
         assert_eq!(full.kv_bytes(F16, 4090), 4 * 4096 * LAYER_BYTES, "whole pages");
         let window = (Window::new(64, PAGE_TOKENS).pool_pages(4096 / PAGE_TOKENS) * PAGE_TOKENS) as u64;
         assert!(window < 2048);
@@ -357,7 +357,7 @@ mod tests {
 
     #[test]
     fn kv_tokens_in_returns_the_largest_count_that_fits() {
-        for footprint in [0, 1, 4].map(|full| Footprint::of_spec(&spec(full, false))) {
+        for footprint in [0, 1, 4].map(|full| Footprint::of(&spec(full, false))) {
             for bytes in (0..4 << 20).step_by(8191) {
                 let tokens = footprint.kv_tokens_in(F16, bytes);
                 assert!(footprint.kv_bytes(F16, tokens) <= bytes && footprint.kv_bytes(F16, tokens + 1) > bytes);
@@ -386,7 +386,7 @@ mod tests {
         for range in [0..0, 2..2, 4..4] {
             let empty = Footprint::of_range(&spec, range);
             assert_eq!((empty.trunk_bytes, empty.kv_bytes(F16, 4096), empty.kv_bytes_per_token(F16)), (0, 0, 0));
-            assert!((1..=Footprint::of_spec(&spec).buffer_bytes(8)).contains(&empty.buffer_bytes(8)));
+            assert!((1..=Footprint::of(&spec).buffer_bytes(8)).contains(&empty.buffer_bytes(8)));
         }
     }
 

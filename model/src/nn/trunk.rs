@@ -41,7 +41,7 @@ pub struct Trunk {
 
 impl Trunk {
     /// Takes the trunk from `tensors`, which must hold it and nothing else.
-    pub fn load_with_spec(kernels: &dyn DynKernels, spec: &ModelSpec, tensors: &Tensors) -> Result<Self, LoadError> {
+    pub fn load(kernels: &dyn DynKernels, spec: &ModelSpec, tensors: &Tensors) -> Result<Self, LoadError> {
         Self::load_range(kernels, spec, 0..spec.layers().len(), tensors)
     }
 
@@ -138,7 +138,7 @@ pub(crate) fn needed_tensors(spec: &ModelSpec, layers: Range<usize>) -> Vec<Tens
 
 /// Takes the weights of expert `id` from `tensors`, which must hold that expert and nothing else. Weights are copied
 /// only if their stored layout differs from the kernels'.
-pub fn expert_weights_with_spec(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<Gated<Weight>, LoadError> {
+pub fn expert_weights(spec: &ModelSpec, id: ExpertId, tensors: &Tensors) -> Result<Gated<Weight>, LoadError> {
     refuse_unused(tensors, &layout::expert_tensors(spec, id))?;
     let [gate, up, down] = layer_weights::expert(spec, id, tensors)?;
     if !up.is_mapped() {

@@ -69,7 +69,7 @@ pub(super) fn scratch_buffer_bytes(spec: &ModelSpec, rows: usize) -> u64 {
 
 /// The rows of the model's wide batches: as many as its scratch buffer allows, and at least twice an ordinary batch's.
 pub(super) fn wide_rows(spec: &ModelSpec) -> usize {
-    let expert_bytes = spec.experts().count() as u64 * Footprint::of_spec(spec).expert_bytes;
+    let expert_bytes = spec.experts().count() as u64 * Footprint::of(spec).expert_bytes;
     let bytes_max = (expert_bytes / WIDE_SCRATCH_SHARE).min(WIDE_SCRATCH_MAX);
     let fits = |rows: &usize| scratch_buffer_bytes(spec, *rows) <= bytes_max;
     [WIDE_ROWS, WIDE_ROWS / 2].into_iter().find(fits).unwrap_or(2 * CHUNK_ROWS)
@@ -77,7 +77,7 @@ pub(super) fn wide_rows(spec: &ModelSpec) -> usize {
 
 /// GPU memory needed beyond the ledger and [`executor_bytes`].
 pub(crate) fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &ModelSpec) -> u64 {
-    let footprint = Footprint::of_spec(spec);
+    let footprint = Footprint::of(spec);
     match executor {
         ExecutorKind::Tuned => {
             let upload = (spec.vocab_size() * spec.hidden_size() * spec.dtype().size()) as u64;
@@ -193,7 +193,7 @@ mod tests {
         let large = r#"{"model_type": "qwen2_moe", "max_position_embeddings": 32768}"#;
         let mib = |config, card_gib: u64| {
             let spec = ModelSpec::parse(config).unwrap();
-            let buffers = Footprint::of_spec(&spec).buffer_bytes(CHUNK_ROWS);
+            let buffers = Footprint::of(&spec).buffer_bytes(CHUNK_ROWS);
             (overhead_bytes(&Pools::cuda(card_gib << 30), ExecutorKind::Tuned, &spec) + buffers) >> 20
         };
         assert!(mib(small, 6) < mib(large, 6));

@@ -124,7 +124,7 @@ impl Loader {
         inventory.trunk.exact
             + inventory.experts.exact
             + inventory.buffer_bytes
-            + Footprint::of_spec(spec).kv_bytes(KV, self.kv_tokens())
+            + Footprint::of(spec).kv_bytes(KV, self.kv_tokens())
             + gpu_memory(device, ExecutorKind::Tuned, Some(spec)).map_or(0, |gpu| gpu.overhead)
     }
 

@@ -71,7 +71,7 @@ impl TextModel {
     /// Reads the files of an open checkpoint.
     pub fn open(checkpoint: &Checkpoint) -> Result<Self, TextError> {
         if checkpoint.is_gguf() {
-            return Self::checked(checkpoint.spec(), &checkpoint.generated_files().iter().cloned().collect());
+            return Self::from_files(checkpoint.spec(), &checkpoint.generated_files().iter().cloned().collect());
         }
         Self::read_paths(checkpoint.spec(), checkpoint.files())
     }
@@ -84,17 +84,17 @@ impl TextModel {
                 .map_err(|source| TextError::Io { file: path.display().to_string(), source })?;
             files.insert(name, bytes);
         }
-        Self::checked(spec, &files)
+        Self::from_files(spec, &files)
     }
 
     /// Loads from the contents of the files that [`Checkpoint::files`] lists, keyed by name.
-    pub fn checked(spec: &ModelSpec, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
+    pub fn from_files(spec: &ModelSpec, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
         let text = Self::load(spec, files)?;
         text.chat.check_default()?;
         Ok(text)
     }
 
-    /// Like [`checked`](Self::checked), but a default template that does not compile fails only when it is used.
+    /// Like [`from_files`](Self::from_files), but a default template that does not compile fails only when it is used.
     pub fn load(spec: &ModelSpec, files: &BTreeMap<String, Vec<u8>>) -> Result<Self, TextError> {
         let files: Files = files.iter().map(|(name, bytes)| (name.as_str(), bytes.as_slice())).collect();
         let tokenizer_config = TokenizerConfig::read(&files).map_err(ChatError::from)?;

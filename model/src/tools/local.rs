@@ -422,7 +422,7 @@ fn is_sliced_on_load(folder: &ModelFolder, precision: Precision) -> bool {
 
 /// Refuses a KV cache that this machine cannot hold, before it is allocated.
 fn check_pool(spec: &ModelSpec, tokens: usize, kv: KvPrecision) -> Result<(), LocalError> {
-    let bytes = Footprint::of_spec(spec).kv_bytes(kv, tokens);
+    let bytes = Footprint::of(spec).kv_bytes(kv, tokens);
     let machine = memory_bytes();
     if bytes > machine { Err(LocalError::Pool { tokens, bytes, machine }) } else { Ok(()) }
 }
@@ -483,7 +483,7 @@ fn needs(folder: &ModelFolder, trunk: &Tensors, process: u64, settings: &LocalSe
         embedding: offloadable_bytes,
         table: table_bytes,
         device_trunk: trunk.data_bytes() - if tied { 0 } else { table_bytes },
-        kv: Footprint::of_spec(folder.spec()).kv_bytes(kv, kv_tokens),
+        kv: Footprint::of(folder.spec()).kv_bytes(kv, kv_tokens),
         buffers: inventory.buffer_bytes + scratch::executor_bytes(settings.engine.executor, folder.spec(), kv_tokens),
         // An unavailable precision counts as 0 bytes here, since loading rejects it later.
         experts: inventory.experts.at(experts).unwrap_or_default(),

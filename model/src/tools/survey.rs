@@ -39,7 +39,7 @@ use crate::{
         forward::{ForwardContext, KvCache},
         outputs::LayerOutputs,
         sums::ExpertSums,
-        trunk::{Trunk, expert_weights_with_spec},
+        trunk::{Trunk, expert_weights},
     },
     system::guest::{background_yields, favors_foreground, give_way, threads_or_default},
 };
@@ -115,7 +115,7 @@ pub trait SurveySource {
 ///
 /// # Errors
 /// [`SurveyError`], including for out-of-vocabulary tokens and tensors of another model.
-pub fn survey_with_spec(
+pub fn survey(
     spec: &ModelSpec,
     trunk: &Tensors,
     tokens: &[u32],
@@ -196,7 +196,7 @@ fn run(
     if spec.sparse_layers().next().is_none() {
         return Ok(found);
     }
-    let trunk = Trunk::load_with_spec(kernels, spec, tensors)?;
+    let trunk = Trunk::load(kernels, spec, tensors)?;
     let window = WINDOW_TOKENS.min(CHUNK_ROWS).min(spec.max_position_embeddings());
     let mut batches = Vec::new();
     // The first window is repeated once for each trial.
@@ -332,7 +332,7 @@ fn with_weights<T>(
     tensors: Tensors,
     compute: impl FnOnce(Gated<Weight>) -> T,
 ) -> Result<T, LoadError> {
-    let computed = compute(expert_weights_with_spec(spec, id, &tensors)?);
+    let computed = compute(expert_weights(spec, id, &tensors)?);
     tensors.release();
     tensors.intact()?;
     Ok(computed)

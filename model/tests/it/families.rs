@@ -367,7 +367,7 @@ fn expert_counts_agree_everywhere() {
         if !is_plain(&checkpoint) {
             continue;
         }
-        let footprint = Footprint::of_spec(spec);
+        let footprint = Footprint::of(spec);
         let trunk = parts.iter().filter(|part| matches!(part.kind, PartKind::Trunk { .. }));
         assert_eq!(trunk.map(|part| part.data_bytes()).sum::<u64>(), footprint.trunk_bytes, "{name}");
         let mut each = parts.iter().filter(|part| part.expert().is_some());

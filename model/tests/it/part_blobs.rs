@@ -42,7 +42,7 @@ fn parts_cover_every_tensor_once() {
     let experts: Vec<ExpertId> = parts.iter().filter_map(Part::expert).collect();
     assert!(experts.iter().copied().eq(checkpoint.spec().experts()));
 
-    let footprint = Footprint::of_spec(checkpoint.spec());
+    let footprint = Footprint::of(checkpoint.spec());
     let trunk = parts.iter().filter(|part| matches!(part.kind, PartKind::Trunk { .. }));
     assert_eq!(trunk.map(Part::data_bytes).sum::<u64>(), footprint.trunk_bytes);
     assert!(

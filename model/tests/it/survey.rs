@@ -15,7 +15,7 @@ use coel_model::{
     text::model::TextModel,
     tools::{
         popularity::{CALIBRATION_TEXT, WINDOW_TOKENS, route_popularity},
-        survey::{Calibration, Survey, SurveyError, SurveySource, survey_with_spec},
+        survey::{Calibration, Survey, SurveyError, SurveySource, survey},
     },
     weights::{
         checkpoint::Checkpoint, error::LoadError, layout::ExpertId, packed::Encoding, slices::Precision,
@@ -63,7 +63,7 @@ fn tokens(checkpoint: &Checkpoint) -> Vec<u32> {
 
 fn run(source: &mut Slicing<'_>, tokens: &[u32], threads: usize) -> Result<Survey, SurveyError> {
     let checkpoint = source.checkpoint;
-    survey_with_spec(checkpoint.spec(), &checkpoint.trunk(), tokens, threads, source)
+    survey(checkpoint.spec(), &checkpoint.trunk(), tokens, threads, source)
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn a_quantized_expert_gets_about_the_loss_of_its_q4_slice() {
     let (tokens, file) = (&tokens(&checkpoint)[..300], rung(&dir, Some(Encoding::Q4_0)));
     let measured = run(&mut Slicing::of(&checkpoint), tokens, 2).unwrap();
     let mut source = Slicing::of(&file);
-    let simulated = survey_with_spec(file.spec(), &file.trunk(), tokens, 2, &mut source).unwrap();
+    let simulated = survey(file.spec(), &file.trunk(), tokens, 2, &mut source).unwrap();
     assert!(source.asked.iter().all(|(_, precision)| *precision == Precision::Exact));
     let losses = simulated.losses.concat().into_iter().zip(measured.losses.concat());
     let busy = losses.zip(measured.counts.concat()).filter(|(_, rows)| *rows >= 30);
@@ -182,7 +182,7 @@ fn overflowing_weights_give_no_non_finite_loss() {
     std::fs::write(dir.path().join("model.safetensors"), weights).unwrap();
 
     let checkpoint = Checkpoint::open(dir.path()).unwrap();
-    let found = survey_with_spec(checkpoint.spec(), &checkpoint.trunk(), tokens, 2, &mut Exactly(&checkpoint)).unwrap();
+    let found = survey(checkpoint.spec(), &checkpoint.trunk(), tokens, 2, &mut Exactly(&checkpoint)).unwrap();
     assert_eq!(found.losses[0][chosen], None);
     let measured = || found.losses.iter().flatten().flatten();
     assert!(measured().all(|loss| loss.q4.is_finite() && loss.q8.is_finite()), "{:?}", found.losses);

@@ -15,7 +15,7 @@ use coel_model::{
         batch::{CHUNK_ROWS, SequenceChunk, Step, Want},
         expert_call::{ExpertCall, by_expert},
         forward::{ForwardContext, KvCache},
-        trunk::{Trunk, expert_weights_with_spec},
+        trunk::{Trunk, expert_weights},
     },
     serve::device::Device,
     tools::local::LocalModel,
@@ -93,8 +93,8 @@ impl Whole {
         expert: impl Fn(ExpertId) -> Tensors,
     ) -> Self {
         let spec = checkpoint.spec();
-        let trunk = Trunk::load_with_spec(&*kernels, spec, &trunk).expect("the trunk loads");
-        let weights = |id| expert_weights_with_spec(spec, id, &expert(id)).expect("the expert loads");
+        let trunk = Trunk::load(&*kernels, spec, &trunk).expect("the trunk loads");
+        let weights = |id| expert_weights(spec, id, &expert(id)).expect("the expert loads");
         let experts = spec.experts().map(|id| (id, kernels.expert(weights(id)))).collect();
         let pages = 4096 / page_tokens;
         let attention = spec.layers().iter().find_map(LayerSpec::attention).expect("a layer with attention");

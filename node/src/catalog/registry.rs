@@ -125,7 +125,7 @@ impl ModelMeta {
         let text = text.map_or_else(|| TextModel::load(&spec, files), Ok)?;
         let tokens = 0..text.tokenizer.vocab_size() as u32;
         let token_bytes_max = tokens.map(|token| text.tokenizer.token_bytes(token).len()).max().unwrap_or(1);
-        let sizes = Arc::new(ModelSizes::of_spec(&manifest, manifest_bytes, &spec));
+        let sizes = Arc::new(ModelSizes::of(&manifest, manifest_bytes, &spec));
         let manifest = Arc::new(manifest);
         Ok(Self { id, manifest, manifest_bytes, sizes, text, token_bytes_max })
     }
@@ -143,13 +143,13 @@ impl ModelMeta {
                 }
                 // The attached manifest lists three blobs per source blob, so the two together take four times the size
                 // of the source manifest.
-                ModelSizes::of_spec(&announced, 4 * self.manifest_bytes, self.sizes.spec())
+                ModelSizes::of(&announced, 4 * self.manifest_bytes, self.sizes.spec())
             }
             _ if details.attached.is_none() => return self,
             // `self.manifest` is the attached manifest, so add the size of the source manifest.
             _ => {
                 let bytes = self.manifest_bytes + registered.manifest_bytes.min(self.manifest_bytes);
-                ModelSizes::of_spec(&self.manifest, bytes, self.sizes.spec())
+                ModelSizes::of(&self.manifest, bytes, self.sizes.spec())
             }
         };
         Self { sizes: Arc::new(sizes), ..self }
@@ -159,7 +159,7 @@ impl ModelMeta {
     fn with_ladder(&self, ladder: &Ladder, sizes: Option<Arc<ModelSizes>>) -> Self {
         let manifest = Arc::new(ladder.combine(&self.manifest));
         let sizes = sizes.unwrap_or_else(|| {
-            Arc::new(ModelSizes::of_spec(&manifest, self.manifest_bytes, self.sizes.spec()).with_rungs(ladder.rungs()))
+            Arc::new(ModelSizes::of(&manifest, self.manifest_bytes, self.sizes.spec()).with_rungs(ladder.rungs()))
         });
         Self { manifest, sizes, ..self.with_text(self.text.clone()) }
     }

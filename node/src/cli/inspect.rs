@@ -93,7 +93,7 @@ impl Inspect {
             max_position_embeddings: spec.max_position_embeddings(),
             dtype: spec.dtype().to_string(),
             source_type: folder.spec().quantization().map(str::to_owned),
-            state_bytes_per_sequence: Footprint::of_spec(folder.spec()).slot_bytes(),
+            state_bytes_per_sequence: Footprint::of(folder.spec()).slot_bytes(),
             table_bytes: table_bytes(folder),
             inventory,
             budget,

@@ -100,7 +100,7 @@ impl StoppedModels {
     fn sizes(&self, id: ModelId) -> Option<ModelSizes> {
         let record = self.state.record(id);
         let manifest = self.manifest(id).filter(|_| record.details.embedder.is_none())?;
-        let sizes = ModelSizes::of_spec(&manifest, record.registration.manifest_bytes, &self.spec(&manifest)?);
+        let sizes = ModelSizes::of(&manifest, record.registration.manifest_bytes, &self.spec(&manifest)?);
         Some(match &record.details.ladder {
             Some(ladder) => sizes.with_rungs(ladder.rungs()),
             None => sizes,

@@ -79,7 +79,6 @@ struct Inner {
 
 /// One quantization of a GGUF model in a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Quantization {
     /// Such as `Q4_K_M`, or the file's stem if its name has no tag.
     pub tag: String,
@@ -171,7 +170,7 @@ impl Cloud {
 
     fn error(&self, location: &Location, file: Option<&str>, problem: Problem) -> Error {
         let Client { environment, http, .. } = &*self.0;
-        let token = if location.is_on_hub() { environment.hugging_face_token() } else { None };
+        let token = if location.is_on_hub() { environment.hugging_face_token().unwrap_or_default() } else { None };
         let rejected = token.filter(|token| http.has_rejected(token));
         let origin = rejected.and_then(|_| environment.hugging_face_token_origin());
         Error::new(location, file, problem).with_rejected_token(origin)

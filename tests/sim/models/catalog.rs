@@ -183,7 +183,7 @@ fn make(id: ModelId) -> Entry {
     }
     let local = registered.slices().chain(manifest.slices().filter(|_| id != LADDER));
     let in_files = local.map(|part| part.exact.id).collect();
-    let sizes = ModelSizes::of_spec(&manifest, 10, &ModelSpec::parse(&config.to_string()).unwrap());
+    let sizes = ModelSizes::of(&manifest, 10, &ModelSpec::parse(&config.to_string()).unwrap());
     let facts = ModelFacts { id, manifest: Arc::new(manifest), sizes: Arc::new(sizes.with_rungs(details(id).rungs())) };
     Entry { name, facts, registered, in_files }
 }

@@ -107,7 +107,6 @@ impl Engine {
         let result = match job {
             Job::Resume(resume) => Ok(self.resume(&mut positions, &resume.tokens)),
             Job::Run(run) => self.compute(&mut positions, run),
-            other => panic!("unknown job {other:?}"),
         };
         self.sessions.insert(key, positions);
         let verified = match job {

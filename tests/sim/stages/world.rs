@@ -340,7 +340,6 @@ impl World {
                 HostEffect::Confirm { session, rows, .. } => {
                     self.device(slot).engine.iter_mut().for_each(|(_, engine)| engine.confirm(session, rows));
                 }
-                other => panic!("unknown effect {other:?}"),
             }
         }
         if self.device(slot).engine.as_ref().is_some_and(|(_, engine)| engine.has_cached_wrong_draft) {

@@ -270,7 +270,7 @@ mod tests {
         for dir in fs::read_dir(FAMILIES).unwrap().map(|entry| entry.unwrap().path()).filter(|dir| dir.is_dir()) {
             let model = Checkpoint::open(&dir).unwrap();
             let (spec, tensors) = (model.spec(), model.trunk());
-            let trunk = Trunk::load_with_spec(&device, spec, &tensors).unwrap();
+            let trunk = Trunk::load(&device, spec, &tensors).unwrap();
             for index in representatives(spec, trunk.range(), &tensors) {
                 let found = layer([&mut device, &mut cpu], &trunk, &tensors, index, KvPrecision::F16);
                 assert!(found.is_complete && found.comparisons.iter().all(Comparison::passed), "{dir:?}: {found:?}");

@@ -9,7 +9,7 @@ use coel_kernels::{
 use coel_weights::{checkpoint::Checkpoint, layout::ExpertId, memory::WeightBytes};
 
 use super::*;
-use crate::nn::{batch::Step, forward::ForwardContext, trunk::expert_weights_with_spec};
+use crate::nn::{batch::Step, forward::ForwardContext, trunk::expert_weights};
 
 /// The number of reference tokens that the main model computes.
 const KNOWN: usize = 12;
@@ -22,7 +22,7 @@ fn final_rows(kernels: &mut dyn DynKernels, model: &Checkpoint, trunk: &Trunk, t
     let (mut batch, mut step) = context.begin(vec![chunk]).unwrap();
     while step == Step::NeedExperts {
         let ids = (0..model.spec().num_experts() as u16).map(|index| ExpertId { layer: batch.layer(), index });
-        let weights = ids.map(|id| expert_weights_with_spec(model.spec(), id, &model.expert(id)).unwrap());
+        let weights = ids.map(|id| expert_weights(model.spec(), id, &model.expert(id)).unwrap());
         let experts: Vec<_> = weights.map(|weights| context.kernels.expert(weights)).collect();
         let outputs =
             context.run_experts(&batch, |index| experts.get(usize::from(index)), true).outputs(context.kernels);
@@ -35,7 +35,7 @@ fn final_rows(kernels: &mut dyn DynKernels, model: &Checkpoint, trunk: &Trunk, t
 fn stored_keys_and_drafts_both_use_the_rotary_positions_of_images() {
     let model = Checkpoint::open(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/mtp/qwen3_5")).unwrap();
     let kernels: &mut dyn DynKernels = &mut CpuKernels::default();
-    let trunk = Trunk::load_with_spec(kernels, model.spec(), &model.trunk()).unwrap();
+    let trunk = Trunk::load(kernels, model.spec(), &model.trunk()).unwrap();
     let (spec, pool) =
         (MtpSpec::of(model.spec()).unwrap(), Pool { pages: 1, page_tokens: 16, precision: KvPrecision::F32 });
     let chunks = [SequenceChunk { tokens: (5..).take(KNOWN).collect(), past: 0, pages: vec![0], wanted: KNOWN }];
@@ -66,7 +66,7 @@ fn mtp_logits_match_llama_cpp() {
 
         let model = Checkpoint::open(&root.join(format!("{name}{suffix}"))).unwrap();
         let kernels: &mut dyn DynKernels = &mut CpuKernels::default();
-        let trunk = Trunk::load_with_spec(kernels, model.spec(), &model.trunk()).unwrap();
+        let trunk = Trunk::load(kernels, model.spec(), &model.trunk()).unwrap();
         let (spec, pool) =
             (MtpSpec::of(model.spec()).unwrap(), Pool { pages: 4, page_tokens: 4, precision: KvPrecision::F32 });
         let mut mtp = Mtp::load(kernels, &trunk, &spec, model.mtp_tensors().unwrap(), pool).unwrap();

@@ -18,7 +18,7 @@ use serde_json::json;
 
 use super::Device;
 use crate::{
-    nn::trunk::{Trunk, expert_weights_with_spec, needed_tensors},
+    nn::trunk::{Trunk, expert_weights, needed_tensors},
     serve::{error::EngineError, self_check::SelfCheck, setup::ExecutorKind},
 };
 
@@ -81,12 +81,12 @@ impl Case {
         let mut check = SelfCheck::new(device, executor, 1, &spec).named(format!("a test model ({})", self.name));
         if self.encoding.is_none() {
             let tensors = self.trunk(&spec);
-            let trunk = Trunk::load_with_spec(kernels, &spec, &tensors)?;
+            let trunk = Trunk::load(kernels, &spec, &tensors)?;
             check.trunk(kernels, &trunk, &tensors, self.kv, &|| {})?;
         }
         let [_, expert_precision] = self.precisions;
         let tensors = tensors(&layout::expert_tensors(&spec, id), expert_precision, self.encoding, 1);
-        check.expert(kernels, &expert_weights_with_spec(&spec, id, &tensors)?, &tensors)
+        check.expert(kernels, &expert_weights(&spec, id, &tensors)?, &tensors)
     }
 
     fn trunk(self, spec: &ModelSpec) -> Tensors {
@@ -195,7 +195,7 @@ mod tests {
             let spec = case.spec();
             let right = case.trunk(&spec);
             let mut passes = |loaded: &Tensors| {
-                let trunk = Trunk::load_with_spec(&*device, &spec, loaded).unwrap();
+                let trunk = Trunk::load(&*device, &spec, loaded).unwrap();
                 trial::representatives(&spec, trunk.range(), &right).into_iter().all(|layer| {
                     let findings = trial::layer([&mut *device, &mut *cpu], &trunk, &right, layer, case.kv);
                     findings.is_complete && findings.comparisons.iter().all(trial::Comparison::passed)

@@ -8,7 +8,7 @@ use coel_weights::{layout::ExpertId, slices::Weight, tensors::Tensors};
 
 use super::Executor;
 use crate::{
-    nn::trunk::{Trunk, expert_weights_with_spec},
+    nn::trunk::{Trunk, expert_weights},
     serve::{error::EngineError, self_check::SelfCheck, state::EngineState},
 };
 
@@ -34,7 +34,7 @@ impl Executor {
             return Ok(());
         }
         self.check(&|check, kernels, state| {
-            let weights = expert_weights_with_spec(&state.spec, id, tensors)?;
+            let weights = expert_weights(&state.spec, id, tensors)?;
             // This goes first, or a copy that writes nothing could find the same weights left in its slot.
             if state.settings.device_expert_bytes.is_some() {
                 check.copies(kernels, &weights);

@@ -35,7 +35,7 @@ use crate::{
         mtp::Mtp,
         outputs::{Launched, LayerOutputs, Weighted, add},
         router::GateBias,
-        trunk::{Trunk, expert_weights_with_spec},
+        trunk::{Trunk, expert_weights},
     },
     offload::{
         DeviceExperts, OffloadError,
@@ -103,7 +103,7 @@ struct Sink<'a> {
 
 impl CacheSink for Sink<'_> {
     fn loaded(&mut self, id: ExpertId, precision: Precision, tensors: &Tensors) -> Result<(), LoadError> {
-        let weights = expert_weights_with_spec(self.spec, id, tensors)?;
+        let weights = expert_weights(self.spec, id, tensors)?;
         match &mut self.cpu {
             Some(cpu) => cpu.set_weights(id, Some(weights)),
             None => self.experts.insert(id, (self.kernels.expert(weights), precision)),
@@ -284,7 +284,7 @@ impl Executor {
     pub(crate) fn load_expert(&mut self, id: ExpertId, tensors: &Tensors) -> Result<(), EngineError> {
         self.forget_digests();
         let precision = tensors.precision();
-        let weights = expert_weights_with_spec(&self.state.spec, id, tensors)?;
+        let weights = expert_weights(&self.state.spec, id, tensors)?;
         let needs_floats = needs_float_rows(self.state.settings.executor, &weights);
         tensors.note_files(&mut self.files);
         self.check_expert(id, &weights, tensors)?;
@@ -316,7 +316,7 @@ impl Executor {
         // Only shapes and types are needed here. Converting each expert would read the whole model.
         let weights = match blank_expert(&self.state.spec, id, tensors) {
             Some([gate, up, down]) => Gated { gate, up, down },
-            None => expert_weights_with_spec(&self.state.spec, id, tensors)?,
+            None => expert_weights(&self.state.spec, id, tensors)?,
         };
         self.check_expert(id, &weights, tensors)?;
         if self.disk.is_none() {

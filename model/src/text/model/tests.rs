@@ -71,7 +71,7 @@ pub(crate) fn load(changed: &[(&str, &str)], padding: usize) -> Result<TextModel
     let spec = spec_with(json!({"vocab_size": fixture().vocab_size() + padding}));
     let mut files = BTreeMap::from([("tokenizer.json".to_owned(), read("tokenizer.json"))]);
     files.extend(changed.iter().map(|(name, text)| (name.to_string(), text.as_bytes().to_vec())));
-    TextModel::checked(&spec, &files)
+    TextModel::from_files(&spec, &files)
 }
 
 /// The [`TextModel`] of each checkpoint in the folder `COEL_TEXT_MODELS`.

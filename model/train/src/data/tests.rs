@@ -27,7 +27,7 @@ fn with_tokens(template: Option<&str>, tokens: &[&str]) -> TextModel {
     config["vocab_size"] = json!(config["vocab_size"].as_u64().unwrap() + tokens.len() as u64);
     tokenizer["additional_special_tokens"] = json!(tokens);
     files.insert(names[2].to_owned(), tokenizer.to_string().into());
-    TextModel::checked(&ModelSpec::parse(&config.to_string()).unwrap(), &files).unwrap()
+    TextModel::from_files(&ModelSpec::parse(&config.to_string()).unwrap(), &files).unwrap()
 }
 
 fn read(name: &str, bytes: impl AsRef<[u8]>) -> Dataset {
@@ -159,7 +159,7 @@ fn all_file_encodings_give_the_same_records() {
 fn every_bad_line_is_reported_with_its_number() {
     let text = text_model(None);
     let faults = [
-        ("{'text': 'a'}", "double quotes"),
+        ("{'text': 'a'}", "key must be a string"),
         (r#"{"text": "a"#, "ends early"),
         (r#"{"promt": "a", "completion": "b"}"#, "`promt`"),
         (r#"{"prompt": "a", "completion": " "}"#, "`completion` is empty"),

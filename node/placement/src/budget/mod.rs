@@ -206,7 +206,7 @@ impl Eq for ModelSizes {}
 
 impl ModelSizes {
     /// The sizes of a registered model, whose encoded manifest has `manifest_bytes`.
-    pub fn of_spec(manifest: &Manifest, manifest_bytes: u64, spec: &ModelSpec) -> Self {
+    pub fn of(manifest: &Manifest, manifest_bytes: u64, spec: &ModelSpec) -> Self {
         let files: u64 = manifest.files.iter().map(|file| file.blob.bytes).sum();
         let mut sizes = Self::empty(spec);
         sizes.files_bytes = manifest_bytes + files;

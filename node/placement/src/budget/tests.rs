@@ -25,7 +25,7 @@ fn sizes() -> ModelSizes {
         trunk: vec![PartEntry { name: "head".into(), slices: slices(1000, 300, 200) }],
         experts: (0..4).map(|index| (ExpertId::new(0, index), slices(160, 50, 40))).collect(),
     };
-    ModelSizes::of_spec(&manifest, 10, &ModelSpec::parse(&config).unwrap())
+    ModelSizes::of(&manifest, 10, &ModelSpec::parse(&config).unwrap())
 }
 
 fn offer(disk_bytes: Option<u64>, trunk: Precision) -> Offer {
@@ -57,7 +57,7 @@ fn quantized_model_is_planned_at_checkpoint_size_regardless_of_bounds() {
         trunk: vec![PartEntry { name: "head".into(), slices: exact(1000) }],
         experts: (0..4).map(|index| (ExpertId::new(0, index), exact(80))).collect(),
     };
-    let sizes = ModelSizes::of_spec(&manifest, 10, &ModelSpec::parse(&config.replacen('{', fp8, 1)).unwrap());
+    let sizes = ModelSizes::of(&manifest, 10, &ModelSpec::parse(&config.replacen('{', fp8, 1)).unwrap());
     let [q4, q8] = [Precision::Q4, Precision::Q8].map(Bounds::only);
     let limits =
         Limits { memory_bytes: sizes.fixed_bytes(16, Precision::Exact) + 320, experts: q4, trunk: q4, ..limits() };

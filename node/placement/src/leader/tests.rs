@@ -41,7 +41,7 @@ fn model(experts: u16) -> ModelFacts {
         trunk: vec![PartEntry { name: "head".into(), slices: slices("head", [1000, 300, 200]) }],
         experts: (0..experts).map(expert).collect(),
     };
-    let sizes = ModelSizes::of_spec(&manifest, 10, &config);
+    let sizes = ModelSizes::of(&manifest, 10, &config);
     ModelFacts { id: MODEL, manifest: Arc::new(manifest), sizes: Arc::new(sizes) }
 }
 

@@ -144,7 +144,7 @@ impl Shape {
             trunk: (0..layers).map(|index| part(format!("layer.{index}"), layer)).chain(ends).collect(),
             experts: ids.map(|id| (id, slices(block))).collect(),
         };
-        let sizes = ModelSizes::of_spec(&manifest, 1000, &ModelSpec::parse(&config).unwrap());
+        let sizes = ModelSizes::of(&manifest, 1000, &ModelSpec::parse(&config).unwrap());
         ModelFacts { id: MODEL, manifest: Arc::new(manifest), sizes: Arc::new(sizes) }
     }
 }

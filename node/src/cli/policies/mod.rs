@@ -13,7 +13,7 @@ use coel_model::text::model::TextModel;
 use coel_model::tools::eval::{Closeness, TextReport, eval_qa, eval_text, eval_text_against};
 use coel_model::tools::generate::LocalModel;
 use coel_model::tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT};
-use coel_model::tools::survey::{SurveySource, survey_with_spec};
+use coel_model::tools::survey::{SurveySource, survey};
 use coel_model::weights::error::LoadError;
 use coel_model::weights::folder::ModelFolder;
 use coel_model::weights::layout::ExpertId;
@@ -251,7 +251,7 @@ fn measure(folder: &ModelFolder, threads: usize, progress: &mut Progress) -> Res
     let tokens = text.tokenizer.encode(CALIBRATION_TEXT, true)?;
     let trunk = folder.trunk(Precision::Exact)?;
     let mut experts = Folder { folder, progress };
-    let (counts, sensitivity) = measurements(&survey_with_spec(folder.spec(), &trunk, &tokens, threads, &mut experts)?);
+    let (counts, sensitivity) = measurements(&survey(folder.spec(), &trunk, &tokens, threads, &mut experts)?);
     Ok(Measured { popularity: Popularity::new(counts), sensitivity })
 }
 

@@ -173,7 +173,7 @@ pub(crate) async fn ladder_sizes(location: &Location, machines: &[&Limits]) -> R
     let unhashed =
         lengths(parts).into_iter().map(|bytes| Slices::exact_only(BlobEntry { bytes, ..BlobEntry::default() }));
     let lowest = describe(spec.family().name(), &Files::new(), parts, unhashed.collect());
-    Ok(ModelSizes::of_spec(&ladder.combine(&lowest), 0, spec).with_rungs(ladder.rungs()))
+    Ok(ModelSizes::of(&ladder.combine(&lowest), 0, spec).with_rungs(ladder.rungs()))
 }
 
 /// Suggests a ladder to pull instead, if `file` exceeds the mesh's memory and a smaller quantization fits.

@@ -38,7 +38,7 @@ impl Stages {
     pub async fn start(launcher: &Launcher, model: &Path, shares: &Shares, progress: &mut Progress) -> Result<Self> {
         ensure!(shares.layers() >= NODES, "the model has too few layers for two stages");
         // The planner gives every stage the buffers of the model's widest layer.
-        let buffer_bytes = Footprint::of_spec(shares.sizes.spec()).buffer_bytes(CHUNK_ROWS);
+        let buffer_bytes = Footprint::of(shares.sizes.spec()).buffer_bytes(CHUNK_ROWS);
         let memory_bytes = shares.stage(NODES) + buffer_bytes.saturating_sub(shares.entry());
         let mut mesh = Mesh::new(launcher.clone().with_split(Split::Layers))?;
         for (index, core) in two_cores()?.into_iter().enumerate() {

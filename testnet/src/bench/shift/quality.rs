@@ -10,7 +10,7 @@ use coel_model::serve::device::Device;
 use coel_model::serve::engine::block_on;
 use coel_model::tools::generate::LocalModel;
 use coel_model::tools::popularity::{CALIBRATION_TEXT, WINDOW_TOKENS};
-use coel_model::tools::survey::{SurveySource, survey_with_spec};
+use coel_model::tools::survey::{SurveySource, survey};
 use coel_model::tools::trace::RouteTrace;
 use coel_model::weights::error::LoadError;
 use coel_model::weights::folder::ModelFolder;
@@ -68,7 +68,7 @@ impl Evaluator {
     pub fn calibrated(&mut self, tokens: &[u32], candidates: &[Candidate]) -> Result<Assignment> {
         let spec = self.folder.spec().clone();
         let trunk = self.folder.trunk(Precision::Exact)?;
-        let (counts, sensitivity) = measurements(&survey_with_spec(&spec, &trunk, tokens, 0, self)?);
+        let (counts, sensitivity) = measurements(&survey(&spec, &trunk, tokens, 0, self)?);
         let loss = ExpectedLoss::new(Popularity::new(counts), sensitivity);
         Ok(plan(self.sizes().experts(), candidates, &Current::new(), &loss)?.replicas)
     }

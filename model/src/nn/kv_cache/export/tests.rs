@@ -11,7 +11,7 @@ use crate::{
         adapter::BatchAdapters,
         batch::{BatchInput, SequenceChunk, Step},
         forward::ForwardContext,
-        trunk::{Trunk, expert_weights_with_spec},
+        trunk::{Trunk, expert_weights},
     },
     serve::{device, drivers},
 };
@@ -118,7 +118,7 @@ impl Placed {
                 return logits[0].iter().map(|logit| logit.to_bits()).collect();
             }
             let ids = (0..model.spec().num_experts() as u16).map(|index| ExpertId { layer: batch.layer(), index });
-            let weights = ids.map(|id| expert_weights_with_spec(model.spec(), id, &model.expert(id)).unwrap());
+            let weights = ids.map(|id| expert_weights(model.spec(), id, &model.expert(id)).unwrap());
             let experts: Vec<DeviceExpert> = weights.map(|weights| context.kernels.expert(weights)).collect();
             let pending = context.run_experts(&batch, |index| experts.get(usize::from(index)), true);
             let outputs = pending.outputs(context.kernels);
@@ -130,7 +130,7 @@ impl Placed {
 fn continues_bit_for_bit(kernels: &mut dyn DynKernels) {
     for family in FAMILIES {
         let model = open(family);
-        let trunk = Trunk::load_with_spec(kernels, model.spec(), &model.trunk()).unwrap();
+        let trunk = Trunk::load(kernels, model.spec(), &model.trunk()).unwrap();
         for precision in KvPrecision::ALL {
             let mut source = Placed::new(kernels, &model, precision, [1, 2, 0, 4, 3], 1);
             source.run(kernels, &model, &trunk, 0..PREFIX);
@@ -184,7 +184,7 @@ fn vulkan_returns_the_bytes_that_it_imported() {
 #[test]
 fn rows_of_a_pages_earlier_user_are_not_exported() {
     let (kernels, model): (&mut dyn DynKernels, _) = (&mut CpuKernels::default(), open("deepseek-v4"));
-    let trunk = Trunk::load_with_spec(kernels, model.spec(), &model.trunk()).unwrap();
+    let trunk = Trunk::load(kernels, model.spec(), &model.trunk()).unwrap();
     let mut placed = Placed::new(kernels, &model, KvPrecision::F16, [0, 1, 2, 3, 4], 1);
     placed.run(kernels, &model, &trunk, 0..PREFIX);
     let clean = placed.export(kernels);

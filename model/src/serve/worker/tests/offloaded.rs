@@ -4,7 +4,7 @@ use std::assert_matches;
 
 use super::{streamed::prefill, *};
 use crate::{
-    nn::trunk::expert_weights_with_spec,
+    nn::trunk::expert_weights,
     serve::{self_check::SelfCheck, setup::ExecutorKind},
 };
 
@@ -192,7 +192,7 @@ fn a_chunk_that_runs_out_of_device_memory_is_retried_and_later_chunks_regrow() {
 fn the_self_check_replaces_only_bad_background_copies() {
     let model = Checkpoint::open(Path::new(FIXTURE)).unwrap();
     let id = ExpertId { layer: 0, index: 0 };
-    let weights = expert_weights_with_spec(model.spec(), id, &model.expert(id)).unwrap();
+    let weights = expert_weights(model.spec(), id, &model.expert(id)).unwrap();
     let falls_back = |copies: Copies| {
         let switches = Arc::new(Switches { copies, ..Switches::default() });
         let mut kernels = Faulty { inner: Box::new(CpuKernels::default()), switches: switches.clone() };

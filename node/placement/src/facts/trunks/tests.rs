@@ -31,7 +31,7 @@ fn model() -> ModelFacts {
         trunk: vec![PartEntry { name: "head".into(), slices: slices(120 * MIB) }],
         experts: (0..768).map(|index| (ExpertId::new(index / 32, index % 32), slices(3 * MIB / 2))).collect(),
     };
-    let sizes = Arc::new(ModelSizes::of_spec(&manifest, 0, &ModelSpec::parse(config).unwrap()));
+    let sizes = Arc::new(ModelSizes::of(&manifest, 0, &ModelSpec::parse(config).unwrap()));
     ModelFacts { id: ModelId([1; 32]), manifest: Arc::new(manifest), sizes }
 }
 

@@ -21,7 +21,7 @@ fn dense() -> ModelFacts {
         trunk: (0..LAYERS).map(layer).collect(),
         experts: BTreeMap::new(),
     };
-    let sizes = ModelSizes::of_spec(&manifest, 10, &ModelSpec::parse(config).unwrap());
+    let sizes = ModelSizes::of(&manifest, 10, &ModelSpec::parse(config).unwrap());
     ModelFacts { id: MODEL, manifest: Arc::new(manifest), sizes: Arc::new(sizes) }
 }
 

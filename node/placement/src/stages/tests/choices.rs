@@ -169,7 +169,7 @@ fn stages_and_replicas_start_only_at_layers_with_their_own_selection() {
     for (shares, replicas) in [(&[0.8, 0.8][..], 1), (&[0.6, 0.6, 0.6], 1), (&[0.8, 0.6, 0.6, 0.6, 0.6], 2)] {
         let mut mesh = Mesh::new(SMALL, []);
         let model = mesh.facts.model.as_mut().unwrap();
-        model.sizes = Arc::new(ModelSizes::of_spec(&model.manifest, 1000, &ModelSpec::parse(config).unwrap()));
+        model.sizes = Arc::new(ModelSizes::of(&model.manifest, 1000, &ModelSpec::parse(config).unwrap()));
         (1..).zip(shares).for_each(|(id, share)| mesh.start(id, holding(SMALL, *share)));
         let stages = mesh.with(Split::Layers, replicas).stages();
         assert_eq!(stages.len(), shares.len(), "{stages:?}");
@@ -283,7 +283,7 @@ fn with_table(nodes: impl IntoIterator<Item = Node>) -> Mesh {
     manifest
         .trunk
         .extend(["table.0.0", "table.0.1"].map(|name| PartEntry { name: name.into(), slices: slices.clone() }));
-    let sizes = ModelSizes::of_spec(&manifest, 1000, plain.sizes.spec());
+    let sizes = ModelSizes::of(&manifest, 1000, plain.sizes.spec());
     let mut mesh = Mesh::new(SMALL, []);
     mesh.facts.model = Some(ModelFacts { manifest: Arc::new(manifest), sizes: Arc::new(sizes), ..plain });
     (1..).zip([node(0)].into_iter().chain(nodes)).for_each(|(id, node)| mesh.start(id, node));

@@ -30,7 +30,7 @@ fn mesh(files: &[File], is_in_cloud: bool) -> Mesh {
     let manifest = Arc::new(ladder.combine(&lowest));
     // A real GGUF model derives its bytes per weight from its highest rung. This BF16 config implies 2 bytes instead,
     // which halves the trunk's share of the loss.
-    let sizes = Arc::new(ModelSizes::of_spec(&manifest, 1000, plain.sizes.spec()).with_rungs(ladder.rungs()));
+    let sizes = Arc::new(ModelSizes::of(&manifest, 1000, plain.sizes.spec()).with_rungs(ladder.rungs()));
     mesh.facts.model = Some(ModelFacts { id: MODEL, manifest, sizes });
     Arc::make_mut(&mut mesh.record().details).ladder = Some(Arc::new(ladder));
     let layer = (1..=32u8).map(|index| Loss { q4: index.into(), q8: 0.0 }).collect();

@@ -76,7 +76,7 @@ mod tests {
             trunk: (0..40).map(part).collect(),
             experts: ids.map(|id| (id, slices(LAYER_EXPERT_BYTES / 256))).collect(),
         };
-        ModelSizes::of_spec(&manifest, 0, &ModelSpec::parse(config).unwrap())
+        ModelSizes::of(&manifest, 0, &ModelSpec::parse(config).unwrap())
     }
 
     /// The plan of a node without flags, on a card of which the driver and a desktop use 768 MiB.
