@@ -26,15 +26,14 @@
 //!
 //! The crate knows nothing about models, weights, the log or the meaning of payloads.
 
-mod beat;
+pub mod beat;
 mod config;
 mod direct;
-mod driver;
+pub mod driver;
 mod error;
 pub mod fuzzing;
 mod handle;
 mod identity;
-pub mod internal;
 pub mod membership;
 mod polled;
 mod transport;
@@ -43,19 +42,17 @@ mod transport;
 pub const GOSSIP_PROTOCOL: &str = driver::neighbours::GOSSIP.name;
 
 pub use config::Config;
-pub use error::{DialError, Duplicate, FactsTooLarge, OpenError, RequestError, ServeError, StartError, StreamError};
+pub use direct::{DIRECT_IDLE_TIMEOUT, DirectPool};
+pub use error::{DialError, Duplicate, OpenError, RequestError, StartError, StreamError};
 pub use handle::{Handle, start, start_as};
 pub use identity::Identity;
 pub use libp2p::{Multiaddr, PeerId};
 pub use membership::addresses::{is_global, is_of_one_link, rank_addresses};
-pub use membership::identified::Identified;
-pub use membership::liveness::Liveness;
-pub use membership::measure::Rtt;
-pub use membership::message::FACTS_BYTES_MAX;
-pub use membership::status::Status;
+pub use membership::status::{Policy, Status};
 pub use membership::view::{Path, PeerView, Peers};
-pub use membership::{liveness, status};
+pub use polled::{PolledStream, open_polled};
 pub use transport::frame::{Frame, Protocol};
 pub use transport::original::original_at;
+pub use transport::pool::IDLE_STREAM_TTL;
 pub use transport::stream::{Access, FrameStream, Incoming};
 pub use transport::traversal::relay_of;

@@ -7,13 +7,15 @@
 use std::{error::Error, fs, path::Path};
 
 use coel_model::{
-    gate::{ExpertCosts, Fitter, SAMPLE_TOKENS, evaluate},
-    internal::{LocalSettings, Purpose},
-    nn::batch::Want,
-    serve::engine::block_on,
-    tools::local::LocalModel,
-    weights::slices::Precision,
+    gate::{Fitter, SAMPLE_TOKENS, evaluate},
+    nn::{batch::Want, cost_gate::ExpertCosts},
+    serve::block_on::block_on,
+    tools::local::{
+        LocalModel,
+        settings::{LocalSettings, Purpose},
+    },
 };
+use coel_weights::slices::Precision;
 
 const BUDGETS: [f64; 3] = [0.01, 0.03, 0.1];
 /// The percentage of the experts that the home holds, and the seconds that its hosts take.

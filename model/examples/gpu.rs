@@ -6,20 +6,20 @@
 
 use std::{collections::BTreeSet, error::Error, time::Instant};
 
+use coel_kernels::{
+    DeviceExpert, DeviceRows, DynKernels, Gated,
+    angles::Angles,
+    kv::{CacheShape, KvPrecision, Span},
+    routing::{Router, Routes, Routing},
+};
 use coel_model::{
-    kernels::{
-        DeviceExpert, DeviceRows, DynKernels, Gated,
-        angles::Angles,
-        kv::{CacheShape, KvPrecision, Span},
-        routing::{Router, Routes, Routing},
-    },
-    serve::device::{Device, open},
+    serve::{device::open, device_name::Device},
     tools::report::copy_gb_s,
-    weights::{
-        matrix::{DType, Matrix},
-        memory::WeightBytes,
-        slices::{BASE_CELL, NIBBLES, Precision, REFINE_CELL, Sliced, Weight, cells, constants::Constants},
-    },
+};
+use coel_weights::{
+    matrix::{DType, Matrix},
+    memory::WeightBytes,
+    slices::{BASE_CELL, NIBBLES, Precision, REFINE_CELL, Sliced, Weight, cells, constants::Constants},
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;

@@ -8,7 +8,7 @@
 //! The loop needs no async runtime, and its future is `Send` if the driver's futures are. To cancel a generation, drop
 //! its future.
 
-pub(crate) mod rounds;
+pub mod rounds;
 
 use std::ops::Range;
 

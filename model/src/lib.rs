@@ -1,11 +1,11 @@
 //! Runs a Mixture-of-Experts decoder on one machine.
 //!
-//! | module | contents |
+//! | module or crate | contents |
 //! |---|---|
-//! | [`weights`] (a crate) | configuration, tensors and precision slices, on disk and in memory |
-//! | [`kernels`] (a crate) | CPU kernels, and the trait that every device implements |
-//! | `coel-common` (a crate) | memory accounting, routes and wire formats; shared with the planner, re-exported below |
-//! | [`gpu`] (a crate) | the same kernels in CubeCL, for CUDA and Vulkan |
+//! | [`coel_weights`] | configuration, tensors and precision slices, on disk and in memory |
+//! | [`coel_kernels`] | CPU kernels, and the trait that every device implements |
+//! | [`coel_common`] | memory accounting, routes and wire formats; shared with the planner |
+//! | [`coel_gpu`] | the same kernels in CubeCL, for CUDA and Vulkan |
 //! | [`nn`] | the network: trunk, router and the forward pass of a batch |
 //! | [`lossy`] | token fusion and pruning, which shrink expert calls during prefill |
 //! | [`offload`] | expert offload from the GPU to the CPU, and to disk |
@@ -24,19 +24,14 @@
 //!
 //! The crate has no networking or async runtime, and does not know where remote experts are placed.
 
-pub use coel_gpu as gpu;
-pub use coel_kernels as kernels;
-pub use coel_weights as weights;
-
 pub mod budget;
 pub mod gate;
 pub mod generation;
-pub mod internal;
 pub mod lossy;
 pub mod nn;
 pub mod offload;
 pub mod serve;
-mod speculation;
+pub mod speculation;
 pub mod system;
 pub mod text;
 pub mod tools;

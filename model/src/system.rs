@@ -1,6 +1,6 @@
 //! The priority of compute threads, and the memory of the machine and of this process.
 
-pub(crate) mod guest;
+pub mod guest;
 mod throttle;
 
 use coel_os::{cgroup, clock::thread_wait_time, machine, process};

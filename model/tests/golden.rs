@@ -9,11 +9,13 @@ use std::{
 };
 
 use coel_model::{
-    internal::{EngineSettings, LocalSettings, Purpose},
-    serve::{device::Device, setup::ExecutorKind},
+    serve::{device_name::Device, options::EngineSettings, setup::ExecutorKind},
     tools::{
         eval::{WINDOW_TOKENS, eval_qa, eval_reference, eval_text},
-        generate::LocalModel,
+        local::{
+            LocalModel,
+            settings::{LocalSettings, Purpose},
+        },
     },
 };
 

@@ -9,14 +9,14 @@
 //!
 //! | level | module | responsibility |
 //! |---|---|---|
-//! | 1 | `util` | [`ids`], [`system`], [`metrics`], and shutdown ([`lifecycle`]) |
+//! | 1 | [`util`] | id conversions, small helpers and shutdown |
 //! | 1 | [`config`] | flags, file and environment, validated once |
-//! | 1 | [`catalog`] | known models ([`registry`]), their checkpoints in the [`cloud`], and the holders of each part |
+//! | 1 | [`catalog`] | known models, their checkpoints in the cloud, and the holders of each part |
 //! | 2 | [`mesh`] | admission, the log's network, this node's view of the mesh, the leader's driver |
 //! | 3 | [`import`] | turns a checkpoint into a registered model |
-//! | 3 | `deployment` | the serving path of a model: [`hosting`], stages, calls to [`experts`], [`generation`], readiness |
+//! | 3 | [`deployment`] | the serving path of a model: hosting, stages, calls to experts, generation, readiness |
 //! | 4 | [`perception`] | measures the memory and CPU that other programs leave |
-//! | 4 | `monitor` | read-only views: [`status`] and the [`dashboard`] |
+//! | 4 | [`monitor`] | read-only views: the status and the dashboard |
 //! | 4 | `training` | this node's layers of a fine-tuning run, and the relay for `coel train` |
 //! | 4 | [`weights`] | the tools of `coel weights`, on a running node or a stopped one |
 //! | 5 | [`control`] | commands on the control socket |
@@ -32,33 +32,12 @@ pub mod catalog;
 pub mod cli;
 pub mod config;
 pub mod control;
-mod deployment;
+pub mod deployment;
 pub mod import;
-pub mod internal;
 pub mod mesh;
-mod monitor;
+pub mod monitor;
 pub mod perception;
 pub mod runtime;
 pub mod training;
-mod util;
+pub mod util;
 pub mod weights;
-
-pub use catalog::{cloud, registry};
-#[doc(inline)]
-pub use coel_api::{http, service};
-pub use deployment::{experts, hosting};
-pub use monitor::{dashboard, status};
-pub use util::{ids, lifecycle, metrics, system};
-
-/// Requests, from a prompt to a completion.
-pub mod generation {
-    pub use crate::deployment::generation::*;
-}
-
-/// The crate `coel-placement`.
-pub mod placement {
-    #[doc(inline)]
-    pub use coel_placement::*;
-}
-
-pub use coel_placement::budget;

@@ -16,24 +16,35 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use coel_base::internal::shell_path;
+use coel_api::http;
+use coel_api::http::protection::{Protection, serve_protected};
+use coel_api::http::tls::Tls;
+use coel_api::service::api_url;
+use coel_base::shell::shell_path;
+use coel_base::system::run_blocking;
 use coel_gossip::{Handle, Identity, Multiaddr, PeerId, StartError};
-use coel_model::internal::disk::PromptCache;
-use coel_model::internal::set_background_yields;
-use coel_model::serve::device::{self, Device};
+use coel_model::serve::device;
+use coel_model::serve::device_name::{Device, DeviceError};
+use coel_model::serve::disk::PromptCache;
 use coel_model::serve::scratch::gpu_memory;
-use coel_model::weights::input::fault;
+use coel_model::system::guest::set_background_yields;
 use coel_os::access::create_private_folder;
 use coel_os::channel::{PATH_BYTES_MAX, connect, short_temp_dir};
-use coel_os::process::limit_free_heap;
-use coel_store::internal::make_logs_private;
-use coel_store::{Blobs, Log, LogError, drop_ballast, take_ballast};
+use coel_os::process::{limit_free_heap, open_files_max, raise_open_files};
+use coel_os::signals::{Stop, StopSignals};
+use coel_placement::budget::Limits;
+use coel_placement::size::Size;
+use coel_store::{Blobs, Log, LogError, drop_ballast, make_logs_private, take_ballast};
+use coel_weights::input::fault;
 use futures::future::join_all;
+use open::{open, open_log};
+use tasks::Running;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
+use wiring::{Node, wire_up};
 
-use crate::config::{Limits, NodeConfig, Size, TlsFiles};
+use crate::config::{NodeConfig, TlsFiles};
 use crate::control::{Listener, NodeFile, dispatch};
 use crate::deployment::hosting::Broker;
 use crate::deployment::hosting::broker::Devices;
@@ -50,17 +61,8 @@ use crate::mesh::membership::{duplicate, removal};
 use crate::mesh::{MeshView, prompt_cache};
 use crate::util::lifecycle::Lifecycle;
 use crate::util::removed::Removed;
-use crate::util::system::{open_files_max, raise_open_files, run_blocking};
 use crate::util::workers::spawn_for_clients;
 use crate::util::{beat, test_variables};
-use coel_api::http;
-use coel_api::internal::{Protection, Tls, api_url, serve_protected};
-pub use coel_base::signals;
-
-use open::{open, open_log};
-use signals::{Stop, StopSignals};
-use tasks::Running;
-use wiring::{Node, wire_up};
 
 /// Time to wait for a port that another process holds, since that process may be about to exit.
 const PORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -75,7 +77,7 @@ const BALLAST_PERIOD: Duration = Duration::from_secs(60);
 
 /// The way in which a node enters a mesh.
 #[derive(Debug)]
-pub enum Origin {
+pub(crate) enum Origin {
     /// Creates a new mesh.
     New,
     /// Resumes the membership in its data folder.
@@ -104,7 +106,7 @@ pub enum RunError {
     Io { what: String, source: std::io::Error },
     /// The requested device does not exist.
     #[error("{0}")]
-    Device(#[from] device::DeviceError),
+    Device(#[from] DeviceError),
     /// `--vram` is set, but no GPU can be used.
     #[error(
         "--vram {vram} is set, but --device {device} found no usable GPU; run with --device cuda:N to see why, or start without \

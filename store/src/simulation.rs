@@ -4,4 +4,4 @@
 
 pub use crate::disk::simulated::{DiskImage, SimulatedDisk};
 pub use crate::log::folder::simulated::{create, join, open, recover};
-pub use crate::runtime::simulation::{Process, Simulation, Sleep};
+pub use crate::runtime::simulation::{Process, Simulation};

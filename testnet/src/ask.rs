@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-pub use self::transcript::{Token, Transcript};
+pub use self::transcript::Transcript;
 
 pub(crate) mod scored;
 mod transcript;

@@ -23,30 +23,22 @@ pub mod ask;
 mod bench;
 mod checkpoint;
 mod cli;
-mod cluster;
-mod faults;
-pub mod internal;
-pub mod laboratory;
-mod main_job;
+pub mod cluster;
+pub mod faults;
+mod laboratory;
+pub mod main_job;
 pub mod network;
 pub mod progress;
-mod system;
+pub mod system;
 mod tour;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-pub use bench::{
-    agreement, calls as calls_bench, crossover as crossover_bench, links as links_bench, memory as memory_bench,
-    placement as placement_bench, pull as pull_bench, weights as weights_bench,
-};
+pub use checkpoint::budget::Budget;
+pub use checkpoint::prompts::Prompts;
 pub use checkpoint::reference::load_on_cpu;
-pub use checkpoint::{budget, prompts, shares};
-pub use cluster::{client, layout, mesh, node, requests, settle, stages};
-pub use coel_node::system::set_commit;
-pub use faults::{disk, fault, power_cut};
-pub use main_job::{assigned, checks, job, report};
-pub use system::process;
+pub use checkpoint::shares::Shares;
 
 /// Runs the testnet or, with a hidden first argument, a node or a load generator.
 pub fn main() -> ExitCode {

@@ -6,9 +6,10 @@
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+use coel_base::text::{printable, printable_json, single_line};
 use coel_cloud::Wait;
-use coel_node::cli::console::{note, printable, printable_json, single_line};
-use coel_node::config::Size;
+use coel_node::cli::console::note;
+use coel_placement::size::Size;
 use indicatif::{ProgressBar, ProgressStyle};
 use textwrap::{Options, WordSplitter};
 

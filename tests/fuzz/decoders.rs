@@ -7,41 +7,47 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use coel_adapters::{Adapter, LayerAdapter, Lora, Target, stored};
+use coel_api::http::fuzzing::{accepts_chat, accepts_completion, accepts_message, accepts_response};
+use coel_autodiff::{Batch, Device, Segment};
+use coel_calls::requests::CallRequests;
+use coel_calls::wire as experts;
+use coel_common::codec::{RowFormat, SumFormat};
+use coel_common::router::Route;
+use coel_common::sums::SumStep;
+use coel_encoder::vision::TowerConfig;
 use coel_gossip::membership::message::{Message, Stamp};
 use coel_gossip::membership::process::Incarnation;
 use coel_gossip::{Frame, Identity, PeerId, fuzzing as frames};
-use coel_model::internal::disk::{self, Stored, StoredModel};
-use coel_model::internal::encoder::vision::TowerConfig;
-use coel_model::internal::image::{self, Filter, Image, Size};
-use coel_model::nn::codec::{RowFormat, SumFormat};
+use coel_image::{Filter, Image, Size, test_png};
 use coel_model::nn::expert_call::ExpertCall;
-use coel_model::nn::router::Route;
-use coel_model::nn::sums::SumStep;
+use coel_model::serve::disk;
+use coel_model::serve::disk::{Stored, StoredModel};
 use coel_model::text::chat::{ChatTemplate, Message as ChatMessage};
 use coel_model::text::query::{Answer, Query, Verdict};
 use coel_model::text::sampling::{Choice, Logprobs, SamplingParams};
-use coel_model::weights::config::ModelSpec;
-use coel_model::weights::gguf::{self, Metadata, TensorType, Writer};
-use coel_model::weights::matrix::DType;
-use coel_model::weights::packed::Encoding;
-use coel_model::weights::tensors::Tensors;
 use coel_node::catalog::inventory::parts::Selection;
-use coel_node::dashboard::stats::NodeStats;
-use coel_node::experts::wire as experts;
-use coel_node::http::fuzzing::{accepts_chat, accepts_completion, accepts_message, accepts_response};
+use coel_node::catalog::inventory::staging::Stager;
 use coel_node::import::pull::wire as pull;
-use coel_node::internal::updates::Stager;
-use coel_node::internal::{InviteSignature, KeyReport};
 use coel_node::mesh::admission::handshake;
 use coel_node::mesh::admission::invite::Invite;
+use coel_node::mesh::admission::verifier::Signature as InviteSignature;
 use coel_node::mesh::advert::Advert;
-use coel_node::placement::HomeReport;
+use coel_node::mesh::keys::KeyReport;
+use coel_node::monitor::dashboard::stats::NodeStats;
 use coel_pipeline::fuzzing as stages;
-use coel_store::internal::{Removal, RemovalKind};
-use coel_store::log::fuzzing as log;
-use coel_store::{BlobEntry, BlobId, ExpertId, FileEntry, Manifest, MeshId, NodeId, PartEntry, Slices, cbor, manifest};
-use coel_train::{Batch, Device, LayerState, Pass, Rows, Segment, Stage, Worker};
+use coel_placement::HomeReport;
+use coel_store::fuzzing::{accepts_call, accepts_reply, accepts_snapshot, calls, replies, snapshots};
+use coel_store::{
+    BlobEntry, BlobId, ExpertId, FileEntry, MANIFEST_FORMAT, Manifest, MeshId, NodeId, PartEntry, Removal, RemovalKind,
+    Slices, cbor,
+};
+use coel_train::{LayerState, Pass, Rows, Stage, Worker};
 use coel_transfer::wire as weights;
+use coel_weights::config::ModelSpec;
+use coel_weights::gguf::{self, Metadata, TensorType, Writer};
+use coel_weights::matrix::DType;
+use coel_weights::packed::Encoding;
+use coel_weights::tensors::Tensors;
 use data_encoding::BASE64URL_NOPAD;
 
 #[path = "shares.rs"]
@@ -71,9 +77,9 @@ impl Decoder {
 pub const DECODERS: &[Decoder] = &[
     Decoder { name: "frames", accepts: |bytes| frames::frames(bytes, 4096) > 0, samples: framed },
     Decoder { name: "gossip-message", accepts: is_gossip, samples: gossip },
-    Decoder { name: "log-call", accepts: log::accepts_call, samples: log::calls },
-    Decoder { name: "log-reply", accepts: log::accepts_reply, samples: log::replies },
-    Decoder { name: "log-snapshot", accepts: log::accepts_snapshot, samples: log::snapshots },
+    Decoder { name: "log-call", accepts: accepts_call, samples: calls },
+    Decoder { name: "log-reply", accepts: accepts_reply, samples: replies },
+    Decoder { name: "log-snapshot", accepts: accepts_snapshot, samples: snapshots },
     Decoder { name: "manifest", accepts: |bytes| Manifest::decode(bytes).is_ok(), samples: manifests },
     Decoder { name: "admission", accepts: is_cbor::<handshake::Message>, samples: admissions },
     Decoder { name: "invite", accepts: is_invite, samples: invites },
@@ -116,10 +122,14 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "weights-reply", accepts: is_weights_reply, samples: weight_replies },
     Decoder {
         name: "ahead-list",
-        accepts: |bytes| coel_node::internal::decode_ahead(bytes).is_some(),
+        accepts: |bytes| coel_node::import::ahead::decode_ahead(bytes).is_some(),
         samples: || vec![cbor_of(&vec![BlobEntry::of(b"part")])],
     },
-    Decoder { name: "prefix-message", accepts: coel_node::internal::is_prefix_message, samples: prefix_messages },
+    Decoder {
+        name: "prefix-message",
+        accepts: coel_node::deployment::stages::prefixes::is_prefix_message,
+        samples: prefix_messages,
+    },
     Decoder {
         name: "pull-request",
         accepts: |bytes| coel_node::import::pull::wire::is_job_message(bytes) | is_cbor::<pull::Ask>(bytes),
@@ -131,7 +141,7 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "facts", accepts: is_cbor::<Advert>, samples: || vec![cbor_of(&Advert::default())] },
     Decoder { name: "report", accepts: is_cbor::<HomeReport>, samples: || vec![cbor_of(&HomeReport::default())] },
     Decoder { name: "stats", accepts: is_cbor::<NodeStats>, samples: || vec![cbor_of(&NodeStats::default())] },
-    Decoder { name: "control-request", accepts: coel_node::internal::is_control_request, samples: control_requests },
+    Decoder { name: "control-request", accepts: coel_node::control::is_control_request, samples: control_requests },
     Decoder { name: "http-chat", accepts: accepts_chat, samples: chats },
     Decoder { name: "http-completion", accepts: accepts_completion, samples: completions },
     Decoder { name: "http-response", accepts: accepts_response, samples: response_bodies },
@@ -146,8 +156,8 @@ pub const DECODERS: &[Decoder] = &[
     Decoder { name: "tower-config", accepts: is_tower_config, samples: tower_configs },
     Decoder {
         name: "encoder-call",
-        accepts: coel_node::internal::is_encoder_call,
-        samples: coel_node::internal::encoder_calls,
+        accepts: coel_node::deployment::encoders::wire::is_encoder_call,
+        samples: coel_node::deployment::encoders::wire::encoder_calls,
     },
 ];
 
@@ -227,7 +237,7 @@ fn manifests() -> Vec<Vec<u8>> {
     let blob = |text: &str| BlobEntry::of(text.as_bytes());
     let sliced = Slices { exact: blob("exact"), base: Some(blob("base")), refine: Some(blob("refine")) };
     let manifest = Manifest {
-        format: manifest::FORMAT,
+        format: MANIFEST_FORMAT,
         architecture: "Qwen2MoeForCausalLM".into(),
         files: vec![FileEntry { name: "config.json".into(), blob: blob("{}") }],
         trunk: vec![PartEntry { name: "embeddings".into(), slices: Slices::exact_only(blob("trunk")) }],
@@ -287,8 +297,8 @@ fn expert_calls() -> Vec<Vec<u8>> {
 }
 
 /// Describes one two-row request with an adapter, with delta coding of rows enabled.
-fn expert_requests() -> experts::CallRequests {
-    experts::CallRequests::new([(2, Some(BlobId([7; 32])))], true)
+fn expert_requests() -> CallRequests {
+    CallRequests::new([(2, Some(BlobId([7; 32])))], true)
 }
 
 fn is_expert_reply(bytes: &[u8]) -> bool {
@@ -571,7 +581,7 @@ fn images() -> Vec<Vec<u8>> {
 }
 
 fn is_tower_config(json: &[u8]) -> bool {
-    static IMAGE: LazyLock<Image> = LazyLock::new(|| Image::new(image::test_png(90, 7, 0)).expect("a valid file"));
+    static IMAGE: LazyLock<Image> = LazyLock::new(|| Image::new(test_png(90, 7, 0)).expect("a valid file"));
     let Ok(Ok(config)) = std::str::from_utf8(json).map(TowerConfig::from_json) else { return false };
     let cap = config.tokens_default();
     assert!((1..=cap).contains(&config.layout(&IMAGE, cap).tokens()));

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use coel_calls::internal::share_wire::{
+use coel_calls::shares::wire::{
     HelpRequest, OutputShape, decode_agreement, decode_part_reply, encode_agreement, encode_part_reply,
 };
-use coel_model::internal::shares::{CopyDigests, MatmulPart, PartCall, PartOutputs, PartReply, ProductPart};
-use coel_model::nn::codec::{RowFormat, SumFormat};
+use coel_common::codec::{RowFormat, SumFormat};
+use coel_model::nn::shares::call::{CopyDigests, MatmulPart, PartCall, PartOutputs, PartReply, ProductPart};
 use coel_store::ModelId;
 
 use super::{bytes_of, expert_call, frame};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use coel_model::tools::synth::SynthSpec;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
 use tempfile::TempDir;
 
 use crate::support::{CALIBRATIONS, Copy, guarded, interrupt, launcher, spec, start, turn, until};
@@ -50,7 +50,7 @@ async fn mesh_of(nodes: usize, memory_bytes: u64) -> Mesh {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn the_mesh_reads_a_checkpoint_once_before_it_serves() {
-    use coel_model::internal::disk_rate::PROBED_EXPERTS_MAX;
+    use coel_model::offload::disk::probe::PROBED_EXPERTS_MAX;
 
     use crate::support::{MODEL, coel_at, continue_tokens};
 

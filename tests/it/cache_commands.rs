@@ -4,12 +4,11 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use coel_store::internal::{Reclaimable, cache_room_bytes, register_cache};
-use coel_store::{Blobs, Split, free_disk_bytes};
-use coel_testnet::disk;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
-use coel_testnet::stages::{self, Goal, MODEL, spec};
+use coel_store::{Blobs, Reclaimable, Split, cache_room_bytes, free_disk_bytes, register_cache};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::Start;
+use coel_testnet::cluster::stages::{self, Goal, MODEL, spec};
+use coel_testnet::faults::disk;
 use serde_json::{Value, json};
 
 use crate::families::stage_bytes;

@@ -2,10 +2,10 @@
 //! `anthropic_client.py` covers a node that runs all layers.
 
 use coel_store::{Precision, Split};
-use coel_testnet::mesh::Mesh;
+use coel_testnet::Shares;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::stages::{self, Goal, spec};
 use coel_testnet::progress::Progress;
-use coel_testnet::shares::Shares;
-use coel_testnet::stages::{self, Goal, spec};
 use serde_json::{Value, json};
 
 use crate::support::{Copy, QUESTION, launcher, post, sse, turn};

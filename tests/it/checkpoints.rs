@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 
-use coel_node::service::ModelInfo;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
+use coel_api::service::ModelInfo;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::Start;
 use serde_json::json;
 
 use crate::support::{Copy, MODEL, coel_at, fixture, guarded, lone_node, post, spec, turn, until};

@@ -9,7 +9,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use coel_node::control::{ControlRequest, NodeFile, Scope};
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Child;

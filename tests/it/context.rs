@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use coel_model::weights::folder::ModelFolder;
-use coel_node::budget::ModelSizes;
+use coel_placement::budget::ModelSizes;
 use coel_store::{Precision, Split};
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_weights::folder::ModelFolder;
 use serde_json::Value;
 
 use crate::support::{Copy, MODEL, coel_at, continue_tokens, guarded, launcher, turn, until};

@@ -3,13 +3,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use coel_cloud::internal::squash;
 use coel_cloud::testing::Hub;
-use coel_model::internal::image::test_png;
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::packed::Encoding;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_cloud::testing::controls::squash;
+use coel_image::test_png;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::packed::Encoding;
 use data_encoding::BASE64;
 use serde_json::{Map, Value, json};
 use tempfile::TempDir;

@@ -1,8 +1,8 @@
 //! Cloning a running node's data folder: the clone exits with the reason, and the mesh is unaffected.
 
-use coel_node::status::StatusDocument;
-use coel_testnet::disk::copy_folder;
-use coel_testnet::node::Start;
+use coel_node::monitor::status::StatusDocument;
+use coel_testnet::cluster::node::Start;
+use coel_testnet::faults::disk::copy_folder;
 
 use crate::support::{lone_node, spec, turn, until};
 

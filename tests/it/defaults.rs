@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use coel_model::nn::wire_costs::WireCosts;
-use coel_model::weights::folder::ModelFolder;
-use coel_node::budget::ModelSizes;
 use coel_node::control::{ControlRequest, Scope};
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
+use coel_placement::budget::ModelSizes;
 use coel_store::Precision;
+use coel_weights::folder::ModelFolder;
 use serde_json::{Value, json};
 use tokio::process::Child;
 

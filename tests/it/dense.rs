@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use coel_model::tools::synth::SynthSpec;
-use coel_model::weights::folder::ModelFolder;
-use coel_node::budget::ModelSizes;
+use coel_placement::budget::ModelSizes;
 use coel_store::Precision;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_weights::folder::ModelFolder;
 use serde_json::json;
 
 use crate::support::{Copy, MODEL, coel, coel_at, continue_tokens, launcher, turn, until};

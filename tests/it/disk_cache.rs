@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use coel_model::serve::device::{self, Device};
+use coel_model::serve::device_name::Device;
+use coel_model::serve::drivers::memory;
 use coel_store::Split;
 use coel_testnet::ask::Transcript;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
-use coel_testnet::stages::{self, Goal, MODEL, spec};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::cluster::stages::{self, Goal, MODEL, spec};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -315,7 +316,7 @@ async fn other_families_resume() {
 #[ignore = "slow; run by .ci/full slow"]
 async fn a_gpu_resumes() {
     let _turn = turn().await;
-    if device::memory(Device::Vulkan(0)).is_none() {
+    if memory(Device::Vulkan(0)).is_none() {
         return skip("COEL_REQUIRE_VULKAN", "there is no Vulkan device that reports its memory");
     }
     let folder = tempfile::tempdir().unwrap();

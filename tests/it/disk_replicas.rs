@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use coel_store::internal::TEST_DISK_VARIABLE;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_store::TEST_DISK_VARIABLE;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 
 use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, run, spec, turn, unloaded, until};

@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use coel_cloud::testing::Hub;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_os::file::FileExt;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::node::{NodeSpec, Start};
 
 use crate::precision::{all_serve, is_settled};
 use crate::support::{Copy, MODEL, coel_at, fixture, guarded, is_down, launcher, spec, turn, until};
@@ -18,7 +18,7 @@ const FETCH: [&str; 5] = ["weights", "fetch", "--all", "--precision", "exact"];
 #[ignore = "slow; run by .ci/full slow"]
 async fn download_resumes_after_a_kill() {
     let _turn = turn().await;
-    let mut mesh = coel_testnet::mesh::Mesh::new(launcher()).unwrap();
+    let mut mesh = coel_testnet::cluster::mesh::Mesh::new(launcher()).unwrap();
     // At this rate, the model takes about 10 s to download.
     let slow = ["--upload-limit", "3MB/s"].map(Into::into).into();
     mesh.create(NodeSpec { flags: slow, ..spec("a") }).await.unwrap();
@@ -50,7 +50,7 @@ async fn download_resumes_after_a_kill() {
 #[ignore = "slow; run by .ci/full slow"]
 async fn download_survives_losing_one_of_two_sources() {
     let _turn = turn().await;
-    let mut mesh = coel_testnet::mesh::Mesh::new(launcher()).unwrap();
+    let mut mesh = coel_testnet::cluster::mesh::Mesh::new(launcher()).unwrap();
     let slow = |name| NodeSpec { flags: ["--upload-limit", "12MB/s"].map(Into::into).into(), ..spec(name) };
     mesh.create(slow("a")).await.unwrap();
     coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q4"]).await.printed();
@@ -77,7 +77,7 @@ async fn download_survives_losing_one_of_two_sources() {
 async fn download_waits_for_a_suspended_source_and_reports_corrupt_data() {
     let _turn = turn().await;
     let checkpoint = Copy::new();
-    let mut mesh = coel_testnet::mesh::Mesh::new(launcher()).unwrap();
+    let mut mesh = coel_testnet::cluster::mesh::Mesh::new(launcher()).unwrap();
     let slow = ["--upload-limit", "12MB/s"].map(Into::into).into();
     mesh.create(NodeSpec { flags: slow, ..spec("a") }).await.unwrap();
     coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q4"]).await.printed();
@@ -114,7 +114,7 @@ async fn cloud_flags_select_the_download_source() {
     let _turn = turn().await;
     let (known, other) = tokio::join!(Hub::start("coel/tiny", fixture()), Hub::start("coel/tiny", fixture()));
     let (known, other) = (known.unwrap(), other.unwrap());
-    let mut mesh = coel_testnet::mesh::Mesh::new(launcher()).unwrap();
+    let mut mesh = coel_testnet::cluster::mesh::Mesh::new(launcher()).unwrap();
     let env = vec![("HF_ENDPOINT".into(), known.endpoint().into())];
     mesh.create(NodeSpec { env, ..spec("a") }).await.unwrap();
     let data = mesh.nodes()[0].data();
@@ -169,7 +169,7 @@ async fn cloud_flags_select_the_download_source() {
 async fn concurrent_fetches_download_from_the_cloud_once() {
     let _turn = turn().await;
     let hub = Hub::start("coel/tiny", fixture()).await.unwrap();
-    let mut mesh = coel_testnet::mesh::Mesh::new(launcher()).unwrap();
+    let mut mesh = coel_testnet::cluster::mesh::Mesh::new(launcher()).unwrap();
     let on_hub = |name| NodeSpec { env: vec![("HF_ENDPOINT".into(), hub.endpoint().into())], ..spec(name) };
     mesh.create(on_hub("a")).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();

@@ -1,11 +1,11 @@
 //! Cached pages outlive moves of experts and changes of the precision plan.
 
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::{Precision, Split};
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
-use coel_testnet::prompts::Prompts;
-use coel_testnet::stages::{self, Goal, MODEL};
+use coel_testnet::Prompts;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::cluster::stages::{self, Goal, MODEL};
 use serde_json::json;
 
 use crate::stages::{client, mesh, shares};

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use coel_model::weights::folder::ModelFolder;
-use coel_node::budget::ModelSizes;
-use coel_node::config::Size;
+use coel_placement::budget::ModelSizes;
+use coel_placement::size::Size;
 use coel_store::Precision;
-use coel_testnet::client::Client;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{Node, NodeSpec};
+use coel_testnet::cluster::client::Client;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{Node, NodeSpec};
+use coel_weights::folder::ModelFolder;
 use serde_json::{Value, json};
 
 use crate::context::{long_model_and_node, serves};

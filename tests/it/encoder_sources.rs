@@ -3,12 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use coel_cloud::internal::{damage, list_hashes};
 use coel_cloud::testing::Hub;
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::packed::Encoding;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
+use coel_cloud::testing::controls::{damage, list_hashes};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::Start;
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::packed::Encoding;
 use serde_json::{Value, json};
 
 use crate::cache_commands::until;

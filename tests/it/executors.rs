@@ -2,15 +2,15 @@
 //! usage record says that the reply is not batch-invariant.
 
 use coel_model::serve::setup::ExecutorKind;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::Split;
+use coel_testnet::Budget;
 use coel_testnet::ask::{self, Answer};
-use coel_testnet::budget::Budget;
-use coel_testnet::job::{import, settle};
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_testnet::cluster::settle::Wanted;
+use coel_testnet::cluster::steps::{import, settle};
 use coel_testnet::progress::Progress;
-use coel_testnet::settle::Wanted;
 use serde_json::{Value, json};
 
 use crate::support::{MODEL, QUESTION, coel, fixture, launcher, turn};

@@ -3,13 +3,13 @@
 //! The kill test reuses one mesh for all kills, to check that a restarted node serves as before. The tests wait for
 //! replies and for states that nodes report, never for a fixed time.
 
-use coel_node::service::ModelInfo;
-use coel_node::status::StatusDocument;
+use coel_api::service::ModelInfo;
+use coel_node::monitor::status::StatusDocument;
 use coel_testnet::ask::{self};
-use coel_testnet::job::settle;
-use coel_testnet::layout::Route;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
+use coel_testnet::cluster::layout::Route;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::Start;
+use coel_testnet::cluster::steps::settle;
 use coel_testnet::progress::Progress;
 use tokio::sync::Notify;
 
@@ -147,7 +147,7 @@ async fn request_waits_for_the_suspended_sole_host_of_an_expert() {
     until(&mut mesh, 0, "no request is waiting", |status| status.own.answers_waiting == 0).await;
 }
 
-async fn back_in_service(mesh: &mut Mesh, victim: usize, wanted: coel_testnet::settle::Wanted) {
+async fn back_in_service(mesh: &mut Mesh, victim: usize, wanted: coel_testnet::cluster::settle::Wanted) {
     let before = mesh.nodes()[(victim + 1) % 3].status().await.unwrap();
     mesh.node(victim).start(&Start::Again).await.unwrap();
     if let Err(error) = settle(mesh, wanted, &mut Progress::new()).await {

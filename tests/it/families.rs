@@ -1,22 +1,27 @@
 //! Tests model families that keep more state than a KV cache, on real nodes. Both splits must give the same tokens as
 //! one node, including after a prefix cache hit and a node failure.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
-use coel_model::budget::footprint::Footprint;
-use coel_model::nn::batch::CHUNK_ROWS;
+use coel_common::{CHUNK_ROWS, footprint::Footprint};
 use coel_model::text::{chat::Message, model::TextModel};
-use coel_model::weights::checkpoint::Checkpoint;
 use coel_store::{Precision, Split};
-use coel_testnet::ask::Transcript;
-use coel_testnet::client::Client;
-use coel_testnet::layout::Route;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
-use coel_testnet::progress::Progress;
-use coel_testnet::shares::Shares;
-use coel_testnet::stages::{self, Goal, MODEL, spec};
+use coel_testnet::{
+    Shares,
+    ask::Transcript,
+    cluster::{
+        client::Client,
+        layout::Route,
+        mesh::Mesh,
+        node::Start,
+        stages::{self, Goal, MODEL, spec},
+    },
+    progress::Progress,
+};
+use coel_weights::checkpoint::Checkpoint;
 use serde_json::{Value, json};
 
 use crate::support::{launcher, setting, turn};
@@ -28,7 +33,7 @@ const ATTEMPTS: usize = 5;
 /// A copy of a family's tiny checkpoint, with a longer context.
 pub fn model(folder: &Path, family: &str) -> PathBuf {
     let (families, copy) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/families"), folder.join(MODEL));
-    coel_testnet::fault::copy(&families.join(family), &copy, None).unwrap();
+    coel_testnet::faults::fault::copy(&families.join(family), &copy, None).unwrap();
     let mut config: Value = serde_json::from_slice(&fs::read(copy.join("config.json")).unwrap()).unwrap();
     let text = if config.get("text_config").is_some() { &mut config["text_config"] } else { &mut config };
     text["max_position_embeddings"] = KV_TOKENS.into();

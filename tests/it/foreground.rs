@@ -2,11 +2,11 @@
 //!
 //! `testnet/benchmarks/guest.py` measures the resulting CPU shares.
 
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::Split;
 use coel_testnet::ask::local_client;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
 use crate::precision::is_settled;

@@ -9,11 +9,11 @@ use std::process::Command;
 use std::sync::Once;
 
 use coel_node::control::ControlRequest;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_node::weights::{Report, Task};
-use coel_testnet::disk;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::faults::disk;
 
 use crate::precision::all_serve;
 use crate::support::{

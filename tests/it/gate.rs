@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
-use coel_model::gate::{ExpertCosts, Fitter, SAMPLE_TOKENS, evaluate};
+use coel_model::gate::{Fitter, SAMPLE_TOKENS, evaluate};
 use coel_model::nn::batch::Want;
-use coel_model::serve::session::SessionOptions;
+use coel_model::nn::cost_gate::ExpertCosts;
+use coel_model::serve::requests::SessionOptions;
 use coel_model::tools::local::LocalModel;
 use coel_store::Split;
-use coel_testnet::client::Client;
+use coel_testnet::cluster::client::Client;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_testnet::cluster::stages::{self, Goal};
 use coel_testnet::load_on_cpu;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
 use coel_testnet::progress::Progress;
-use coel_testnet::stages::{self, Goal};
 use serde_json::json;
 
 use crate::support::{coel, fixture, guarded, launcher, sized, turn};

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use coel_cloud::testing::Hub;
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::packed::Encoding;
 use coel_store::Precision;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::packed::Encoding;
 use serde_json::Value;
 use tempfile::TempDir;
 

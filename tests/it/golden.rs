@@ -6,21 +6,23 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use coel_model::internal::{EngineSettings, LocalSettings, Purpose};
-use coel_model::kernels::kv::KvPrecision;
+use coel_kernels::kv::KvPrecision;
 use coel_model::nn::batch::Want;
-use coel_model::serve::device::Device;
-use coel_model::serve::engine::block_on;
+use coel_model::serve::block_on::block_on;
+use coel_model::serve::device_name::Device;
+use coel_model::serve::options::EngineSettings;
 use coel_model::text::chat::Message;
 use coel_model::text::sampling::SamplingParams;
 use coel_model::text::sequence::GenerateParams;
-use coel_model::tools::generate::{Generation, LocalModel};
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::parts::parts;
-use coel_model::weights::slices::Precision;
-use coel_node::ids;
-use coel_node::status::expert_key;
+use coel_model::tools::generate::Generation;
+use coel_model::tools::local::LocalModel;
+use coel_model::tools::local::settings::{LocalSettings, Purpose};
+use coel_node::monitor::status::expert_key;
+use coel_placement::ids::to_store;
 use coel_store::ExpertId;
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::parts::parts;
+use coel_weights::slices::Precision;
 use serde_json::Value;
 
 use crate::support::{QUESTION, coel, continue_tokens, fixture, turn};
@@ -86,7 +88,7 @@ impl Alone {
     pub fn blob_bytes(&self, held: &BTreeSet<String>) -> u64 {
         let files = self.checkpoint.files().into_iter().map(|(_, path)| std::fs::metadata(path).unwrap().len());
         let wanted = parts(&self.checkpoint).into_iter().filter(|part| match part.expert() {
-            Some(expert) => held.contains(&expert_key(ids::to_store(expert))),
+            Some(expert) => held.contains(&expert_key(to_store(expert))),
             None => true,
         });
         files.sum::<u64>() + wanted.map(|part| part.header().len() as u64 + part.data_bytes()).sum::<u64>()

@@ -1,17 +1,17 @@
 //! A GPU node keeps its scratch memory within `--vram` and offloads the experts that do not fit. It runs on the first
 //! Vulkan device, which is a software one in CI.
 
-use coel_model::serve::device::{self, Device};
+use coel_model::serve::device_name::Device;
+use coel_model::serve::drivers::memory;
 use coel_model::serve::scratch::gpu_memory;
 use coel_model::serve::setup::ExecutorKind;
-use coel_model::weights::folder::ModelFolder;
-use coel_testnet::ask;
-use coel_testnet::budget::Budget;
-use coel_testnet::job::{import, settle};
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_testnet::cluster::settle::Wanted;
+use coel_testnet::cluster::steps::{import, settle};
 use coel_testnet::progress::Progress;
-use coel_testnet::settle::Wanted;
+use coel_testnet::{Budget, ask};
+use coel_weights::folder::ModelFolder;
 
 use crate::support::{MODEL, QUESTION, fixture, launcher, skip, turn};
 
@@ -20,7 +20,7 @@ use crate::support::{MODEL, QUESTION, fixture, launcher, skip, turn};
 async fn scratch_memory_counts_towards_vram_and_the_rest_is_offloaded() {
     let _turn = turn().await;
     let device = Device::Vulkan(0);
-    if device::memory(device).is_none() {
+    if memory(device).is_none() {
         return skip("COEL_REQUIRE_VULKAN", &format!("{device} is missing, or does not report its memory"));
     }
     let folder = ModelFolder::open(&fixture()).unwrap();

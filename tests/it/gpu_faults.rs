@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use coel_store::Split;
-use coel_testnet::job::import;
-use coel_testnet::layout::Route;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::layout::Route;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_testnet::cluster::stages::{self, Goal};
+use coel_testnet::cluster::steps::import;
 use coel_testnet::progress::Progress;
-use coel_testnet::stages::{self, Goal};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use coel_testnet::job::import;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_testnet::cluster::steps::import;
 use coel_testnet::progress::Progress;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
@@ -109,6 +109,7 @@ async fn files_that_cannot_serve_https_are_named_and_create_nothing() {
 #[tokio::test]
 async fn stalled_handshakes_lock_nobody_out() {
     use std::os::unix::process::CommandExt;
+
     use tokio::io::AsyncWriteExt;
 
     /// The node takes a quarter as many connections.

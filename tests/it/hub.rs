@@ -5,8 +5,8 @@ use std::process::Command;
 
 use coel_cloud::testing::{COMMIT, Hub};
 use coel_testnet::ask::local_client;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 
 use crate::precision::is_settled;

@@ -4,13 +4,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use coel_model::internal::image::test_png;
+use coel_image::test_png;
 use coel_store::Split;
-use coel_testnet::client::Client;
-use coel_testnet::layout::Route;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
-use coel_testnet::stages::{self, Goal, MODEL, spec};
+use coel_testnet::cluster::client::Client;
+use coel_testnet::cluster::layout::Route;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::Start;
+use coel_testnet::cluster::stages::{self, Goal, MODEL, spec};
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 

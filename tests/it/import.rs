@@ -1,11 +1,11 @@
 //! Tests imports that are interrupted, repeated, renamed, or of a second model.
 
+use coel_api::service::ModelInfo;
 use coel_node::import::Until;
-use coel_node::service::ModelInfo;
-use coel_node::status::StatusDocument;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
-use coel_testnet::requests;
+use coel_node::monitor::status::StatusDocument;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_testnet::cluster::requests;
 
 use crate::precision::is_settled;
 use crate::support::{CALIBRATIONS, Copy, MODEL, coel_at, fixture, guarded, launcher, lone_node, spec, turn, until};
@@ -81,7 +81,7 @@ async fn import_resumes_after_a_kill() {
         }
     }
     mesh.node(0).kill();
-    mesh.node(0).start(&coel_testnet::node::Start::Again).await.unwrap();
+    mesh.node(0).start(&coel_testnet::cluster::node::Start::Again).await.unwrap();
     let status = mesh.nodes()[0].status().await.unwrap();
     assert!(status.models.is_empty(), "nothing is half-registered");
     let model: ModelInfo = guarded(mesh.nodes()[0].ask(request)).await.unwrap();
@@ -141,7 +141,7 @@ async fn hub_cache_snapshot_takes_the_repository_name_and_survives_a_new_downloa
     coel_at(&data, ["weights", "verify"]).await.printed();
     assert!(served(&mesh.nodes()[0].status().await.unwrap()));
     mesh.node(0).kill();
-    mesh.node(0).start(&coel_testnet::node::Start::Again).await.unwrap();
+    mesh.node(0).start(&coel_testnet::cluster::node::Start::Again).await.unwrap();
     until(&mut mesh, 0, "serving again", served).await;
     assert_eq!(import(&mesh, 0, repository).await, model, "the folder of the repository is the same checkpoint");
 }
@@ -155,7 +155,7 @@ async fn node_recovers_when_a_missing_checkpoint_returns() {
     mesh.node(0).kill();
     let away = copy.weights().with_extension("away");
     std::fs::rename(copy.weights(), &away).unwrap();
-    mesh.node(0).start(&coel_testnet::node::Start::Again).await.unwrap();
+    mesh.node(0).start(&coel_testnet::cluster::node::Start::Again).await.unwrap();
     let is_missed = |status: &StatusDocument| {
         let problem = status.readiness.problem.as_deref().unwrap_or_default();
         problem.contains("model.safetensors is not there") && problem.contains("coel model import DIR")

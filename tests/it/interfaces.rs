@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
 
-use coel_store::internal::{TEST_DISK_READING, TEST_DISK_VARIABLE};
+use coel_store::{TEST_DISK_READING, TEST_DISK_VARIABLE};
 
 use crate::support::{coel, launcher, program, run, testnet, turn};
 
@@ -93,7 +93,7 @@ async fn removed_command_line_interfaces_are_noticed() {
 /// Tested directly, because whether a real plan suggests this change depends on measured speed.
 #[test]
 fn a_plan_names_a_change_of_precision() {
-    let change = coel_node::placement::Change::Precision(coel_store::Bounds::AUTO);
+    let change = coel_placement::Change::Precision(coel_store::Bounds::AUTO);
     assert!(serde_json::to_value(change).unwrap()["precision"].is_string());
 }
 

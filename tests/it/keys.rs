@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use coel_testnet::ask::local_client;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 
 use crate::private_log::holds;

@@ -10,9 +10,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
-use coel_testnet::process::Process;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::Start;
+use coel_testnet::system::process::Process;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};

@@ -3,18 +3,18 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use coel_cloud::internal::{damage, list_hashes};
 use coel_cloud::testing::Hub;
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::gguf::Writer;
-use coel_model::weights::packed::Encoding;
-use coel_node::budget::ModelSizes;
+use coel_cloud::testing::controls::{damage, list_hashes};
 use coel_node::config::KV_TOKENS;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
+use coel_placement::budget::ModelSizes;
 use coel_store::Precision::{self, Exact, Q4, Q8};
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::folder::ModelFolder;
+use coel_weights::gguf::Writer;
+use coel_weights::packed::Encoding;
 use serde_json::{Value, json};
 
 use crate::support::{

@@ -5,9 +5,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use coel_testnet::job::import;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_testnet::cluster::steps::import;
 use coel_testnet::progress::Progress;
 use serde_json::{Value, json};
 

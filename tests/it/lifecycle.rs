@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use coel_model::tools::synth::SynthSpec;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
 use crate::support::{Copy, MODEL, coel_at, get, is_down, launcher, post, spec, turn, until};

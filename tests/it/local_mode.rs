@@ -3,9 +3,9 @@
 use std::cell::Cell;
 use std::path::Path;
 
-use coel_node::status::StatusDocument;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_node::monitor::status::StatusDocument;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 
 use crate::support::{Copy, QUESTION, coel_at, fixture, launcher, post, spec, turn, until};

@@ -2,9 +2,9 @@
 
 use std::process::Stdio;
 
-use coel_node::internal::invite_verifier;
 use coel_node::mesh::admission::invite::Invite;
-use coel_testnet::node::Start;
+use coel_node::mesh::admission::verifier::invite_verifier;
+use coel_testnet::cluster::node::Start;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 

@@ -2,23 +2,24 @@
 
 use std::sync::{Arc, Mutex, mpsc};
 
-use coel_model::internal::EngineSettings;
+use coel_common::codec::RowFormat;
 use coel_model::lossy::{LossySettings, Reduction};
 use coel_model::nn::batch::Want;
-use coel_model::nn::codec::RowFormat;
 use coel_model::offload::trained::PredictorMode;
-use coel_model::serve::device::Device;
-use coel_model::serve::engine::{Engine, block_on};
+use coel_model::serve::block_on::block_on;
+use coel_model::serve::device_name::Device;
+use coel_model::serve::engine::Engine;
 use coel_model::serve::expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource};
-use coel_model::serve::session::SessionOptions;
-use coel_model::weights::checkpoint::Checkpoint;
+use coel_model::serve::options::EngineSettings;
+use coel_model::serve::requests::SessionOptions;
 use coel_store::Split;
-use coel_testnet::client::Client;
+use coel_testnet::cluster::client::Client;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_testnet::cluster::stages::{self, Goal};
 use coel_testnet::load_on_cpu;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
 use coel_testnet::progress::Progress;
-use coel_testnet::stages::{self, Goal};
+use coel_weights::checkpoint::Checkpoint;
 use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

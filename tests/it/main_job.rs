@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Stdio;
 
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::Manifest;
 use coel_testnet::ask;
-use coel_testnet::assigned::Assigned;
-use coel_testnet::checks::RSS_SLACK_BYTES;
-use coel_testnet::report::{NodeReport, Report};
+use coel_testnet::main_job::assigned::Assigned;
+use coel_testnet::main_job::checks::RSS_SLACK_BYTES;
+use coel_testnet::main_job::report::{NodeReport, Report};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
@@ -232,14 +232,15 @@ async fn second_turn_hits_the_prefix_cache([warm, cold]: &[String; 2]) {
     assert_eq!((&warm.0, warm.1 >= 32, cold.1), (&cold.0, true, 0), "{} tokens were found", warm.1);
 }
 
-async fn statuses(mesh: &mut coel_testnet::mesh::Mesh) -> Vec<StatusDocument> {
+async fn statuses(mesh: &mut coel_testnet::cluster::mesh::Mesh) -> Vec<StatusDocument> {
     mesh.statuses().await.into_iter().collect::<Result<_, _>>().unwrap()
 }
 
 /// The keys of the experts that the placement gives a node.
 fn held_by(status: &StatusDocument, node: u64) -> BTreeSet<String> {
-    let holds =
-        |replicas: &Vec<coel_node::status::ReplicaStatus>| replicas.iter().any(|replica| replica.node.0 == node);
+    let holds = |replicas: &Vec<coel_node::monitor::status::ReplicaStatus>| {
+        replicas.iter().any(|replica| replica.node.0 == node)
+    };
     status.placement.iter().filter(|(_, replicas)| holds(replicas)).map(|(expert, _)| expert.clone()).collect()
 }
 

@@ -4,8 +4,8 @@ use std::process::Command;
 
 use coel_cloud::testing::Hub;
 use coel_store::Precision;
-use coel_testnet::internal::prove_reply;
-use coel_testnet::mesh::Mesh;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::main_job::proof::prove_reply;
 use serde_json::{Value, json};
 
 use crate::support::{Ended, coel_at, expert_mesh, fixture, program, run, testnet, turn, until};
@@ -38,7 +38,7 @@ async fn neither_near_ties_nor_a_repeated_request_excuse_wrong_sums() {
     // Gibberish continues to the end of the context, so shorten that.
     let folder = tempfile::tempdir().unwrap();
     let model = folder.path().join("model");
-    coel_testnet::fault::copy(&fixture(), &model, None).unwrap();
+    coel_testnet::faults::fault::copy(&fixture(), &model, None).unwrap();
     let path = model.join("config.json");
     let mut config: Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
     config["max_position_embeddings"] = 64.into();

@@ -1,7 +1,7 @@
 //! A model with enough experts that its bookkeeping is batched and runs on other threads.
 
 use coel_model::tools::synth::SynthSpec;
-use coel_testnet::mesh::Mesh;
+use coel_testnet::cluster::mesh::Mesh;
 use serde_json::{Value, json};
 
 use crate::support::{Copy, QUESTION, coel_at, launcher, spec, turn, until};

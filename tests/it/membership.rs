@@ -4,10 +4,10 @@ use std::net::TcpListener;
 
 use coel_node::control::{ControlRequest, InviteInfo};
 use coel_node::mesh::admission::invite::Invite;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_testnet::ask;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
 
 use crate::hostile::Crowd;
 use crate::support::{

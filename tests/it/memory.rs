@@ -1,7 +1,7 @@
 //! A node's ledger against the operating system's reading.
 
 use coel_os::process::data_bytes;
-use coel_testnet::node::Node;
+use coel_testnet::cluster::node::Node;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;

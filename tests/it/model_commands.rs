@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 
 use crate::support::{Copy, QUESTION, coel_at, fixture, get, guarded, launcher, spec, turn, until};

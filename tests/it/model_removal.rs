@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use coel_testnet::assigned::Assigned;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::main_job::assigned::Assigned;
 
 use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, is_down, launcher, lone_node, spec, turn, until};
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use coel_adapters::{Adapter, Target, peft};
 use coel_cloud::testing::{COMMIT, Hub};
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::packed::Encoding;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::packed::Encoding;
 use serde_json::{Value, json};
 
 use crate::support::{

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use coel_model::tools::synth::SynthSpec;
 use coel_node::control::{ControlRequest, Scope};
-use coel_node::status::{ModelState, ModelSummary, StatusDocument};
-use coel_testnet::budget::Budget;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_node::deployment::{ModelState, ModelSummary};
+use coel_node::monitor::status::StatusDocument;
+use coel_testnet::Budget;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};

@@ -2,10 +2,10 @@
 
 use std::net::Ipv4Addr;
 
-use coel_node::status::StatusDocument;
-use coel_testnet::mesh::Mesh;
+use coel_node::monitor::status::StatusDocument;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
 use coel_testnet::network::{self, Links};
-use coel_testnet::node::{NodeSpec, Start};
 use tokio::sync::{oneshot, watch};
 
 use crate::golden::Alone;

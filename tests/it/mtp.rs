@@ -6,14 +6,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coel_cloud::testing::Hub;
-use coel_model::weights::checkpoint::Checkpoint;
 use coel_store::{Precision, Split};
-use coel_testnet::client::Client;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{Node, NodeSpec};
+use coel_testnet::Shares;
+use coel_testnet::cluster::client::Client;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{Node, NodeSpec};
+use coel_testnet::cluster::stages::{self, Goal, MODEL};
 use coel_testnet::progress::Progress;
-use coel_testnet::shares::Shares;
-use coel_testnet::stages::{self, Goal, MODEL};
+use coel_weights::checkpoint::Checkpoint;
 use serde_json::json;
 
 use crate::support::{coel_at, guarded, launcher, spec, turn};

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, UdpSocket};
 use std::process::Command;
 
-use coel_gossip::{Config, Handle, Identity, Liveness, Multiaddr};
+use coel_gossip::membership::liveness::Liveness;
+use coel_gossip::{Config, Handle, Identity, Multiaddr};
 
 use crate::support::{guarded, has_namespaces, run};
 

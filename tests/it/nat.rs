@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use coel_node::control::ControlRequest;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::Split;
-use coel_testnet::mesh::Mesh;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::Start;
 use coel_testnet::network::link::Shape;
 use coel_testnet::network::nat::{self, Ports};
 use coel_testnet::network::{self, Host, Links};
-use coel_testnet::node::Start;
 
 use crate::support::{MODEL, QUESTION, fixture, guarded, has_namespaces, launcher, run, sized, skip, turn, until};
 

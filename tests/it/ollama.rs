@@ -1,6 +1,6 @@
 //! The unmodified `ollama` client from PyPI against a node with two models. It is installed as in `http_client`.
 
-use coel_testnet::mesh::Mesh;
+use coel_testnet::cluster::mesh::Mesh;
 
 use crate::http_client::{python_with, run_script};
 use crate::support::{Copy, MODEL, coel_at, fixture, launcher, spec, turn};

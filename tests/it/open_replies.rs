@@ -3,15 +3,15 @@
 use std::fs;
 use std::path::Path;
 
-use coel_model::internal::image::test_png;
+use coel_image::test_png;
 use coel_model::serve::scratch::executor_bytes;
 use coel_model::serve::setup::ExecutorKind;
-use coel_model::weights::folder::ModelFolder;
-use coel_node::budget::ModelSizes;
+use coel_placement::budget::ModelSizes;
 use coel_store::Precision;
-use coel_testnet::client::Client;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{Node, NodeSpec};
+use coel_testnet::cluster::client::Client;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{Node, NodeSpec};
+use coel_weights::folder::ModelFolder;
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 

@@ -8,14 +8,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use coel_adapters::peft;
-use coel_model::internal::read_template;
+use coel_common::trace::RouteTrace;
+use coel_model::text::chat::replacement::read_template;
 use coel_model::text::model::TextModel;
-use coel_model::tools::trace::RouteTrace;
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::internal::read_spec;
-use coel_model::weights::slicing::sliced_folder::SlicedFolder;
-use coel_train::Dataset;
-use coel_train::internal::reading_problems;
+use coel_train::{Dataset, reading_problems};
+use coel_weights::checkpoint::{Checkpoint, read_spec};
+use coel_weights::slicing::sliced_folder::SlicedFolder;
 use tempfile::TempDir;
 
 use crate::support::{fixture, unloaded};

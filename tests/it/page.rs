@@ -4,10 +4,10 @@
 
 use std::path::{Path, PathBuf};
 
-use coel_cloud::internal::{hold_from, release};
 use coel_cloud::testing::Hub;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_cloud::testing::controls::{hold_from, release};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
 use crate::browser::Browser;

@@ -1,17 +1,16 @@
 //! Experts on disk: two nodes without enough memory for the model serve it from disk, until a third one joins.
 
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::parts::parts;
-use coel_model::weights::slices::Precision as Slices;
-use coel_model::weights::slicing::part_slices::part_bytes;
 use coel_node::control::ControlRequest;
-use coel_node::status::{Counts, StatusDocument};
+use coel_node::monitor::status::{Counts, StatusDocument};
 use coel_store::Split;
-use coel_testnet::ask;
-use coel_testnet::budget::Budget;
-use coel_testnet::checks::RSS_SLACK_BYTES;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_testnet::main_job::checks::RSS_SLACK_BYTES;
+use coel_testnet::{Budget, ask};
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::parts::parts;
+use coel_weights::slices::Precision as Slices;
+use coel_weights::slicing::part_slices::part_bytes;
 
 use crate::disk_replicas::until_single;
 use crate::golden::Alone;

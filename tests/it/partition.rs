@@ -1,9 +1,9 @@
 //! A silent network partition between running nodes, each in its own network namespace.
 
-use coel_node::status::StatusDocument;
-use coel_testnet::mesh::Mesh;
+use coel_node::monitor::status::StatusDocument;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::Start;
 use coel_testnet::network;
-use coel_testnet::node::Start;
 
 use crate::support::{MODEL, QUESTION, coel_at, fixture, guarded, has_namespaces, launcher, run, spec, turn, until};
 

@@ -136,7 +136,7 @@ async fn import_pull_and_export_accept_symlinks_file_urls_and_tilde_paths() {
     let (data, dir) = (mesh.node(0).data(), mesh.folder().to_owned());
     fs::create_dir(dir.join("models")).unwrap();
     let model = dir.join("models/50% #1");
-    coel_testnet::fault::copy(&copy.dir(), &model, None).unwrap();
+    coel_testnet::faults::fault::copy(&copy.dir(), &model, None).unwrap();
     symlink("loop", model.join("loop")).unwrap();
     symlink("50% #1", dir.join("models/tiny")).unwrap();
     let node = async |line: &str| coel_in(&dir, &format!("{line}|--json|--data={}", data.display())).await;
@@ -173,7 +173,7 @@ async fn a_folder_name_need_not_be_utf8() {
     let _turn = turn().await;
     let folder = tempfile::tempdir().unwrap();
     let dir = folder.path().join(OsStr::from_bytes(b"caf\xe9"));
-    coel_testnet::fault::copy(&fixture(), &dir, None).unwrap();
+    coel_testnet::faults::fault::copy(&fixture(), &dir, None).unwrap();
     coel_in(&dir, "model|slice|.|slices").await.printed();
     coel_in(&dir, "model|import|.").await.refused(2, &["caf\\xE9", "UTF-8"]);
     let mut chat =

@@ -1,9 +1,9 @@
 //! Outside load: peers see it, and expert calls go to the idle replica.
 
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::Split;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
 
 use crate::precision::is_settled;
 use crate::stages::client;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use coel_node::placement::{JudgedBy, PipelinePlan, Proposal};
+use coel_placement::{JudgedBy, PipelinePlan, Proposal};
 use serde_json::Value;
 
 use crate::support::{coel, coel_at, continue_tokens, exclusive_turn, expert_mesh, fixture};

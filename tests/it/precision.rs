@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use coel_node::status::{Counts, ReplicaStatus, StatusDocument};
+use coel_node::monitor::status::{Counts, ReplicaStatus, StatusDocument};
 use coel_store::{ExpertId, Manifest, Precision, Slices};
 use coel_testnet::ask;
-use coel_testnet::assigned::Assigned;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::main_job::assigned::Assigned;
 
 use crate::golden::Alone;
 use crate::support::{

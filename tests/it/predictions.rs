@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use coel_testnet::ask;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
 use crate::support::{MODEL, POLL, QUESTION, coel, coel_at, fixture, guarded, lone_node, spec, turn, until};

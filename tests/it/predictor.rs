@@ -4,22 +4,23 @@
 use std::path::Path;
 use std::time::Duration;
 
-use coel_model::internal::EngineSettings;
 use coel_model::nn::batch::Want;
 use coel_model::offload::trained::PredictorMode;
-use coel_model::serve::device::{self, Device};
-use coel_model::serve::engine::{Engine, block_on};
-use coel_model::serve::session::SessionOptions;
+use coel_model::serve::block_on::block_on;
+use coel_model::serve::device_name::Device;
+use coel_model::serve::drivers::memory;
+use coel_model::serve::engine::Engine;
+use coel_model::serve::options::EngineSettings;
+use coel_model::serve::requests::SessionOptions;
 use coel_model::tools::predictor::FILE_NAME;
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_node::config::Size;
-use coel_testnet::ask;
-use coel_testnet::budget::Budget;
-use coel_testnet::job::{import, settle};
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_placement::size::Size;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::cluster::settle::Wanted;
+use coel_testnet::cluster::steps::{import, settle};
 use coel_testnet::progress::Progress;
-use coel_testnet::settle::Wanted;
+use coel_testnet::{Budget, ask};
+use coel_weights::checkpoint::Checkpoint;
 use serde_json::Value;
 
 use crate::support::{Ended, MODEL, QUESTION, coel, fixture, guarded, launcher, skip, turn};
@@ -143,7 +144,7 @@ fn a_request_that_stays_off_the_disk_leaves_no_trace_in_the_saved_predictor() {
 #[ignore = "slow; run by .ci/full slow"]
 fn experts_are_promoted_to_the_gpu_ahead_of_use() {
     let device = Device::Vulkan(0);
-    if device::memory(device).is_none() {
+    if memory(device).is_none() {
         return skip("COEL_REQUIRE_VULKAN", &format!("{device} is missing, or does not report its memory"));
     }
     let settings = EngineSettings { device_expert_bytes: Some(48 * EXPERT_BYTES), ..EngineSettings::default() };

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use coel_store::Split;
 use coel_testnet::ask::local_client;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::stages::{Goal, MODEL, spec};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::stages::{Goal, MODEL, spec};
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 

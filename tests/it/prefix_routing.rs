@@ -1,12 +1,12 @@
 //! Requests are routed to the node that has cached their prefix, and cache files move with their layers.
 
 use coel_store::Split;
+use coel_testnet::Prompts;
 use coel_testnet::ask::Transcript;
-use coel_testnet::layout::Route;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
-use coel_testnet::prompts::Prompts;
-use coel_testnet::stages::{self, Goal, MODEL, spec};
+use coel_testnet::cluster::layout::Route;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::cluster::stages::{self, Goal, MODEL, spec};
 use serde_json::json;
 
 use crate::cache_commands::{stored_tokens, until};

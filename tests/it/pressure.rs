@@ -2,12 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use coel_node::status::{OwnFigures, StatusDocument};
+use coel_node::monitor::status::{OwnFigures, StatusDocument};
 use coel_store::Split;
-use coel_testnet::ask;
-use coel_testnet::budget::Budget;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_testnet::{Budget, ask};
 use serde_json::json;
 
 use crate::precision::is_settled;

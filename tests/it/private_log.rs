@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use coel_node::internal::invite_verifier;
 use coel_node::mesh::admission::invite::{Invite, token_hash};
+use coel_node::mesh::admission::verifier::invite_verifier;
 use coel_os::access::is_private;
 use coel_store::{Command, Log, NodeId, Outcome, Peer, Timing, Transport, Unreachable};
-use coel_testnet::node::Start;
+use coel_testnet::cluster::node::Start;
 use futures::future::BoxFuture;
 
 use crate::membership::join;
@@ -53,7 +53,7 @@ async fn the_log_has_only_verifiers_and_forget_revokes_a_members_invites() {
     let earlier = Invite { token: [7; 16], ..invite };
     open_earlier_invite(&data, &earlier).await;
     let archived = data.join("log-of-0123");
-    coel_testnet::disk::copy_folder(&log, &archived).unwrap();
+    coel_testnet::faults::disk::copy_folder(&log, &archived).unwrap();
     #[cfg(unix)]
     for folder in [&log, &archived] {
         std::fs::set_permissions(folder, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();

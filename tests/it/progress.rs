@@ -4,8 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use coel_cloud::testing::Hub;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
 use crate::support::{coel_at, fixture, get, guarded, launcher, post, spec, start, turn, until};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use coel_cloud::testing::{Fault, Hub};
 use coel_testnet::ask::local_client;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use crate::support::{coel, coel_at, fixture, guarded, launcher, program, run, spec, turn, unloaded};

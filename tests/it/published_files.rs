@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 
 use coel_cloud::testing::Hub;
-use coel_model::weights::gguf::{Header, Writer};
-use coel_model::weights::matrix::DType;
-use coel_testnet::node::Start;
+use coel_testnet::cluster::node::Start;
+use coel_weights::gguf::{Header, Writer};
+use coel_weights::matrix::DType;
 
 use crate::support::{coel_at, lone_node, run, turn, unloaded, until};
 

@@ -1,13 +1,13 @@
 //! Pulls from the cloud: a mesh downloads one copy cooperatively, resumes after a kill, and downloads lost blobs again.
 
-use coel_cloud::internal::list_hashes;
+use coel_api::service::ModelInfo;
+use coel_cloud::testing::controls::list_hashes;
 use coel_cloud::testing::{Fault, Hub};
 use coel_node::control::ControlRequest;
-use coel_node::service::ModelInfo;
-use coel_node::status::StatusDocument;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
-use coel_testnet::requests;
+use coel_node::monitor::status::StatusDocument;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::cluster::requests;
 
 use crate::precision::{is_settled, manifest};
 use crate::support::{

@@ -3,11 +3,11 @@
 use std::path::Path;
 
 use coel_node::control::{ControlRequest, NodeFile};
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_testnet::ask;
-use coel_testnet::disk::copy_folder;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::Start;
+use coel_testnet::faults::disk::copy_folder;
 
 use crate::support::{
     Copy, MODEL, QUESTION, coel_at, fixture, guarded, is_down, last_words, lone_node, mesh, spec, turn, until,

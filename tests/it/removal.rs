@@ -1,7 +1,7 @@
 //! Removing a member is deliberate, and the removed node can tell what happened and go on.
 
-use coel_testnet::job::import;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::cluster::steps::import;
 use coel_testnet::progress::Progress;
 
 use crate::support::{MODEL, coel_at, fixture, guarded, lone_node, spec, turn, unloaded, until};

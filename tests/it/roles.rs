@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use coel_store::Split;
 use coel_testnet::ask::local_client;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
 use crate::support::{POLL, STATE_LIMIT, coel_at, fixture, guarded, launcher, spec, turn};

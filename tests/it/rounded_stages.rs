@@ -2,13 +2,12 @@
 
 use coel_store::Split;
 use coel_testnet::ask::Transcript;
-use coel_testnet::client::Client;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::network;
+use coel_testnet::cluster::client::Client;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::stages::{self, Goal, MODEL, spec};
 use coel_testnet::network::link::Shape;
 use coel_testnet::progress::Progress;
-use coel_testnet::prompts::Prompts;
-use coel_testnet::stages::{self, Goal, MODEL, spec};
+use coel_testnet::{Prompts, network};
 use serde_json::{Value, json};
 
 use crate::stages::{alone, assert_same, client, mesh, shares};

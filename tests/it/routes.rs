@@ -2,14 +2,13 @@
 
 use coel_store::{Precision, Split};
 use coel_testnet::ask::{Transcript, local_client};
-use coel_testnet::client::Client;
-use coel_testnet::layout::Route;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::client::Client;
+use coel_testnet::cluster::layout::Route;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::cluster::stages::{self, Goal, MODEL};
 use coel_testnet::progress::Progress;
-use coel_testnet::prompts::Prompts;
-use coel_testnet::shares::Shares;
-use coel_testnet::stages::{self, Goal, MODEL};
+use coel_testnet::{Prompts, Shares};
 use serde_json::{Value, json};
 
 use crate::support::{fixture, launcher, turn};

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::packed::Encoding;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::packed::Encoding;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::model_update::{SMALL, ask, version, write};

@@ -1,9 +1,9 @@
 //! A model is registered first, and is sliced and calibrated afterwards in the background.
 
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::Precision;
-use coel_testnet::assigned::Assigned;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::main_job::assigned::Assigned;
 use serde_json::json;
 
 use crate::precision::is_settled;

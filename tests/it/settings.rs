@@ -1,7 +1,7 @@
 //! Mesh settings: the replica count and the precision freeze are agreed through the log and survive a restart.
 
-use coel_node::status::StatusDocument;
-use coel_testnet::node::Start;
+use coel_node::monitor::status::StatusDocument;
+use coel_testnet::cluster::node::Start;
 use serde_json::{Value, json};
 
 use crate::precision::is_settled;

@@ -4,9 +4,9 @@
 #[path = "../../model/tests/it/several_gpus/lavapipe.rs"]
 pub mod lavapipe;
 
-use coel_testnet::job::import;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_testnet::cluster::steps::import;
 use coel_testnet::progress::Progress;
 use serde_json::{Value, json};
 

@@ -2,8 +2,8 @@
 
 use coel_store::Split;
 use coel_testnet::ask::Transcript;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::stages::{Goal, MODEL, spec};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::stages::{Goal, MODEL, spec};
 use serde_json::{Value, json};
 
 use crate::stages::{alone, assert_same, client, mesh, shares};

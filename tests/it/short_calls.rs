@@ -1,14 +1,14 @@
 //! The cost of decode's expert calls between real nodes, in wakeups and bytes.
 
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::packed::Encoding;
 use coel_store::{Precision, Split};
-use coel_testnet::client::Client;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::Shares;
+use coel_testnet::cluster::client::Client;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_testnet::cluster::stages::{self, Goal, MODEL};
 use coel_testnet::progress::Progress;
-use coel_testnet::shares::Shares;
-use coel_testnet::stages::{self, Goal, MODEL};
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::packed::Encoding;
 use serde_json::json;
 
 use crate::support::{fixture, guarded, launcher, turn};

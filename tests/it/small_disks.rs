@@ -3,11 +3,11 @@
 use std::fs;
 use std::path::Path;
 
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::{Blobs, free_disk_bytes};
-use coel_testnet::disk;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::faults::disk;
 
 use crate::support::{MODEL, coel_at, continue_tokens, fixture, has_namespaces, launcher, sized, spec, turn, until};
 

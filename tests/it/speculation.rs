@@ -3,10 +3,10 @@
 
 use coel_store::{Precision, Split};
 use coel_testnet::ask::Transcript;
-use coel_testnet::client::Client;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
-use coel_testnet::stages::{self, Goal, spec};
+use coel_testnet::cluster::client::Client;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::Start;
+use coel_testnet::cluster::stages::{self, Goal, spec};
 use serde_json::{Value, json};
 
 use crate::stages::{ATTEMPTS, alone, assert_same, client, compare, mesh, shares};

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use coel_node::weights::SliceRow;
 use coel_store::{Precision, Split};
-use coel_testnet::client::Client;
-use coel_testnet::layout::{Layout, Route};
-use coel_testnet::mesh::Mesh;
+use coel_testnet::Shares;
+use coel_testnet::cluster::client::Client;
+use coel_testnet::cluster::layout::{Layout, Route};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::stages::{self, Goal, MODEL, spec};
 use coel_testnet::progress::Progress;
-use coel_testnet::shares::Shares;
-use coel_testnet::stages::{self, Goal, MODEL, spec};
 use serde_json::json;
 
 use crate::browser::Browser;

@@ -2,7 +2,7 @@
 
 use coel_node::weights::SliceRow;
 use coel_store::ExpertId;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::node::{NodeSpec, Start};
 
 use crate::precision::is_settled;
 use crate::support::{Copy, QUESTION, coel_at, guarded, lone_node, spec, turn, until};

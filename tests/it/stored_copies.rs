@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use coel_store::Blobs;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
 
 use crate::support::{Copy, POLL, QUESTION, coel_at, fixture, guarded, launcher, lone_node, spec, turn, until};
 use crate::weights::ls;

@@ -5,14 +5,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use coel_calls::wire as experts;
 use coel_gossip::{Config, Frame, GOSSIP_PROTOCOL, Handle, Identity, Multiaddr, OpenError, PeerId, Protocol};
-use coel_node::experts::wire as experts;
 use coel_node::mesh::admission::handshake::{MESSAGE_BYTES_MAX, Message, VERSION};
 use coel_node::mesh::admission::protocol as admit;
-use coel_node::mesh::raft_network as raft;
+use coel_node::mesh::consensus::raft_network as raft;
 use coel_store::{MeshId, cbor};
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Node;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::Node;
 use coel_transfer::wire as weights;
 
 /// A timeout that guards against hangs.

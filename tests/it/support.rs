@@ -14,18 +14,17 @@ use std::process::Stdio;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use coel_model::nn::rounding::WireMode;
-use coel_node::status::StatusDocument;
+use coel_common::rounding::WireMode;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::{Bounds, Precision, Split};
 use coel_testnet::ask::local_client;
-use coel_testnet::budget::Budget;
-use coel_testnet::internal::wait_for_any_split;
-use coel_testnet::job::{Job, Source, import};
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
-use coel_testnet::process::Launcher;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
+use coel_testnet::cluster::steps::import;
+use coel_testnet::main_job::job::{Job, Source, wait_for_any_split};
 use coel_testnet::progress::Progress;
-use coel_testnet::shares::Shares;
+use coel_testnet::system::process::Launcher;
+use coel_testnet::{Budget, Shares};
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::process::Child;
@@ -179,7 +178,7 @@ pub async fn mesh(nodes: usize, percent: u64) -> (Mesh, Job, Budget) {
     let node = |number| sized(&format!("node-{number}"), percent);
     let mut mesh = Mesh::new(launcher()).unwrap();
     let copy = mesh.create(node(1)).await.unwrap().folder().join("model");
-    coel_testnet::fault::copy(&fixture(), &copy, None).unwrap();
+    coel_testnet::faults::fault::copy(&fixture(), &copy, None).unwrap();
     import(&mesh, copy, MODEL, &mut Progress::new()).await.unwrap();
     if nodes > 1 {
         let invite = mesh.invite(nodes as u32 - 1).await.unwrap();
@@ -312,7 +311,7 @@ pub struct Copy {
 impl Copy {
     pub fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        coel_testnet::fault::copy(&fixture(), &folder.path().join(MODEL), None).unwrap();
+        coel_testnet::faults::fault::copy(&fixture(), &folder.path().join(MODEL), None).unwrap();
         Self { folder }
     }
 

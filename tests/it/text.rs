@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use coel_node::control::{ControlRequest, Scope};
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Child;

@@ -4,7 +4,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use coel_node::control::{ControlRequest, Scope};
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 
 use crate::support::{coel_at, fixture, guarded, turn, unloaded};
 

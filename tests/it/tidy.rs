@@ -26,12 +26,12 @@ const INNER: [(&str, &[&str]); 20] = [
     ("model/encoder", &["image", "kernels", "weights"]),
     ("model", &["adapters", "burn", "common", "encoder", "gpu", "image", "kernels", "weights"]),
     ("store/cloud", &[]),
-    ("node/api", &["base", "model", "store"]),
+    ("node/api", &["base", "common", "image", "kernels", "model", "store", "weights"]),
     ("node/base", &["model", "store"]),
-    ("node/calls", &["base", "gossip", "model", "placement", "store", "transfer"]),
+    ("node/calls", &["base", "common", "gossip", "kernels", "model", "placement", "store", "transfer", "weights"]),
     ("node/pipeline", &["common", "store"]),
     ("node/placement", &["common", "kernels", "store", "weights"]),
-    ("node/transfer", &["base", "gossip", "model", "store"]),
+    ("node/transfer", &["base", "gossip", "kernels", "model", "store", "weights"]),
 ];
 /// The crate without code that gives every dependency one set of features.
 const UNIFY: &str = ".cargo/unify";
@@ -111,22 +111,9 @@ fn inner_crates_have_exactly_their_listed_dependencies() {
 
 #[test]
 fn top_level_crates_depend_only_on_lower_ones() {
-    let below = [
-        "adapters",
-        "api",
-        "base",
-        "calls",
-        "cloud",
-        "commit",
-        "gossip",
-        "model",
-        "pipeline",
-        "placement",
-        "store",
-        "train",
-        "transfer",
-    ];
-    assert_eq!(dependencies("node"), below);
+    let below = "adapters api autodiff base calls cloud commit common encoder gossip gpu image kernels model pipeline \
+                 placement store train transfer weights";
+    assert_eq!(dependencies("node").join(" "), below);
     let testnet = dependencies("testnet");
     assert!(testnet.contains(&"node".to_owned()) && !testnet.contains(&"tests".to_owned()), "{testnet:?}");
     for name in CRATES {

@@ -5,11 +5,11 @@ use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coel_node::placement::Proposal;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
+use coel_placement::Proposal;
 use coel_store::{NodeId, Precision};
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::Start;
 
 use crate::precision::all_serve;
 use crate::support::{MODEL, coel_at, exclusive_turn, expert_mesh, fixture, guarded, post, until};
@@ -85,7 +85,7 @@ async fn precision_follows_traffic_unless_it_is_frozen() {
     let _turn = exclusive_turn().await;
     let (mut mesh, _, _) = expert_mesh(3, 20).await;
     let imported = until(&mut mesh, 0, "all serve", |status| all_serve(status, 3)).await;
-    let leads = |node: &coel_testnet::node::Node| {
+    let leads = |node: &coel_testnet::cluster::node::Node| {
         imported.nodes.iter().any(|member| Some(member.node_id) == imported.leader && member.name == node.name())
     };
     let leader = mesh.nodes().iter().position(leads).unwrap();

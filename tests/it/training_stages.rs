@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use coel_adapters::{Adapter, peft};
 use coel_model::text::model::TextModel;
-use coel_model::weights::checkpoint::Checkpoint;
 use coel_node::control::NodeFile;
 use coel_os::channel::{Listener, connect};
 use coel_store::{Precision, Split, cbor};
-use coel_testnet::client::Client;
-use coel_testnet::layout::Route;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::{NodeSpec, Start};
+use coel_testnet::Shares;
+use coel_testnet::cluster::client::Client;
+use coel_testnet::cluster::layout::Route;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::cluster::stages::{self, Goal, MODEL};
 use coel_testnet::progress::Progress;
-use coel_testnet::shares::Shares;
-use coel_testnet::stages::{self, Goal, MODEL};
+use coel_weights::checkpoint::Checkpoint;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -4,13 +4,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use coel_cloud::internal::{damage, hold_from, list_hashes, release};
+use coel_api::service::ModelInfo;
+use coel_cloud::testing::controls::{damage, hold_from, list_hashes, release};
 use coel_cloud::testing::{COMMIT, Fault, Hub};
 use coel_node::import::Until;
-use coel_node::service::ModelInfo;
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::Start;
-use coel_testnet::requests;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::Start;
+use coel_testnet::cluster::requests;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 

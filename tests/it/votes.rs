@@ -1,7 +1,7 @@
 //! Switching machines off leaves the quorum to the one that stays on.
 
-use coel_node::status::StatusDocument;
-use coel_testnet::node::Start;
+use coel_node::monitor::status::StatusDocument;
+use coel_testnet::cluster::node::Start;
 
 use crate::support::{coel_at, fixture, lone_node, spec, turn, until};
 

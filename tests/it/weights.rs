@@ -8,8 +8,8 @@ use std::time::Duration;
 use coel_node::weights::{Did, Listing, Report, SliceRow};
 use coel_os::file::FileExt;
 use coel_store::{BlobId, ExpertId};
-use coel_testnet::mesh::Mesh;
-use coel_testnet::node::NodeSpec;
+use coel_testnet::cluster::mesh::Mesh;
+use coel_testnet::cluster::node::NodeSpec;
 use serde_json::Value;
 
 use crate::precision::{all_serve, is_settled};

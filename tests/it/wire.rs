@@ -5,11 +5,11 @@
 #[path = "../../model/tests/support/allocator.rs"]
 mod allocator;
 
+use coel_calls::wire::{Call, decode_call, decode_reply, encode_call, encode_done};
+use coel_common::rounding::{DIVERGENCES, WirePrecision};
+use coel_common::router::Route;
+use coel_common::sums::{ExpertSums, SumStep};
 use coel_model::nn::expert_call::ExpertCall;
-use coel_model::nn::rounding::{DIVERGENCES, WirePrecision};
-use coel_model::nn::router::Route;
-use coel_model::nn::sums::{ExpertSums, SumStep};
-use coel_node::experts::wire::{Call, decode_call, decode_reply, encode_call, encode_done};
 use serde_json::Value;
 
 use self::allocator::ALLOCATIONS;

@@ -19,9 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
-use coel_store::internal::MeshState;
 use coel_store::simulation::Process;
-use coel_store::{Applied, Epoch, ExpertId, MeshId, NodeId, Peer, Precision, TokenHash};
+use coel_store::{Applied, Epoch, ExpertId, MeshId, MeshState, NodeId, Peer, Precision, TokenHash};
 
 /// An injected fault or an operator's action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

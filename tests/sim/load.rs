@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use coel_node::perception::{Cpu, Estimator, Memory, Readings, SAMPLE_PERIOD, Usage};
-use coel_node::placement::Governor;
+use coel_placement::Governor;
 use coel_store::{Cause, Move, Placement};
 
 use crate::model;

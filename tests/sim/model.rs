@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use coel_model::kernels::kv::KvPrecision;
-use coel_model::weights::config::ModelSpec;
-use coel_node::budget::{ModelSizes, Offer};
-use coel_node::placement::ModelFacts;
-use coel_store::manifest::FORMAT;
+use coel_kernels::kv::KvPrecision;
+use coel_placement::ModelFacts;
+use coel_placement::budget::{ModelSizes, Offer};
 use coel_store::{
-    BlobEntry, BlobId, Bounds, Command, ExpertId, Manifest, Model, ModelId, PartEntry, Precision, Slices,
+    BlobEntry, BlobId, Bounds, Command, ExpertId, MANIFEST_FORMAT as FORMAT, Manifest, Model, ModelId, PartEntry,
+    Precision, Slices,
 };
+use coel_weights::config::ModelSpec;
 
 /// The simulated model's id.
 pub const MODEL: ModelId = ModelId([7; 32]);

@@ -362,7 +362,7 @@ fn consent(rpc: &[u8]) -> Option<Vec<u8>> {
 
 impl Transport for LogTransport {
     fn call(&self, to: Peer, _: NodeId, rpc: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
-        let Some(peer) = coel_node::ids::peer_id(&to) else {
+        let Some(peer) = coel_node::util::ids::peer_id(&to) else {
             return async { Err(Unreachable("no peer".into())) }.boxed();
         };
         let names = |what: &[u8]| rpc.windows(what.len()).any(|bytes| bytes == what);
@@ -375,12 +375,12 @@ impl Transport for LogTransport {
             let same = [&rpc[..1], b"\xa1\x68Compared\x64Same"].concat();
             return async { Ok(same) }.boxed();
         }
-        let from = coel_node::ids::peer_key(self.port.peer);
+        let from = coel_node::util::ids::peer_key(self.port.peer);
         let request = rpc.clone();
         let forgets = self.skips_author_check && (names(b"Propose") || names(b"Update"));
         let asked = self.network.ask(&self.port, peer, move |there: Port| {
             let log = there.log.lock().unwrap().clone();
-            let from = if forgets { coel_node::ids::peer_key(there.peer) } else { from };
+            let from = if forgets { coel_node::util::ids::peer_key(there.peer) } else { from };
             async move { Some(log?.handle(from, rpc).await) }.boxed()
         });
         let (port, network, refusals) = (self.port.clone(), self.network.clone(), self.refusals.clone());
@@ -404,7 +404,7 @@ impl Transport for LogTransport {
                 (Err(why), Some(own)) => {
                     let log = own.log.lock().unwrap().clone();
                     let log = log.ok_or(Unreachable(why))?;
-                    Ok(log.handle(coel_node::ids::peer_key(own.peer), request).await)
+                    Ok(log.handle(coel_node::util::ids::peer_key(own.peer), request).await)
                 }
                 (answer, _) => answer.map_err(Unreachable),
             }

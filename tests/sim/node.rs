@@ -9,19 +9,16 @@ use coel_gossip::membership::liveness::{self, Detector, Liveness, Thresholds};
 use coel_gossip::membership::message::Message;
 use coel_gossip::membership::process;
 use coel_gossip::membership::state::{self, State as Gossip};
-use coel_gossip::status::{Policy, Status};
-use coel_gossip::{Identity, PeerId};
-use coel_node::hosting::steps;
-use coel_node::ids::{peer_id, peer_key};
-use coel_node::internal::hosting::correction;
+use coel_gossip::{Identity, PeerId, Policy, Status};
+use coel_node::deployment::hosting::machine::correction;
+use coel_node::deployment::hosting::steps;
 use coel_node::mesh::admission::handshake::{self, Greeted, Handshake, Newcomer, accept_hello};
-use coel_node::placement::internal::PlanFacts;
-use coel_node::placement::{Allowance, Effect, HomeReport, Leader, MemberFacts};
-use coel_store::internal::{MeshState, ModelSnapshot};
+use coel_node::util::ids::{peer_id, peer_key};
+use coel_placement::{Allowance, Effect, HomeReport, Leader, MemberFacts, PlanFacts};
 use coel_store::simulation::{self, Process, SimulatedDisk, Simulation};
 use coel_store::{
-    Command, Log, MemberInfo, MeshId, NodeId, Outcome, Peer, Presence, Refusal, Standing, Timing, TokenHash, Transport,
-    Update,
+    Command, Log, MemberInfo, MeshId, MeshState, ModelSnapshot, NodeId, Outcome, Peer, Presence, Refusal, Standing,
+    Timing, TokenHash, Transport, Update,
 };
 use futures::FutureExt;
 use rand::SeedableRng;
@@ -633,7 +630,7 @@ pub fn facts(node: &Node, log: &Log, room: u64) -> PlanFacts {
     let state = log.state().borrow().clone();
     let liveness = node.liveness.lock().unwrap().clone();
     let member = |(&id, member): (&NodeId, &coel_store::Member)| {
-        use coel_node::placement::Liveness as Placed;
+        use coel_placement::Liveness as Placed;
         let seen = match peer_id(&member.peer).and_then(|peer| liveness.get(&peer).copied()) {
             _ if id == log.node_id() => Placed::Up,
             Some(Liveness::Up) => Placed::Up,

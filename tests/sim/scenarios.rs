@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use coel_store::internal::stranded_by_leaving;
 use coel_store::simulation::Simulation;
+use coel_store::stranded_by_leaving;
 
 use crate::history::{Report, report};
 use crate::node::Faults;

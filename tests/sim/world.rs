@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use coel_gossip::Identity;
 use coel_gossip::membership::liveness::Liveness;
-use coel_node::ids::peer_key;
+use coel_node::util::ids::peer_key;
 use coel_store::simulation::{DiskImage, Process, SimulatedDisk, Simulation};
 use coel_store::{Command, MeshId, NodeId, Outcome, TokenHash};
 use rand::rngs::StdRng;

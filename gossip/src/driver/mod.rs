@@ -7,10 +7,10 @@
 //! | [`paths`] | NAT traversal decisions (no I/O) |
 //! | [`neighbours`] | the tasks that read and write gossip streams |
 
-pub(crate) mod connections;
+pub mod connections;
 mod dials;
 pub(crate) mod neighbours;
-pub(crate) mod paths;
+pub mod paths;
 mod task;
 
 pub(crate) use task::{Command, DesiredState, Driver};

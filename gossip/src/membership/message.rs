@@ -27,13 +27,13 @@ use super::status::Status;
 
 /// Maximum size of a node's facts (opaque metadata). All nodes must agree on it, so it is not configurable.
 pub const FACTS_BYTES_MAX: usize = 64 * 1024;
-pub const DIGEST_ENTRIES_MAX: usize = 2048;
+pub(crate) const DIGEST_ENTRIES_MAX: usize = 2048;
 /// A delta is split once it exceeds this size.
-pub const DELTA_BYTES_SOFT_MAX: usize = 96 * 1024;
+pub(crate) const DELTA_BYTES_SOFT_MAX: usize = 96 * 1024;
 /// Size of a digest entry with an ed25519 peer id.
-pub const DIGEST_ENTRY_BYTES: usize = 1 + 38 + 5 * 8 + 1;
+pub(crate) const DIGEST_ENTRY_BYTES: usize = 1 + 38 + 5 * 8 + 1;
 /// Upper bound of every message this module encodes.
-pub const MESSAGE_BYTES_MAX: usize = 256 * 1024;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 
 const _: () = assert!(DELTA_BYTES_SOFT_MAX + FACTS_BYTES_MAX + 1024 < MESSAGE_BYTES_MAX);
 const _: () = assert!(DIGEST_ENTRIES_MAX * (DIGEST_ENTRY_BYTES + 40) + 5 < MESSAGE_BYTES_MAX);
@@ -232,7 +232,7 @@ impl Message {
 }
 
 /// Encoded size of `advert` within a delta.
-pub fn advert_bytes(advert: &Advert) -> usize {
+pub(crate) fn advert_bytes(advert: &Advert) -> usize {
     const PROCESS: usize = 8 + 8;
     const INCARNATION: usize = 8 + PROCESS;
     const FLAGS: usize = 1;

@@ -19,17 +19,17 @@
 //! Nothing here does I/O, reads a clock or owns an RNG. `now` and the RNG are arguments, and effects are returned as
 //! values.
 
-pub mod addresses;
+pub(crate) mod addresses;
 pub(crate) mod counts;
-pub mod hash;
+pub(crate) mod hash;
 pub(crate) mod identified;
 pub mod liveness;
-pub mod measure;
+pub(crate) mod measure;
 pub mod message;
-pub mod news;
+pub(crate) mod news;
 pub mod overlay;
 pub mod process;
-pub mod record;
+pub(crate) mod record;
 pub mod state;
-pub mod status;
-pub mod view;
+pub(crate) mod status;
+pub(crate) mod view;

@@ -12,7 +12,7 @@ use libp2p::identity::PublicKey;
 use super::hash::digest;
 use crate::identity::Identity;
 
-pub const SIGNATURE_BYTES: usize = 64;
+pub(crate) const SIGNATURE_BYTES: usize = 64;
 
 /// One run of a node, ordered by start time and then by nonce.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

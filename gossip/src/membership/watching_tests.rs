@@ -147,7 +147,7 @@ fn local_verdict_overrides_gossip() {
 #[test]
 fn a_contact_is_released_early_only_if_gossip_and_this_node_find_it_up() {
     use Liveness::{Down, Suspect, Up};
-    assert!(HEALTHY_CONTACT_TTL > crate::liveness::Thresholds::default().down_after);
+    assert!(HEALTHY_CONTACT_TTL > crate::membership::liveness::Thresholds::default().down_after);
     for (seen, reported, is_released) in [(Up, Up, true), (Suspect, Up, false), (Down, Up, false), (Up, Down, false)] {
         let mut node = Node::new();
         let far = node.far[0];

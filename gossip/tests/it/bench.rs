@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
 
-use coel_gossip::{Access, Config, Frame, Handle, Identity, Incoming, Liveness, Multiaddr, PeerId, Peers, Protocol};
+use coel_gossip::membership::liveness::Liveness;
+use coel_gossip::{Access, Config, Frame, Handle, Identity, Incoming, Multiaddr, PeerId, Peers, Protocol};
 use tokio::runtime::Runtime;
 
 /// Timeout that only a hanging test reaches.

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use coel_gossip::{Access, Config, Handle, Identity, Liveness, Status};
+use coel_gossip::membership::liveness::Liveness;
+use coel_gossip::{Access, Config, Handle, Identity, Status};
 
 use crate::bench::{HANG_TIMEOUT, TCP, ask, config, guarded, join, serve_echo, until, until_liveness};
 

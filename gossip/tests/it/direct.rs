@@ -4,8 +4,7 @@ use std::assert_matches;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coel_gossip::internal::DirectPool;
-use coel_gossip::{Access, Frame, Handle, Identity, Incoming, PeerId, RequestError, StreamError};
+use coel_gossip::{Access, DirectPool, Frame, Handle, Identity, Incoming, PeerId, RequestError, StreamError};
 use futures::FutureExt;
 use tokio::sync::mpsc;
 

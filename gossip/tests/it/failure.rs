@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use coel_gossip::{Access, Frame, Identity, Liveness, OpenError, RequestError};
+use coel_gossip::membership::liveness::Liveness;
+use coel_gossip::{Access, Frame, Identity, OpenError, RequestError};
 
 use crate::bench::{
     ECHO, HANG_TIMEOUT, Process, QUIC, TCP, ask, config, echo, guarded, join, members, mute, node, serve_echo,

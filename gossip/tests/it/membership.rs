@@ -3,9 +3,9 @@
 use std::assert_matches;
 
 use bytes::Bytes;
-use coel_gossip::{
-    Access, DialError, FACTS_BYTES_MAX, Frame, Identity, Liveness, OpenError, Protocol, RequestError, Status,
-};
+use coel_gossip::membership::liveness::Liveness;
+use coel_gossip::membership::message::FACTS_BYTES_MAX;
+use coel_gossip::{Access, DialError, Frame, Identity, OpenError, Protocol, RequestError, Status};
 
 use crate::bench::{ECHO, HANG_TIMEOUT, QUIC, TCP, ask, config, echo, guarded, join, members, node, serve_echo, until};
 

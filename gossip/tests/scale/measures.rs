@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use coel_gossip::status::Policy;
-use coel_gossip::{Liveness, Status};
+use coel_gossip::membership::liveness::Liveness;
+use coel_gossip::{Policy, Status};
 
 /// One member's view of another.
 #[derive(Clone, Copy)]

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coel_gossip::membership::liveness::{self, Detector, Thresholds};
+use coel_gossip::membership::liveness::{self, Detector, Liveness, Thresholds};
 use coel_gossip::membership::message::Message;
 use coel_gossip::membership::process::Process;
 use coel_gossip::membership::state::{self, State};
-use coel_gossip::status::Policy;
-use coel_gossip::{Identity, Liveness, PeerId, Status};
+use coel_gossip::{Identity, PeerId, Policy, Status};
 use rand::rngs::SmallRng;
 
 /// Framing overhead per message (see gossip's `frame` module).

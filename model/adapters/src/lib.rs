@@ -27,19 +27,12 @@ mod target;
 #[cfg(test)]
 mod testing;
 
-pub use adapter::{Adapter, BaseModel, ChatFormat, Metadata};
+use adapter::Metadata;
+pub use adapter::{Adapter, BaseModel, ChatFormat};
 pub use error::AdapterError;
-pub use layer::{ExpertAdapter, LayerAdapter};
+pub use layer::{LayerAdapter, check_shapes};
 pub use lora::{Lora, RANK_MAX};
-pub use merge::{MergeOptions, Merged, merge};
-pub use name::{NAME_BYTES_MAX, check_name};
-pub use target::Target;
-
-/// Items that are public only for coel's other crates.
-pub mod internal {
-    pub use crate::{
-        layer::check_shapes,
-        piece::{Piece, pieces},
-        target::trunk_targets,
-    };
-}
+pub use merge::{MergeOptions, merge};
+pub use name::check_name;
+pub use piece::{Piece, pieces};
+pub use target::{Target, trunk_targets};

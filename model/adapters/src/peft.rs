@@ -14,7 +14,7 @@ mod templates;
 mod tests;
 
 pub use export::export;
-pub use folder::{CONFIG_FILE, WEIGHTS_FILE, check_destination, locate};
+pub use folder::{CONFIG_FILE, check_destination, locate};
 pub use import::import;
 use serde::{Deserialize, Serialize};
 

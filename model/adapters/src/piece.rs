@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-use coel_weights::{config::ModelSpec, internal::cuts, layout::Role};
+use coel_weights::{config::ModelSpec, layer_weights::modules::cuts, layout::Role};
 
 use crate::{LayerAdapter, Lora, Target};
 

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::{Adapter, AdapterError, BaseModel, LayerAdapter, Metadata, error::invalid};
 
 /// The version of the format that this code writes.
-pub const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 1;
 
 /// The largest manifest. Token counts for 128 layers of 1024 experts take under 3 MiB.
 pub const MANIFEST_BYTES_MAX: usize = 4 << 20;

@@ -2,7 +2,7 @@
 
 use coel_weights::{
     config::ModelSpec,
-    internal::modules,
+    layer_weights::modules::modules,
     layout::{Role, TensorSpec},
 };
 use serde::{Deserialize, Serialize};

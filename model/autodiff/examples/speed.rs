@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeMap, env, error::Error, path::Path, time::Instant};
 
-use coel_adapters::{LayerAdapter, Target as Matrix, internal::trunk_targets};
+use coel_adapters::{LayerAdapter, Target as Matrix, trunk_targets};
 use coel_autodiff::{Device, Keep, Label, Memory, Model, Target, look_up, pack, source};
 use coel_weights::{folder::ModelFolder, slices::Precision, tensors::Tensors};
 

@@ -4,7 +4,7 @@ use coel_weights::error::LoadError;
 
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The [`Source`](crate::Source) failed or cancelled the pass.
+    /// The [`Source`](crate) failed or cancelled the pass.
     #[error("{0}")]
     Source(String),
     /// The arguments do not fit the model or each other.

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, Mutex, Weak},
 };
 
-use coel_adapters::{Target, internal::Piece};
+use coel_adapters::{Piece, Target};
 use coel_os::sync::lock;
 use coel_weights::{
     config::ModelSpec, error::LoadError, layer_weights, layout::Role, slices::Weight, tensors::Tensors,

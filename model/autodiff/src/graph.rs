@@ -16,8 +16,8 @@ use burn_autodiff::{
     grads::Gradients,
     ops::{Backward, Ops},
 };
-use coel_adapters::{LayerAdapter, internal::Piece};
-use coel_burn::internals::Array;
+use coel_adapters::{LayerAdapter, Piece};
+use coel_burn::array::Array;
 use coel_os::sync::lock;
 
 /// A value in a graph.

@@ -23,14 +23,15 @@
 pub use self::{
     batch::{Batch, Packed, Segment, pack},
     error::Error,
-    lookups::look_up,
-    loss::{Label, Loss, Target},
-    memory::Memory,
+    lookups::{input_width, look_up},
+    loss::{Label, Target},
+    memory::{Memory, lent_bytes, segments_max},
     model::{Device, Model},
-    passes::{Forward, Keep, Tape},
+    passes::{Keep, Tape},
     routes::Routing,
     source::{Part, Source, source},
 };
+use self::{loss::Loss, passes::Forward};
 
 mod batch;
 mod error;
@@ -49,11 +50,3 @@ mod sequences;
 mod source;
 #[cfg(test)]
 mod tests;
-
-/// Items that are public only for coel's other crates.
-pub mod internal {
-    pub use crate::{
-        lookups::input_width,
-        memory::{lent_bytes, segments_max},
-    };
-}

@@ -7,11 +7,12 @@ use std::ops::Range;
 
 use burn::tensor::backend::Backend;
 use burn_autodiff::Autodiff;
-use coel_burn::{internal::FromTokens, internals::Array};
+use coel_burn::{array::Array, layer::FromTokens};
 use coel_weights::{
     config::{Experts, LayerSpec, ModelSpec},
     error::LoadError,
-    internal::{NgramTable, token_experts},
+    layer_weights::token_experts::token_experts,
+    ngram_table::NgramTable,
     tensors::Tensors,
 };
 

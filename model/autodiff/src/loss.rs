@@ -9,8 +9,8 @@ use coel_autodiff_cpu::{
     rows::{accumulate, cross_entropy, divergence},
 };
 use coel_burn::{
-    internal::{Parameters, logits},
-    internals::Array,
+    array::Array,
+    layer::{Parameters, logits},
 };
 use coel_weights::{config::ModelSpec, error::LoadError, layout::Role, matrix::Activation, tensors::Tensors};
 

@@ -2,7 +2,7 @@
 
 use std::{ops::Range, sync::Arc};
 
-use coel_autodiff_cpu::{attention::Attention, internal::Mask};
+use coel_autodiff_cpu::attention::{Attention, heads::Mask};
 
 use crate::batch::Layout;
 

@@ -1,8 +1,8 @@
 //! An upper bound on the memory of the passes. A test compares it with counted allocations.
 
 use coel_autodiff_cpu::{SCRATCH_BYTES, attention};
-use coel_burn::internals::DEVICE_TILE;
-use coel_weights::{config::ModelSpec, internal::rearranged_weights};
+use coel_burn::matrix::DEVICE_TILE;
+use coel_weights::{config::ModelSpec, layer_weights::modules::rearranged_weights};
 
 use self::sizes::{ExtraBuffers, Sizes};
 use crate::{Device, Keep, lookups::input_width, loss::chunk_rows, primitives};
@@ -33,7 +33,7 @@ pub fn lent_bytes(spec: &ModelSpec, stored: u64) -> u64 {
 
 /// Upper bounds in bytes, on the CPU or on the card.
 ///
-/// They do not include the adapter, its gradients, or the tensors that the [`Source`](crate::Source) lends, one part at
+/// They do not include the adapter, its gradients, or the tensors that the [`Source`](crate) lends, one part at
 /// a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {

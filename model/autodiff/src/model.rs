@@ -9,12 +9,9 @@ use std::{
 };
 
 use burn::backend::flex::{Flex, FlexDevice};
-use coel_adapters::{LayerAdapter, internal::check_shapes};
+use coel_adapters::{LayerAdapter, check_shapes};
 use coel_autodiff_cpu::Threads;
-use coel_burn::{
-    internal::embed,
-    internals::{Array, Plain},
-};
+use coel_burn::{array::Array, layer::embed, platform::Plain};
 use coel_kernels::fault::DeviceFault;
 use coel_weights::{config::ModelSpec, layout};
 
@@ -70,12 +67,12 @@ impl Model {
             Device::Cpu { .. } => Box::new(Runner::new(spec, Fused::new(threads.clone()), threads)),
             #[cfg(not(feature = "gpu"))]
             Device::Cuda(index) => {
-                let why = coel_gpu::internal::CPU_ONLY;
+                let why = coel_gpu::hardware::CPU_ONLY;
                 return Err(Error::Device(format!("cannot train on CUDA device {index}: {why}")));
             }
             #[cfg(feature = "gpu")]
             Device::Cuda(index) => {
-                use coel_burn::internals::Gpu;
+                use coel_burn::cuda::Gpu;
                 use coel_gpu::cuda;
 
                 cuda::probe(index)

@@ -4,10 +4,10 @@ use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
 
 use burn::tensor::backend::Backend;
 use burn_autodiff::Autodiff;
-use coel_adapters::{LayerAdapter, internal::Piece};
+use coel_adapters::{LayerAdapter, Piece};
 use coel_burn::{
-    internal::{Operations, bias_of},
-    internals::Array,
+    array::Array,
+    layer::{Operations, bias_of},
 };
 use coel_kernels::angles::Angles;
 use coel_weights::{layout::Role, matrix::Activation};

@@ -3,11 +3,11 @@
 use std::{any::Any, cell::RefCell, collections::BTreeMap, marker::PhantomData, mem, ops::Range, sync::Arc};
 
 use burn::tensor::backend::Backend;
-use coel_adapters::{LayerAdapter, internal::pieces};
+use coel_adapters::{LayerAdapter, pieces};
 use coel_autodiff_cpu::{Threads, rows::accumulate};
 use coel_burn::{
-    internal::{Layer, Parameters},
-    internals::Array,
+    array::Array,
+    layer::{Layer, Parameters},
 };
 use coel_weights::{config::ModelSpec, layout::Role, tensors::Tensors};
 

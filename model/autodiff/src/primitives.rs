@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use burn::tensor::backend::Backend;
-use coel_burn::internals::{Array, Platform};
+use coel_burn::{array::Array, platform::Platform};
 use coel_kernels::angles::Angles;
 use coel_weights::{matrix::Activation, slices::Weight};
 

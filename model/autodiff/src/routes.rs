@@ -1,6 +1,6 @@
 //! The router's choice of experts, which has no gradient.
 
-use coel_burn::internal::Chosen;
+use coel_burn::layer::Chosen;
 use serde::{Deserialize, Serialize};
 
 /// A batch's routing statistics for one layer. Both lists are by expert, and empty for a dense layer.

@@ -7,14 +7,14 @@ use burn_autodiff::Autodiff;
 use coel_autodiff_cpu::{
     Threads,
     attention::{Attention, QUERIES},
-    internal::DeltaRule,
+    delta_rule::DeltaRule,
     rows::accumulate,
 };
 use coel_burn::{
-    internal::{Attend, GroupKeys, Groups, Sequences},
-    internals::Array,
+    array::Array,
+    layer::{Attend, GroupKeys, Groups, Sequences},
 };
-use coel_kernels::internal::{Coordinates, Side};
+use coel_kernels::{images::Coordinates, side::Side};
 use coel_weights::config::DeltaNet;
 
 use crate::{

@@ -3,8 +3,11 @@
 use coel_weights::{
     config::ModelSpec,
     error::LoadError,
-    internal::head_tensors,
-    layout::{self, ExpertId},
+    layout::{
+        ExpertId,
+        head::head_tensors,
+        {self},
+    },
     tensors::Tensors,
 };
 

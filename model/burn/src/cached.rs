@@ -4,9 +4,10 @@ use std::iter;
 
 use burn::tensor::backend::Backend;
 use coel_kernels::{
-    internal::{Coordinates, ImageLayout, Side, causal_parts, coordinates},
+    images::{Coordinates, ImageLayout, causal_parts, coordinates},
     kv::Span,
     recurrent::StateSpan,
+    side::Side,
 };
 use coel_weights::config::{DeltaNet, Recurrence};
 

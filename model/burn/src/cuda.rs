@@ -13,10 +13,7 @@ use burn::tensor::{
     ops::{IntTensor, IntTensorOps},
 };
 use burn_cuda::{Cuda, CudaDevice};
-use coel_gpu::{
-    internal::{Awake, Extension},
-    watch,
-};
+use coel_gpu::{Awake, Extension, watch};
 use coel_kernels::{DeviceTag, fault::DeviceFault};
 use coel_weights::slices::Weight;
 use cubecl::{Runtime, client::ComputeClient, cuda::CudaRuntime};

@@ -8,10 +8,10 @@ use coel_kernels::{
     DeviceCache, DeviceRows, DeviceTag, ExpertWork, Kernels, Rows,
     angles::Rotary,
     decoder::{self, Interpreter, Mixing},
-    internal::{Paged, SideShape},
     kv::{CacheShape, Span},
     low_rank::{AdaptedRows, GatedPairs, Term},
     recurrent::{StateShape, StateSpan},
+    side::{Paged, SideShape},
 };
 use coel_weights::{config::ModelSpec, error::LoadError, slices::Weight, tensors::Tensors};
 

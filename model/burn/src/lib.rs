@@ -21,54 +21,30 @@ use std::sync::Arc;
 use burn::tensor::backend::Backend;
 use coel_kernels::DynKernels;
 
+use self::{cpu::Cpu, kernels::BurnKernels, platform::Plain};
 pub use self::{
-    cache::Cache,
     decoder::Decoder,
     scratch::{scratch_buffers, scratch_bytes},
 };
-use self::{cpu::Cpu, kernels::BurnKernels, platform::Plain};
 
-mod array;
+pub mod array;
 mod attention;
 mod cache;
 mod cached;
 mod cpu;
 #[cfg(feature = "gpu")]
-mod cuda;
+pub mod cuda;
 mod decoder;
 mod kernels;
-mod layer;
-mod matrix;
-mod ops;
+pub mod layer;
+pub mod matrix;
+pub mod ops;
 mod pages;
-mod platform;
+pub mod platform;
 mod scratch;
 mod side_cache;
 mod states;
 mod weights;
-
-/// The mathematics and platforms that `coel-autodiff` builds on.
-pub mod internals {
-    #[cfg(feature = "gpu")]
-    pub use crate::cuda::Gpu;
-    pub use crate::{
-        array::Array,
-        matrix::{DEVICE_TILE, Matrix},
-        ops::{angles, linear, rms_norm, rotate, silu, softmax},
-        platform::{Plain, Platform},
-    };
-}
-
-/// The blocks, which are public only for `coel-autodiff`.
-pub mod internal {
-    pub use crate::{
-        layer::{
-            Attend, Chosen, FromTokens, GroupKeys, Groups, Layer, Operations, Parameters, Sequences, bias_of, embed,
-            logits,
-        },
-        ops::{activate, rotate_heads},
-    };
-}
 
 /// Kernels of the class `burn-cpu`, on burn's Flex backend with `threads` threads, but at most one per core. 0 is one
 /// per core.

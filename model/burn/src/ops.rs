@@ -7,7 +7,7 @@ use burn::tensor::backend::Backend;
 use coel_kernels::{
     Gated,
     angles::{Angles, Rotary},
-    internal::Coordinates,
+    images::Coordinates,
     low_rank::Term,
 };
 use coel_weights::{config, matrix::Activation};
@@ -113,7 +113,7 @@ pub(crate) fn softplus<B: Backend>(x: Array<B>) -> Array<B> {
     x.clone().clamp(0.0, f32::MAX) + (x.abs() * -1.0).exp().ln_1p()
 }
 
-pub fn silu<B: Backend>(x: Array<B>) -> Array<B> {
+pub(crate) fn silu<B: Backend>(x: Array<B>) -> Array<B> {
     x.clone().sigmoid() * x
 }
 
@@ -161,11 +161,6 @@ pub(crate) fn position<B: Backend>(
 }
 
 /// Cosines and sines of `position * frequency` for each position. The product is rounded to f32, as in transformers.
-pub fn angles(frequencies: &[f32], rotary: &config::Rotary, positions: impl Iterator<Item = usize>) -> Angles {
-    angles_at(frequencies, rotary, positions.map(Coordinates::from))
-}
-
-/// Like [`angles`], for positions with several axes.
 pub(crate) fn angles_at(
     frequencies: &[f32],
     rotary: &config::Rotary,
@@ -196,7 +191,7 @@ pub fn rotate_heads<B: Backend>(x: Array<B>, head_dim: usize, angles: &Angles) -
 
 /// Rotates the pair `(x[i], x[i + head_dim / 2])` of each head by angle `i` of its row. The tables `cos` and `sin` are
 /// `[n, head_dim / 2]`.
-pub fn rotate<B: Backend>(x: Array<B>, cos: &Array<B>, sin: &Array<B>) -> Array<B> {
+pub(crate) fn rotate<B: Backend>(x: Array<B>, cos: &Array<B>, sin: &Array<B>) -> Array<B> {
     let [rows, width] = x.dims();
     let [_, half] = cos.dims();
     let heads = width / (2 * half);

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use burn::tensor::backend::Backend;
-use coel_kernels::{internal::completed, kv::Span};
+use coel_kernels::{groups::completed, kv::Span};
 
 use crate::{
     array::Array,

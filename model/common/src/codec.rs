@@ -10,11 +10,8 @@
 mod blocks;
 
 use bytes::{BufMut, BytesMut};
-use coel_kernels::cpu::{
-    activations::{self, Values},
-    isa::Isa,
-};
-use coel_weights::slices::GROUP;
+use coel_kernels::cpu::activations::{self, Values};
+use coel_weights::{isa::Isa, slices::GROUP};
 use serde::{Deserialize, Serialize};
 
 /// Largest magnitude of a quantized value.

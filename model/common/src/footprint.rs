@@ -6,8 +6,8 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use coel_kernels::{
-    internal::{Side, SideShape},
     kv::KvPrecision,
+    side::{Side, SideShape},
     speed::TokenExperts,
 };
 use coel_weights::{
@@ -17,8 +17,7 @@ use coel_weights::{
 };
 
 use crate::{
-    CHUNK_ROWS, PAGE_TOKENS,
-    internal::TILE_ROWS,
+    CHUNK_ROWS, PAGE_TOKENS, TILE_ROWS,
     slots::{JOURNAL_ROWS, StateSlots},
     window::{COSTLY_SHARE, Window},
 };

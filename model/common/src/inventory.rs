@@ -4,15 +4,11 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
-use serde::Serialize;
-
-use crate::{CHUNK_ROWS, footprint::Footprint};
 use coel_kernels::kv::KvPrecision;
 use coel_weights::{
     config::ModelSpec,
     folder::ModelFolder,
-    internal::table_layer,
-    layout::TensorSpec,
+    layout::{TensorSpec, tables::table_layer},
     parts::{Part, PartKind, part_kinds, parts},
     slices::Precision,
     slicing::{
@@ -21,6 +17,9 @@ use coel_weights::{
         widened_parts,
     },
 };
+use serde::Serialize;
+
+use crate::{CHUNK_ROWS, footprint::Footprint};
 
 /// Size of some weights as base slice, refine slice and exact tensors. Slices are `None` if the weights cannot be
 /// sliced.

@@ -5,16 +5,15 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use serde::{Deserialize, Serialize};
-
 use coel_kernels::math;
 use coel_weights::{
     config::{ModelSpec, Scoring},
     error::LoadError,
-    internal::token_experts,
+    layer_weights::token_experts::token_experts,
     layout::{Role, layer_tensors},
     tensors::Tensors,
 };
+use serde::{Deserialize, Serialize};
 
 /// One expert chosen for a row, and the weight of its output.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -48,11 +47,6 @@ impl GateBias {
 /// by expert.
 pub fn route(logits: &mut [f32], top_k: usize, norm_topk_prob: bool) -> Vec<Route> {
     Selector::softmax(top_k, norm_topk_prob).route(logits)
-}
-
-/// Like [`route`], with a bias of `strength` standard deviations for the `near` experts.
-pub fn route_near(logits: &mut [f32], top_k: usize, norm_topk_prob: bool, strength: f32, near: &[bool]) -> Vec<Route> {
-    Selector::softmax(top_k, norm_topk_prob).route_near(logits, strength, near)
 }
 
 /// The steps of a layer's [router](coel_weights::config::Router) after its linear projection and bias.
@@ -302,13 +296,15 @@ mod tests {
     #[test]
     fn bias_prefers_near_experts_but_keeps_top_choice_and_weights() {
         let logits = [4.0, 3.0, 2.9, 0.0];
-        let near = |strength| route_near(&mut logits.to_vec(), 2, false, strength, &[false, false, true, true]);
+        let near = |strength| {
+            Selector::softmax(2, false).route_near(&mut logits.to_vec(), strength, &[false, false, true, true])
+        };
         assert_eq!(near(0.0), route(&mut logits.to_vec(), 2, false));
         let biased = near(0.5);
         assert_eq!(biased.iter().map(|route| route.expert).collect::<Vec<_>>(), [0, 2]);
         assert_eq!(biased[1].weight, route(&mut logits.to_vec(), 3, false)[2].weight);
         assert_eq!(near(100.0)[0].expert, 0, "the top expert is kept");
-        assert_eq!(route_near(&mut [f32::NAN; 4], 2, true, 1.0, &[true; 4]).len(), 2);
+        assert_eq!(Selector::softmax(2, true).route_near(&mut [f32::NAN; 4], 1.0, &[true; 4]).len(), 2);
     }
 
     #[test]

@@ -6,12 +6,10 @@
 //!
 //! The integers stay below 2^53, where f64 addition is exact.
 
-use coel_kernels::{
-    cpu::{isa::Isa, primitives::add_whole},
-    internal::RowPool,
-};
+use coel_kernels::cpu::{primitives::add_whole, rows::RowPool};
+use coel_weights::isa::Isa;
 
-use super::{codec::vectorized, internal::SumTerm};
+use super::codec::vectorized;
 
 /// Number of bits by which the step is below the magnitude of the row's values.
 pub const FINER_BITS: i32 = 22;
@@ -198,6 +196,14 @@ fn add_scaled(sums: &mut [f64], others: &[f64], ratio: f64) {
             }
         },
     );
+}
+
+/// An expert's output for one row.
+pub struct SumTerm<'a> {
+    /// The row's tile, and its index there.
+    pub place: (usize, usize),
+    pub weight: f32,
+    pub output: &'a [f32],
 }
 
 #[cfg(test)]

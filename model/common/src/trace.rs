@@ -11,8 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use coel_weights::input::{fault, target};
-use coel_weights::internal::read_bytes;
+use coel_weights::input::{bytes::read_bytes, fault, target};
 use safetensors::{Dtype, SafeTensors, tensor::TensorView};
 
 /// Maximum experts per layer, since indices have 16 bits.

@@ -3,10 +3,10 @@
 //! Such layers keep their keys and values in a separate pool, and a session frees the pages that fall out of its
 //! window.
 
-use coel_kernels::internal::SideShape;
+use coel_kernels::side::SideShape;
 use coel_weights::config::LayerSpec;
 
-use crate::{CHUNK_ROWS, internal::WHOLE_ROWS_MAX};
+use crate::{CHUNK_ROWS, WHOLE_ROWS_MAX};
 
 /// Beyond what one session needs, a window's pool gets one page for this many pages of the full pool. The extra pages
 /// serve concurrent sessions and the prefix cache.

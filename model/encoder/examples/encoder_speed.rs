@@ -2,13 +2,17 @@
 
 use std::{env, error::Error, fs, time::Instant};
 
-use coel_encoder::internal::{
+use coel_encoder::{
     Cpu,
     text::{Embedder, EmbedderConfig, Input},
     vision::{Tower, TowerConfig},
 };
-use coel_image::internal::Image;
-use coel_weights::{gguf::Header, internal::gguf_tensors, memory::WeightBytes, tensors::Tensors};
+use coel_image::Image;
+use coel_weights::{
+    gguf::{Header, gguf_tensors},
+    memory::WeightBytes,
+    tensors::Tensors,
+};
 
 const USAGE: &str = "usage: encoder_speed THREADS (text MODEL LENGTH... | image MODEL MMPROJ IMAGE)";
 const BATCH_PASSAGES: usize = 6;

@@ -3,7 +3,7 @@
 //! A layer makes two passes over a batch's chunks: one projects queries, keys and values, and the other computes
 //! attention and the MLP. Memory is therefore linear in the number of rows.
 
-use coel_kernels::{angles::Angles, internal::LANES};
+use coel_kernels::{angles::Angles, cpu::lanes::LANES};
 use coel_weights::{error::LoadError, tensors::Tensors};
 
 use crate::{
@@ -69,10 +69,6 @@ impl Encoder {
     /// Checks the spec and every tensor's shape. It reads no matrix.
     pub fn load(spec: &Spec, tensors: &Tensors, names: Names<'_>) -> Result<Self, LoadError> {
         Ok(Self { spec: *spec, layers: Layer::load_all(spec, tensors, names)? })
-    }
-
-    pub fn spec(&self) -> &Spec {
-        &self.spec
     }
 
     /// # Panics

@@ -2,7 +2,7 @@
 
 use std::{io, ops::Range};
 
-use coel_kernels::internal::LANES;
+use coel_kernels::cpu::lanes::LANES;
 use coel_weights::{error::LoadError, matrix::Matrix, tensors::Tensors};
 
 use crate::{

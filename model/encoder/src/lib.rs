@@ -14,8 +14,6 @@
 //! A sequence's output has the same bits alone, in any batch, on any number of threads and on any CPU. See
 //! `docs/design/encoders.md`.
 
-use self::internal::*;
-
 mod cpu;
 #[cfg(test)]
 mod definition;
@@ -26,27 +24,14 @@ mod settings;
 mod spec;
 #[cfg(test)]
 mod tests;
-mod text;
-mod vision;
+pub mod text;
+pub mod vision;
 
-/// Items that are public only for coel's other crates.
-pub mod internal {
-    pub use crate::{
-        cpu::Cpu,
-        encoder::{Batch, Cancelled, Encoded, Encoder, Proceed},
-        layer::{Linear, Names, Norm},
-        rotary::{angles, frequencies},
-        settings::SettingsError,
-        spec::{Activation, NormKind, NormPlace, Role, Spec, SpecError},
-    };
-
-    /// Embedding models and rerankers.
-    pub mod text {
-        pub use crate::text::*;
-    }
-
-    /// Vision towers.
-    pub mod vision {
-        pub use crate::vision::*;
-    }
-}
+pub use self::{cpu::Cpu, encoder::Proceed};
+use self::{
+    encoder::{Batch, Cancelled, Encoder},
+    layer::{Linear, Norm},
+    rotary::{angles, frequencies},
+    settings::SettingsError,
+    spec::{Activation, NormKind, NormPlace, Role, Spec, SpecError},
+};

@@ -5,15 +5,14 @@ mod allocator;
 
 use coel_kernels::angles::Angles;
 use coel_weights::{
-    gguf::{Metadata, TensorType, Writer},
-    internal::gguf_tensors,
+    gguf::{Metadata, TensorType, Writer, gguf_tensors},
     isa::Isa,
     matrix::{DType, Matrix},
     packed::Encoding,
     tensors::Tensors,
 };
 
-use crate::{cpu::CHUNK_ROWS, definition, internal::*};
+use crate::{cpu::CHUNK_ROWS, encoder::Encoded, *};
 
 /// Pseudo-random values between -1 and 1.
 fn random(count: usize, seed: usize) -> Vec<f32> {

@@ -80,3 +80,19 @@ pub mod reclaim {
 
     pub fn reuse_stream(_gpu: Gpu) {}
 }
+
+/// No kernel runs in this build, so none is faulty.
+#[cfg(not(feature = "gpu"))]
+pub fn planted() -> Option<String> {
+    None
+}
+
+/// This build opens no device.
+#[cfg(not(feature = "gpu"))]
+pub fn let_gpus_sleep() {}
+
+/// Runs `wait`.
+#[cfg(not(feature = "gpu"))]
+pub fn while_gpus_idle<T>(wait: impl FnOnce() -> T) -> T {
+    wait()
+}

@@ -13,8 +13,7 @@ use cubecl::Runtime;
 
 use crate::{
     classes::SizeClasses,
-    internal::reservation_slack_bytes,
-    pools::PIECE_BYTES,
+    pools::{PIECE_BYTES, reservation_slack_bytes},
     queue::{Queue, Words},
     ranges::{ALIGNED, Range},
 };

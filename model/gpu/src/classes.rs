@@ -71,7 +71,7 @@ mod tests {
     use rand_chacha::ChaCha8Rng;
 
     use super::*;
-    use crate::internal::reservation_slack_bytes;
+    use crate::pools::reservation_slack_bytes;
 
     const MIB_WORDS: u64 = 1 << 18;
 

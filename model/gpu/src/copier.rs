@@ -20,7 +20,7 @@ use std::{
 
 use coel_kernels::{
     fault::DeviceFault,
-    internal::{Destination, PendingWeight},
+    streaming::{Destination, PendingWeight},
 };
 use coel_weights::slices::Weight;
 use cubecl::{Runtime, client::ComputeClient, server::Handle};

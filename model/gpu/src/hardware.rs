@@ -2,11 +2,15 @@
 
 use std::{fs, path::Path};
 
-pub(crate) const CPU_ONLY: &str = "this is a CPU-only build (for GPUs, build coel without --no-default-features)";
+pub const CPU_ONLY: &str = "this is a CPU-only build (for GPUs, build coel without --no-default-features)";
 
-pub(crate) const TEST_SPEEDUP: &str = "COEL_TEST_GPU_SPEEDUP";
+pub const TEST_SPEEDUP: &str = "COEL_TEST_GPU_SPEEDUP";
 
 pub(crate) const USES_METAL: bool = cfg!(target_os = "macos");
+/// Whether this build has the GPU backends.
+pub const HAS_BACKENDS: bool = cfg!(feature = "gpu");
+/// The API behind [`vulkan`](crate::vulkan) on this system, as in the names of devices and kernel classes.
+pub const WGPU_API: &str = if USES_METAL { "metal" } else { "vulkan" };
 
 /// The type of a GPU device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +68,7 @@ impl DeviceMemory {
 }
 
 /// Whether Windows manages the GPUs' memory. Under WSL, programs reach its drivers through `/dev/dxg`.
-pub(crate) fn overcommits() -> bool {
+pub fn overcommits() -> bool {
     cfg!(windows) || Path::new("/dev/dxg").exists()
 }
 

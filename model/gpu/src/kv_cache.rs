@@ -5,7 +5,7 @@
 
 use coel_kernels::{
     angles::Rotary,
-    internal::completed,
+    groups::completed,
     kv::{CacheShape, KvPrecision, Span},
 };
 use cubecl::{CubeCount, Runtime};

@@ -43,7 +43,6 @@ mod extension;
 pub mod hardware;
 #[cfg(feature = "gpu")]
 mod idle;
-pub mod internal;
 #[cfg(feature = "gpu")]
 pub mod kernels;
 #[cfg(feature = "gpu")]
@@ -80,5 +79,15 @@ pub mod vulkan;
 #[cfg(feature = "gpu")]
 pub mod watch;
 
+#[cfg(feature = "gpu")]
+pub use self::{
+    extension::Extension,
+    idle::{Awake, let_gpus_sleep, while_gpus_idle},
+    matmul::matmul,
+    planted::{plant, planted},
+    quantized::{QuantizedMatrix, codebooks},
+};
 #[cfg(not(all(feature = "gpu", any(target_os = "linux", windows))))]
 pub use absent::*;
+#[cfg(feature = "gpu")]
+pub use burn_cuda::{Cuda, CudaDevice};

@@ -13,6 +13,12 @@ use std::{
     },
 };
 
+use coel_weights::{
+    matrix::{Activation, DType, Matrix},
+    memory::Buffer,
+    packed::{Encoding, FP4_LEVELS, IQ4_LEVELS, codebooks},
+    slices::{BASE_CELL, BLOCK_ROWS, GROUP, REFINE_CELL, Sliced, Weight},
+};
 use cubecl::Runtime;
 
 use crate::{
@@ -20,13 +26,6 @@ use crate::{
     device::{blocks, codebook, exact, low_bit},
     queue::{Queue, Words},
     ranges::ALIGNED,
-};
-use coel_weights::{
-    internal::codebooks,
-    matrix::{Activation, DType, Matrix},
-    memory::Buffer,
-    packed::{Encoding, FP4_LEVELS, IQ4_LEVELS},
-    slices::{BASE_CELL, BLOCK_ROWS, GROUP, REFINE_CELL, Sliced, Weight},
 };
 
 /// A matrix's storage format, which selects the matmul kernel.

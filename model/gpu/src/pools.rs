@@ -108,6 +108,27 @@ impl Pools {
     }
 }
 
+/// The size of a scratch buffer for temporary `buffers` that are live at the same time.
+pub fn scratch_bytes(buffers: &[u64]) -> u64 {
+    let large = buffers.iter().filter(|bytes| **bytes > 4 * KEPT_WORDS_MAX as u64);
+    large.fold(0, |sum: u64, bytes| sum.saturating_add(*bytes).saturating_add(SCRATCH_ALIGNMENT))
+}
+
+/// The memory that `pools` reserve beside that scratch buffer: for the same `buffers` in small batches, and for the
+/// pieces of an upload of `upload_bytes`.
+pub fn pooled_bytes(pools: &Pools, buffers: &[u64], upload_bytes: u64) -> u64 {
+    const PIECES_IN_FLIGHT: usize = 4;
+    let small = buffers.iter().map(|bytes| (*bytes).min(4 * KEPT_WORDS_MAX as u64));
+    let pieces = [upload_bytes.min(PIECE_BYTES as u64); PIECES_IN_FLIGHT];
+    let sizes: Vec<u64> = small.chain(pieces.into_iter().filter(|_| pools.hold_uploads)).collect();
+    pools.bytes_for(&sizes)
+}
+
+/// The memory that is added to a reservation of `bytes` for experts, so that each size class has idle slots.
+pub fn reservation_slack_bytes(bytes: u64) -> u64 {
+    (bytes / 32).min(128 << 20)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,9 +12,8 @@ mod resize;
 mod tests;
 mod verdicts;
 
-/// Items that are public only for coel's other crates.
-pub mod internal {
-    pub use crate::file::{Image, ImageError, PIXELS_MAX, test_png};
-    pub use crate::pixels::{Pixels, Size};
-    pub use crate::resize::Filter;
-}
+pub use self::{
+    file::{Image, ImageError, test_png},
+    pixels::{Pixels, Size},
+    resize::Filter,
+};

@@ -9,7 +9,11 @@ use std::{
 };
 
 use self::allocator::thread_peak;
-use crate::internal::{Filter, Image, ImageError, Pixels, Size};
+use crate::{
+    file::{Image, ImageError},
+    pixels::{Pixels, Size},
+    resize::Filter,
+};
 
 fn path(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(name)

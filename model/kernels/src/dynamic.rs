@@ -20,7 +20,7 @@ use coel_weights::{
 };
 
 use self::convert::{Argument, Output};
-pub use self::tag::{DeviceTag, Handles};
+pub use self::tag::DeviceTag;
 use crate::{
     Gated, Kernels, Rows,
     angles::{Angles, Rotary},

@@ -13,7 +13,7 @@ use burn::tensor::{Tensor, backend::Backend};
 use coel_weights::slices::Weight;
 
 pub use self::dynamic::{
-    DeviceCache, DeviceExpert, DeviceMatrix, DeviceRows, DeviceTag, DeviceVector, DeviceWork, DynKernels, Handles,
+    DeviceCache, DeviceExpert, DeviceMatrix, DeviceRows, DeviceTag, DeviceVector, DeviceWork, DynKernels,
 };
 use self::{
     angles::{Angles, Rotary},
@@ -39,22 +39,21 @@ mod dynamic;
 pub mod elementwise;
 pub mod emulated;
 pub mod fault;
-mod groups;
-mod images;
-pub mod internal;
+pub mod groups;
+pub mod images;
 pub mod kv;
 pub mod low_rank;
 pub mod math;
 mod operations;
 pub mod recurrent;
-mod rotation;
+pub mod rotation;
 pub mod routing;
-mod side;
+pub mod side;
 pub mod speed;
-mod streaming;
-mod streams;
-mod tally;
-mod variant;
+pub mod streaming;
+pub mod streams;
+pub mod tally;
+pub mod variant;
 
 /// Rows of f32, `[n, width]`, on a class's backend.
 pub type Rows<K> = Tensor<<K as Kernels>::Backend, 2>;

@@ -15,7 +15,7 @@ use crate::{
     DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, kv::KvPrecision, low_rank::AdaptedRows, variant::Variant,
 };
 
-pub(crate) mod summing;
+pub mod summing;
 
 /// A layer's router.
 #[derive(Clone, Copy)]

@@ -9,8 +9,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use coel_os::mapping::Resident;
 use coel_weights::{
-    internal::Resident,
     matrix::{DType, Matrix},
     memory::WeightBytes,
     packed::Encoding,

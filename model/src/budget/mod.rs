@@ -6,7 +6,5 @@
 pub mod fit;
 pub mod gpu;
 pub(crate) mod size;
-pub(crate) mod slots;
+pub mod slots;
 pub(crate) mod streaming;
-
-pub use coel_common::{footprint, inventory};

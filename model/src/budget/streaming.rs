@@ -1,6 +1,6 @@
 //! The GPU memory with which a prompt streams experts: a staging area, and the rows of a long chunk.
 
-use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
+use coel_common::PAGED_CHUNK_ROWS_MAX;
 use coel_weights::config::ModelSpec;
 
 /// The staging area holds this many experts within this many bytes, but at least two.

@@ -10,11 +10,15 @@ mod replay;
 
 use std::sync::Arc;
 
-use self::prices::{BANDS, Sensitivities};
-use self::replay::Reference;
-pub use self::replay::{Effect, Pause};
-pub use crate::nn::cost_gate::{CostGate, ExpertCosts};
-use crate::serve::engine::{Engine, EngineError};
+pub use self::replay::Pause;
+use self::{
+    prices::{BANDS, Sensitivities},
+    replay::{Effect, Reference},
+};
+use crate::{
+    nn::cost_gate::{CostGate, ExpertCosts},
+    serve::engine::{Engine, EngineError},
+};
 
 /// The longest sample, in tokens.
 pub const SAMPLE_TOKENS: usize = 128;

@@ -1,9 +1,8 @@
 //! Converts a KL budget into a price for each layer, using the ungated routes. Does no I/O.
 
-use crate::nn::{
-    cost_gate::{CostGate, ExpertCosts},
-    router::Route,
-};
+use coel_common::router::Route;
+
+use crate::nn::cost_gate::{CostGate, ExpertCosts};
 
 /// Adjacent layers are grouped into bands that share a sensitivity, since each measurement costs a pass over the
 /// samples.

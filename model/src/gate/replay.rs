@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use coel_kernels::internal::{Tallied, Tally};
+use coel_kernels::tally::{Tallied, Tally};
 use coel_weights::config::ModelSpec;
 
 use super::{SAMPLE_TOKENS, prices::LayerRoutes};

@@ -3,11 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use coel_common::rounding::{DIVERGENCES, WireMode, WirePrecision};
+
 use super::setting::Reduction;
-use crate::nn::{
-    rounding::{DIVERGENCES, WireMode, WirePrecision},
-    wire_costs::WireCosts,
-};
+use crate::nn::wire_costs::WireCosts;
 
 const SIMILARITY: f32 = 0.98;
 const EFFECT: f32 = 0.02;

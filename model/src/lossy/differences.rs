@@ -13,16 +13,16 @@
 mod references;
 
 use bytes::{BufMut, BytesMut};
+use coel_common::codec::{SumFormat, common_exponent, vectorized};
 
 use self::references::{REFERENCES_MAX, Reference, Search, WEIGHT_ONE};
-use crate::nn::codec::{SumFormat, common_exponent, vectorized};
 
 /// Only rows whose magnitudes are all below this take part in predictions, which keeps the arithmetic exact.
 const NUMBER_MAX: f64 = (1 << 24) as f64;
 /// Adding and subtracting 1.5 * 2^52 rounds to an integer, with vector instructions that every CPU has.
 const ROUND: f64 = 6_755_399_441_055_744.0;
 
-/// Appends finite, [rounded](crate::nn::rounding::WirePrecision::round) rows `[n, width]`. `requests` has the number of
+/// Appends finite, [rounded](coel_common::rounding::WirePrecision::round) rows `[n, width]`. `requests` has the number of
 /// rows of each request, and adds up to n.
 pub fn encode_rows(rows: &[f32], width: usize, requests: &[usize], to: &mut BytesMut) {
     to.put_u16_le(width as u16);
@@ -187,12 +187,12 @@ fn magnitude(row: &[f64]) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use coel_common::codec::RowFormat;
     use proptest::prelude::*;
     use rand::{RngExt, SeedableRng};
     use rand_chacha::ChaCha8Rng;
 
     use super::*;
-    use crate::nn::codec::RowFormat;
 
     const WIDTH: usize = 256;
 

@@ -18,6 +18,6 @@ mod setting;
 
 pub use costs::LossyCosts;
 pub(crate) use costs::{CALIBRATED, Measured};
-pub(crate) use reduce::{ReducedCall, ReducedPrompt, Span};
-pub use reduce::{ReducedRows, WINDOW_TOKENS};
-pub use setting::{BadLossySetting, Fuse, LossySettings, Prune, Reduction};
+pub use reduce::ReducedRows;
+pub(crate) use reduce::{ReducedCall, ReducedPrompt, Span, WINDOW_TOKENS};
+pub use setting::{Fuse, LossySettings, Prune, Reduction};

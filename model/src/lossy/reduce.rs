@@ -5,14 +5,14 @@
 
 use std::ops::AddAssign;
 
-use coel_weights::config::ModelSpec;
-
-use super::setting::Reduction;
-use crate::nn::{
-    expert_call::ExpertCall,
+use coel_common::{
     router::Route,
     sums::{ExpertSums, SumStep},
 };
+use coel_weights::config::ModelSpec;
+
+use super::setting::Reduction;
+use crate::nn::expert_call::ExpertCall;
 
 /// Rows are merged only within windows of this many positions, counted from the start of the sequence. Prefix-cache
 /// hits end on a page boundary, so a window is one page.

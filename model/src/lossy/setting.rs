@@ -2,11 +2,10 @@
 
 use std::{fmt, ops::RangeInclusive, str::FromStr};
 
+use coel_common::rounding::{AUTO_BUDGET, WireMode};
+
 use super::costs::LossyCosts;
-use crate::nn::{
-    rounding::{AUTO_BUDGET, WireMode},
-    wire_costs::{WireCosts, WireSetting},
-};
+use crate::nn::wire_costs::{WireCosts, WireSetting};
 
 /// A number that is neither NaN nor a negative zero, so its bits identify it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]

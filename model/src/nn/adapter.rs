@@ -11,17 +11,15 @@ use std::{
     sync::Arc,
 };
 
-use coel_adapters::{Adapter, AdapterError, BaseModel, LayerAdapter, Lora, internal::pieces, peft, stored};
+use coel_adapters::{Adapter, AdapterError, BaseModel, LayerAdapter, Lora, peft, pieces, stored};
+use coel_common::router::Route;
 use coel_kernels::{
     Gated,
     low_rank::{self, AdaptedRows, GatedPairs, LayerPairs, LowRank},
 };
 use coel_weights::{config::ModelSpec, layout::Role};
 
-use super::{
-    expert_call::{Pair, pairs_by_expert},
-    router::Route,
-};
+use super::expert_call::{Pair, pairs_by_expert};
 
 const _: () = assert!(coel_adapters::RANK_MAX <= low_rank::RANK_MAX);
 const CHECKED: &str = "the adapter fits the model";

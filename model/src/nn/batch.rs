@@ -9,10 +9,11 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use coel_common::{CHUNK_ROWS, router::Route, sums::SumStep};
 use coel_kernels::{
     DeviceRows, DynKernels,
     angles::Angles,
-    internal::{Coordinates, ImageLayout, coordinates},
+    images::{Coordinates, ImageLayout, coordinates},
     kv::Span,
     routing::Routes,
 };
@@ -20,10 +21,8 @@ use coel_weights::{config::ModelSpec, memory::ReadError};
 
 use super::{
     adapter::BatchAdapters, blocks::Stream, cost_gate::CostGate, images::BatchImages, journal::Journaled,
-    kv_cache::WindowPages, router::Route, sums::SumStep,
+    kv_cache::WindowPages,
 };
-
-pub use coel_common::CHUNK_ROWS;
 
 /// The most rows of a *wide* batch, in which a GPU that holds all experts computes a lone prompt. A batch reads nearly
 /// every expert, so twice the rows halve those reads.

@@ -6,7 +6,7 @@
 
 use std::hash::{Hash, Hasher};
 
-use super::router::{Route, Selector};
+use coel_common::router::{Route, Selector};
 
 /// The seconds that a row waits for each expert, `[layers][experts]`. Local experts cost 0, and a dense layer has no
 /// entries.

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{
+use coel_common::{
     router::Route,
     sums::{ExpertSums, SumStep},
 };

@@ -7,15 +7,20 @@
 //! and replicas can be tested without a network.
 //!
 //! Results are deterministic: a row's expert outputs are weighted and summed independently of order
-//! ([`sums`](super::sums)), then the shared expert and the residual are added. With batch-invariant kernels, no row's
+//! ([`sums`](coel_common::sums)), then the shared expert and the residual are added. With batch-invariant kernels, no row's
 //! bits depend on the rest of its batch. An invalid request returns an error and changes no state.
 
 use std::{iter::repeat_n, ops::Range, sync::OnceLock};
 
-use coel_common::internal::WHOLE_ROWS_MAX;
+use coel_common::{
+    CHUNK_ROWS, WHOLE_ROWS_MAX,
+    router::{GateBias, Route},
+    sums::{ExpertSums, SumStep},
+};
 use coel_kernels::{
     DeviceExpert, DeviceWork, DynKernels,
-    internal::{Paged, RowPool, map_device_rows},
+    cpu::rows::{RowPool, map_device_rows},
+    side::Paged,
 };
 use coel_weights::{
     config::{Experts, Mixer, Shared},
@@ -23,19 +28,15 @@ use coel_weights::{
     memory::ReadError,
 };
 
-pub use super::kv_cache::KvCache;
+pub(crate) use super::kv_cache::KvCache;
 use super::{
     adapter::{BatchAdapters, block_rows},
-    batch::{
-        Batch, BatchInput, CHUNK_ROWS, DecodeError, SequenceChunk, Step, WIDE_ROWS, check_advance, row_coordinates,
-    },
+    batch::{Batch, BatchInput, DecodeError, SequenceChunk, Step, WIDE_ROWS, check_advance, row_coordinates},
     blocks::{ExpertResults, Sequences, Stream, gated},
     expert_call::{ExpertCall, Pair},
     images::BatchImages,
     journal::{Journal, state_span},
     outputs::{LayerOutputs, PendingOutputs, PendingShared, Weighted},
-    router::{GateBias, Route},
-    sums::{ExpertSums, SumStep},
     trunk::Trunk,
 };
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use coel_kernels::internal::ImageLayout;
+use coel_kernels::images::ImageLayout;
 use coel_weights::config::ModelSpec;
 
 use super::batch::SequenceChunk;

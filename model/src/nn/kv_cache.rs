@@ -9,9 +9,10 @@ use std::{borrow::Cow, ops::Range};
 use coel_common::slots::StateSlots;
 use coel_kernels::{
     DeviceCache, DynKernels,
-    internal::{GroupPages, Paged, SideShape, Sides},
+    groups::GroupPages,
     kv::{CacheShape, KvPrecision, Span},
     recurrent::{DeltaShape, StateShape},
+    side::{Paged, SideShape, Sides},
 };
 use coel_weights::config::{LayerSpec, Mixer, ModelSpec};
 

@@ -3,15 +3,16 @@
 //! Lookahead changes no result. Speculative rows that run through the next layer's attention write keys, values or
 //! recurrent state, but the real rows overwrite these before anything reads them.
 
+use coel_common::router::Route;
+
 use super::{
     batch::{Batch, SequenceChunk},
     blocks::Stream,
     forward::ForwardContext,
     outputs::{LayerOutputs, download_all},
-    router::Route,
 };
 
-/// Router logits as [preferences](super::router::Selector::preferences), each `[n, experts]`.
+/// Router logits as [preferences](coel_common::router::Selector::preferences), each `[n, experts]`.
 pub(crate) struct LogitsAhead {
     /// The logits of the batch's current layer.
     pub own: Vec<f32>,

@@ -10,13 +10,11 @@ mod final_rows;
 #[cfg(test)]
 mod tests;
 
+use coel_common::router::Selector;
 use coel_kernels::{
-    DeviceExpert, DeviceMatrix, DeviceWork, DynKernels, Gated,
-    internal::{ImageLayout, Paged},
-    kv::KvPrecision,
-    math,
+    DeviceExpert, DeviceMatrix, DeviceWork, DynKernels, Gated, images::ImageLayout, kv::KvPrecision, math, side::Paged,
 };
-use coel_weights::{error::LoadError, internal::MtpSpec, layer_weights, layout, tensors::Tensors};
+use coel_weights::{error::LoadError, layer_weights, layout, mtp::MtpSpec, tensors::Tensors};
 
 use self::final_rows::FinalRows;
 use super::{
@@ -25,7 +23,6 @@ use super::{
     embedding::Embedding,
     kv_cache::{CachePlan, KvCache},
     outputs::download_all,
-    router::Selector,
     trunk::Trunk,
 };
 

@@ -15,10 +15,7 @@ use std::{
 
 use coel_kernels::{DeviceRows, DynKernels};
 use coel_weights::{
-    config::ModelSpec,
-    error::LoadError,
-    internal::{NgramTable, table_shards},
-    memory::ReadError,
+    config::ModelSpec, error::LoadError, layout::tables::table_shards, memory::ReadError, ngram_table::NgramTable,
     tensors::Tensors,
 };
 

@@ -5,6 +5,7 @@
 //! next readback. Invariant: each (row, expert) pair is counted once, either on the device or in the host's sums, and
 //! the result is bit-identical either way.
 
+use coel_common::{router::Route, sums::SumStep};
 use coel_kernels::{
     DeviceExpert, DeviceRows,
     routing::{Routes, Routing, Values},
@@ -15,8 +16,6 @@ use super::{
     blocks::Stream,
     forward::ForwardContext,
     outputs::{Launched, LayerOutputs},
-    router::Route,
-    sums::SumStep,
 };
 
 /// Waits for a readback and returns its values.

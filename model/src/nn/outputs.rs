@@ -3,13 +3,10 @@
 //! [`LayerOutputs`] holds the sums so far, and [`PendingOutputs`] the work still queued on a device. Invariant: the
 //! order in which outputs arrive does not change the result.
 
-use coel_common::internal::SumTerm;
-use coel_kernels::{DeviceRows, DynKernels, internal::RowPool};
+use coel_common::sums::{ExpertSums, SumStep, SumTerm};
+use coel_kernels::{DeviceRows, DynKernels, cpu::rows::RowPool};
 
-use super::{
-    blocks::DeviceOutputs,
-    sums::{ExpertSums, SumStep},
-};
+use super::blocks::DeviceOutputs;
 
 /// The accumulated outputs of a layer's experts.
 pub struct LayerOutputs {

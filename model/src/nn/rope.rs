@@ -3,11 +3,7 @@
 //! As in transformers, inverse frequencies and angles are f32. Sine and cosine are computed in f64 and rounded once, so
 //! that results do not depend on the platform's f32 functions.
 
-use coel_kernels::{
-    DynKernels,
-    angles::Angles,
-    internal::{Coordinates, RowPool},
-};
+use coel_kernels::{DynKernels, angles::Angles, cpu::rows::RowPool, images::Coordinates};
 use coel_weights::config::Rotary;
 
 /// A model's inverse frequencies, and the factor that scales rotated vectors.
@@ -29,6 +25,7 @@ impl Rope {
     }
 
     /// The angles of `positions`, one row each.
+    #[cfg(test)]
     pub fn angles(&self, positions: impl IntoIterator<Item = usize>) -> Angles {
         self.angles_at(RowPool::default(), &Vec::from_iter(positions.into_iter().map(Coordinates::from)))
     }
@@ -72,8 +69,8 @@ impl Ropes {
 
 #[cfg(test)]
 mod tests {
-    use coel_kernels::cpu::{CpuKernels, isa::Isa};
-    use coel_weights::config::ModelSpec;
+    use coel_kernels::cpu::CpuKernels;
+    use coel_weights::{config::ModelSpec, isa::Isa};
 
     use super::*;
 

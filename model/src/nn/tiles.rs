@@ -10,8 +10,11 @@ use std::{
     ops::Range,
 };
 
-use coel_common::internal::{SumTerm, TILE_ROWS};
-use coel_kernels::{DeviceExpert, DeviceWork, internal::RowPool};
+use coel_common::{
+    TILE_ROWS,
+    sums::{ExpertSums, SumTerm},
+};
+use coel_kernels::{DeviceExpert, DeviceWork, cpu::rows::RowPool};
 
 use super::{
     adapter::{BatchAdapters, ExpertGroup},
@@ -19,7 +22,6 @@ use super::{
     blocks::gated,
     expert_call::ExpertCall,
     forward::ForwardContext,
-    sums::ExpertSums,
 };
 
 mod on_device;
@@ -49,7 +51,7 @@ pub(crate) struct Tiles {
     current: VecDeque<Routed>,
     next: VecDeque<Routed>,
     /// The host memory of rows that wait on a device.
-    host_rows: coel_kernels::internal::Tally,
+    host_rows: coel_kernels::tally::Tally,
     /// For each row of the chunk, its tile and its index there.
     places: Vec<(usize, usize)>,
     /// The layer's expert work that is not computed yet.

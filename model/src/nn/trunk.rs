@@ -5,13 +5,17 @@
 
 use std::{collections::BTreeSet, io, ops::Range};
 
+use coel_common::router::Selector;
 use coel_kernels::{DynKernels, Gated};
 use coel_weights::{
     config::ModelSpec,
     error::LoadError,
-    internal::table_shards,
     layer_weights,
-    layout::{self, ExpertId, TensorSpec},
+    layout::{
+        ExpertId, TensorSpec,
+        tables::table_shards,
+        {self},
+    },
     memory::ReadError,
     slices::{Precision, Weight},
     tensors::Tensors,
@@ -21,7 +25,6 @@ use super::{
     blocks::{Blocks, Fused, Interpreted, SharedExpert},
     embedding::Embedding,
     ngrams::NgramTables,
-    router::Selector,
     shares::product::MatrixCatalog,
 };
 

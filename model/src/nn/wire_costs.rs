@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
-use super::rounding::{AUTO_BUDGET, BadWireMode, DIVERGENCES, WireMode, WirePrecision};
+use coel_common::rounding::{AUTO_BUDGET, BadWireMode, DIVERGENCES, WireMode, WirePrecision};
 
 /// The factor on [`DIVERGENCES`] that is assumed for an uncalibrated model. Measured on Granite 3.1 1B.
 const UNCALIBRATED: f64 = 6.0;

@@ -30,7 +30,7 @@ use crate::budget::size::{rounded_down, rounded_up};
 
 mod cache;
 pub(crate) mod cpu;
-pub(crate) mod disk;
+pub mod disk;
 mod forecast;
 pub mod meter;
 pub mod predict;

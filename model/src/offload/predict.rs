@@ -7,8 +7,10 @@
 
 use std::collections::BTreeMap;
 
+use coel_common::router::Route;
+
 use super::meter::{LayerRecall, Tally};
-use crate::nn::{batch::Batch, forward::ForwardContext, outputs::LayerOutputs, router::Route};
+use crate::nn::{batch::Batch, forward::ForwardContext, outputs::LayerOutputs};
 
 /// Attention over fewer positions is cheap enough to run whatever its timings say.
 const TIMED_POSITIONS_MIN: usize = 2048;

@@ -32,7 +32,7 @@
 
 use std::{collections::BTreeMap, mem};
 
-use coel_kernels::internal::ImageLayout;
+use coel_kernels::images::ImageLayout;
 
 use super::{
     ids::{RequestId, SessionId},
@@ -125,11 +125,12 @@ pub struct Admission {
 }
 
 impl Admission {
+    #[cfg(test)]
     pub fn new(kv_tokens: usize, page_tokens: usize) -> Self {
         Self::with_windows(kv_tokens, page_tokens, &[])
     }
 
-    /// Like [`new`](Self::new), with an additional pool for each of `windows`.
+    /// One pool for full attention, and one for each of `windows`.
     pub(crate) fn with_windows(kv_tokens: usize, page_tokens: usize, windows: &[Window]) -> Self {
         let pages = Pools::new(kv_tokens, page_tokens, windows.iter().copied());
         Self {
@@ -181,6 +182,7 @@ impl Admission {
     }
 
     /// Queues a request. It replaces the session's previous one, which must have ended or been cancelled.
+    #[cfg(test)]
     pub fn ask(&mut self, request: Request) {
         self.ask_with(request, Terms::LOCAL);
     }

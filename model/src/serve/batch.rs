@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use coel_common::{routed::RoutedRows, router::Route};
 use coel_weights::layout::ExpertId;
 use tokio::sync::oneshot;
 
@@ -18,12 +19,11 @@ use super::{
     expert_source::{Arrangement, ExpertOutputs, SourceError},
     requests::SessionOptions,
     results::{Advanced, Routes},
-    routed::RoutedRows,
     scheduler::{ScheduledChunk, SessionId},
 };
 use crate::{
     lossy::{ReducedCall, ReducedPrompt, ReducedRows, Span},
-    nn::{batch::Batch, outputs::LayerOutputs, router::Route, tiles::Tiles},
+    nn::{batch::Batch, outputs::LayerOutputs, tiles::Tiles},
     offload::{disk::ClaimId, meter::LayerRecall, predict::Prediction, trained::Guess},
 };
 

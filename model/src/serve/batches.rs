@@ -14,6 +14,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use coel_common::CHUNK_ROWS;
+
 use self::{
     long::LongChunks,
     reuse::{Attempts, OpenResume},
@@ -35,11 +37,7 @@ use super::{
     tier::Tier,
     verify::Verified,
 };
-use crate::nn::{
-    batch::{CHUNK_ROWS, Want},
-    journal::Journal,
-    mtp::CachedSequence,
-};
+use crate::nn::{batch::Want, journal::Journal, mtp::CachedSequence};
 
 mod launch;
 mod long;

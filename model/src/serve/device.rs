@@ -3,27 +3,23 @@
 //! [`select`] resolves the requested [`Device`] to a working one, and [`open_with`] starts its kernels. A machine
 //! without a GPU uses its CPU without a warning.
 
-pub use coel_gpu::hardware::DeviceMemory;
 use coel_gpu::pools::Pools;
 use coel_kernels::DynKernels;
 
-pub use self::{choice::Selection, probe::select};
-pub(crate) use self::{
-    probe::{select_except, select_for},
-    workload::Workload,
-};
-pub use super::{
+pub use self::probe::{select, select_except};
+pub(crate) use self::{probe::select_for, workload::Workload};
+pub(crate) use super::{
     device_name::{Device, DeviceError},
-    drivers::{memory, open_with},
+    drivers::memory,
 };
-use super::{error::EngineError, setup::ExecutorKind};
+use super::{drivers::open_with, error::EngineError, setup::ExecutorKind};
 
 mod choice;
 mod error;
 pub(crate) mod probe;
 pub(crate) mod synthetic;
 mod timing;
-pub(crate) mod workload;
+pub mod workload;
 
 impl Device {
     /// The device that [`select`] gives for the tuned kernels.
@@ -54,7 +50,7 @@ pub(crate) fn blame(error: EngineError) -> Result<String, EngineError> {
 
 /// The pools from which a resolved GPU allocates temporary buffers. `None` if the device is not a GPU, or is a CUDA
 /// device of unknown memory size.
-pub fn pools(device: Device) -> Option<Pools> {
+pub(crate) fn pools(device: Device) -> Option<Pools> {
     match device {
         Device::Cuda(_) => memory(device).map(|memory| Pools::cuda(memory.total)),
         Device::Vulkan(_) => Some(Pools::vulkan()),
@@ -66,7 +62,7 @@ pub fn pools(device: Device) -> Option<Pools> {
 mod tests {
     use std::assert_matches;
 
-    use coel_gpu::internal::WGPU_API;
+    use coel_gpu::hardware::WGPU_API;
 
     use super::*;
 

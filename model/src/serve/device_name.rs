@@ -2,7 +2,7 @@
 
 use std::{fmt, str::FromStr};
 
-use coel_gpu::{internal::WGPU_API, reclaim::Gpu};
+use coel_gpu::{hardware::WGPU_API, reclaim::Gpu};
 
 /// A compute device, as requested by the user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]

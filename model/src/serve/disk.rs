@@ -17,8 +17,8 @@ mod keys;
 
 pub(super) use cache::now_ms;
 pub use cache::{PromptCache, Refusal, Stored, StoredModel};
+pub use entries::ModelCache;
 pub(super) use entries::{Draft, Entry};
-pub use entries::{EntryInfo, ModelCache};
 pub use format::fuzz;
 pub(crate) use keys::{Kind, Prefix, TRAILER_BYTES, Track};
 

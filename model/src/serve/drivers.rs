@@ -5,22 +5,24 @@ use std::{
     time::Duration,
 };
 
+#[cfg(feature = "gpu")]
+use coel_gpu::Cuda;
+#[cfg(feature = "gpu")]
+use coel_gpu::CudaDevice;
+#[cfg(feature = "gpu")]
+use coel_gpu::Extension;
+#[cfg(feature = "gpu")]
+use coel_gpu::kernels::TensorCores;
+#[cfg(feature = "gpu")]
+use coel_gpu::kernels::on_vulkan;
 use coel_gpu::{
     cuda,
     hardware::{DeviceMemory, GpuInfo, GpuKind, Unavailable},
     reclaim, vulkan,
 };
-#[cfg(feature = "gpu")]
-use coel_gpu::{
-    internal::{Cuda, CudaDevice, Extension},
-    kernels::{TensorCores, on_vulkan},
-};
-use coel_kernels::{
-    DynKernels,
-    cpu::{CpuKernels, isa::Isa},
-    emulated::EmulatedKernels,
-};
+use coel_kernels::{DynKernels, cpu::CpuKernels, emulated::EmulatedKernels};
 use coel_os::sync::lock;
+use coel_weights::isa::Isa;
 
 use super::{
     device_name::Device,
@@ -159,7 +161,7 @@ pub(crate) fn open_kernels(
         }
         #[cfg(not(feature = "gpu"))]
         (Device::Cuda(_) | Device::Vulkan(_), _) => {
-            return Err(DriverError::Backend(coel_gpu::internal::CPU_ONLY.into()));
+            return Err(DriverError::Backend(coel_gpu::hardware::CPU_ONLY.into()));
         }
         (Device::Emulated { mb_s, mflop_s }, _) => {
             Box::new(EmulatedKernels::new(f64::from(mb_s) * 1e6, f64::from(mflop_s) * 1e6))

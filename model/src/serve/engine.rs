@@ -16,10 +16,11 @@ use std::{
 };
 
 use coel_adapters::BaseModel;
-use coel_kernels::{internal::Profile, speed::ExpertSpeed};
+use coel_common::{CHUNK_ROWS, footprint::Footprint, ledger::Ledger, router::GateBias, sums::ExpertSums};
+use coel_kernels::{cpu::profile::Profile, speed::ExpertSpeed};
 use coel_weights::{config::ModelSpec, layout::ExpertId, slices::Precision};
 
-pub use super::{block_on::block_on, error::EngineError, ledger::Ledger, state::Activity};
+pub(crate) use super::{block_on::block_on, error::EngineError};
 use super::{
     device::{self, Device},
     disk::ModelCache,
@@ -30,18 +31,14 @@ use super::{
     requests::Terms,
     session::{Session, SessionOptions},
     stage::StageSession,
-    state::{EngineState, health::Health},
+    state::{Activity, EngineState, health::Health},
     tasks::ComputeTasks,
     worker,
 };
 use crate::{
-    budget::footprint::Footprint,
     nn::{
         adapter::LoadedAdapter,
-        batch::CHUNK_ROWS,
-        router::GateBias,
         shares::call::{CopyDigests, HelpRefusal, PartCall, PartReply},
-        sums::ExpertSums,
     },
     offload::{meter::OffloadStats, trained::PredictorHandle},
 };
@@ -319,8 +316,8 @@ impl Engine {
 
     /// Returns and resets the routing counts of this engine's sessions. Prefill and decode both count, with or without
     /// an adapter. Prefix-cache hits, unaccepted drafts and peers' expert calls are not counted.
-    pub fn take_routed_rows(&self) -> super::routed::RoutedRows {
-        let empty = super::routed::RoutedRows::zeroed(self.spec());
+    pub fn take_routed_rows(&self) -> coel_common::routed::RoutedRows {
+        let empty = coel_common::routed::RoutedRows::zeroed(self.spec());
         self.queue.state.routed(|routed| std::mem::replace(routed, empty))
     }
 
@@ -357,7 +354,7 @@ impl Engine {
 
     /// Takes the durations of the batches since the last call, without their waits for the disk. `None` if they also
     /// depend on peers.
-    pub fn take_times(&self) -> Option<coel_common::internal::EngineTimes> {
+    pub fn take_times(&self) -> Option<coel_common::times::EngineTimes> {
         self.queue.state.take_times()
     }
 

@@ -6,12 +6,13 @@
 
 use std::sync::Arc;
 
+use coel_common::sums::ExpertSums;
 use tokio::sync::oneshot;
 
 use super::lineage::{RemoteExperts, Tolerance};
 use crate::{
     lossy::Reduction,
-    nn::{adapter::RowAdapter, expert_call::ExpertCall, sums::ExpertSums},
+    nn::{adapter::RowAdapter, expert_call::ExpertCall},
 };
 
 /// Computes experts on other nodes.

@@ -2,14 +2,14 @@
 
 use std::{borrow::Cow, fmt, ops::Range, panic::AssertUnwindSafe, sync::Arc};
 
-use coel_kernels::internal::{ImageLayout, ImageSpan, ImageStyle};
+use coel_kernels::images::{ImageLayout, ImageSpan, ImageStyle};
 use coel_weights::config::{LayerSpec, Mixer, ModelSpec};
 use tokio::sync::oneshot;
 
 use crate::nn::images::ImageRows;
 
 /// The most tokens of a bidirectional span. It is computed as one chunk, which must fit a frame between stages.
-pub const BIDIRECTIONAL_TOKENS_MAX: usize = 280;
+pub(crate) const BIDIRECTIONAL_TOKENS_MAX: usize = 280;
 /// Set in every word that stands for a page with an image. No token id is this large.
 const IMAGE_BIT: u32 = 1 << 31;
 

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
-use coel_kernels::{internal::Profile, speed::ExpertSpeed};
+use coel_kernels::{cpu::profile::Profile, speed::ExpertSpeed};
 use coel_weights::{layout::ExpertId, tensors::Tensors};
 use tokio::sync::{mpsc, oneshot};
 

@@ -14,45 +14,45 @@
 //! | | `remote_calls`, `batches`, `yielding`, `worker` | the compute thread, and the requests that it has open |
 //! | engine | `route_log`, [`session`], [`stage`], [`device`], [`scratch`], [`engine`] | the handles that callers hold; selecting a device |
 
-pub mod admission;
+pub(crate) mod admission;
 mod batch;
 mod batches;
 pub mod block_on;
 mod busy;
 pub mod device;
-mod device_name;
-pub(crate) mod disk;
-pub(crate) mod drivers;
+pub mod device_name;
+pub mod disk;
+pub mod drivers;
 pub mod engine;
-mod error;
+pub mod error;
 mod executor;
 pub mod expert_source;
 mod ids;
-pub(crate) mod images;
+pub mod images;
 mod jobs;
-pub(crate) mod lineage;
+pub mod lineage;
 mod load;
-pub(crate) mod options;
-pub(crate) mod pace;
-pub mod pages;
+pub mod options;
+pub mod pace;
+pub(crate) mod pages;
 mod pools;
-pub(crate) mod prompt_watch;
+pub mod prompt_watch;
 pub mod recent;
 mod remote_calls;
-mod requests;
+pub mod requests;
 mod results;
-pub(crate) mod retention;
+pub mod retention;
 mod route_log;
 mod saved_rows;
-pub mod scheduler;
+pub(crate) mod scheduler;
 pub mod scratch;
-pub(crate) mod self_check;
+pub mod self_check;
 pub mod session;
 pub mod setup;
 pub mod stage;
-mod state;
-pub(crate) mod state_pool;
-pub(crate) mod tasks;
+pub mod state;
+pub mod state_pool;
+pub mod tasks;
 mod tier;
 pub(crate) mod unreadable;
 pub mod verify;
@@ -60,9 +60,8 @@ mod watchdog;
 mod worker;
 mod yielding;
 
-pub use coel_common::{ledger, routed, slots};
-
-pub use self::results::{Advanced, Origin, Routes};
+pub(crate) use self::results::Routes;
+pub use self::results::{Advanced, Ran};
 
 /// `count` consecutive seeds, starting at `COEL_SEED` or 0.
 #[cfg(test)]

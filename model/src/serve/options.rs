@@ -2,13 +2,12 @@
 
 use std::ops::Range;
 
-use coel_common::PAGE_TOKENS;
+use coel_common::{CHUNK_ROWS, PAGE_TOKENS};
 use coel_kernels::kv::KvPrecision;
 
 use super::setup::ExecutorKind;
 use crate::{
     lossy::LossySettings,
-    nn::batch::CHUNK_ROWS,
     offload::{disk::READERS, predict::Predictor, trained::PredictorMode},
     system::guest::Yields,
 };

@@ -8,12 +8,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coel_common::internal::BatchTimes;
+use coel_common::{footprint::measured_blocks, times::BatchTimes};
 use coel_kernels::speed::ExpertSpeed;
 use coel_weights::{config::ModelSpec, slices::Precision};
 
 use super::{recent::Recent, scheduler::FEW_ROWS};
-use crate::budget::footprint::measured_blocks;
 
 /// Decay factor of the averages, per call.
 const KEPT: f64 = 0.999;

@@ -15,8 +15,6 @@ use std::{
     sync::Arc,
 };
 
-pub use coel_common::PAGE_TOKENS;
-
 /// One session's pages. Page `i` stores the positions from `i * page_tokens`. A table cannot be cloned, and only
 /// [`Pages::cut`] frees its pages.
 #[derive(Debug, Default, PartialEq, Eq)]

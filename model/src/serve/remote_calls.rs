@@ -3,7 +3,7 @@
 //! Every call gets one reply, with outputs in call order. With [`PENDING_MAX`] calls waiting, the compute thread stops
 //! taking jobs, which applies backpressure.
 
-use coel_common::{CHUNK_ROWS, internal::PAGED_CHUNK_ROWS_MAX};
+use coel_common::{CHUNK_ROWS, PAGED_CHUNK_ROWS_MAX};
 
 use super::{
     error::EngineError,

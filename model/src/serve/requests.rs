@@ -2,8 +2,9 @@
 
 use std::{ops::Range, panic::AssertUnwindSafe, sync::Arc};
 
+use coel_common::codec::RowFormat;
 use coel_kernels::{
-    internal::{ImageLayout, ImageSpan, ImageStyle},
+    images::{ImageLayout, ImageSpan, ImageStyle},
     low_rank::GatedPairs,
 };
 
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::{
     lossy::ReducedPrompt,
-    nn::{adapter::RowAdapter, batch::Want, codec::RowFormat, cost_gate::CostGate},
+    nn::{adapter::RowAdapter, batch::Want, cost_gate::CostGate},
 };
 
 /// Records which rows of a session's prompt were [fused and pruned](crate::lossy), if any.

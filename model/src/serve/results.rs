@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use coel_common::router::Route;
 use coel_weights::slices::Precision;
 
 use super::{lineage::Lineage, prompt_watch::Lookup};
-use crate::{lossy::ReducedRows, nn::router::Route};
+use crate::lossy::ReducedRows;
 
 /// The result of an expert call.
 #[derive(Clone, Debug, PartialEq)]

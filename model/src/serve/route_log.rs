@@ -2,8 +2,9 @@
 
 use std::{collections::VecDeque, slice};
 
+use coel_common::{CHUNK_ROWS, router::Route};
+
 use super::{results::Routes, state::EngineState};
-use crate::nn::{batch::CHUNK_ROWS, router::Route};
 
 /// The routes of one row, by layer.
 type Row = Vec<Vec<Route>>;

@@ -24,7 +24,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coel_common::{PAGE_TOKENS, internal::TILE_ROWS};
+use coel_common::{PAGE_TOKENS, TILE_ROWS};
 
 use self::pipeline::Pipeline;
 pub use super::ids::{RequestId, SessionId};

@@ -1,24 +1,27 @@
-//! Memory that an engine needs beyond its [`Ledger`](super::ledger::Ledger). Callers subtract it from their budgets
+//! Memory that an engine needs beyond its [`Ledger`](coel_common::ledger::Ledger). Callers subtract it from their budgets
 //! first.
 
+use coel_common::{
+    CHUNK_ROWS,
+    footprint::{Footprint, pooling_values, stream_buffers},
+    slots::JOURNAL_ROWS,
+};
 use coel_gpu::{
-    internal::{gpu_memory_overcommits, pooled_bytes, reservation_slack_bytes, scratch_bytes},
-    pools::Pools,
+    hardware::overcommits,
+    pools::{Pools, pooled_bytes, reservation_slack_bytes, scratch_bytes},
 };
 use coel_weights::config::{FeedForward, Mixer, ModelSpec, Recurrence};
 
 use super::{
     device::{self, Device},
     setup::ExecutorKind,
-    slots::JOURNAL_ROWS,
 };
 use crate::{
     budget::{
-        footprint::{Footprint, pooling_values, stream_buffers},
         gpu::{GpuMemory, KV_TOKENS_USUAL},
         streaming::stream_device_bytes,
     },
-    nn::batch::{CHUNK_ROWS, WIDE_ROWS},
+    nn::batch::WIDE_ROWS,
 };
 
 /// Bounds on the size of the slabs in which the tuned GPU kernels store weights.
@@ -52,7 +55,7 @@ pub fn gpu_memory(device: Device, executor: ExecutorKind, model: Option<&ModelSp
     }
     let Some(memory) = device::memory(device) else { return Some(GpuMemory::UNKNOWN) };
     let overhead = model.zip(device::pools(device)).map_or(0, |(spec, pools)| overhead_bytes(&pools, executor, spec));
-    let overcommits = gpu_memory_overcommits();
+    let overcommits = overcommits();
     Some(GpuMemory {
         free: memory.free,
         total: memory.total,
@@ -181,6 +184,12 @@ fn tuned_buffers(spec: &ModelSpec, layer: usize, rows: usize) -> [Vec<u64>; 3] {
         _ => {}
     }
     [buffers, feed_forward, logits]
+}
+
+/// The [overhead](GpuMemory::overhead) of a model on a CUDA card of `card_bytes`.
+pub fn cuda_overhead_bytes(spec: &ModelSpec, card_bytes: u64) -> u64 {
+    let pools = Pools::cuda(card_bytes);
+    overhead_bytes(&pools, ExecutorKind::Tuned, spec)
 }
 
 #[cfg(test)]

@@ -10,11 +10,10 @@ use std::{
     time::Instant,
 };
 
-use coel_kernels::{DynKernels, Gated, fault::DeviceFault, internal::Variant, kv::KvPrecision};
+use coel_kernels::{DynKernels, Gated, fault::DeviceFault, kv::KvPrecision, variant::Variant};
 use coel_weights::{
     config::{Mixer, ModelSpec},
-    internal::is_on_disk,
-    slices::Weight,
+    slices::{Weight, is_on_disk},
     tensors::Tensors,
 };
 
@@ -32,7 +31,7 @@ use crate::nn::{
 };
 
 mod copies;
-pub(crate) mod verdicts;
+pub mod verdicts;
 
 /// The bytes of each tensor that tell models of one shape apart.
 const SAMPLE_BYTES: usize = 256;

@@ -3,13 +3,13 @@
 //! The handle tracks only the position. The compute thread owns the tokens and KV pages, and may preempt and recompute
 //! them. A failed or cancelled advance leaves the session unchanged.
 
-pub use super::requests::{PromptTreatment, SessionOptions};
+pub(crate) use super::requests::SessionOptions;
 use super::{
     error::EngineError,
     ids::SessionId,
     jobs::{Job, JobQueue},
     lineage::Input,
-    requests::{Advance, StepKind},
+    requests::{Advance, PromptTreatment, StepKind},
     results::{Advanced, Routes},
     route_log::RouteLog,
     verify::{Verified, Verify},

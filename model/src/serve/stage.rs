@@ -7,19 +7,16 @@
 
 use std::ops::Range;
 
+pub(crate) use super::lineage::Lineage;
 use super::{
     error::EngineError,
     ids::SessionId,
     jobs::{Job, JobQueue},
     lineage::{Input, Provenance},
     requests::{Advance, Resume, SessionOptions, StepKind, Terms},
-    results::Routes,
+    results::{Ran, Resumed, Routes},
     route_log::RouteLog,
     verify::{Verified, Verify},
-};
-pub use super::{
-    lineage::Lineage,
-    results::{Ran, Resumed},
 };
 use crate::nn::batch::{DecodeError, Want, check_advance};
 

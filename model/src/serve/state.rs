@@ -13,13 +13,10 @@ use std::{
     },
 };
 
-use coel_common::{
-    CHUNK_ROWS,
-    internal::{EngineTimes, WHOLE_ROWS_MAX},
-};
+use coel_common::{CHUNK_ROWS, WHOLE_ROWS_MAX, routed::RoutedRows, router::GateBias, times::EngineTimes};
 use coel_kernels::routing::QueueCounts;
 use coel_os::sync::lock;
-use coel_weights::{config::ModelSpec, internal::MtpSpec, layout::ExpertId, slices::Precision, tensors::Tensors};
+use coel_weights::{config::ModelSpec, layout::ExpertId, mtp::MtpSpec, slices::Precision, tensors::Tensors};
 use tokio::sync::watch;
 
 use self::{health::Health, trunk_class::TrunkClass};
@@ -33,16 +30,15 @@ use super::{
     options::EngineSettings,
     pace::Pace,
     pages::pages_for,
-    routed::RoutedRows,
     setup::ExecutorKind,
     tasks::ComputeTasks,
     unreadable::UnreadableExperts,
     watchdog::Watchdog,
 };
-use crate::lossy::{Reduction, WINDOW_TOKENS};
 use crate::{
     budget::slots::state_slots,
-    nn::{kv_cache::CachePlan, mtp::Pool, router::GateBias},
+    lossy::{Reduction, WINDOW_TOKENS},
+    nn::{kv_cache::CachePlan, mtp::Pool},
     offload::{meter::Meter, trained::PredictorHandle},
     system::guest::Foreground,
 };

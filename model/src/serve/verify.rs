@@ -1,6 +1,6 @@
 //! Steps whose last tokens are drafts, which a later step may replace.
 
-use coel_common::slots::JOURNAL_ROWS;
+use coel_common::{CHUNK_ROWS, slots::JOURNAL_ROWS};
 use coel_weights::config::ModelSpec;
 
 use super::{
@@ -8,7 +8,6 @@ use super::{
     results::{Advanced, Ran},
     setup::ExecutorKind,
 };
-use crate::nn::batch::CHUNK_ROWS;
 
 const UNVERIFIED_ROWS_MAX: usize = 64;
 // A sliding window stops advancing at the last verified token, and has pages for only one batch beyond it.

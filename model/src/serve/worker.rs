@@ -194,7 +194,7 @@ fn run(
                 queue.poll_recv(context)
             }
         });
-        let received = coel_gpu::internal::while_gpus_idle(|| tasks.wait(awaited, until, poll_until));
+        let received = coel_gpu::while_gpus_idle(|| tasks.wait(awaited, until, poll_until));
         if let Some(since) = stalled_since {
             let stall = since.elapsed();
             batches.note_stall(stall);

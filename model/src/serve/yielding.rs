@@ -4,8 +4,9 @@
 
 use std::time::Duration;
 
-use coel_kernels::cpu::{CpuKernels, isa::Isa};
+use coel_kernels::cpu::CpuKernels;
 use coel_os::priority;
+use coel_weights::isa::Isa;
 
 use super::{device_name::Device, executor::Executor, setup::ExecutorKind, state::EngineState};
 use crate::system::guest::{Guest, NICE_FAIR, NICE_LOW};

@@ -18,17 +18,14 @@ use std::{
     time::{Duration, Instant},
 };
 
+use coel_common::{footprint::Footprint, inventory::Inventory};
 use coel_kernels::kv::KvPrecision;
 use coel_os::sync::lock;
 use coel_weights::{folder::ModelFolder, slices::Precision};
 
 use super::{DraftRequest, Drafter, Drafting};
 use crate::{
-    budget::{
-        footprint::Footprint,
-        inventory::Inventory,
-        size::{rounded_down, rounded_up},
-    },
+    budget::size::{rounded_down, rounded_up},
     serve::{
         device::{self, Device},
         engine::{Engine, EngineError, block_on},

@@ -37,13 +37,13 @@ mod value_end;
 use std::mem::take;
 use std::sync::Arc;
 
-use serde_json::Value;
-
 pub use arguments::parse_arguments;
-pub(crate) use checked::{MALFORMED_CALL, escaped};
+pub use checked::MALFORMED_CALL;
+pub(crate) use checked::escaped;
 pub(crate) use growing::Object as JsonObject;
 use json_call::{JsonCall, Lead};
 use outbox::Outbox;
+use serde_json::Value;
 use tagged_call::TaggedCall;
 pub(crate) use tags::{KEY as ARGUMENT_KEY, VALUE as ARGUMENT_VALUE};
 use tags::{Syntax, require_closed_glm_call, skip_all};

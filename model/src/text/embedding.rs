@@ -4,10 +4,12 @@
 
 mod foreign;
 
-use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::{
+    collections::BTreeMap,
+    panic::{AssertUnwindSafe, catch_unwind},
+};
 
-use coel_encoder::internal::text::{EmbedderConfig, Files, Input, InputError};
+use coel_encoder::text::{EmbedderConfig, Files, Input, InputError};
 use tokenizers::{Encoding, Model, ModelWrapper, Token};
 
 use super::tokenizer::{

@@ -21,7 +21,11 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::thread;
 
-use coel_kernels::internal::{Tallied, Tally};
+use branch::{Branch, Kind};
+use callable::NameFilter;
+use calls::Style;
+use coel_kernels::tally::{Tallied, Tally};
+pub use constraint::{Allowed, Constraint};
 use llguidance::api::{GrammarInit, TopLevelGrammar};
 use llguidance::toktrie::{ApproximateTokEnv, InferenceCapabilities, TokEnv, TokRxInfo, TokTrie};
 use llguidance::{Logger, Matcher, ParserFactory, panic_utils};
@@ -30,10 +34,6 @@ use serde_json::{Value, json};
 use crate::text::answer::{CallFormat, opens_call};
 use crate::text::markup::{Markers, deepseek, minimax};
 use crate::text::tokenizer::Tokenizer;
-use branch::{Branch, Kind};
-use callable::NameFilter;
-use calls::Style;
-pub use constraint::{Allowed, Constraint};
 
 /// The maximum [`Form::length`].
 pub const FORM_BYTES_MAX: usize = 256 << 10;
@@ -213,7 +213,7 @@ fn count_properties(schema: &Value) -> usize {
 const TRIE_TOKEN_BYTES: usize = 128;
 
 /// Compiles forms for one vocabulary.
-pub struct Grammars {
+pub(crate) struct Grammars {
     factory: ParserFactory,
     tokens: Arc<Tokens>,
 }
@@ -306,12 +306,12 @@ impl Grammars {
         Ok(Self { factory, tokens: Arc::new(tokens) })
     }
 
-    /// Compiles `form` into the constraint for a new completion.
+    #[cfg(test)]
     pub fn constrain(&self, form: &Form) -> Result<Constraint, GrammarError> {
         self.constrain_with(form, CallFormat::default(), None)
     }
 
-    /// Like [`constrain`](Self::constrain), with a call format. `chat` is set for a chat reply.
+    /// Compiles `form` into the constraint for a new completion. `chat` is set for a chat reply.
     pub(crate) fn constrain_with(
         &self,
         form: &Form,

@@ -7,9 +7,9 @@
 mod tests;
 
 use chrono::Local;
-use coel_encoder::internal::vision::{Layout, TowerConfig};
-use coel_image::internal::Image;
-use coel_kernels::internal::{ImageLayout, ImageSpan, ImageStyle};
+use coel_encoder::vision::{Layout, TowerConfig};
+use coel_image::Image;
+use coel_kernels::images::{ImageLayout, ImageSpan, ImageStyle};
 
 use crate::text::chat::parts::{ImageMarks, References};
 use crate::text::chat::{ChatError, Conversation};

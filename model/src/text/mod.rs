@@ -5,9 +5,9 @@
 
 pub mod answer;
 pub mod chat;
-pub(crate) mod embedding;
+pub mod embedding;
 pub mod grammar;
-pub(crate) mod images;
+pub mod images;
 mod json_schema;
 mod markup;
 pub mod model;

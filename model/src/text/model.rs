@@ -17,7 +17,14 @@ use std::{
 };
 
 use chrono::Local;
+use coel_adapters::ChatFormat;
 use coel_os::sync::lock;
+use coel_weights::{
+    checkpoint::Checkpoint,
+    config::ModelSpec,
+    input,
+    model_files::{TIKTOKEN, limits::read_model_file},
+};
 use serde_json::Value;
 
 use crate::text::{
@@ -30,10 +37,6 @@ use crate::text::{
         tiktoken,
     },
 };
-use coel_adapters::ChatFormat;
-use coel_weights::input;
-use coel_weights::internal::read_model_file;
-use coel_weights::{checkpoint::Checkpoint, config::ModelSpec, model_files::TIKTOKEN};
 
 /// Why a model's text files cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -7,22 +7,22 @@
 
 use std::time::Duration;
 
+use coel_common::CHUNK_ROWS;
+
 use super::{
     grammar::Allowed,
     sampling::{self, Choice, Logprobs, ParamError, Ranges, Sampler, SamplingError, SamplingParams},
     sequence::LOGPROBS_MAX,
 };
 use crate::{
-    nn::batch::{CHUNK_ROWS, Want},
+    nn::batch::Want,
     serve::{Advanced, verify::Verify},
 };
 
 mod wire;
 
-pub use wire::{ANSWER_BYTES_MAX, QUERY_BYTES_MAX};
-
 /// The most rows that one query may sample, and the most drafts that it may ask for.
-pub const WINDOW_ROWS_MAX: usize = 16;
+pub(crate) const WINDOW_ROWS_MAX: usize = 16;
 
 /// The most memory for the logits of one query.
 const LOGITS_BYTES_MAX: usize = 32 << 20;

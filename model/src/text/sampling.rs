@@ -411,7 +411,7 @@ fn check_logits(logits: &[f32]) -> Result<(), SamplingError> {
 }
 
 /// The log-probability of `token`, with the `count` likeliest tokens.
-pub fn logprobs(logits: &[f32], token: u32, count: usize) -> Result<Logprobs, SamplingError> {
+pub(crate) fn logprobs(logits: &[f32], token: u32, count: usize) -> Result<Logprobs, SamplingError> {
     check_logits(logits)?;
     Ok(model_logprobs(logits, token, count))
 }

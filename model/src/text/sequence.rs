@@ -15,7 +15,11 @@ mod stop;
 
 use std::sync::Arc;
 
-pub use params::{GenerateParams, LOGPROBS_MAX, STOP_BYTES_MAX, STOP_STRINGS_MAX};
+use budget::{Budget, Progress};
+pub(crate) use params::LOGPROBS_MAX;
+pub use params::{GenerateParams, STOP_BYTES_MAX, STOP_STRINGS_MAX};
+use phase::Phase;
+use stop::StopFilter;
 
 use crate::text::answer::THOUGHT;
 use crate::text::grammar::Allowed;
@@ -24,9 +28,6 @@ use crate::text::query::Query;
 use crate::text::reasoning::Reasoning;
 use crate::text::sampling::{Choice, Logprobs, ParamError, Ranges, Sampler, SamplingError};
 use crate::text::tokenizer::{Detokenizer, Tokenizer};
-use budget::{Budget, Progress};
-use phase::Phase;
-use stop::StopFilter;
 
 /// The number of tokens at the end of a prompt that are searched for `<think>` or `</think>`.
 const TAIL_TOKENS: usize = 8;

@@ -27,21 +27,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use aho_corasick::AhoCorasick;
-use coel_kernels::internal::{Tallied, Tally};
+use coel_kernels::tally::{Tallied, Tally};
+use config::{CONFIG, TokenizerConfig};
+use decoder::TokenDecoder;
+pub(crate) use detokenizer::Detokenizer;
+use fragments::Fragments;
+use lazy::{LazyModel, SizeObserver, in_turn};
 use serde::de::{DeserializeOwned, Error};
 use tokenizers::{
     AddedToken, DecoderWrapper, Model, NormalizerWrapper, OffsetType, PostProcessorWrapper, PreTokenizer,
     PreTokenizerWrapper, TokenizerImpl, TruncationDirection,
 };
 
-pub use detokenizer::Detokenizer;
-
 use crate::text::answer::{ARGUMENT_TAGS, is_marker};
 use crate::text::markup::Markers;
-use config::{CONFIG, TokenizerConfig};
-use decoder::TokenDecoder;
-use fragments::Fragments;
-use lazy::{LazyModel, SizeObserver, in_turn};
 
 /// The library's tokenizer around the model `M`.
 type Encoder<M> = TokenizerImpl<M, NormalizerWrapper, PreTokenizerWrapper, PostProcessorWrapper, DecoderWrapper>;
@@ -455,3 +454,9 @@ fn add_declared_tokens(
 
 #[cfg(test)]
 pub(crate) mod tests;
+
+/// Removes the break markers from a rendered prompt. The result must not be tokenized, because these markers keep
+/// message text from being read as control tokens.
+pub fn without_breaks(prompt: &str) -> String {
+    prompt.replace(BREAK, "")
+}

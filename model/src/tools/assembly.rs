@@ -12,19 +12,15 @@ use std::{
     ops::Range,
 };
 
-use serde_json::{Map, json};
-
-use crate::weights::{
+use coel_weights::{
     config::ModelSpec,
-    internal::exported_name,
-    layout::{ExpertId, TensorSpec, expert_tensors, published_fused},
+    layout::{ExpertId, TensorSpec, expert_tensors, exported_name, published_fused},
     matrix::DType,
     packed::Encoding,
     parts::{Entry, Part, PartKind, TensorRange, frame},
 };
+use serde_json::{Map, json};
 
-/// The default shard size.
-pub const SHARD_BYTES: u64 = 5_000_000_000;
 /// The shard index, which maps tensors to files.
 pub const INDEX: &str = "model.safetensors.index.json";
 
@@ -308,15 +304,17 @@ fn header(shard: &[Placed], rename: &dyn Fn(&str) -> String) -> Vec<u8> {
 mod tests {
     use std::path::{Path, PathBuf};
 
-    use safetensors::SafeTensors;
-
-    use super::*;
-    use crate::weights::internal::safetensors_where;
-    use crate::weights::{
+    use coel_weights::{
         checkpoint::Checkpoint,
         layout::canonical,
         parts::{part_kinds, parts},
+        tensors::safetensors_where,
     };
+    use safetensors::SafeTensors;
+
+    use super::*;
+
+    const SHARD_BYTES: u64 = 5_000_000_000;
 
     /// Checkpoints that also store an image encoder, an MTP layer or constants. Only their text model is reassembled.
     const WITH_OTHER_TENSORS: &[&str] = &[

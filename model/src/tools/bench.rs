@@ -11,7 +11,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coel_kernels::internal::Profile;
+use coel_kernels::cpu::profile::Profile;
+use coel_weights::{
+    config::ModelSpec,
+    layout::{self},
+};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -22,10 +26,6 @@ use crate::{
         session::{Session, SessionOptions},
     },
     tools::generate::LocalModel,
-};
-use coel_weights::{
-    config::ModelSpec,
-    layout::{self},
 };
 
 /// Tokens that each of two compared sessions decodes per turn.

@@ -8,18 +8,18 @@ mod prompts;
 mod qa;
 mod reference;
 
+use coel_weights::error::LoadError;
 pub(crate) use perplexity::divergence;
 pub use perplexity::{Closeness, TextReport, WINDOW_TOKENS, eval_text, eval_text_against};
 pub use prompts::{PromptReport, RemoteExperts, eval_prompts};
-pub use qa::{ANSWER_TOKENS_MAX, QaReport, REFERENCE_SHARE_MIN, eval_qa};
-pub use reference::{LOGIT_ERROR_MAX, ReferenceReport, eval_reference};
+pub use qa::eval_qa;
+pub use reference::{ReferenceReport, eval_reference};
 
 use crate::{
     serve::engine::EngineError,
     text::{model::TextError, sequence::SequenceError},
     tools::generate::{LocalError, LocalModel},
 };
-use coel_weights::error::LoadError;
 
 /// Rows whose logits are computed at once.
 const ROWS_AT_ONCE: usize = 64;

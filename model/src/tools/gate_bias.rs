@@ -7,11 +7,10 @@
 
 use std::{ops::Range, path::Path};
 
+use coel_common::router::{GateBias, Route};
+
 use crate::{
-    nn::{
-        batch::Want,
-        router::{GateBias, Route},
-    },
+    nn::batch::Want,
     serve::engine::{Engine, EngineError, block_on},
     tools::{
         eval::{EvalError, divergence},

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-pub use crate::tools::local::{LocalError, LocalModel};
+pub(crate) use crate::tools::local::{LocalError, LocalModel};
 use crate::{
     generation::{Driver, Unguided, rounds::generate_speculating},
     nn::batch::Want,

@@ -9,21 +9,33 @@
 
 mod plan;
 mod precision;
-pub(crate) mod reply;
-pub(crate) mod settings;
+pub mod reply;
+pub mod settings;
 
 use std::{io, path::Path};
 
-use self::plan::{Contexts, Host, Memories, MemoryPlan};
+use coel_common::{footprint::Footprint, inventory::Inventory};
+use coel_kernels::kv::KvPrecision;
+use coel_weights::{
+    config::ModelSpec,
+    error::LoadError,
+    folder::ModelFolder,
+    layout::{self, ExpertId},
+    memory::PAGE,
+    slices::{Precision, is_on_disk},
+    tensors::Tensors,
+};
+
 pub use self::precision::Resolved;
-use self::settings::{LocalSettings, Purpose};
+use self::{
+    plan::{Contexts, Host, Memories, MemoryPlan},
+    settings::{LocalSettings, Purpose},
+};
 use super::text_file::READING_BYTES;
 use crate::{
     budget::{
         fit::{DeviceTooSmall, Fit, HostFit, Needs, TooSmall},
-        footprint::Footprint,
         gpu::GpuMemory,
-        inventory::Inventory,
         size::{rounded_down, rounded_up},
     },
     serve::{
@@ -38,17 +50,6 @@ use crate::{
         model::{TextError, TextModel},
         sequence::SequenceError,
     },
-};
-use coel_kernels::kv::KvPrecision;
-use coel_weights::{
-    config::ModelSpec,
-    error::LoadError,
-    folder::ModelFolder,
-    internal::is_on_disk,
-    layout::{self, ExpertId},
-    memory::PAGE,
-    slices::Precision,
-    tensors::Tensors,
 };
 
 /// A failure to open or run a local model.

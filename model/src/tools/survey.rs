@@ -7,21 +7,20 @@
 //! Invariant: the forward pass continues with exact outputs, so one expert's measured error does not depend on the
 //! others' slices.
 //!
-//! In the same pass over the weights, [`calibrate`] also runs the first window once for each wire precision, for fusion
+//! In the same pass over the weights, [`Calibration::measure`] also runs the first window once for each wire precision, for fusion
 //! and for pruning. Interpreting the results is up to the caller.
 
-pub(crate) mod noise;
+pub mod noise;
 mod wire;
 
 use std::collections::BTreeMap;
 
-use coel_kernels::{
-    DeviceWork, DynKernels, Gated,
-    cpu::{CpuKernels, isa::Isa},
-};
+use coel_common::{CHUNK_ROWS, sums::ExpertSums};
+use coel_kernels::{DeviceWork, DynKernels, Gated, cpu::CpuKernels};
 use coel_weights::{
     config::ModelSpec,
     error::LoadError,
+    isa::Isa,
     layout::ExpertId,
     memory::ReadError,
     slices::{Precision, Weight},
@@ -30,16 +29,15 @@ use coel_weights::{
 
 use self::wire::Trial;
 use super::popularity::WINDOW_TOKENS;
-pub use crate::nn::wire_costs::WireCosts;
 use crate::{
     lossy::LossyCosts,
     nn::{
-        batch::{Batch, CHUNK_ROWS, DecodeError, SequenceChunk, Step},
+        batch::{Batch, DecodeError, SequenceChunk, Step},
         expert_call::{ExpertCall, Pair, by_expert},
         forward::{ForwardContext, KvCache},
         outputs::LayerOutputs,
-        sums::ExpertSums,
         trunk::{Trunk, expert_weights},
+        wire_costs::WireCosts,
     },
     system::guest::{background_yields, favors_foreground, give_way, threads_or_default},
 };
@@ -125,22 +123,8 @@ pub fn survey(
     Ok(in_background(threads, |kernels, threads| run(kernels, threads, spec, trunk, tokens, &mut [], source))?.survey)
 }
 
-/// A [`survey`] that also measures the divergence of each wire precision on the first window of `tokens`.
-///
-/// # Errors
-/// As [`survey`].
-pub fn calibrate(
-    spec: impl Into<ModelSpec>,
-    trunk: &Tensors,
-    tokens: &[u32],
-    threads: usize,
-    source: &mut (impl SurveySource + Send),
-) -> Result<(Survey, WireCosts), SurveyError> {
-    Calibration::measure(spec, trunk, tokens, threads, source).map(|found| (found.survey, found.wire))
-}
-
 impl Calibration {
-    /// Like [`calibrate`], with everything that was measured.
+    /// A [`survey`] that also measures the divergence of each wire precision on the first window of `tokens`.
     ///
     /// # Errors
     /// As [`survey`].

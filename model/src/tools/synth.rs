@@ -10,27 +10,30 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use serde_json::{Map, Value, json};
-
 use coel_weights::{
     atomic_file::write_file,
-    checkpoint::{files_beside, folder_of},
+    checkpoint::folder_of,
     config::{ConfigError, ModelSpec},
     hub_cache,
     input::{self, fault, target},
-    internal::{head_tensors, read_model_file},
-    layout::{self, Role, TensorSpec},
+    layout::{
+        Role, TensorSpec,
+        head::head_tensors,
+        {self},
+    },
     matrix::DType,
+    model_files::{files_beside, limits::read_model_file},
     parts::{Entry, Part, TensorRange, frame, part_kinds},
     slicing::{Material, ReadAt, SlicingError, write_slices},
 };
+use serde_json::{Map, Value, json};
 
 mod gauss;
 
 use gauss::Gauss;
 
 /// Built-in shapes, each with its published `config.json`.
-pub const NAMES: [&str; 1] = ["qwen1.5-moe-a2.7b"];
+pub(crate) const NAMES: [&str; 1] = ["qwen1.5-moe-a2.7b"];
 
 /// Largest weight file written; larger checkpoints are sharded.
 const SHARD_BYTES_MAX: u64 = 4_000_000_000;

@@ -8,6 +8,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use coel_os::{
+    file::{self, FileExt, Scratch},
+    path::is_standard_stream,
+};
+use coel_weights::{
+    input::{fault, fault::without_path, text::Reader},
+    memory::WeightBytes,
+};
+
 use super::{eval::EvalError, generate::LocalModel};
 use crate::text::{
     model::TextError,
@@ -15,15 +24,6 @@ use crate::text::{
         Tokenizer, TokenizerError,
         splice::{Cuts, SpliceError, Splicer},
     },
-};
-use coel_os::{
-    file::{self, FileExt, Scratch},
-    path::is_standard_stream,
-};
-use coel_weights::{
-    input::{fault, text::Reader},
-    internal::without_path,
-    memory::WeightBytes,
 };
 
 /// Memory for reading and tokenizing one piece of text.
@@ -96,7 +96,7 @@ impl Rereadable {
 
 /// Fails if `prompt` is far too long for the model's context. It is tokenized piece by piece, to bound memory use.
 /// Generation checks the exact length.
-pub fn check_prompt(model: &LocalModel, prompt: &str) -> Result<(), String> {
+pub(crate) fn check_prompt(model: &LocalModel, prompt: &str) -> Result<(), String> {
     let context = model.engine.spec().max_position_embeddings().min(model.engine.kv_tokens());
     check_length(&model.text.tokenizer, context, prompt)
 }

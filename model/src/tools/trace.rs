@@ -1,13 +1,13 @@
 //! Records which experts a text needs, token by token. Placements are planned and evaluated from such a [`RouteTrace`].
 
-pub use coel_common::trace::{RouteRecorder, RouteTrace, TraceError};
-
 use std::{
     fs::File,
     io::{self, Seek, Write},
     path::{Path, PathBuf},
 };
 
+use coel_common::trace::{RouteRecorder, RouteTrace};
+use coel_weights::input::target;
 use serde_json::json;
 
 use super::{
@@ -20,7 +20,6 @@ use crate::{
     nn::batch::Want,
     serve::engine::{Engine, EngineError, block_on},
 };
-use coel_weights::input::target;
 
 impl RouteRecorder for Engine {
     type Error = EngineError;

@@ -8,36 +8,43 @@ use std::{
 };
 
 use bytes::BytesMut;
-use coel_adapters::{Adapter, Lora, Target, internal::trunk_targets, peft};
+use coel_adapters::{Adapter, Lora, Target, peft, trunk_targets};
+use coel_common::codec::RowFormat;
 use coel_model::{
-    internal::{EngineSettings, LocalSettings, Purpose},
     nn::{
         adapter::{LoadedAdapter, RowAdapter},
         batch::Want,
-        codec::RowFormat,
     },
     offload::trained::PredictorMode,
     serve::{
-        device::Device,
-        engine::{Engine, block_on},
+        block_on::block_on,
+        device_name::Device,
+        engine::Engine,
         expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource},
-        session::SessionOptions,
+        lineage::Lineage,
+        options::EngineSettings,
+        requests::SessionOptions,
         setup::ExecutorKind,
-        stage::Lineage,
     },
     tools::{
         bench::Bench,
-        local::{LocalError, LocalModel},
+        local::{
+            LocalError, LocalModel,
+            settings::{LocalSettings, Purpose},
+        },
     },
-    weights::{
-        checkpoint::Checkpoint,
-        config::ModelSpec,
-        internal::table_shards,
-        layout::{self, ExpertId, Role},
-        memory::WeightBytes,
-        slices::Precision,
-        tensors::Tensors,
+};
+use coel_weights::{
+    checkpoint::Checkpoint,
+    config::ModelSpec,
+    layout::{
+        ExpertId, Role,
+        tables::table_shards,
+        {self},
     },
+    memory::WeightBytes,
+    slices::Precision,
+    tensors::Tensors,
 };
 use rand::RngExt;
 use safetensors::{Dtype, tensor::TensorView};

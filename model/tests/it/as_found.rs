@@ -5,13 +5,12 @@ use std::{fs, path::Path};
 
 use coel_model::{
     nn::batch::Want,
-    serve::{device::Device, engine::block_on},
+    serve::{block_on::block_on, device_name::Device},
     text::model::TextModel,
-    tools::generate::LocalModel,
-    weights::{
-        checkpoint::Checkpoint, config::ModelSpec, error::LoadError, hub_cache, layout, matrix::DType,
-        slices::Precision,
-    },
+    tools::local::LocalModel,
+};
+use coel_weights::{
+    checkpoint::Checkpoint, config::ModelSpec, error::LoadError, hub_cache, layout, matrix::DType, slices::Precision,
 };
 use safetensors::Dtype;
 use serde_json::{Value, json};

@@ -1,15 +1,11 @@
 //! Tests moving experts between memory and disk while the engine serves, and the memory accounting during the moves.
 
 use coel_model::{
-    internal::EngineSettings,
     nn::batch::Want,
     offload::trained::PredictorMode,
-    serve::{
-        device::Device,
-        engine::{Engine, block_on},
-    },
-    weights::{checkpoint::Checkpoint, memory::WeightBytes, tensors::Tensors},
+    serve::{block_on::block_on, device_name::Device, engine::Engine, options::EngineSettings},
 };
+use coel_weights::{checkpoint::Checkpoint, memory::WeightBytes, tensors::Tensors};
 
 use crate::whole::checkpoint;
 

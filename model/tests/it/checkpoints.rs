@@ -2,12 +2,10 @@
 
 use std::{collections::BTreeMap, fs, path::Path};
 
-use coel_model::{
-    kernels::cpu::CpuKernels,
-    nn::batch::Want,
-    weights::{
-        checkpoint::Checkpoint, config::ModelSpec, error::LoadError, layout, matrix::DType, tensors::ElementType,
-    },
+use coel_kernels::cpu::CpuKernels;
+use coel_model::nn::batch::Want;
+use coel_weights::{
+    checkpoint::Checkpoint, config::ModelSpec, error::LoadError, layout, matrix::DType, tensors::ElementType,
 };
 use safetensors::Dtype;
 use serde_json::{Value, json};

@@ -6,22 +6,19 @@
 use std::fs;
 
 use coel_model::{
-    internal::{EngineSettings, LocalSettings, Purpose},
-    kernels::cpu::isa::Isa,
     nn::batch::Want,
     offload::trained::PredictorMode,
-    serve::{
-        Advanced,
-        device::Device,
-        engine::{Engine, block_on},
-    },
+    serve::{Advanced, block_on::block_on, device_name::Device, engine::Engine, options::EngineSettings},
     text::{model::TextModel, sequence::GenerateParams},
     tools::{
         eval::eval_reference,
-        generate::{LocalError, LocalModel},
+        local::{
+            LocalError, LocalModel,
+            settings::{LocalSettings, Purpose},
+        },
     },
-    weights::{checkpoint::Checkpoint, layout::ExpertId, slices::Precision},
 };
+use coel_weights::{checkpoint::Checkpoint, isa::Isa, layout::ExpertId, slices::Precision};
 
 use crate::{
     families::family,

@@ -1,13 +1,8 @@
 //! Tests that the forward pass is bit-exact, and that it rejects invalid input.
 
-use coel_model::{
-    kernels::{
-        DynKernels,
-        cpu::{CpuKernels, isa::Isa},
-    },
-    nn::batch::{DecodeError, SequenceChunk, Step, Want},
-    weights::{checkpoint::Checkpoint, matrix::DType},
-};
+use coel_kernels::{DynKernels, cpu::CpuKernels};
+use coel_model::nn::batch::{DecodeError, SequenceChunk, Step, Want};
+use coel_weights::{checkpoint::Checkpoint, isa::Isa, matrix::DType};
 use serde_json::{Value, json};
 
 use crate::{

@@ -3,17 +3,22 @@
 use std::{fs, path::Path};
 
 use coel_model::{
-    internal::{LocalSettings, Purpose},
     nn::batch::Want,
-    serve::{device::Device, engine::block_on},
-    tools::{generate::LocalModel, synth::SynthSpec},
-    weights::{
-        checkpoint::Checkpoint,
-        config::ModelSpec,
-        matrix::DType,
-        slices::Precision,
-        slicing::{SlicingError, slice_checkpoint},
+    serve::{block_on::block_on, device_name::Device},
+    tools::{
+        local::{
+            LocalModel,
+            settings::{LocalSettings, Purpose},
+        },
+        synth::SynthSpec,
     },
+};
+use coel_weights::{
+    checkpoint::Checkpoint,
+    config::ModelSpec,
+    matrix::DType,
+    slices::Precision,
+    slicing::{SlicingError, slice_checkpoint},
 };
 use serde_json::json;
 

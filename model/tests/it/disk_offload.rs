@@ -6,18 +6,15 @@ use std::{
 };
 
 use coel_model::{
-    internal::{EngineSettings, Yields},
     nn::batch::Want,
     offload::{OffloadError, predict::Predictor, trained::PredictorMode},
-    serve::{
-        device::Device,
-        engine::{Engine, EngineError, block_on},
-    },
+    serve::{block_on::block_on, device_name::Device, engine::Engine, error::EngineError, options::EngineSettings},
+    system::guest::Yields,
     text::tokenizer::Tokenizer,
-    weights::{
-        checkpoint::Checkpoint, folder::ModelFolder, layout::ExpertId, memory::ReadError, slices::Precision,
-        slicing::slice_checkpoint,
-    },
+};
+use coel_weights::{
+    checkpoint::Checkpoint, folder::ModelFolder, layout::ExpertId, memory::ReadError, slices::Precision,
+    slicing::slice_checkpoint,
 };
 
 use crate::whole::checkpoint;

@@ -2,21 +2,24 @@
 
 use std::{slice, sync::Arc, thread};
 
+use coel_common::codec::RowFormat;
 use coel_model::{
-    internal::EngineSettings,
-    nn::{batch::Want, codec::RowFormat},
+    nn::batch::Want,
     offload::trained::PredictorMode,
     serve::{
         Advanced,
-        device::Device,
-        engine::{Engine, block_on},
+        block_on::block_on,
+        device_name::Device,
+        engine::Engine,
         expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource},
+        lineage::Lineage,
+        options::EngineSettings,
         setup::ExecutorKind,
-        stage::{Lineage, StageSession},
+        stage::StageSession,
         verify::{Verify, unverified_rows_max},
     },
-    weights::checkpoint::Checkpoint,
 };
+use coel_weights::checkpoint::Checkpoint;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

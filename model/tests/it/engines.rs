@@ -2,19 +2,22 @@
 
 use std::{assert_matches, sync::Arc};
 
+use coel_kernels::{cpu::CpuKernels, kv::KvPrecision};
 use coel_model::{
-    internal::{EngineSettings, Yields},
-    kernels::{cpu::CpuKernels, kv::KvPrecision},
     nn::batch::{DecodeError, Want},
     serve::{
-        device::{Device, DeviceError},
-        engine::{Engine, EngineError, block_on},
+        block_on::block_on,
+        device_name::{Device, DeviceError},
+        engine::Engine,
+        error::EngineError,
         expert_source::{Arrangement, ExpertRequest, ExpertSource},
+        options::EngineSettings,
     },
+    system::guest::Yields,
     text::model::TextModel,
     tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT, route_popularity},
-    weights::{checkpoint::Checkpoint, layout::ExpertId, matrix::DType, memory::WeightBytes},
 };
+use coel_weights::{checkpoint::Checkpoint, layout::ExpertId, matrix::DType, memory::WeightBytes};
 use serde_json::json;
 
 use crate::{

@@ -9,34 +9,32 @@ use std::{
     thread,
 };
 
+use coel_common::footprint::Footprint;
+use coel_kernels::cpu::CpuKernels;
 use coel_model::{
-    budget::footprint::Footprint,
-    internal::EngineSettings,
-    kernels::cpu::CpuKernels,
     nn::batch::Want,
     serve::{
-        device::Device,
-        engine::{Engine, EngineError, block_on},
+        block_on::block_on, device_name::Device, engine::Engine, error::EngineError, options::EngineSettings,
         setup::ExecutorKind,
     },
     text::model::TextModel,
     tools::{
         eval::{ReferenceReport, eval_reference},
-        generate::LocalModel,
+        local::LocalModel,
         popularity::route_popularity,
         synth::SynthSpec,
     },
-    weights::{
-        checkpoint::Checkpoint,
-        config::{Family, LayerSpec, ModelSpec},
-        error::LoadError,
-        layout::{self, ExpertId},
-        matrix::DType,
-        memory::WeightBytes,
-        parts::{PartKind, parts},
-        slices::Precision,
-        tensors::{ElementType, Tensors},
-    },
+};
+use coel_weights::{
+    checkpoint::Checkpoint,
+    config::{Family, LayerSpec, ModelSpec},
+    error::LoadError,
+    layout::{self, ExpertId},
+    matrix::DType,
+    memory::WeightBytes,
+    parts::{PartKind, parts},
+    slices::Precision,
+    tensors::{ElementType, Tensors},
 };
 use safetensors::Dtype;
 use serde_json::{Value, json};

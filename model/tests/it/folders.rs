@@ -1,28 +1,29 @@
 //! Tests model folders: slicing to disk, resuming and repairing it, random checkpoints, and memory estimates.
 
-use std::assert_matches;
-use std::{fs, io, path::Path};
+use std::{assert_matches, fs, io, path::Path};
 
+use coel_common::inventory::Inventory;
 use coel_model::{
-    budget::inventory::Inventory,
-    internal::{LocalSettings, Purpose},
     nn::batch::Want,
-    serve::{device::Device, engine::block_on},
+    serve::{block_on::block_on, device_name::Device},
     tools::{
-        generate::{LocalError, LocalModel},
+        local::{
+            LocalError, LocalModel,
+            settings::{LocalSettings, Purpose},
+        },
         synth::{SynthError, SynthSpec},
     },
-    weights::{
-        checkpoint::Checkpoint,
-        error::LoadError,
-        folder::ModelFolder,
-        layout,
-        matrix::DType,
-        parts::parts,
-        slices::Precision,
-        slicing::{Material, ReadAt, slice_checkpoint, sliced_folder::SlicedFolder, write_slices},
-        tensors::Tensors,
-    },
+};
+use coel_weights::{
+    checkpoint::Checkpoint,
+    error::LoadError,
+    folder::ModelFolder,
+    layout,
+    matrix::DType,
+    parts::parts,
+    slices::Precision,
+    slicing::{Material, ReadAt, slice_checkpoint, sliced_folder::SlicedFolder, write_slices},
+    tensors::Tensors,
 };
 use half::bf16;
 use serde_json::{Value, json};
@@ -64,8 +65,7 @@ fn assert_same(left: &Tensors, right: &Tensors) {
     for ((name, left), (other, right)) in left.iter().zip(right.iter()) {
         assert_eq!((name, left.element, &left.shape), (other, right.element, &right.shape));
         assert!(left.bytes.as_slice() == right.bytes.as_slice(), "{name}");
-        let refine =
-            |view: &coel_model::weights::tensors::TensorView| view.refine.as_ref().map(|r| r.as_slice().to_vec());
+        let refine = |view: &coel_weights::tensors::TensorView| view.refine.as_ref().map(|r| r.as_slice().to_vec());
         assert!(refine(left) == refine(right), "{name}");
     }
 }
@@ -205,7 +205,7 @@ fn a_full_disk_leaves_no_partial_files() {
         // Every write to this path fails, as on a full disk.
         std::os::unix::fs::symlink("/dev/full", out.path().join(format!("{name}.partial"))).unwrap();
         let error = slice_checkpoint(from.path(), out.path(), |_, _| {}).unwrap_err();
-        assert!(matches!(error, coel_model::weights::slicing::SlicingError::Full { .. }), "{error}");
+        assert!(matches!(error, coel_weights::slicing::SlicingError::Full { .. }), "{error}");
         check_names(error, &["disk is full", name, "of 14 parts", "same command again"]);
         assert!(!out.path().join(name).exists() && names(out.path()).iter().all(|name| !name.ends_with(".partial")));
         assert!(!SlicedFolder::is_one(out.path()));

@@ -7,21 +7,16 @@ use std::{
 };
 
 use coel_model::{
-    internal::EngineSettings,
     nn::batch::Want,
-    serve::{
-        device::Device,
-        engine::{Engine, block_on},
-        setup::ExecutorKind,
-    },
-    weights::{
-        checkpoint::Checkpoint,
-        gguf::{self, Header, TensorType, Writer},
-        layer_weights::LayerWeights,
-        layout::Role,
-        matrix::DType,
-        packed::Encoding,
-    },
+    serve::{block_on::block_on, device_name::Device, engine::Engine, options::EngineSettings, setup::ExecutorKind},
+};
+use coel_weights::{
+    checkpoint::Checkpoint,
+    gguf::{self, Header, TensorType, Writer},
+    layer_weights::LayerWeights,
+    layout::Role,
+    matrix::DType,
+    packed::Encoding,
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;

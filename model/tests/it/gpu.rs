@@ -7,21 +7,29 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
+use coel_common::{codec::RowFormat, sums::SumStep};
+use coel_kernels::routing::QueueCounts;
 use coel_model::{
-    internal::{EngineSettings, LocalSettings, Purpose},
-    kernels::routing::QueueCounts,
-    nn::{batch::Want, codec::RowFormat, sums::SumStep},
+    nn::batch::Want,
     serve::{
-        device::Device,
-        engine::{Engine, block_on},
+        block_on::block_on,
+        device_name::Device,
+        engine::Engine,
         expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource},
+        options::EngineSettings,
         setup::ExecutorKind,
         verify::Verify,
     },
     text::sampling::{Sampler, SamplingParams},
-    tools::{eval::eval_reference, generate::LocalModel},
-    weights::{checkpoint::Checkpoint, slices::Precision},
+    tools::{
+        eval::eval_reference,
+        local::{
+            LocalModel,
+            settings::{LocalSettings, Purpose},
+        },
+    },
 };
+use coel_weights::{checkpoint::Checkpoint, slices::Precision};
 use safetensors::{SafeTensors, tensor::TensorView};
 
 pub use crate::test_device::gpu;

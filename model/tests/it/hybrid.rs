@@ -1,23 +1,18 @@
 //! Families with recurrent, latent or mixed caches. With the tuned executor, results are bit-identical to a single
 //! pass, however a sequence is chunked, cached, predicted, repeated or split over stages.
 
-use std::assert_matches;
-use std::{fs, path::Path, thread};
+use std::{assert_matches, fs, path::Path, thread};
 
+use coel_kernels::kv::KvPrecision;
 use coel_model::{
-    internal::EngineSettings,
-    kernels::kv::KvPrecision,
     nn::batch::Want,
     offload::trained::PredictorMode,
     serve::{
-        device::Device,
-        engine::{Engine, EngineError, block_on},
-        session::Session,
-        setup::ExecutorKind,
-        stage::Lineage,
+        block_on::block_on, device_name::Device, engine::Engine, error::EngineError, lineage::Lineage,
+        options::EngineSettings, session::Session, setup::ExecutorKind,
     },
-    weights::{checkpoint::Checkpoint, config::LayerSpec},
 };
+use coel_weights::{checkpoint::Checkpoint, config::LayerSpec};
 use serde_json::Value;
 
 use crate::{

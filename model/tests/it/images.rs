@@ -7,30 +7,35 @@ use std::{
     thread,
 };
 
+use coel_encoder::{
+    Cpu,
+    vision::{Tower, TowerConfig},
+};
+use coel_image::Image;
+use coel_kernels::images::{ImageLayout, ImageSpan, ImageStyle};
 use coel_model::{
-    internal::{
-        EngineSettings, ImageLayout, ImageReply, ImageRows, ImageSource, ImageSpan, ImageStyle, cache_tokens,
-        disk::PromptCache,
-        encoder::{
-            Cpu,
-            vision::{Tower, TowerConfig},
-        },
-        image::Image,
-    },
-    nn::batch::Want,
+    nn::{batch::Want, images::ImageRows},
     offload::trained::PredictorMode,
     serve::{
-        device::Device,
-        engine::{Engine, block_on},
-        session::{Session, SessionOptions},
+        block_on::block_on,
+        device_name::Device,
+        disk::PromptCache,
+        engine::Engine,
+        images::{ImageReply, ImageSource, cache_tokens},
+        lineage::Lineage,
+        options::EngineSettings,
+        requests::SessionOptions,
+        session::Session,
         setup::ExecutorKind,
-        stage::Lineage,
         verify::Verify,
     },
-    weights::{
-        checkpoint::Checkpoint, config::ModelSpec, internal::exported_name, layout::trunk_tensors, memory::WeightBytes,
-        tensors::Tensors,
-    },
+};
+use coel_weights::{
+    checkpoint::Checkpoint,
+    config::ModelSpec,
+    layout::{exported_name, trunk_tensors},
+    memory::WeightBytes,
+    tensors::Tensors,
 };
 use safetensors::{Dtype, SafeTensors};
 use serde::Deserialize;

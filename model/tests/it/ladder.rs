@@ -4,22 +4,21 @@
 use std::assert_matches;
 
 use bytes::BytesMut;
+use coel_common::{codec::RowFormat, router::Route, sums::SumStep};
 use coel_model::{
-    internal::EngineSettings,
-    nn::{batch::Want, codec::RowFormat, expert_call::ExpertCall, router::Route, sums::SumStep},
+    nn::{batch::Want, expert_call::ExpertCall},
     offload::trained::PredictorMode,
     serve::{
-        device::Device,
-        engine::{Engine, EngineError, block_on},
+        block_on::block_on, device_name::Device, engine::Engine, error::EngineError, options::EngineSettings,
         setup::ExecutorKind,
     },
-    weights::{
-        checkpoint::Checkpoint,
-        layout::ExpertId,
-        packed::Encoding,
-        slices::Precision::{self, Exact, Q4, Q8},
-        tensors::Tensors,
-    },
+};
+use coel_weights::{
+    checkpoint::Checkpoint,
+    layout::ExpertId,
+    packed::Encoding,
+    slices::Precision::{self, Exact, Q4, Q8},
+    tensors::Tensors,
 };
 use tempfile::TempDir;
 

@@ -7,18 +7,17 @@ use std::{
 };
 
 use coel_model::{
-    internal::{EngineSettings, LocalSettings, Purpose},
     nn::batch::Want,
     serve::{
-        device::Device,
-        engine::{Engine, block_on},
-        setup::ExecutorKind,
-        stage::Lineage,
-        verify::Verify,
+        block_on::block_on, device_name::Device, engine::Engine, lineage::Lineage, options::EngineSettings,
+        setup::ExecutorKind, verify::Verify,
     },
-    tools::local::LocalModel,
-    weights::{checkpoint::Checkpoint, layout, parts::parts, tensors::Tensors},
+    tools::local::{
+        LocalModel,
+        settings::{LocalSettings, Purpose},
+    },
 };
+use coel_weights::{checkpoint::Checkpoint, layout, parts::parts, tensors::Tensors};
 use safetensors::{SafeTensors, tensor::TensorView};
 use tempfile::TempDir;
 

@@ -2,25 +2,24 @@
 
 use std::fs;
 
+use coel_common::inventory::Inventory;
 use coel_model::{
-    budget::inventory::Inventory,
-    internal::{EngineSettings, LocalSettings, Purpose},
     nn::batch::Want,
-    serve::{
-        device::Device,
-        engine::{Engine, EngineError, block_on},
+    serve::{block_on::block_on, device_name::Device, engine::Engine, error::EngineError, options::EngineSettings},
+    tools::local::{
+        LocalModel,
+        settings::{LocalSettings, Purpose},
     },
-    tools::local::LocalModel,
-    weights::{
-        checkpoint::Checkpoint,
-        folder::ModelFolder,
-        internal::{is_on_disk, table_layer},
-        layout,
-        memory::WeightBytes,
-        parts::parts,
-        slices::Precision,
-        tensors::Tensors,
-    },
+};
+use coel_weights::{
+    checkpoint::Checkpoint,
+    folder::ModelFolder,
+    layout,
+    layout::tables::table_layer,
+    memory::WeightBytes,
+    parts::parts,
+    slices::{Precision, is_on_disk},
+    tensors::Tensors,
 };
 
 use crate::{families::family, part_blobs::blob, stages::tokens, whole};

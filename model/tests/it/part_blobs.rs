@@ -2,18 +2,16 @@
 
 use std::{collections::BTreeSet, fs};
 
-use coel_model::{
-    budget::footprint::Footprint,
-    kernels::{cpu::CpuKernels, kv::KvPrecision},
-    nn::batch::Want,
-    weights::{
-        checkpoint::Checkpoint,
-        layout::ExpertId,
-        memory::WeightBytes,
-        parts::{Part, PartKind, parts},
-        slicing::{ReadAt, part_slices::write_part},
-        tensors::Tensors,
-    },
+use coel_common::footprint::Footprint;
+use coel_kernels::{cpu::CpuKernels, kv::KvPrecision};
+use coel_model::nn::batch::Want;
+use coel_weights::{
+    checkpoint::Checkpoint,
+    layout::ExpertId,
+    memory::WeightBytes,
+    parts::{Part, PartKind, parts},
+    slicing::{ReadAt, part_slices::write_part},
+    tensors::Tensors,
 };
 use safetensors::SafeTensors;
 

@@ -8,16 +8,18 @@
 
 use std::{env, fs, path::Path};
 
+use coel_kernels::kv::KvPrecision;
 use coel_model::{
-    internal::{EngineSettings, LocalSettings, Purpose},
-    kernels::kv::KvPrecision,
-    serve::{device::Device, setup::ExecutorKind},
+    serve::{device_name::Device, options::EngineSettings, setup::ExecutorKind},
     tools::{
         eval::{WINDOW_TOKENS, eval_text_against},
-        generate::LocalModel,
+        local::{
+            LocalModel,
+            settings::{LocalSettings, Purpose},
+        },
     },
-    weights::checkpoint::Checkpoint,
 };
+use coel_weights::checkpoint::Checkpoint;
 use safetensors::SafeTensors;
 
 use crate::{families::compare, whole};

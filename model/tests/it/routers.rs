@@ -2,22 +2,17 @@
 
 use std::{fs, path::Path};
 
+use coel_common::router::{GateBias, Selector};
 use coel_model::{
     gate::Fitter,
-    internal::EngineSettings,
-    nn::{
-        batch::Want,
-        router::{GateBias, Selector},
-    },
+    nn::batch::Want,
     offload::trained::{Horizon, PredictorMode},
     serve::{
-        device::Device,
-        engine::{Engine, block_on},
-        session::SessionOptions,
+        block_on::block_on, device_name::Device, engine::Engine, options::EngineSettings, requests::SessionOptions,
         setup::ExecutorKind,
     },
-    weights::checkpoint::Checkpoint,
 };
+use coel_weights::checkpoint::Checkpoint;
 
 use crate::stages::tokens;
 

@@ -1,20 +1,18 @@
 //! Compares routing and expert sums on a GPU with the host's. Chosen experts, rounding steps and sums must be
 //! bit-identical.
 
-use coel_model::{
-    gpu::kernels::TensorCores,
-    kernels::{
-        DeviceRows, DeviceWork, DynKernels, Gated,
-        routing::{Router, Routes},
-    },
-    nn::{
-        router::route,
-        sums::{ExpertSums, SumStep},
-    },
-    weights::{
-        matrix::{DType, Matrix},
-        slices::{Precision, Weight},
-    },
+use coel_common::{
+    router::route,
+    sums::{ExpertSums, SumStep},
+};
+use coel_gpu::kernels::TensorCores;
+use coel_kernels::{
+    DeviceRows, DeviceWork, DynKernels, Gated,
+    routing::{Router, Routes},
+};
+use coel_weights::{
+    matrix::{DType, Matrix},
+    slices::{Precision, Weight},
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;

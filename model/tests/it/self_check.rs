@@ -10,23 +10,29 @@ use std::{
     time::Duration,
 };
 
-use coel_gpu::internal::{TEST_SPEEDUP, plant};
+use coel_gpu::{hardware::TEST_SPEEDUP, plant};
+use coel_kernels::kv::KvPrecision;
 use coel_model::{
-    internal::{
-        DraftModel, DraftRequest, DraftSetup, Drafter, EngineSettings, LocalSettings, Purpose, Yields,
-        recorded_verdicts,
-    },
-    kernels::kv::KvPrecision,
     nn::batch::Want,
     serve::{
-        device::Device,
-        engine::{Engine, block_on},
-        setup::ExecutorKind,
+        block_on::block_on, device_name::Device, engine::Engine, options::EngineSettings,
+        self_check::verdicts::recorded_verdicts, setup::ExecutorKind,
     },
+    speculation::{
+        DraftRequest, Drafter,
+        draft_model::{DraftModel, DraftSetup},
+    },
+    system::guest::Yields,
     text::model::TextModel,
-    tools::{generate::LocalModel, report::DeviceReport},
-    weights::{checkpoint::Checkpoint, layout::ExpertId, matrix::DType, slices::Precision},
+    tools::{
+        local::{
+            LocalModel,
+            settings::{LocalSettings, Purpose},
+        },
+        report::DeviceReport,
+    },
 };
+use coel_weights::{checkpoint::Checkpoint, layout::ExpertId, matrix::DType, slices::Precision};
 use serde_json::json;
 
 use crate::{

@@ -11,24 +11,26 @@ use std::{
     thread,
 };
 
+use coel_kernels::{
+    DeviceWork, Gated,
+    kv::{CacheShape, KvPrecision},
+};
 use coel_model::{
-    internal::EngineSettings,
-    kernels::{
-        DeviceWork, Gated,
-        kv::{CacheShape, KvPrecision},
-    },
     nn::batch::Want,
     serve::{
-        device::{self, Device},
-        engine::{Engine, block_on},
+        block_on::block_on,
+        device_name::Device,
+        drivers::{memory, open_with},
+        engine::Engine,
+        lineage::Lineage,
+        options::EngineSettings,
         setup::ExecutorKind,
-        stage::Lineage,
     },
-    weights::{
-        checkpoint::Checkpoint,
-        matrix::{DType, Matrix},
-        slices::Weight,
-    },
+};
+use coel_weights::{
+    checkpoint::Checkpoint,
+    matrix::{DType, Matrix},
+    slices::Weight,
 };
 
 use crate::whole;
@@ -42,7 +44,7 @@ fn two_devices(test: &str) -> Option<[Device; 2]> {
     if env::var_os(IS_CHILD).is_some() {
         return Some([0, 1].map(Device::Vulkan));
     }
-    if coel_model::gpu::cuda::probe(1).is_ok() {
+    if coel_gpu::cuda::probe(1).is_ok() {
         return Some([0, 1].map(Device::Cuda));
     }
     let folder = tempfile::tempdir().unwrap();
@@ -82,7 +84,7 @@ fn a_chain_over_two_gpus_has_the_bits_of_one_and_returns_its_memory() {
     let model = Checkpoint::open(&whole::fixture()).unwrap();
     let layers = model.spec().layers().len();
     // Free memory is reproducible only on the CUDA mock, and only while no other test uses it.
-    let free = || devices.map(|device| env::var_os("MOCK_CUDA_HOME").map(|_| device::memory(device).unwrap().free));
+    let free = || devices.map(|device| env::var_os("MOCK_CUDA_HOME").map(|_| memory(device).unwrap().free));
     let at_first = free();
 
     let one = [start(&model, devices[0], 0..layers)];
@@ -118,7 +120,7 @@ fn a_gpu_refuses_the_handles_of_another_and_goes_on() {
 /// Checks that the kernels of `user` refuse each kind of handle created by the kernels of `owner`.
 fn refuses(owner: Device, user: Device, executor: ExecutorKind) {
     const WIDTH: usize = 32;
-    let [theirs, mut kernels] = [owner, user].map(|device| device::open_with(device, executor, 1).unwrap());
+    let [theirs, mut kernels] = [owner, user].map(|device| open_with(device, executor, 1).unwrap());
     let weight = || Weight::from(Matrix::new(vec![0; 4 * WIDTH * WIDTH].into(), DType::F32, WIDTH, WIDTH).unwrap());
     let [foreign, own] = [&theirs, &kernels].map(|kernels| kernels.upload(vec![1.0; WIDTH], WIDTH));
     let (matrix, vector) = (theirs.matrix(weight()), theirs.vector(vec![1.0; WIDTH]));

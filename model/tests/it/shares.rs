@@ -10,21 +10,25 @@ use std::{
     time::Duration,
 };
 
+use coel_common::codec::RowFormat;
 use coel_model::{
-    internal::EngineSettings,
-    internal::shares::{
-        HelpRefusal, HelperLink, HelperLost, HelperPeer, HelperSource, MatmulPart, PartCall, PartOutcome, PartOutputs,
-        PartReply,
+    nn::{
+        batch::Want,
+        shares::call::{
+            HelpRefusal, HelperLink, HelperLost, HelperPeer, HelperSource, MatmulPart, PartCall, PartOutcome,
+            PartOutputs, PartReply,
+        },
     },
-    nn::{batch::Want, codec::RowFormat},
     serve::{
-        device::Device,
-        engine::{Engine, block_on},
+        block_on::block_on,
+        device_name::Device,
+        engine::Engine,
         expert_source::{Arrangement, ExpertRequest, ExpertSource},
+        options::EngineSettings,
         verify::Verify,
     },
-    weights::{checkpoint::Checkpoint, layout::ExpertId, slices::Precision, tensors::Tensors},
 };
+use coel_weights::{checkpoint::Checkpoint, layout::ExpertId, slices::Precision, tensors::Tensors};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

@@ -2,26 +2,22 @@
 
 use std::{fs, path::PathBuf};
 
+use coel_kernels::cpu::CpuKernels;
 use coel_model::{
-    internal::EngineSettings,
-    kernels::cpu::CpuKernels,
     nn::batch::Want,
-    serve::{
-        device::Device,
-        engine::{Engine, block_on},
+    serve::{block_on::block_on, device_name::Device, engine::Engine, options::EngineSettings},
+};
+use coel_weights::{
+    layout::ExpertId,
+    matrix::{DType, Matrix},
+    memory::WeightBytes,
+    parts::{Part, PartKind, TensorRange, parts},
+    slices::{
+        BASE_CELL, BLOCK_ROWS, GROUP, PartBlobs, Precision, REFINE_CELL, SliceError, Sliced,
+        encode::{EncodeError, EncodeErrorKind, Encoder, first_not_finite, slice_matrix},
     },
-    weights::{
-        layout::ExpertId,
-        matrix::{DType, Matrix},
-        memory::WeightBytes,
-        parts::{Part, PartKind, TensorRange, parts},
-        slices::{
-            BASE_CELL, BLOCK_ROWS, GROUP, PartBlobs, Precision, REFINE_CELL, SliceError, Sliced,
-            encode::{EncodeError, EncodeErrorKind, Encoder, first_not_finite, slice_matrix},
-        },
-        slicing::part_slices::{part_bytes, write_part},
-        tensors::{ElementType, Tensors},
-    },
+    slicing::part_slices::{part_bytes, write_part},
+    tensors::{ElementType, Tensors},
 };
 use half::{bf16, f16};
 use proptest::{collection::vec, prelude::*};

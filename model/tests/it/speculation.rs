@@ -12,24 +12,16 @@ use std::{
 
 use coel_adapters::{Adapter, Lora, Target};
 use coel_model::{
-    generation::{Driver, Guide, generate},
-    internal::{
-        DraftCounts, DraftRequest, Drafter, Drafting, EngineSettings, LocalSettings, Speculation, Verifier, Window,
-        generate_speculating,
-    },
+    generation::{Driver, Guide, generate, rounds::generate_speculating},
     nn::{
         adapter::{LoadedAdapter, RowAdapter},
         batch::Want,
     },
     serve::{
-        Advanced,
-        device::Device,
-        engine::block_on,
-        session::SessionOptions,
-        setup::ExecutorKind,
-        stage::{Lineage, StageSession},
-        verify::Verify,
+        Advanced, block_on::block_on, device_name::Device, lineage::Lineage, options::EngineSettings,
+        requests::SessionOptions, setup::ExecutorKind, stage::StageSession, verify::Verify,
     },
+    speculation::{DraftCounts, DraftRequest, Drafter, Drafting, Speculation, Verifier, Window},
     text::{
         grammar::{Allowed, Constraint, Form},
         model::TextModel,
@@ -37,9 +29,9 @@ use coel_model::{
         sampling::SamplingParams,
         sequence::{Emitted, GenerateParams, Sequence},
     },
-    tools::local::LocalModel,
-    weights::{checkpoint::Checkpoint, config::ModelSpec},
+    tools::local::{LocalModel, settings::LocalSettings},
 };
+use coel_weights::{checkpoint::Checkpoint, config::ModelSpec};
 use rand::{Rng, RngExt};
 use serde_json::json;
 

@@ -1,20 +1,22 @@
 //! Tests engines that run a range of layers. A chain of them must be bit-identical to one engine.
 
-use std::assert_matches;
-use std::{fs, ops::Range, thread};
+use std::{assert_matches, fs, ops::Range, thread};
 
+use coel_common::{inventory::range_needs, ledger::Ledger};
 use coel_model::{
-    budget::inventory::range_needs,
-    internal::EngineSettings,
     nn::batch::Want,
     serve::{
-        device::Device,
-        engine::{Engine, EngineError, Ledger, block_on},
+        block_on::block_on,
+        device_name::Device,
+        engine::Engine,
+        error::EngineError,
+        lineage::Lineage,
+        options::EngineSettings,
         setup::ExecutorKind,
-        stage::{Lineage, StageError, StageSession},
+        stage::{StageError, StageSession},
     },
-    weights::{checkpoint::Checkpoint, layout::ExpertId, memory::WeightBytes, parts::parts, slices::Precision},
 };
+use coel_weights::{checkpoint::Checkpoint, layout::ExpertId, memory::WeightBytes, parts::parts, slices::Precision};
 
 pub use self::route::Route;
 use crate::{families::family, gpu, part_blobs::blob};

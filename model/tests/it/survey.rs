@@ -1,26 +1,20 @@
 //! Compares calibration's counts and measurements with those of an engine, which computes them independently.
 
-use std::assert_matches;
-use std::collections::BTreeSet;
+use std::{assert_matches, collections::BTreeSet};
 
+use coel_kernels::kv::KvPrecision;
 use coel_model::{
-    internal::EngineSettings,
-    kernels::kv::KvPrecision,
     lossy::LossySettings,
     nn::batch::Want,
-    serve::{
-        device::Device,
-        engine::{Engine, block_on},
-    },
+    serve::{block_on::block_on, device_name::Device, engine::Engine, options::EngineSettings},
     text::model::TextModel,
     tools::{
         popularity::{CALIBRATION_TEXT, WINDOW_TOKENS, route_popularity},
         survey::{Calibration, Survey, SurveyError, SurveySource, survey},
     },
-    weights::{
-        checkpoint::Checkpoint, error::LoadError, layout::ExpertId, packed::Encoding, slices::Precision,
-        tensors::Tensors,
-    },
+};
+use coel_weights::{
+    checkpoint::Checkpoint, error::LoadError, layout::ExpertId, packed::Encoding, slices::Precision, tensors::Tensors,
 };
 
 use crate::{families::family, ladder::rung, whole::checkpoint};

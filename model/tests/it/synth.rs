@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use coel_model::weights::{
+use coel_weights::{
     config::ModelSpec,
     layout::{self, TensorSpec},
     matrix::DType,

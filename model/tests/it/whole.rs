@@ -5,22 +5,26 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use coel_common::CHUNK_ROWS;
+use coel_kernels::{
+    DeviceExpert, DeviceWork, DynKernels,
+    kv::{CacheShape, KvPrecision},
+};
 use coel_model::{
-    internal::{EngineSettings, LocalSettings, Purpose},
-    kernels::{
-        DeviceExpert, DeviceWork, DynKernels,
-        kv::{CacheShape, KvPrecision},
-    },
     nn::{
-        batch::{CHUNK_ROWS, SequenceChunk, Step, Want},
+        batch::{SequenceChunk, Step, Want},
         expert_call::{ExpertCall, by_expert},
-        forward::{ForwardContext, KvCache},
+        forward::ForwardContext,
+        kv_cache::KvCache,
         trunk::{Trunk, expert_weights},
     },
-    serve::device::Device,
-    tools::local::LocalModel,
-    weights::{checkpoint::Checkpoint, config::LayerSpec, layout::ExpertId, tensors::Tensors},
+    serve::{device_name::Device, options::EngineSettings},
+    tools::local::{
+        LocalModel,
+        settings::{LocalSettings, Purpose},
+    },
 };
+use coel_weights::{checkpoint::Checkpoint, config::LayerSpec, layout::ExpertId, tensors::Tensors};
 
 pub fn fixture() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/fixture"))

@@ -3,17 +3,12 @@
 
 use std::fs;
 
+use coel_kernels::{DynKernels, cpu::CpuKernels, kv::KvPrecision};
 use coel_model::{
-    internal::EngineSettings,
-    kernels::{DynKernels, cpu::CpuKernels, kv::KvPrecision},
     nn::batch::Want,
-    serve::{
-        device::Device,
-        engine::{Engine, block_on},
-        setup::ExecutorKind,
-    },
-    weights::checkpoint::Checkpoint,
+    serve::{block_on::block_on, device_name::Device, engine::Engine, options::EngineSettings, setup::ExecutorKind},
 };
+use coel_weights::checkpoint::Checkpoint;
 use serde_json::Value;
 
 use crate::{families::family, gpu, stages::tokens, whole::Whole};

@@ -26,24 +26,16 @@ mod settings;
 mod stage;
 mod worker;
 
-pub use coel_autodiff::{Batch, Device, Part, Segment, Source as LayerSource};
-pub use data::{Dataset, Problem};
+use data::Problem;
+pub use data::{
+    Dataset,
+    summary::{reading_problems, summarize_problems},
+};
 pub use error::Error;
 pub use local::LocalModel;
-pub use pipeline::{Base, Pipeline};
+pub use pipeline::{Base, Pipeline, Tables, with_tables};
 pub use report::{Change, Report};
 pub use run::{Event, Job, Run, examples_folder};
 pub use settings::{Overlong, Settings};
-pub use stage::{LayerState, Limits, MESSAGE_BYTES_MAX, Pass, Reply, Request, Rows, Stage, StageError};
+pub use stage::{LayerState, MESSAGE_BYTES_MAX, Pass, Reply, Request, Rows, Stage, StageError};
 pub use worker::Worker;
-
-/// Items that are public only for coel's other crates.
-pub mod internal {
-    pub use coel_autodiff::{
-        internal::{input_width, lent_bytes},
-        look_up,
-    };
-
-    pub use crate::data::summary::{reading_problems, summarize_problems};
-    pub use crate::pipeline::{Tables, with_tables};
-}

@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
-use coel_autodiff::{Device, Memory, Part, internal::lent_bytes};
+use coel_autodiff::{Device, Memory, Part, lent_bytes};
 use coel_model::{system, text::model::TextModel};
 use coel_weights::{config::ModelSpec, folder::ModelFolder, slices::Precision, tensors::Tensors};
 

@@ -12,9 +12,7 @@ use std::{
 };
 
 use coel_autodiff::{
-    Batch, Device, Label, Model, Packed, Part, Routing, Target,
-    internal::{input_width, segments_max},
-    look_up, pack,
+    Batch, Device, Label, Model, Packed, Part, Routing, Target, input_width, look_up, pack, segments_max,
 };
 use coel_model::text::model::TextModel;
 use coel_weights::{config::ModelSpec, tensors::Tensors};

@@ -6,10 +6,7 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use coel_adapters::LayerAdapter;
-use coel_autodiff::{
-    Batch, Device, Keep, Memory, Model, Source, Tape,
-    internal::{input_width, segments_max},
-};
+use coel_autodiff::{Batch, Device, Keep, Memory, Model, Source, Tape, input_width, segments_max};
 use coel_weights::config::ModelSpec;
 
 use crate::{

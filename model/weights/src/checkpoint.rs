@@ -10,10 +10,10 @@
 //! the tensor names.
 
 pub(crate) mod beside;
-pub(crate) mod stored;
+pub mod stored;
 #[cfg(test)]
 mod tests;
-pub(crate) mod unused;
+pub mod unused;
 
 use std::{
     cell::RefCell,
@@ -27,7 +27,7 @@ use std::{
 use serde_json::Value;
 
 use self::{beside::read_model_files, unused::UnusedTensor};
-pub use crate::model_files::{FILES, files_beside};
+pub(crate) use crate::model_files::files_beside;
 use crate::{
     config::{Family, ModelSpec},
     error::LoadError,
@@ -35,7 +35,7 @@ use crate::{
     input::{bytes::check_regular, fault, json, target::is_clutter},
     layout::{self, ExpertId, TensorSpec},
     memory::{ReadError, WeightBytes},
-    model_files::{TIKTOKEN, is_extra, limits::read_model_file},
+    model_files::{FILES, TIKTOKEN, is_extra, limits::read_model_file},
     mtp::{self, MtpSpec},
     ngram_table,
     packed::Encoding,
@@ -44,7 +44,7 @@ use crate::{
 };
 
 /// The weight file of an unsharded checkpoint.
-pub const SINGLE: &str = "model.safetensors";
+pub(crate) const SINGLE: &str = "model.safetensors";
 /// The shard index of a sharded checkpoint.
 pub const INDEX: &str = "model.safetensors.index.json";
 

@@ -5,10 +5,10 @@
 //! [`Role`] describes. A matrix is copied only if it has to be rearranged.
 
 mod arrangement;
-pub(crate) mod blank;
-pub(crate) mod modules;
+pub mod blank;
+pub mod modules;
 mod rearrange;
-pub(crate) mod token_experts;
+pub mod token_experts;
 
 use std::collections::BTreeMap;
 

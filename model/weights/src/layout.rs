@@ -6,18 +6,17 @@
 //!
 //! Tensors are listed as checkpoints store them.
 
-pub(crate) mod head;
+pub mod head;
 mod layer;
 pub(crate) mod roles;
-pub(crate) mod tables;
+pub mod tables;
 #[cfg(test)]
 mod tests;
 
 use std::ops::Range;
 
 pub(crate) use head::{head_roles, head_tensors};
-pub use roles::Role;
-use roles::{PoolRoles, StreamRoles};
+pub use roles::{PoolRoles, Role, StreamRoles};
 use serde::{Deserialize, Serialize};
 pub(crate) use tables::{table_layer, table_name, table_parts, table_shards};
 
@@ -54,7 +53,7 @@ const PROJECTIONS: [&str; 3] = ["gate_proj", "up_proj", "down_proj"];
 
 /// Tensor names of one layer, without shapes, as the model's family spells them.
 #[derive(Clone, Debug)]
-pub struct LayerNames {
+pub(crate) struct LayerNames {
     prefix: String,
     spelling: &'static Spelling,
 }
@@ -66,11 +65,6 @@ impl LayerNames {
 
     pub fn of(&self, suffix: &str) -> String {
         format!("{}.{suffix}", self.prefix)
-    }
-
-    /// Weight or bias of one of attention's projections (`q_proj`) or norms (`q_norm`).
-    pub fn attention(&self, what: &str, kind: &str) -> String {
-        self.of(&format!("self_attn.{what}.{kind}"))
     }
 
     /// The router's matrix.
@@ -107,10 +101,10 @@ impl LayerNames {
 }
 
 pub const EMBED: &str = "model.embed_tokens.weight";
-pub const NORM: &str = "model.norm.weight";
+pub(crate) const NORM: &str = "model.norm.weight";
 pub const HEAD: &str = "lm_head.weight";
 /// The suffix of a layer's gate on the shared expert's output.
-pub const SHARED_GATE: &str = "mlp.shared_expert_gate.weight";
+pub(crate) const SHARED_GATE: &str = "mlp.shared_expert_gate.weight";
 
 /// Whether a tensor is a buffer derived from the configuration, which older versions of transformers also saved.
 pub(crate) fn is_buffer(name: &str) -> bool {
@@ -309,4 +303,14 @@ pub fn range_tensors(spec: &ModelSpec, layers: Range<usize>) -> Vec<TensorSpec> 
         tensors.extend(head_tensors(spec));
     }
     tensors
+}
+
+/// Maps a tensor's `name` in a part to its name in an exported checkpoint.
+pub fn exported_name(spec: &ModelSpec, name: &str) -> String {
+    let family = spec.family();
+    let is_as_published = !spec.is_gguf() && spec.is_wrapped == family.is_multimodal();
+    match family.spelling().export {
+        Some(export) if is_as_published => export(name),
+        _ => name.to_owned(),
+    }
 }

@@ -3,7 +3,7 @@
 //! [`FILES`] are hashed into a model's id, so that list never changes. The [extra files](is_extra) also affect
 //! tokenization and chat rendering, but not the id: a checkpoint keeps its id when coel learns to read more of it.
 
-pub(crate) mod limits;
+pub mod limits;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -26,7 +26,7 @@ pub const TIKTOKEN_PATTERN: &str = concat!(
 );
 
 /// The extra files that have a fixed name.
-pub const EXTRA_FILES: [&str; 3] = ["special_tokens_map.json", "added_tokens.json", "chat_template.json"];
+pub(crate) const EXTRA_FILES: [&str; 3] = ["special_tokens_map.json", "added_tokens.json", "chat_template.json"];
 
 /// The subfolder with named chat templates, each in `NAME.jinja`.
 pub const TEMPLATE_DIR: &str = "additional_chat_templates";

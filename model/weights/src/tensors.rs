@@ -595,6 +595,11 @@ fn slice_of_pieces(pieces: &[WeightBytes], range: Range<usize>) -> Option<Weight
     None
 }
 
+/// The tensors of a safetensors file that `keep` accepts. The others may have any type.
+pub fn safetensors_where(bytes: WeightBytes, source: &str, keep: &dyn Fn(&str) -> bool) -> Result<Tensors, LoadError> {
+    Tensors::parse_renamed(&[bytes], source, |name| keep(name).then(|| name.to_owned()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -8,19 +8,3 @@
 
 pub mod http;
 pub mod service;
-
-/// Items that other crates of this workspace need. They are unsupported and may change in any release.
-pub mod internal {
-    pub use crate::http::auth::requires_key;
-    pub use crate::http::ignored::reports_omitted_image;
-    pub use crate::http::keys::{KeyScope, NamedKeys};
-    pub use crate::http::protection::{Protection, serve_protected};
-    pub use crate::http::thinking::set_history_switches;
-    pub use crate::http::tls::{BadTls, Tls};
-    pub use crate::service::callable::{partition_tools, take_callable_names};
-    pub use crate::service::encoders::{EmbedInput, EmbedRequest, Embeddings, ModelKind, capabilities};
-    pub use crate::service::prompt_usage::PrefillProgress;
-    pub use crate::service::route::api_url;
-    pub use crate::service::submitted::{RequestError, SubmittedRequest};
-    pub use crate::service::tokenizing::Tokenizing;
-}

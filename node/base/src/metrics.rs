@@ -4,7 +4,7 @@ mod declare;
 pub(crate) mod memory;
 mod models;
 mod offload;
-pub(crate) mod prompts;
+pub mod prompts;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,21 +12,21 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use coel_model::offload::meter::OffloadStats;
-use coel_model::serve::engine::Activity;
+use coel_model::serve::state::Activity;
 use coel_store::{Cause, Precision};
-use prometheus_client::encoding::EncodeLabelSet;
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
-
-use crate::memory::MemoryLedger;
 use declare::metrics;
 use memory::MemoryMetrics;
 pub use models::ModelFigures;
 use models::ModelMetrics;
 use offload::OffloadMetrics;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
 use prompts::PromptMetrics;
+
+use crate::memory::MemoryLedger;
 
 /// Precision as a label.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]

@@ -8,16 +8,9 @@ use std::pin::Pin;
 use std::sync::OnceLock;
 
 use coel_model::system::{machine_bytes, memory_bytes};
-use coel_os::process::register_arena;
+use coel_os::process::{open_files_max, register_arena};
 use coel_os::{machine, priority};
 use serde::{Deserialize, Serialize};
-
-pub use coel_model::system::resident_bytes;
-pub use coel_os::clock::process_cpu_time as cpu_time;
-pub use coel_os::process::{open_files_max, raise_open_files, trim_heap};
-pub use coel_os::signals::end_on_closed_pipe;
-pub use coel_os::terminal::TerminalMode;
-pub use coel_store::free_disk_bytes;
 
 static RELEASE: OnceLock<String> = OnceLock::new();
 
@@ -83,11 +76,6 @@ pub fn outward_addresses() -> Vec<IpAddr> {
 /// Whether this machine supports IPv6. Some systems and containers do not.
 pub fn has_ipv6() -> bool {
     UdpSocket::bind(("::1", 0)).is_ok()
-}
-
-/// Whether an NVIDIA GPU is installed, with or without a driver.
-pub fn has_nvidia_gpu() -> bool {
-    coel_model::gpu::hardware::has_nvidia_gpu()
 }
 
 /// The host name, truncated to 32 characters, or `node` if there is none.

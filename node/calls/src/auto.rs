@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use coel_model::nn::rounding::WirePrecision;
+use coel_common::rounding::WirePrecision;
 
 /// The factor by which the weight of earlier samples decays at each call.
 const DECAY: f64 = 0.99;

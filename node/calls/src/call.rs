@@ -22,14 +22,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use coel_common::codec::RowFormat;
+use coel_common::rounding::{WireMode, WirePrecision};
+use coel_common::sums::ExpertSums;
 use coel_gossip::Frame;
 use coel_model::lossy::Reduction;
-use coel_model::nn::codec::RowFormat;
 use coel_model::nn::expert_call::ExpertCall;
-use coel_model::nn::rounding::{WireMode, WirePrecision};
-use coel_model::nn::sums::ExpertSums;
 use coel_model::serve::expert_source::{ExpertOutputs, Share};
-use coel_placement::internal::Int8Inputs;
+use coel_placement::budget::inputs::Int8Inputs;
 use coel_store::{ExpertId, ModelId, NodeId, NodeLabels, Precision};
 use rand::Rng;
 
@@ -40,9 +40,9 @@ use crate::hosts::{Answered, HostTable};
 use crate::wire::{Call, CallRequests, ReplyHeader, WireError, decode_reply_with, encode_call_with, model_tag};
 
 /// The number of times that failed hosts are retried when no other replica is left.
-pub const SECOND_CHANCES: u32 = 2;
+pub(crate) const SECOND_CHANCES: u32 = 2;
 /// The delay before each such retry.
-pub const SECOND_CHANCE_AFTER: Duration = Duration::from_millis(200);
+pub(crate) const SECOND_CHANCE_AFTER: Duration = Duration::from_millis(200);
 
 /// Identifies one attempt to compute some of a call's pairs on one node. Never reused within a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -6,13 +6,13 @@
 
 use std::collections::BTreeSet;
 
-use coel_model::kernels::is_batch_invariant;
+use coel_kernels::is_batch_invariant;
 use coel_store::Precision;
 
 /// Longest class in bytes. The name of a Vulkan device takes at most 256.
-pub const CLASS_BYTES_MAX: usize = 384;
+pub(crate) const CLASS_BYTES_MAX: usize = 384;
 /// Joins the classes of two devices that shared a call.
-pub const AND: &str = " and ";
+pub(crate) const AND: &str = " and ";
 
 /// Classes that combine one of these devices with one of these precision sets are encoded as a number. Both lists are
 /// part of the protocol.
@@ -20,7 +20,7 @@ const DEVICES: [&str; 4] = ["cpu-avx2", "cpu-avx512", "cpu-portable", "cuda"];
 const PRECISIONS: [&str; 7] = ["exact", "q4", "q8", "q4+q8", "q4+exact", "q8+exact", "q4+q8+exact"];
 
 /// The wire number of a common class.
-pub fn number(class: &str) -> Option<usize> {
+pub(crate) fn number(class: &str) -> Option<usize> {
     let (device, precisions) = class.split_once('/')?;
     let device_index = DEVICES.iter().position(|known| *known == device)?;
     let precisions_index = PRECISIONS.iter().position(|known| *known == precisions)?;
@@ -28,7 +28,7 @@ pub fn number(class: &str) -> Option<usize> {
 }
 
 /// The class that has this [`number`].
-pub fn numbered(number: usize) -> Option<String> {
+pub(crate) fn numbered(number: usize) -> Option<String> {
     let device = DEVICES.get(number / PRECISIONS.len())?;
     let precisions = PRECISIONS[number % PRECISIONS.len()];
     // Unlike `format!`, this allocates only once.
@@ -50,7 +50,7 @@ pub fn check(text: &str) -> bool {
 
 /// Replaces the device name with a placeholder. The result keeps the precisions, and whether the class is
 /// batch-invariant.
-pub fn unlisted(class: &str) -> String {
+pub(crate) fn unlisted(class: &str) -> String {
     let precisions = precisions(class);
     let names: Vec<_> = precisions.iter().map(|precision| precision.name()).collect();
     let device = if is_batch_invariant(class) { "unlisted" } else { "burn-unlisted" };
@@ -58,7 +58,7 @@ pub fn unlisted(class: &str) -> String {
 }
 
 /// The first `bytes_max` characters of `text`, with `?` in place of everything that is not printable ASCII.
-pub fn printable(text: &str, bytes_max: usize) -> String {
+pub(crate) fn printable(text: &str, bytes_max: usize) -> String {
     let visible = |char: char| if matches!(char, ' '..='~') { char } else { '?' };
     text.chars().take(bytes_max).map(visible).collect()
 }

@@ -34,7 +34,7 @@ const NAMED_MAX: usize = 8;
 
 /// One (row, expert) pair of a layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Pair {
+pub(crate) struct Pair {
     /// Row of the decoder's call.
     pub row: u16,
     /// Expert index within the layer.
@@ -121,7 +121,7 @@ impl LayerReplicas {
 
 /// The hosts and replicas that one call has found unusable.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Exclusions {
+pub(crate) struct Exclusions {
     /// Hosts that failed in this call.
     pub failed: BTreeSet<NodeId>,
     /// Replicas that their node reported as not held, despite the placement.
@@ -142,7 +142,7 @@ impl Exclusions {
 
 /// The pairs that one node is to compute.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Assignment {
+pub(crate) struct Assignment {
     /// The node; the home itself for experts that it holds.
     pub host: NodeId,
     /// Sorted by (expert, row).
@@ -206,7 +206,7 @@ enum Health {
 
 /// The inputs of [`assign`].
 #[derive(Debug, Clone, Copy)]
-pub struct DispatchContext<'a> {
+pub(crate) struct DispatchContext<'a> {
     /// The replicas of the layer's experts.
     pub replicas: &'a LayerReplicas,
     /// The hosts and replicas to skip in this call.
@@ -272,7 +272,7 @@ impl DispatchContext<'_> {
 ///
 /// # Errors
 /// [`MissingExperts`] names every expert that no available node holds; then nothing is assigned.
-pub fn assign(
+pub(crate) fn assign(
     pairs: &[Pair],
     context: DispatchContext<'_>,
     rng: &mut impl Rng,

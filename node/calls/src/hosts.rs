@@ -53,7 +53,7 @@ const ROW_SECONDS_PRIOR: f64 = 1e-3;
 const ROW_LINK_SECONDS_PRIOR: f64 = 1.3e-4;
 /// Hysteresis thresholds on a host's gossiped free compute (0 to 255): it becomes busy below the first, and idle above
 /// the second. The first is above 50%, which is the CPU share left by one competing thread of equal priority.
-pub(crate) const BUSY_BELOW: u8 = 140;
+pub const BUSY_BELOW: u8 = 140;
 const IDLE_ABOVE: u8 = 178;
 /// The maximum slowdown assumed for a host that other programs use: a low-priority thread gets a tenth of a contended
 /// core.

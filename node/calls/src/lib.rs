@@ -31,19 +31,18 @@
 // These macros panic if the write fails.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-pub mod auto;
+mod auto;
 mod buffers;
 pub mod call;
 pub mod class;
-mod disks;
+pub mod disks;
 pub mod dispatch;
-mod driver;
+pub mod driver;
 pub mod hosts;
-pub mod internal;
 pub mod loopback;
 mod paging;
-mod requests;
-mod shares;
+pub mod requests;
+pub mod shares;
 pub mod wait;
-pub mod way;
+mod way;
 pub mod wire;

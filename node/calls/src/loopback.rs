@@ -9,20 +9,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
 
+use coel_common::rounding::{WireMode, WirePrecision};
 use coel_gossip::Frame;
-use coel_model::internal::EngineSettings;
 use coel_model::lossy::Reduction;
 use coel_model::nn::adapter::RowAdapter;
-use coel_model::nn::rounding::{WireMode, WirePrecision};
-use coel_model::serve::engine::{Engine, block_on};
+use coel_model::serve::block_on::block_on;
+use coel_model::serve::engine::Engine;
 use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource, SourceError};
+use coel_model::serve::options::EngineSettings;
 use coel_model::tools::eval::RemoteExperts;
 use coel_model::tools::local::{LocalError, LocalModel};
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::slices::Precision;
 use coel_os::sync::lock;
 use coel_placement::ids;
 use coel_store::{ModelId, NodeId};
+use coel_weights::folder::ModelFolder;
+use coel_weights::slices::Precision;
 
 use crate::call::{CallEffect, CallInput, LayerCall};
 use crate::dispatch::LayerReplicas;

@@ -1,25 +1,25 @@
 //! The wire format of expert calls: a small CBOR header, followed by the rows as raw bytes.
 //!
 //! A call carries each row once, with the routes and weights of all experts that the host is to compute for it. The
-//! reply has one sum for each row. [`codec`](coel_model::nn::codec) defines their encoding, and
-//! [`rounding`](coel_model::nn::rounding) the precision that they may lose. Encoding allocates nothing, and decoding
+//! reply has one sum for each row. [`codec`](coel_common::codec) defines their encoding, and
+//! [`rounding`](coel_common::rounding) the precision that they may lose. Encoding allocates nothing, and decoding
 //! allocates only its result, unless the call has [`CallRequests`].
 //!
 //! Untrusted input never causes a panic, and sizes are validated before anything is decoded. Text that may be stored,
 //! such as a class or the reason for a refusal, is short and printable.
 
 use bytes::{Buf, BufMut, BytesMut};
+use coel_common::codec::{RowFormat, SumFormat};
+use coel_common::router::Route;
+use coel_common::sums::{ExpertSums, SumStep};
 use coel_gossip::{Frame, Protocol};
 use coel_model::lossy::differences;
-use coel_model::nn::codec::{RowFormat, SumFormat};
 use coel_model::nn::expert_call::ExpertCall;
-use coel_model::nn::router::Route;
-use coel_model::nn::sums::{ExpertSums, SumStep};
 use coel_store::{ExpertId, ModelId, cbor};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use crate::requests::CallRequests;
+pub(crate) use crate::requests::CallRequests;
 use crate::{buffers, class};
 
 /// Like the log's RPC version, its number is bumped whenever any version that nodes compare changes, so that different
@@ -28,9 +28,9 @@ const PROTOCOL_NAME: &str = "/coel/expert/13";
 /// Largest frame: [`ROW_BYTES_MAX`] of rows and the longest header.
 pub const PROTOCOL: Protocol = Protocol::new(PROTOCOL_NAME, (ROW_BYTES_MAX + HEADER_BYTES_MAX + 64) as u32);
 /// Maximum payload of one call or reply, in bytes. The home chunks a prompt so that both fit.
-pub const ROW_BYTES_MAX: usize = 16 << 20;
+pub(crate) const ROW_BYTES_MAX: usize = 16 << 20;
 /// Maximum size of a header. The longest is a list of experts that are not held.
-pub const HEADER_BYTES_MAX: usize = 60 << 10;
+pub(crate) const HEADER_BYTES_MAX: usize = 60 << 10;
 /// Maximum number of (row, expert) pairs in a call.
 const PAIRS_MAX: usize = 20 << 10;
 /// Encoded sizes of a row's prefix (its fixed-point step and route count) and of a route (its expert and weight).

@@ -3,8 +3,8 @@
 //! An encoder runs whole on one node, and is not part of any chat model's plan. [`schedule`] chooses its nodes,
 //! [`memory`] finds its memory on each, and [`pace`] makes it yield to decoding.
 
-pub(crate) mod memory;
-pub(crate) mod pace;
-pub(crate) mod schedule;
+pub mod memory;
+pub mod pace;
+pub mod schedule;
 #[cfg(test)]
 mod tests;

@@ -13,25 +13,25 @@
 //!
 //! It does not know how requests wait, or how a node keeps a model within its share.
 
-pub(crate) mod contexts;
+pub mod contexts;
 mod demand;
 mod division;
 pub(crate) mod facts;
 mod forecast;
-pub(crate) mod local;
+pub mod local;
 mod needs;
 mod node_budget;
-pub(crate) mod outlook;
+pub mod outlook;
 mod packing;
-pub(crate) mod paging;
+pub mod paging;
 mod planner;
 mod round;
 mod shortage;
 
 pub use demand::Demand;
-pub use facts::NodeFacts;
+pub use facts::{NodeFacts, ResidencyFacts};
 pub use node_budget::NodeBudget;
-pub use planner::{ModelPlanner, Step};
+pub use planner::ModelPlanner;
 pub use shortage::{Shortage, Unloadable};
 
 #[cfg(test)]

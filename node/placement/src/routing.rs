@@ -15,10 +15,8 @@ mod tracker;
 use std::collections::BTreeMap;
 
 use coel_common::routed::RoutedRows;
-use coel_store::ModelId;
-use coel_store::internal::ModelRecord;
+use coel_store::{ModelId, ModelRecord, ModelSnapshot};
 use serde::{Deserialize, Serialize};
-
 pub use tracker::RoutingTracker;
 
 /// The fixed-point scale: the sum of a layer's shares.
@@ -217,6 +215,10 @@ fn mean_gates(energy: &[Vec<f32>], rows: &[Vec<u32>]) -> Option<Vec<Vec<f64>>> {
 fn hash(counts: &[Vec<u32>]) -> u64 {
     let mix = |hash: u64, count: &u32| (hash.rotate_left(23) ^ u64::from(*count)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     counts.iter().flatten().fold(1, mix)
+}
+
+pub fn routing_base(state: &ModelSnapshot) -> Option<RoutingBase> {
+    Some(RoutingBase::of(state.registered_id()?, state.record()))
 }
 
 #[cfg(test)]

@@ -6,10 +6,9 @@ pub mod number;
 use std::fmt;
 use std::str::FromStr;
 
-use coel_store::internal::Rounded;
-use serde::{Deserialize, Serialize};
-
+use coel_store::Rounded;
 use number::{BadNumber, Decimal, is_blank, unquote};
+use serde::{Deserialize, Serialize};
 
 /// A number of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

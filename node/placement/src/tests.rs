@@ -10,7 +10,10 @@ use proptest::prelude::*;
 use super::*;
 use crate::budget::ExpertSizes;
 use crate::budget::SizeByPrecision;
+use crate::experts::planner::Shortfall;
+use crate::experts::safe_step::next_safe_step;
 use crate::experts::{planner, table, upgrade};
+use crate::proposal::HomeProposal;
 use crate::search::outlook::PlannerInput;
 
 mod best;

@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use coel_store::internal::{MeshState, import_note};
-use coel_store::manifest::MANIFEST_BYTES_MAX;
 use coel_store::{
-    AttachedManifest, BlobEntry, BlobError, BlobId, Blobs, Manifest, ModelDetails, ModelId, NodeId, PartKey,
+    AttachedManifest, BlobEntry, BlobError, BlobId, Blobs, MANIFEST_BYTES_MAX, Manifest, MeshState, ModelDetails,
+    ModelId, NodeId, PartKey, import_note,
 };
 
 use super::encoders::read_note;
@@ -147,7 +146,7 @@ pub(crate) fn stored_manifest(model: ModelId, details: &ModelDetails, blobs: &Bl
 
 /// The key under which the slices of an exact blob are [noted](Blobs::noted) until a manifest lists them.
 pub(crate) fn slices_key(exact: &BlobEntry) -> PartKey {
-    BlobId::of(format!("slices {} {}", coel_model::weights::slices::FORMAT, exact.id).as_bytes()).0
+    BlobId::of(format!("slices {} {}", coel_weights::slices::FORMAT, exact.id).as_bytes()).0
 }
 
 /// The blobs of an adapter version's layers, if its manifest is intact on the disk.
@@ -199,8 +198,7 @@ pub(crate) fn models_on_disk(blobs: &Blobs) -> Vec<OnDisk> {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::internal::EncoderEntry;
-    use coel_store::{Model, Update};
+    use coel_store::{EncoderEntry, Model, Update};
 
     use super::*;
 

@@ -1,10 +1,8 @@
 //! Decides whether a model's plan needs a calibration, and estimates the memory for one. Pure.
 
 use coel_model::tools::popularity::{CALIBRATION_TEXT, WINDOW_TOKENS};
-use coel_store::Precision;
-use coel_store::internal::ModelRecord;
-
-use crate::budget::ModelSizes;
+use coel_placement::budget::ModelSizes;
+use coel_store::{ModelRecord, Precision};
 
 /// Extra runs of the first window, which measure wire precisions, fusion and pruning.
 const TRIALS: usize = 6;
@@ -52,8 +50,7 @@ mod tests {
     use std::sync::Arc;
 
     use coel_store::Precision::{Exact, Q4};
-    use coel_store::internal::{Ladder, Rung};
-    use coel_store::{Epoch, ExpertId, ModelId, NodeId, Placement, Preparation, Replica};
+    use coel_store::{Epoch, ExpertId, Ladder, ModelId, NodeId, Placement, Preparation, Replica, Rung};
 
     use super::*;
 

@@ -6,23 +6,22 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use coel_cloud::Quantization;
-use coel_cloud::internal::choose_projector;
-use coel_model::internal::encoder::text::{self, EmbedderConfig, EmbedderConfigError};
-use coel_model::internal::encoder::vision::{TowerConfig, TowerConfigError};
-use coel_model::internal::{EmbeddingTokenizer, EmbeddingTokenizerError};
-use coel_model::weights::checkpoint::{Checkpoint, weight_files};
-use coel_model::weights::error::LoadError;
-use coel_model::weights::gguf::{Header, HeaderError, is_model_name};
-use coel_model::weights::hub_cache;
-use coel_model::weights::input::fault;
-use coel_model::weights::internal::{
-    GgufTokenizerError, embedder_tokenizer, gguf_paths, gguf_tensors, gguf_tensors_where, map_files, read_model_file,
-    safetensors_where,
-};
-use coel_model::weights::parts::Part;
-use coel_model::weights::tensors::{ElementType, Tensors};
-use coel_store::internal::{EncoderEntry, Rounded};
-use coel_store::{BlobEntry, FileEntry};
+use coel_cloud::gguf::choose_projector;
+use coel_encoder::text::{self, EmbedderConfig, EmbedderConfigError};
+use coel_encoder::vision::{TowerConfig, TowerConfigError};
+use coel_model::text::embedding::{EmbeddingTokenizer, EmbeddingTokenizerError};
+use coel_store::{BlobEntry, EncoderEntry, FileEntry, Rounded};
+use coel_weights::checkpoint::stored::{gguf_paths, map_files};
+use coel_weights::checkpoint::{Checkpoint, weight_files};
+use coel_weights::error::LoadError;
+use coel_weights::gguf::tokenizer::embedder::embedder_tokenizer;
+use coel_weights::gguf::tokenizer::error::TokenizerError as GgufTokenizerError;
+use coel_weights::gguf::{Header, HeaderError, gguf_tensors, gguf_tensors_where, is_embedder_gguf, is_model_name};
+use coel_weights::hub_cache;
+use coel_weights::input::fault;
+use coel_weights::model_files::limits::read_model_file;
+use coel_weights::parts::Part;
+use coel_weights::tensors::{ElementType, Tensors, safetensors_where};
 
 /// The files that tell an embedding model from a chat model.
 pub(crate) const KIND_FILES: [&str; 2] = ["modules.json", "config.json"];
@@ -98,7 +97,7 @@ impl From<LoadError> for EncoderError {
 pub(crate) struct FoundEncoder {
     pub config: String,
     pub part: Part,
-    /// The weight files, by [`TensorRange::file`](coel_model::weights::parts::TensorRange::file).
+    /// The weight files, by [`TensorRange::file`](coel_weights::parts::TensorRange::file).
     pub paths: Vec<PathBuf>,
     /// The contents of [`EncoderEntry::files`].
     pub files: Files,
@@ -197,7 +196,7 @@ impl FoundEncoder {
 /// Whether a folder or GGUF file claims to be an embedding model or a reranker, supported or not.
 pub(crate) fn is_embedder(path: &Path) -> bool {
     match gguf_paths(path) {
-        Ok(Some(paths)) => header(&paths[0]).is_ok_and(|header| text::is_embedder_gguf(&header.metadata)),
+        Ok(Some(paths)) => header(&paths[0]).is_ok_and(|header| is_embedder_gguf(&header.metadata)),
         _ => read_files(path, &KIND_FILES).is_ok_and(|files| text::is_embedder(&borrowed(&files))),
     }
 }
@@ -268,7 +267,7 @@ fn borrowed(files: &Files) -> BTreeMap<&str, &[u8]> {
 
 #[cfg(test)]
 mod tests {
-    use coel_model::weights::gguf::{Metadata, Writer};
+    use coel_weights::gguf::{Metadata, Writer};
 
     use super::*;
 

@@ -2,8 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use coel_store::internal::{EncoderEntry, MeshState};
-use coel_store::{BlobId, ModelId, cbor, replace_file};
+use coel_store::{BlobId, EncoderEntry, MeshState, ModelId, cbor, replace_file};
 use serde::{Deserialize, Serialize};
 
 /// A member's advert for one encoder.

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coel_model::tools::assembly::Run;
-use coel_model::weights::parts::Part;
 use coel_store::{BlobEntry, BlobId, cbor};
+use coel_weights::parts::Part;
 use serde::{Deserialize, Serialize};
 
 /// A layout takes about 100 bytes per expert.

@@ -10,7 +10,7 @@ pub(crate) mod imports;
 pub mod inventory;
 pub(crate) mod progress;
 pub(crate) mod records;
-pub mod registry;
+pub(crate) mod registry;
 pub(crate) mod truncated;
 pub(crate) mod unrecorded;
 pub(crate) mod unregistered;

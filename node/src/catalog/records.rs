@@ -9,8 +9,10 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use coel_api::service::ModelInfo;
-use coel_store::internal::{EncoderEntry, MeshState, Provenance};
-use coel_store::{AdapterVersion, AttachedManifest, BlobEntry, MeshId, ModelId, NodeId, Wish, cbor, replace_file};
+use coel_store::{
+    AdapterVersion, AttachedManifest, BlobEntry, EncoderEntry, MeshId, MeshState, ModelId, NodeId, Provenance, Wish,
+    cbor, replace_file,
+};
 use serde::{Deserialize, Serialize};
 
 use super::inventory::fate::{Fate, fate};

@@ -9,25 +9,24 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
-use coel_base::internal::{MemoryLedger, MemoryUse};
-use coel_model::internal::USER_TEMPLATE;
+use coel_base::memory::{MemoryLedger, MemoryUse};
+use coel_base::system::run_blocking;
+use coel_model::text::chat::sources::USER_TEMPLATE;
 use coel_model::text::model::{TextError, TextModel};
-use coel_model::weights::config::{ConfigError, ModelSpec};
-use coel_model::weights::model_files::is_extra;
+use coel_os::process::trim_heap;
 use coel_os::sync::lock;
-use coel_store::internal::{Ladder, MeshState};
-use coel_store::manifest::MANIFEST_BYTES_MAX;
+use coel_placement::budget::ModelSizes;
 use coel_store::{
-    AttachedManifest, BlobEntry, BlobId, Blobs, CHUNK_BYTES, Manifest, ManifestError, Model, ModelDetails, ModelId,
-    replace_file,
+    AttachedManifest, BlobEntry, BlobId, Blobs, CHUNK_BYTES, Ladder, MANIFEST_BYTES_MAX, Manifest, ManifestError,
+    MeshState, Model, ModelDetails, ModelId, replace_file,
 };
+use coel_transfer::fetch::{FetchError, Fetcher};
+use coel_transfer::sources::BlobSource;
+use coel_weights::config::{ConfigError, ModelSpec};
+use coel_weights::model_files::is_extra;
 use tokio::sync::{Mutex, watch};
 
 use super::truncated;
-use crate::budget::ModelSizes;
-use coel_base::system::{run_blocking, trim_heap};
-use coel_transfer::fetch::{FetchError, Fetcher};
-use coel_transfer::sources::BlobSource;
 
 /// The memory of one expert in the parsed manifest, the blob index, the placement and the planner's tables. Measured at
 /// its peak on the node that imports and plans for a mesh of three.

@@ -1,9 +1,9 @@
 //! Recognizes DeepSeek-V4 models that an earlier release registered without their last layer, because their GGUF file
 //! announces an MTP layer that it does not have.
 
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::config::{Family, ModelSpec};
 use coel_store::{Blobs, Manifest, Segment};
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::config::{Family, ModelSpec};
 
 /// The hidden size and layer count of DeepSeek-V4-Flash and DeepSeek-V4-Pro.
 const PUBLISHED: [(usize, usize); 2] = [(4096, 43), (7168, 61)];

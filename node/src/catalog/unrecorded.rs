@@ -9,8 +9,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use coel_os::sync::lock;
-use coel_store::internal::{EncoderEntry, MeshState};
-use coel_store::{Blobs, MeshId, ModelId};
+use coel_store::{Blobs, EncoderEntry, MeshId, MeshState, ModelId};
 use tracing::debug;
 
 use super::blob_users::{OnDisk, UsedBlobs, models_on_disk};

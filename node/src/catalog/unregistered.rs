@@ -6,9 +6,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use coel_store::internal::{Ladder, MeshState};
-use coel_store::state::apply::NAME_BYTES_MAX;
-use coel_store::{Attachment, Model, ModelDetails, ModelId, Update, cbor, replace_file};
+use coel_store::{
+    Attachment, Ladder, MeshState, Model, ModelDetails, ModelId, NAME_BYTES_MAX, Update, cbor, replace_file,
+};
 use serde::{Deserialize, Serialize};
 
 use super::encoders::is_same_tower;
@@ -183,8 +183,7 @@ impl Unregistered {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::BlobEntry;
-    use coel_store::internal::{EncoderEntry, Ranges, Rung};
+    use coel_store::{BlobEntry, EncoderEntry, Ranges, Rung};
 
     use super::*;
 

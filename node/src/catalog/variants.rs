@@ -8,8 +8,7 @@ use std::sync::Mutex;
 use std::{fs, io};
 
 use coel_os::sync::lock;
-use coel_store::internal::MeshState;
-use coel_store::{AttachedManifest, BlobId, Blobs, Manifest, ModelId, cbor, replace_file};
+use coel_store::{AttachedManifest, BlobId, Blobs, Manifest, MeshState, ModelId, cbor, replace_file};
 
 use super::blob_users::manifest_of;
 use super::encoders::{is_same_tower, write_note};
@@ -86,8 +85,7 @@ fn copy_as_variant(data: &Path, blobs: &Blobs, id: ModelId, mut record: Record) 
 
 #[cfg(test)]
 mod tests {
-    use coel_store::internal::EncoderEntry;
-    use coel_store::{BlobEntry, Model, ModelDetails, Update};
+    use coel_store::{BlobEntry, EncoderEntry, Model, ModelDetails, Update};
 
     use super::*;
 
@@ -111,7 +109,7 @@ mod tests {
     fn an_extra_file_on_either_side_makes_a_variant() {
         let plain = with_tower(None);
         assert!(!is_variant(&plain, &plain));
-        for name in ["chat_template.json", coel_model::internal::USER_TEMPLATE] {
+        for name in ["chat_template.json", coel_model::text::chat::sources::USER_TEMPLATE] {
             let other = Record { files: [(name.into(), "{}".into())].into(), ..plain.clone() };
             assert!(is_variant(&other, &plain) && is_variant(&plain, &other), "{name}");
         }

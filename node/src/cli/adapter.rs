@@ -1,21 +1,26 @@
 //! `coel adapter`: the LoRA adapters of the mesh's models.
 
-use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+};
 
 use clap::{ArgGroup, Args, Subcommand};
 use coel_adapters::{Adapter, AdapterError, MergeOptions, RANK_MAX, check_name, merge, peft};
-use coel_model::weights::{config::ModelSpec, hub_cache};
+use coel_base::text::single_line;
+use coel_placement::size::Size;
+use coel_weights::{config::ModelSpec, hub_cache};
 use serde_json::json;
 
-use super::console::{note, single_line};
-use super::model_arg::open_headers;
-use super::{ClientArgs, Failure, Output, ScopedArgs, paths, print, template};
-use crate::config::Size;
-use crate::control::Scope;
-use crate::control::adapters::{self, Published, rescue};
-use crate::deployment::adapters::{AdapterStatus, VersionStatus};
-use crate::mesh::now_ms;
+use super::{ClientArgs, Failure, Output, ScopedArgs, console::note, model_arg::open_headers, paths, print, template};
+use crate::{
+    control::{
+        Scope,
+        adapters::{self, Published, rescue},
+    },
+    deployment::adapters::{AdapterStatus, VersionStatus},
+    mesh::now_ms,
+};
 
 /// Length of the version id prefix shown in tables.
 const ID_CHARS: usize = 12;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use coel_adapters::{check_name, peft};
-use coel_base::internal::shell_operand;
+use coel_base::shell::shell_operand;
 use coel_os::access::create_private_folder;
 
 use super::Failure;

@@ -12,10 +12,11 @@ use std::path::PathBuf;
 use anyhow::bail;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgMatches, Command, Parser};
+use coel_placement::size::number::unquote;
+use coel_placement::size::{Rate, Size};
 
 use super::console::{cell, note};
-use crate::config::spelling::{self, unquote};
-use crate::config::{Rate, Size};
+use crate::config::spelling;
 use crate::mesh::admission::invite::{self, Invite};
 
 /// Flags that count tokens.

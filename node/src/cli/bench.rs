@@ -12,21 +12,21 @@ use std::time::Instant;
 
 use anyhow::Context;
 use clap::Args;
-use coel_model::kernels::cpu::bench::KernelBench;
+use coel_kernels::cpu::bench::KernelBench;
 use coel_model::offload::meter::{DeviceStats, LayerRecall, OffloadStats};
-use coel_model::serve::device::Device;
+use coel_model::serve::device_name::Device;
 use coel_model::serve::setup::ExecutorKind;
 use coel_model::tools::bench::{Bench, read_gb_s};
-use coel_model::tools::generate::LocalModel;
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::input::fault;
+use coel_model::tools::local::LocalModel;
+use coel_placement::size::Size;
+use coel_weights::folder::ModelFolder;
+use coel_weights::input::fault;
 use serde::Serialize;
 use serde_json::Value;
 
 use self::bound::Bound;
 use super::local::LocalArgs;
 use super::{Failure, Output, print};
-use crate::config::Size;
 use crate::util::median::median;
 
 /// Buffer size for measuring memory bandwidth; far larger than any CPU cache.
@@ -471,7 +471,7 @@ impl BenchArgs {
             memory_gb_s,
             read_gb_s,
             memory_share: memory_gb_s / read_gb_s,
-            resident_bytes: crate::util::system::resident_bytes(),
+            resident_bytes: coel_model::system::resident_bytes(),
             peak_rss_bytes: peak_rss_bytes(),
             packed_bytes: ledger.trunk_bytes
                 + ledger.expert_bytes
@@ -561,7 +561,7 @@ impl Report {
                 or_dash(other.map(|other| format!("{:.2}x", rate / other))),
             ])
         });
-        let out = &mut super::console::stdout();
+        let out = &mut coel_base::text::stdout();
         let precisions = print::weight_precisions(self.is_dense, &self.precision, &self.trunk);
         writeln!(
             out,

@@ -4,11 +4,13 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use clap::Subcommand;
+use coel_base::text::single_line;
+use coel_placement::size::Size;
 use coel_store::Log;
 
-use super::console::{note, single_line};
+use super::console::note;
 use super::{ClientArgs, Failure, print};
-use crate::config::{Size, stored_formats};
+use crate::config::stored_formats;
 use crate::control::cache::{CacheListing, NodeCache};
 use crate::control::{ControlError, ControlRequest, Scope};
 use crate::mesh::prompt_cache::clear_folder;

@@ -15,22 +15,23 @@ mod session;
 use std::io::{self, ErrorKind, IsTerminal, Write};
 use std::path::PathBuf;
 
+use api::{ChatApi, Delta, Finished, Node, ReplyError};
 use clap::Args;
 use coel_api::service::ModelInfo;
-use coel_model::weights::input::path::clean;
+use coel_base::text::ReplyText;
 use coel_os::signals::{Stop, StopSignals};
+use coel_weights::input::path::clean;
+use failover::Failover;
 use serde_json::{Map, Value, json};
+use session::{ChosenModel, Session};
 
-use super::console::{ReplyText, note};
+use super::console::note;
 use super::print::slow_replies;
 use super::wrap::{WordWrap, terminal_columns};
 use super::{Failure, interruptible, stdin, until_ctrl_c};
 use crate::config::Flags;
 use crate::control::{ControlError, Scope, adapters};
 use crate::monitor::status::StatusDocument;
-use api::{ChatApi, Delta, Finished, Node, ReplyError};
-use failover::Failover;
-use session::{ChosenModel, Session};
 
 /// The arguments that `coel chat` and `coel run` share.
 #[derive(Debug, Args)]

@@ -4,10 +4,12 @@ use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use coel_api::service::ModelInfo;
+use coel_base::text::single_line;
 use coel_cloud::{Environment, Location};
 use humantime::format_duration;
 
-use super::console::{note, single_line};
+use super::console::note;
 use super::paths::{self, PullSource};
 use super::up::{self, Lifetime};
 use super::{ClientArgs, Failure, Pull, ScopedArgs, on_demand, print, stop, until_interrupted};
@@ -15,7 +17,6 @@ use crate::config::DataArgs;
 use crate::control::request::{self, Import};
 use crate::control::{ControlRequest, InviteInfo, NodeFile, Scope};
 use crate::import::Until;
-use coel_api::service::ModelInfo;
 
 mod qr;
 

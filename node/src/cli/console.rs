@@ -14,8 +14,8 @@ use std::time::Duration;
 
 use clap::builder::Styles;
 use clap::error::ContextValue;
-pub use coel_base::text::{ReplyText, abridged, message, printable, printable_json, single_line, stdout};
-use coel_model::weights::input::fault::without_errno;
+use coel_base::text::{abridged, message, single_line};
+use coel_weights::input::fault::without_errno;
 
 /// Messages held for a stalled reader. Further ones are dropped.
 const QUEUED_MAX: usize = 1024;
@@ -38,7 +38,7 @@ pub fn note_part(message: impl Display) {
 }
 
 /// `text` as a table cell: on one line, and abridged if it is very long.
-pub fn cell(text: &str) -> String {
+pub(crate) fn cell(text: &str) -> String {
     single_line(&abridged(text, CELL_CHARS_MAX)).into_owned()
 }
 

@@ -7,9 +7,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use coel_model::weights::input::fault;
 use coel_os::access::{Open, create_private_folder, open_private};
 use coel_os::{child, durable};
+use coel_weights::input::fault;
 use tokio::time::sleep;
 
 use super::console::note;

@@ -3,16 +3,18 @@
 use std::path::Path;
 
 use coel_api::service::ModelInfo;
-use coel_model::internal::{DraftModel, DraftSetup, VocabularyMismatch};
-use coel_model::serve::device::Device;
+use coel_base::system::run_blocking;
+use coel_model::serve::device_name::Device;
+use coel_model::speculation::draft_model::{DraftModel, DraftSetup, VocabularyMismatch};
 use coel_model::tools::local::LocalError;
+use coel_placement::budget::Limits;
+use coel_placement::size::Size;
 
 use super::console::note;
 use super::model_arg::model_dir;
 use super::{Failure, interruptible};
-use crate::config::{Limits, NodeConfig, Settings, Size};
+use crate::config::{NodeConfig, Settings};
 use crate::control::Scope;
-use crate::util::system::run_blocking;
 
 const FLAG: &str = "--draft";
 const HOW_TO_RESET: &str = "To start without a draft model, leave it out and pass `--reset draft`";

@@ -8,9 +8,10 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use coel_base::text::single_line;
 use coel_store::NodeId;
 
-use super::console::{note, single_line};
+use super::console::note;
 use super::{Failure, print, telemetry};
 use crate::control::Scope;
 use crate::monitor::status::{ModelState, ModelSummary, StatusDocument};

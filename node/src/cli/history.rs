@@ -3,9 +3,10 @@
 use std::fmt::Display;
 use std::io::{self, Write};
 
+use coel_base::text::printable_json;
 use unicode_width::UnicodeWidthStr;
 
-use super::console::{cell, note, printable_json};
+use super::console::{cell, note};
 use super::wrap::{WordWrap, terminal_columns};
 use super::{ClientArgs, Failure, print};
 use crate::control::history::{HistoryItem, HistoryStream};

@@ -4,18 +4,20 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::Args;
-use coel_model::budget::footprint::Footprint;
-use coel_model::budget::inventory::{FormBytes, Inventory};
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::internal::table_layer;
-use coel_model::weights::parts::parts;
-use coel_model::weights::slices::Precision;
+use coel_base::text::stdout;
+use coel_common::footprint::Footprint;
+use coel_common::inventory::{FormBytes, Inventory};
+use coel_placement::budget::{Fit, ModelSizes};
+use coel_placement::size::Size;
+use coel_weights::folder::ModelFolder;
+use coel_weights::layout::tables::table_layer;
+use coel_weights::parts::parts;
+use coel_weights::slices::Precision;
 use serde::Serialize;
 
 use super::model_arg::open_headers;
-use super::{Failure, Output, block_on, console, print};
-use crate::budget::{Fit, ModelSizes};
-use crate::config::{KV_TOKENS, Size};
+use super::{Failure, Output, block_on, print};
+use crate::config::KV_TOKENS;
 
 /// `coel model inspect`.
 #[derive(Debug, Args)]
@@ -116,7 +118,7 @@ fn table_bytes(folder: &ModelFolder) -> Option<u64> {
 
 impl Inspection {
     fn print(&self) -> Result<(), Failure> {
-        let mut out = console::stdout();
+        let mut out = stdout();
         let inventory = &self.inventory;
         writeln!(out, "architecture  {} ({})", self.architecture, self.source_type.as_ref().unwrap_or(&self.dtype))?;
         let is_dense = self.sparse_layers == 0;

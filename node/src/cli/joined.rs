@@ -3,11 +3,13 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use coel_base::text::single_line;
+use coel_placement::size::Size;
 use coel_store::{Log, MeshId, NodeId};
 
-use super::console::{note, single_line};
+use super::console::note;
 use super::detach::Role;
-use crate::config::{NodeConfig, Size};
+use crate::config::NodeConfig;
 use crate::control::{ControlRequest, Scope};
 use crate::mesh::membership::orphan;
 use crate::monitor::status::{ModelSummary, StatusDocument};

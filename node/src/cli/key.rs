@@ -3,11 +3,12 @@
 use std::io::{self, Write};
 
 use clap::Subcommand;
+use coel_base::text::single_line;
 use coel_store::TokenHash;
 use data_encoding::HEXLOWER;
 use serde_json::json;
 
-use super::console::{note, single_line};
+use super::console::note;
 use super::{ClientArgs, Failure, print};
 use crate::control::keys::{KEY_PREFIX, KeyInfo, KeyListing, KeyRemoval};
 use crate::control::{ControlRequest, Scope};

@@ -3,8 +3,10 @@
 use std::io::{self, IsTerminal};
 use std::path::Path;
 
+use coel_base::text::single_line;
+
 use super::Failure;
-use super::console::{note, note_part, single_line};
+use super::console::{note, note_part};
 use super::print::note_report;
 use crate::config::DataArgs;
 use crate::control::losses::KickPreview;

@@ -10,27 +10,28 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use clap::Args;
-use coel_model::internal::{
-    DraftSetup, EngineSettings, LocalSettings, Purpose, Reply, Speculation, threads_or_default,
-};
-use coel_model::kernels::kv::KvPrecision;
+use coel_kernels::kv::KvPrecision;
 use coel_model::nn::adapter::{LoadedAdapter, RowAdapter};
-use coel_model::serve::device::Device;
+use coel_model::serve::device_name::Device;
+use coel_model::serve::options::EngineSettings;
 use coel_model::serve::setup::ExecutorKind;
-use coel_model::tools::generate::LocalModel;
-use coel_model::tools::local::{LocalError, Resolved};
+use coel_model::speculation::Speculation;
+use coel_model::speculation::draft_model::DraftSetup;
+use coel_model::system::guest::threads_or_default;
+use coel_model::tools::local::reply::Reply;
+use coel_model::tools::local::settings::{LocalSettings, Purpose};
+use coel_model::tools::local::{LocalError, LocalModel, Resolved};
 use coel_model::tools::predictor::PredictorChoice;
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::slices::Precision;
-
-use super::console::note;
-use super::model_arg::model_dir;
-use super::{Failure, draft};
-use crate::config::Size;
+use coel_placement::size::Size;
+use coel_weights::folder::ModelFolder;
+use coel_weights::slices::Precision;
 
 pub use self::eval::Eval;
 pub use self::generate::Generate;
 pub use self::routing::{FitGateBias, Trace};
+use super::console::note;
+use super::model_arg::model_dir;
+use super::{Failure, draft};
 
 /// A model on this machine.
 #[derive(Debug, Args)]

@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use coel_model::weights::input::fault;
+use coel_base::text::printable;
 use coel_os::{program, service};
+use coel_weights::input::fault;
 
 use super::Failure;
-use super::console::{note, printable};
+use super::console::note;
 use super::detach::LOG_NAME;
 use crate::config::DataArgs;
 use crate::mesh::membership::data_folder::unusable_folder;

@@ -57,21 +57,20 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::{CommandFactory, Parser, Subcommand};
-use coel_model::weights::input::fault::without_errno;
-use coel_os::signals::{Stop, StopSignals, is_stdout_closed};
+use coel_os::signals::{Stop, StopSignals, end_on_closed_pipe, is_stdout_closed};
+use coel_weights::input::fault::without_errno;
 use futures::future::LocalBoxFuture;
+use telemetry::{CHAT_FILTER, COMMAND_FILTER, LogFormat, NODE_FILTER};
 
 use crate::config::{DataArgs, StartArgs, spelling};
 use crate::control::Scope;
-use crate::util::system::end_on_closed_pipe;
-use telemetry::{CHAT_FILTER, COMMAND_FILTER, LogFormat, NODE_FILTER};
 
 /// Prefix of a command's final error message.
 const ERROR_PREFIX: &str = "coel: ";
 
 /// Mixture-of-Experts language models, served by the machines you already have.
 #[derive(Debug, Parser)]
-#[command(name = "coel", version = crate::util::system::release(), arg_required_else_help = true)]
+#[command(name = "coel", version = coel_base::system::release(), arg_required_else_help = true)]
 struct Cli {
     /// Format of log lines on stderr; RUST_LOG sets the level [default: text, or plain events on a terminal].
     #[arg(long, global = true, env = "COEL_LOG_FORMAT", value_enum)]
@@ -444,7 +443,11 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         Err(failure) if cfg!(windows) && failure.code == 1 && is_stdout_closed() => ExitCode::FAILURE,
         Err(failure) => {
             // Write directly, because `note` may drop a message if the reader is slow.
-            let _ = writeln!(std::io::stderr(), "{ERROR_PREFIX}{}", console::message(&without_errno(&failure.message)));
+            let _ = writeln!(
+                std::io::stderr(),
+                "{ERROR_PREFIX}{}",
+                coel_base::text::message(&without_errno(&failure.message))
+            );
             ExitCode::from(failure.code)
         }
     }
@@ -471,7 +474,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
     };
     let filter = if is_verbose { NODE_FILTER } else { filter };
     telemetry::init_for_user(cli.log_format.or(is_verbose.then_some(LogFormat::Text)), filter);
-    coel_model::gpu::internal::let_gpus_sleep();
+    coel_gpu::let_gpus_sleep();
     match cli.command {
         Command::Run(run) => run.run(),
         Command::Up(up) => up.run(),

@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use coel_cloud::{Location, LocationError};
-use coel_model::weights::checkpoint::folder_of;
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::input::path;
+use coel_weights::checkpoint::folder_of;
+use coel_weights::folder::ModelFolder;
+use coel_weights::input::path;
 
 use super::print::Progress;
 use super::{Failure, block_on, console, paths};

@@ -5,9 +5,10 @@ use std::io::Write;
 use std::path::Path;
 
 use clap::Args;
+use coel_base::text::single_line;
 use serde::de::DeserializeOwned;
 
-use super::console::{note, single_line};
+use super::console::note;
 use super::joined::NOT_SYNCED;
 use super::on_demand::{self, Found, Models};
 use super::print::{self, Progress};

@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Arg, Command};
 use coel_cloud::{Location, LocationError};
-use coel_model::weights::checkpoint::{Checkpoint, folder_of};
-use coel_model::weights::input::fault;
-use coel_model::weights::input::path::{PathError, clean};
-use coel_model::weights::internal::read_bytes;
+use coel_weights::checkpoint::{Checkpoint, folder_of};
+use coel_weights::input::bytes::read_bytes;
+use coel_weights::input::fault;
+use coel_weights::input::path::{PathError, clean};
 
 use super::Failure;
 use crate::catalog::encoder_files::is_embedder;
@@ -23,7 +23,7 @@ use crate::import::ollama::OllamaModel;
 type BoxedError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Makes every path and location argument of `command` and its subcommands accept the forms that [`clean`] does.
-pub fn with_clean_paths(command: Command) -> Command {
+pub(crate) fn with_clean_paths(command: Command) -> Command {
     command.mut_args(with_clean_path).mut_subcommands(with_clean_paths)
 }
 

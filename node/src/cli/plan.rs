@@ -5,27 +5,27 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
 use clap::Args;
+use coel_base::text::single_line;
 use coel_cloud::Location;
-use coel_model::internal::cuda_overhead_bytes;
-use coel_model::kernels::kv::KvPrecision;
-use coel_model::tools::trace::RouteTrace;
-use coel_model::weights::input::text;
-use coel_placement::internal::{MachineGpu, MachineSettings, plan_machines};
-use coel_store::internal::Rounded;
-use coel_store::{Bounds, Precision, Slot, Split};
+use coel_common::trace::RouteTrace;
+use coel_kernels::kv::KvPrecision;
+use coel_model::serve::scratch::cuda_overhead_bytes;
+use coel_placement::budget::{Limits, ModelSizes};
+use coel_placement::size::{Rate, Size};
+use coel_placement::{Machine, MachineGpu, MachineSettings, PipelinePlan, Proposal, plan_machines};
+use coel_store::{Bounds, Precision, Rounded, Slot, Split};
+use coel_weights::input::text;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::console::{note, single_line};
+use super::console::note;
 use super::model_arg::open_headers;
 use super::paths::{self, FileForNode};
 use super::{ClientArgs, Failure, print};
-use crate::budget::{Limits, ModelSizes};
 use crate::config::toml_file::{self, Document};
-use crate::config::{KV_TOKENS, Rate, Size, keys, size, spelling};
+use crate::config::{KV_TOKENS, keys, size, spelling};
 use crate::control::{ControlRequest, Scope, request};
 use crate::import::ladder_sizes;
 use crate::monitor::status::{ModelState, PlanDocument};
-use crate::placement::{Machine, PipelinePlan, Proposal};
 use crate::util::rung_names::{self, RungNames};
 
 /// Maximum number of machines in a `--nodes` file.

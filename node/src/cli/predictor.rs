@@ -4,23 +4,24 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, value_parser};
+use coel_base::text::{message, stdout};
 use coel_model::offload::trained::PredictorMode;
-use coel_model::tools::generate::LocalModel;
+use coel_model::tools::local::LocalModel;
 use coel_model::tools::popularity::WINDOW_TOKENS;
 use coel_model::tools::predictor::{
     DecodeFigures, FILE_NAME, RecallReport, default_file, passages, run_texts, time_decode, train,
 };
 use coel_model::tools::text_file;
-use coel_model::weights::input::target;
+use coel_placement::size::Size;
+use coel_weights::input::target;
 use serde_json::json;
 
-use super::console::{message, note, stdout};
+use super::console::note;
 use super::local::LocalArgs;
 use super::model_arg::require_experts;
 use super::print::{self, Progress};
 use super::{Failure, Output};
 use crate::catalog::progress::Phase;
-use crate::config::Size;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Predictor {

@@ -12,25 +12,26 @@ use std::fmt::Display;
 use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
+use coel_base::text::{abridged, message, printable_json, single_line};
 use coel_store::{Bounds, Preference};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, ColumnConstraint, Table, Width};
+pub use description::description;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+pub use narrow::stdout;
+pub use plan::proposal;
+pub(crate) use plan::{best_alternative, helped_speeds, label_machines, relabel_plan, staged_proposal};
 use serde::Serialize;
+pub use status::{next_step_when_settled, status};
 
 use super::Failure;
-use super::console::{abridged, cell, message, note, printable_json, set_has_progress_bar, single_line};
+use super::console::{cell, note, set_has_progress_bar};
 use super::wrap::terminal_columns;
 use crate::catalog::progress::{Phase, Report};
 use crate::catalog::work::{Pace, time_left};
 use crate::mesh::now_ms;
 use crate::monitor::status::PlacementDetails;
 use crate::util::rung_names::RungNames;
-pub use description::description;
-pub use narrow::stdout;
-pub use plan::proposal;
-pub(crate) use plan::{best_alternative, helped_speeds, label_machines, relabel_plan, staged_proposal};
-pub use status::{next_step_when_settled, status};
 
 /// Maximum expert moves listed in text output. JSON output has all the moves in the log.
 const MOVES_SHOWN: usize = 8;

@@ -3,10 +3,10 @@
 use std::io::Write;
 use std::path::Path;
 
-use coel_store::internal::{MeshState, make_logs_private};
-use coel_store::{LogEnd, NodeId, Recovery, drop_ballast};
+use coel_base::text::stdout;
+use coel_store::{LogEnd, MeshState, NodeId, Recovery, drop_ballast, make_logs_private};
 
-use super::{Failure, console};
+use super::Failure;
 use crate::config::stored_formats;
 use crate::mesh::membership::readmission::Readmitted;
 use crate::mesh::membership::{identity, orphan, removal};
@@ -21,7 +21,7 @@ pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
     drop_ballast(data);
     let recovery = Recovery::open(data).await?;
     let node = recovery.node();
-    let mut out = console::stdout();
+    let mut out = stdout();
     writeln!(out, "{}", description(recovery.state(), node, recovery.last()))?;
     if !yes {
         writeln!(out, "Nothing was changed. Run it again with --yes to apply this.")?;

@@ -38,7 +38,7 @@ impl Restart {
             if stop::stop(data).await?.is_none() {
                 note("No node was running.");
             }
-            coel_model::internal::forget_failed_verdicts();
+            coel_model::serve::self_check::verdicts::forget_failed_verdicts();
             detach::launch(data, "", detached, async { Ok(()) }).await.map_err(|failure| {
                 let advice = "The node is stopped. `coel up --detach` starts it with its earlier settings";
                 Failure { message: format!("{}\n{advice}", failure.message), ..failure }

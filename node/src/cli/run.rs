@@ -4,7 +4,7 @@ use std::path::Path;
 
 use clap::Args;
 use coel_api::service::ModelInfo;
-use coel_base::internal::shell_flag;
+use coel_base::shell::shell_flag;
 
 use super::chat::{self, ChatArgs};
 use super::console::note;

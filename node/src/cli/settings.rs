@@ -4,12 +4,12 @@ use std::convert::Infallible;
 use std::io::Write;
 
 use anyhow::anyhow;
-use coel_store::internal::REPLICAS_MAX;
-use coel_store::{Bounds, Preference};
+use coel_base::text::single_line;
+use coel_store::{Bounds, Preference, REPLICAS_MAX};
 use serde::Serialize;
 use serde_json::json;
 
-use super::console::{note, single_line};
+use super::console::note;
 use super::{ClientArgs, Failure, ScopedArgs, print};
 use crate::config::spelling;
 use crate::control::request::Plan;

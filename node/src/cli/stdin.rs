@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use coel_os::stdin::{self, Kind};
 use coel_os::text::{self, Decoder};
+use coel_placement::size::Size;
 
 use super::console::note;
-use crate::config::Size;
 
 /// The help of `--stdin`.
 pub const SHORT_HELP: &str = "Always read stdin to its end and put it before the prompt";

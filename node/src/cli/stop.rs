@@ -4,9 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use coel_base::text::single_line;
 use tokio::time::{sleep, timeout};
 
-use super::console::{note, single_line};
+use super::console::note;
 use super::models::Named;
 use super::{ClientArgs, Failure, Output};
 use crate::config::DataArgs;

@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use coel_adapters::ChatFormat;
-use coel_model::internal::read_template;
+use coel_base::text::{printable, single_line};
+use coel_model::text::chat::replacement::read_template;
 
-use super::console::{note, printable, single_line};
+use super::console::note;
 use super::{ClientArgs, Failure, models, print};
 use crate::control::template::ModelTemplate;
 use crate::control::{ControlRequest, Scope};

@@ -3,28 +3,34 @@
 mod args;
 mod display;
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, Instant},
+};
 
 use coel_adapters::{Adapter, AdapterError, peft};
-use coel_model::weights::config::ModelSpec;
-use coel_model::weights::input::{self, path::clean};
-use coel_os::path::canonicalize;
-use coel_os::signals::{Stop, StopSignals};
-use coel_train::internal::summarize_problems;
-use coel_train::{Dataset, Error, Job, LocalModel, Pipeline, Run, StageError, examples_folder};
+use coel_base::text::single_line;
+use coel_os::{
+    path::canonicalize,
+    signals::{Stop, StopSignals},
+};
+use coel_train::{Dataset, Error, Job, LocalModel, Pipeline, Run, StageError, examples_folder, summarize_problems};
+use coel_weights::{
+    config::ModelSpec,
+    input::{self, path::clean},
+};
 
 pub(super) use self::args::Train;
 use self::display::{Destination, Display};
-use super::console::{note, single_line};
-use super::model_arg::model_dir;
-use super::print::Progress;
-use super::{Failure, block_on, template};
-use crate::catalog::progress::Phase;
-use crate::control::training::Mesh;
-use crate::control::{Scope, adapters};
+use super::{Failure, block_on, console::note, model_arg::model_dir, print::Progress, template};
+use crate::{
+    catalog::progress::Phase,
+    control::{Scope, adapters, training::Mesh},
+};
 
 /// The maximum number of retries after losing a stage. A new checkpoint resets the count.
 const STAGES_LOST_MAX: usize = 3;

@@ -6,22 +6,23 @@ use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use coel_model::weights::input::text::Reader;
+use coel_base::text::single_line;
+use coel_placement::budget::Limits;
+use coel_placement::size::Size;
+use coel_placement::size::number::unquote;
 use coel_store::Log;
+use coel_weights::input::text::Reader;
 use futures::FutureExt;
 use tokio::sync::oneshot;
 use tracing::warn;
 
 use super::chat::api::{ChatApi, Node};
-use super::console::{note, single_line};
+use super::console::note;
 use super::detach::{self, DetachArgs, Role};
 use super::on_demand::{self, Found};
 use super::provision::{self, Goal, WantedModel};
 use super::{Failure, draft, events, interruptible, joined, telemetry};
-use crate::config::spelling::unquote;
-use crate::config::{
-    DataArgs, FILE_NAME, Flags, Limits, NodeConfig, Settings, Size, StartArgs, Startup, remember_has_api_key,
-};
+use crate::config::{DataArgs, FILE_NAME, Flags, NodeConfig, Settings, StartArgs, Startup, remember_has_api_key};
 use crate::control::NodeFile;
 use crate::mesh::admission::invite::Invite;
 use crate::runtime::{self, Exit, Origin, RunError, Shutdown};

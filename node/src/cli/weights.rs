@@ -12,20 +12,22 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use coel_base::text::single_line;
 use coel_cloud::Location;
+use coel_placement::size::Size;
 use coel_store::{Precision, drop_ballast};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use summary::Totals;
+use which::Which;
 
-use super::console::{note, set_has_progress_bar, single_line};
-use super::paths;
+use super::console::{note, set_has_progress_bar};
 use super::print::LINE_PERIOD;
 use super::read_only::ShadowFolder;
-use super::{Failure, ScopedArgs, print, until_ctrl_c, until_interrupted};
+use super::{Failure, ScopedArgs, paths, print, until_ctrl_c, until_interrupted};
 use crate::catalog::inventory::parts::{Extent, Selection};
 use crate::catalog::progress::Report as Progress;
-use crate::config::Size;
 use crate::control::{ControlError, ControlRequest, Reply, Scope};
 use crate::mesh::membership::data_folder::unusable_folder;
 use crate::mesh::now_ms;
@@ -33,8 +35,6 @@ use crate::runtime::{self, RunError};
 use crate::weights::{
     Did, ExportFiles, FetchFrom, Listing, Report, Step, Talk, Task, leftover_notice, precision_named, run_stopped,
 };
-use summary::Totals;
-use which::Which;
 
 /// Minimum interval between progress events with `--json`.
 const EVENT_PERIOD: Duration = Duration::from_millis(250);
@@ -465,7 +465,7 @@ impl Screen {
             writeln!(std::io::stdout(), "{}", single_line(&line))?;
         }
         if let Some(outcome) = &report.outcome {
-            writeln!(super::console::stdout(), "{outcome}")?;
+            writeln!(coel_base::text::stdout(), "{outcome}")?;
         }
         Ok(())
     }
@@ -483,7 +483,7 @@ impl Drop for Screen {
 /// Writes one JSON line.
 fn event(kind: &str, mut fields: Value) -> std::io::Result<()> {
     fields["event"] = kind.into();
-    writeln!(std::io::stdout(), "{}", super::console::printable_json(&fields.to_string()))
+    writeln!(std::io::stdout(), "{}", coel_base::text::printable_json(&fields.to_string()))
 }
 
 /// A step as JSON, with a ladder's `rung` beside its `slice`.

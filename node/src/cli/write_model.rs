@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use coel_model::tools::synth::SynthSpec;
-use coel_model::weights::input::{path, target};
-use coel_model::weights::slicing::slice_checkpoint;
+use coel_weights::input::{path, target};
+use coel_weights::slicing::slice_checkpoint;
 
 use super::Failure;
 use super::model_arg::model_dir;

@@ -1,7 +1,7 @@
 //! The value of `--device`: one device, or a list of GPUs that each run a pipeline stage.
 
-use coel_model::gpu::internal::{CPU_ONLY, HAS_BACKENDS};
-use coel_model::serve::device::{Device, DeviceError};
+use coel_gpu::hardware::{CPU_ONLY, HAS_BACKENDS};
+use coel_model::serve::device_name::{Device, DeviceError};
 use coel_store::Slot;
 
 use super::spelling;

@@ -4,18 +4,20 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args};
+use coel_common::rounding::WireMode;
 use coel_gossip::Multiaddr;
-use coel_model::internal::{EngineSettings, threads_or_default};
-use coel_model::kernels::kv::KvPrecision;
+use coel_kernels::kv::KvPrecision;
 use coel_model::lossy::{Fuse, LossySettings, Prune};
-use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::KlBudget;
 use coel_model::offload::trained::PredictorMode;
+use coel_model::serve::options::EngineSettings;
 use coel_model::serve::setup::ExecutorKind;
+use coel_model::system::guest::threads_or_default;
+use coel_placement::size::{Rate, Size};
 use coel_store::{Bounds, Split};
 use serde::Deserialize;
 
-use super::{Priority, Rate, Size, devices, keys, size};
+use super::{Priority, devices, keys, size};
 
 // Headings of `--help`.
 pub(crate) const NODE: &str = "Node";

@@ -1,9 +1,10 @@
 //! The values that a node's configuration refuses, each with the key that sets it.
 
 use coel_api::http::{BadOrigin, BindRefused};
+use coel_placement::size::Size;
 
 use super::devices::{BadDevices, NoGpuBackends};
-use super::{ConfigError, NAME_BYTES_MAX, Size, THREADS_MAX};
+use super::{ConfigError, NAME_BYTES_MAX, THREADS_MAX};
 
 /// A setting that is out of range, or conflicts with another. The message names flags.
 #[derive(Debug, thiserror::Error)]

@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use coel_gossip::Multiaddr;
-use coel_model::weights::input::path::clean;
+use coel_placement::size::number::unquote;
+use coel_weights::input::path::clean;
 use serde::Deserializer;
 
-use super::spelling::{self, BadValue, list, optional, parsed, unquote};
+use super::spelling::{self, BadValue, list, optional, parsed};
 
 pub(crate) fn from_text<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(from: D) -> Result<Option<T>, D::Error> {
     optional(from, str::parse)

@@ -20,36 +20,34 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use clap::builder::{OsStr, Resettable};
-use coel_gossip::Multiaddr;
-use coel_gossip::status::Policy;
-use coel_model::internal::{DraftModel, EngineSettings, Yields};
-use coel_model::nn::rounding::WireMode;
-use coel_model::nn::wire_costs::KlBudget;
-use coel_model::serve::device::Device;
-use coel_model::serve::setup::ExecutorKind;
-use coel_model::system::memory_bytes;
-use coel_model::weights::input::{fault, text};
-use coel_model::weights::internal::without_path;
-use coel_store::Split;
-use serde::Deserialize;
-use toml::de::DeTable;
-
 use coel_api::http::{self, Auth, Cors};
 use coel_base::system;
-
-pub use coel_os::folders::user_folder;
-pub use coel_placement::budget::Limits;
-pub use coel_placement::size::{BadRate, BadSize, Rate, Size};
+use coel_common::rounding::WireMode;
+use coel_gossip::{Multiaddr, Policy};
+use coel_model::nn::wire_costs::KlBudget;
+use coel_model::serve::device_name::Device;
+use coel_model::serve::options::EngineSettings;
+use coel_model::serve::setup::ExecutorKind;
+use coel_model::speculation::draft_model::DraftModel;
+use coel_model::system::guest::Yields;
+use coel_model::system::memory_bytes;
+use coel_placement::budget::Limits;
+use coel_placement::size::{Rate, Size};
+use coel_store::Split;
+use coel_weights::input::fault::without_path;
+use coel_weights::input::{fault, text};
 pub(crate) use devices::{check_vram, parse_devices};
 pub(crate) use flags::Flags;
 use invalid::InvalidSetting;
 pub(crate) use remembered::{Settings, remember_has_api_key};
+use serde::Deserialize;
 pub(crate) use startup::{StartArgs, Startup};
-pub use tls::TlsFiles;
+pub(crate) use tls::TlsFiles;
+use toml::de::DeTable;
 use toml_file::Document;
 
 /// Name of the configuration file in the data folder.
-pub const FILE_NAME: &str = "coel.toml";
+pub(crate) const FILE_NAME: &str = "coel.toml";
 /// Share of the machine's memory that a node takes by default.
 const MEMORY_SHARE: f64 = 0.75;
 /// Default KV cache of a node in tokens: enough for a few chats, small beside the experts.
@@ -57,7 +55,7 @@ pub const KV_TOKENS: usize = 4096;
 /// Default budget of the prompt cache on disk: a few chats of 32,000 tokens on a mid-sized model.
 pub(crate) const CACHE_DISK_BYTES: u64 = 4 << 30;
 /// Longest name of a node, in bytes. Admission refuses a longer one.
-pub const NAME_BYTES_MAX: usize = 64;
+pub(crate) const NAME_BYTES_MAX: usize = 64;
 /// Default port for peers, TCP and UDP.
 const PEER_PORT: u16 = 4600;
 /// Default port of the HTTP API.
@@ -446,9 +444,10 @@ fn default_memory() -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use coel_model::kernels::kv::KvPrecision;
+    use coel_kernels::kv::KvPrecision;
     use coel_store::Bounds;
+
+    use super::*;
 
     fn resolve(file: &str, args: Flags) -> Result<NodeConfig, ConfigError> {
         let data = tempfile::tempdir().unwrap();

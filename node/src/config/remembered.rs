@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf, absolute};
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
-use coel_base::internal::shell_flag;
-use coel_model::weights::input::{fault, json};
-use coel_model::weights::internal::read_regular;
+use coel_base::shell::shell_flag;
 use coel_store::replace_file;
+use coel_weights::input::bytes::read_regular;
+use coel_weights::input::{fault, json};
 use serde::{Deserialize, Serialize};
 
 use super::{ConfigError, Flags};

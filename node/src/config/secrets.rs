@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use coel_base::internal::shell_path;
+use coel_base::shell::shell_path;
 use coel_os::access::is_private;
 
 /// A file with a secret that is not private. Its message has the remedy.

@@ -6,10 +6,8 @@ use std::fmt;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use coel_placement::size::number::{BadNumber, Decimal, is_blank};
+use coel_placement::size::number::{BadNumber, Decimal, is_blank, unquote};
 use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
-
-pub use coel_placement::size::number::unquote;
 
 /// Text that is not a value of the expected kind.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

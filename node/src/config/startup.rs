@@ -11,14 +11,15 @@ use anyhow::anyhow;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use coel_model::nn::wire_costs::WireSetting;
-use coel_model::serve::device::Device;
+use coel_model::serve::device_name::Device;
+use coel_placement::size::Rate;
+use coel_placement::size::number::unquote;
 
 use super::invalid::InvalidSetting;
 use super::remembered::{Settings, flag, had_api_key, keys};
 use super::secrets::ExposedSecret;
-use super::spelling::unquote;
 use super::toml_file::Document;
-use super::{ConfigError, FILE_NAME, File, Flags, NodeConfig, PEER_PORT, Rate, data_folder, default_listen};
+use super::{ConfigError, FILE_NAME, File, Flags, NodeConfig, PEER_PORT, data_folder, default_listen};
 
 /// The value of `--reset` that stands for every setting.
 const ALL: &str = "all";
@@ -251,9 +252,10 @@ impl Startup {
 
 #[cfg(test)]
 mod tests {
+    use coel_model::serve::setup::ExecutorKind;
+
     use super::*;
     use crate::config::KV_TOKENS;
-    use coel_model::serve::setup::ExecutorKind;
 
     struct Folder(tempfile::TempDir);
 

@@ -8,25 +8,24 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use coel_model::weights::input::fault;
-use coel_store::{blobs, log, manifest, replace_file};
+use coel_base::system;
+use coel_placement::size::Size;
+use coel_store::{ENTRY_FORMAT, INDEX_FORMAT, MANIFEST_FORMAT, SNAPSHOT_FORMAT, replace_file};
+use coel_weights::input::fault;
 use serde::{Deserialize, Serialize};
 
-use super::Size;
-use coel_base::system;
-
 const FILE_NAME: &str = "formats.json";
-const SLICES_FORMAT: u32 = match u32::from_str_radix(coel_model::weights::slices::FORMAT, 10) {
+const SLICES_FORMAT: u32 = match u32::from_str_radix(coel_weights::slices::FORMAT, 10) {
     Ok(version) => version,
     Err(_) => panic!("the slice format is a number"),
 };
 
 /// The newest version of each format that this release reads and writes. `docs/formats.md` lists the files.
 const SUPPORTED: [(&str, u32); 6] = [
-    ("log", log::ENTRY_FORMAT),
-    ("snapshots", log::SNAPSHOT_FORMAT),
-    ("index", blobs::INDEX_FORMAT),
-    ("manifests", manifest::FORMAT),
+    ("log", ENTRY_FORMAT),
+    ("snapshots", SNAPSHOT_FORMAT),
+    ("index", INDEX_FORMAT),
+    ("manifests", MANIFEST_FORMAT),
     ("slices", SLICES_FORMAT),
     ("side_files", 1),
 ];
@@ -106,6 +105,8 @@ pub(crate) fn record(data: &Path) -> Result<(), FormatsError> {
 
 #[cfg(test)]
 mod tests {
+    use coel_store::ENTRY_FORMAT;
+
     use super::*;
 
     #[test]
@@ -113,7 +114,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let (data, path) = (folder.path(), folder.path().join(FILE_NAME));
         record(data).unwrap();
-        assert_eq!(read(data).unwrap().unwrap().formats["log"], log::ENTRY_FORMAT);
+        assert_eq!(read(data).unwrap().unwrap().formats["log"], ENTRY_FORMAT);
         std::fs::write(&path, r#"{"release": "0.0.1", "formats": {"log": 1}}"#).unwrap();
         record(data).unwrap();
         assert_eq!(read(data).unwrap().unwrap().formats.len(), SUPPORTED.len());

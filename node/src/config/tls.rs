@@ -3,8 +3,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use coel_api::internal::{BadTls, Tls};
-use coel_model::weights::input::text;
+use coel_api::http::tls::{BadTls, Tls};
+use coel_weights::input::text;
 
 use super::invalid::InvalidSetting;
 use super::toml_file::PRIVATE_KEY_MARK;

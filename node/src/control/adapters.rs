@@ -10,8 +10,10 @@ pub(crate) mod rescue;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+pub(crate) use client::{download, list, model_spec, pinned_id, publish, remove, roll_back};
 use coel_adapters::check_name;
 use coel_adapters::stored::{MANIFEST_BYTES_MAX, Manifest};
+use coel_base::system::run_blocking;
 use coel_store::{BlobId, ModelId};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep};
@@ -24,8 +26,6 @@ pub(crate) use crate::deployment::adapters::Published;
 use crate::deployment::adapters::{Adapted, AdapterStatus, Registry};
 use crate::import::Importer;
 use crate::mesh::ModelView;
-use crate::util::system::run_blocking;
-pub(crate) use client::{download, list, model_spec, pinned_id, publish, remove, roll_back};
 
 /// The longest that a command waits for a starting node to read a model that has adapters.
 const START_WAIT: Duration = Duration::from_secs(10);

@@ -11,7 +11,7 @@ use super::heap::on_heap;
 use super::request::{Import, Pull};
 use crate::catalog::progress::Report;
 use crate::import::pull::pull_until;
-use crate::import::restore::{restore_whole, restore_with_notes};
+use crate::import::restore::{self, restore_whole};
 use crate::import::{AddOptions, ImportFailure, Importer, Until, import_until};
 
 pub(super) async fn import(client: &mut Conversation, importer: &Importer, import: Import) -> anyhow::Result<Value> {
@@ -53,7 +53,7 @@ pub(super) async fn restore(
     name: Option<String>,
 ) -> anyhow::Result<ModelInfo> {
     let mut notes = Vec::new();
-    let restored = on_heap(|| restore_with_notes(importer, name, &mut notes)).await;
+    let restored = on_heap(|| restore::restore(importer, name, &mut notes)).await;
     report_notes(client, notes).await;
     Ok(restored?)
 }

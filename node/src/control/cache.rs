@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_model::internal::disk::StoredModel;
+use coel_model::serve::disk::StoredModel;
 use coel_store::{ModelId, NodeId};
 use serde::{Deserialize, Serialize};
 

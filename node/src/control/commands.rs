@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use coel_cloud::Waits;
+use coel_placement::Unplaceable;
+use coel_placement::models::Unloadable;
 use coel_store::{Bounds, Command, ExpertId, NodeId, Outcome, Precision, Preference, Refusal};
 use serde_json::Value;
 use tokio::sync::mpsc;
@@ -20,8 +22,6 @@ use crate::mesh::membership::members::FAREWELL;
 use crate::mesh::membership::names::{find_member, to_forget};
 use crate::mesh::view::Changes;
 use crate::mesh::{MeshView, ModelView, PROPOSE_DEADLINE, ProposalError, now_ms};
-use crate::placement::Unplaceable;
-use crate::placement::models::Unloadable;
 use crate::weights;
 
 /// Interval for retrying a member's removal, and for polling until it has taken effect.

@@ -1,10 +1,9 @@
 //! The reply to `coel show`: what a registered model is, and which members hold it.
 
-use coel_api::internal::capabilities;
 use coel_api::service::ModelDetails;
-use coel_model::internal::USER_TEMPLATE;
-use coel_store::internal::MeshState;
-use coel_store::{ModelId, NodeId, NodeLabels};
+use coel_api::service::encoders::capabilities;
+use coel_model::text::chat::sources::USER_TEMPLATE;
+use coel_store::{MeshState, ModelId, NodeId, NodeLabels};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::encoders::owner;

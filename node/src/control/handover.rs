@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::internal::MeshState;
-use coel_store::{Deployment, ExpertId, ModelId, NodeId, Placement};
+use coel_store::{Deployment, ExpertId, MeshState, ModelId, NodeId, Placement};
 
 /// The leaving node's view of the model.
 pub struct Handover<'a> {
@@ -82,7 +81,7 @@ impl Takeover {
 }
 
 /// Whether a handover of the last copies in `before` also covers every model of `now`, with all of its parts.
-pub fn has_same_weights(before: &MeshState, now: &MeshState) -> bool {
+pub(crate) fn has_same_weights(before: &MeshState, now: &MeshState) -> bool {
     let has_same_extras = now.models.iter().all(|(id, record)| {
         let earlier = before.record(*id);
         record.details.frame == earlier.details.frame

@@ -3,16 +3,15 @@
 use std::ops::RangeInclusive;
 use std::path::Path;
 
+use coel_base::system::run_blocking;
 use coel_os::channel::Stream;
-use coel_store::Log;
-use coel_store::internal::{LogItem, LogReader};
+use coel_store::{Log, LogItem, LogReader};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 
 use super::client::broken;
 use super::{ControlError, ControlRequest, Conversation, Scope, explain_older};
 use crate::monitor::history::{History, HistoryEntry};
-use crate::util::system::run_blocking;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

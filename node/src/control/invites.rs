@@ -1,8 +1,7 @@
 //! Issues, lists and revokes invites.
 
 use anyhow::anyhow;
-use coel_store::internal::MeshState;
-use coel_store::{Command, Invite, NodeId, TokenHash, Update};
+use coel_store::{Command, Invite, MeshState, NodeId, TokenHash, Update};
 use data_encoding::HEXLOWER;
 
 use super::InviteInfo;
@@ -45,7 +44,7 @@ fn invite_id(token: &TokenHash) -> String {
 
 /// Finds an invite by its id or its full text.
 fn invite_named(state: &MeshState, text: &str) -> Result<TokenHash, InviteError> {
-    let id = crate::config::spelling::unquote(text).to_ascii_lowercase();
+    let id = coel_placement::size::number::unquote(text).to_ascii_lowercase();
     // An invite is secret even if it is damaged or for another mesh, so errors quote only its id.
     let line = text.parse::<InviteLine>();
     if line.is_err() && id.len() <= INVITE_ID_BYTES_MAX {

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::{anyhow, bail};
-use coel_store::internal::{Access, ApiKey};
-use coel_store::{NodeId, TokenHash, Update};
+use coel_store::{Access, ApiKey, NodeId, TokenHash, Update};
 use serde::{Deserialize, Serialize};
 
 use super::commands::check_quorum;

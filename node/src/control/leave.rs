@@ -1,14 +1,13 @@
 //! `coel leave` on the node: hands over its part of every model, then leaves the mesh.
 
-pub(crate) mod order;
+pub mod order;
 
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use coel_store::internal::{MeshState, stranded_by_leaving};
-use coel_store::{Command, NodeId};
+use coel_store::{Command, MeshState, NodeId, stranded_by_leaving};
 use futures::future::{BoxFuture, join_all};
 use tokio::time::timeout;
 use tracing::warn;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::internal::MeshState;
-use coel_store::{BlobId, Blobs, NodeId};
+use coel_base::system::run_blocking;
+use coel_store::{BlobId, Blobs, MeshState, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::commands::check_quorum;
@@ -14,7 +14,6 @@ use crate::catalog::inventory::replicas::DiskFacts;
 use crate::import::Importer;
 use crate::mesh::membership::names::find_member;
 use crate::mesh::weights::quota::Disk;
-use crate::util::system::run_blocking;
 
 /// What the mesh would lose with a member.
 #[derive(Debug, Serialize, Deserialize)]

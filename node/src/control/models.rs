@@ -4,7 +4,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use coel_base::internal::shell_operand;
+use coel_base::shell::shell_operand;
+use coel_base::system::run_blocking;
 use coel_store::Update;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
@@ -22,7 +23,6 @@ use crate::import::Importer;
 use crate::mesh::MeshView;
 use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::q8_gain::Q8Gain;
-use crate::util::system::run_blocking;
 
 /// Names that always mean the default model.
 const RESERVED: [&str; 2] = ["default", "coel"];

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use anyhow::{Context, bail};
-use coel_model::tools::trace::RouteTrace;
-use coel_placement::internal::{MachineSettings, PlanFacts, plan_machines};
+use coel_base::system::run_blocking;
+use coel_common::trace::RouteTrace;
+use coel_placement::{Liveness, Machine, MachineSettings, PipelinePlan, PlanFacts, Proposal, plan_machines};
 use coel_store::{NodeId, Split};
 use serde_json::Value;
 
@@ -14,8 +15,6 @@ use super::request::Plan;
 use crate::mesh::ModelView;
 use crate::mesh::planning::reports::gather_for;
 use crate::monitor::status::{PlacementDetails, PlanDocument};
-use crate::placement::{Liveness, Machine, PipelinePlan, Proposal};
-use crate::util::system::run_blocking;
 
 /// Runs the planner for `model` without applying the result.
 pub(super) async fn plan(model: Option<ModelHandles>, Plan { trace, answers, split }: Plan) -> anyhow::Result<Value> {

@@ -253,6 +253,11 @@ mod until_flags {
     }
 }
 
+/// Whether `line` decodes as a control request, for the fuzzer.
+pub fn is_control_request(line: &[u8]) -> bool {
+    serde_json::from_slice::<RequestLine>(line).is_ok()
+}
+
 #[cfg(test)]
 mod tests {
     use std::assert_matches;

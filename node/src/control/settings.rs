@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use coel_store::internal::{MeshState, REPLICAS_DEFAULT};
-use coel_store::{Bounds, Preference, Update};
+use coel_store::{Bounds, MeshState, Preference, REPLICAS_DEFAULT, Update};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 

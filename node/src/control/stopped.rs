@@ -8,12 +8,11 @@ use std::sync::Arc;
 
 use coel_api::service::ModelDetails;
 use coel_model::text::model::TextModel;
-use coel_model::weights::config::ModelSpec;
-use coel_store::internal::MeshState;
-use coel_store::{BlobError, Blobs, Log, LogError, Manifest, ModelId, NodeId, Recovery, Wish};
+use coel_placement::budget::ModelSizes;
+use coel_store::{BlobError, Blobs, Log, LogError, Manifest, MeshState, ModelId, NodeId, Recovery, Wish};
+use coel_weights::config::ModelSpec;
 
 use super::description::{Description, Holder};
-use crate::budget::ModelSizes;
 use crate::catalog::blob_users::stored_manifest;
 use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::registry::text_files;

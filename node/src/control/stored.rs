@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::internal::Nesting;
-use coel_store::{BlobEntry, Blobs, ExpertId, Manifest, Precision, Segment, Slices};
+use coel_store::{BlobEntry, Blobs, ExpertId, Manifest, Nesting, Precision, Segment, Slices};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::registry::{ExtraFiles, text_files};

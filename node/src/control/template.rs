@@ -2,13 +2,14 @@
 
 use anyhow::{Context, anyhow};
 use coel_adapters::ChatFormat;
-use coel_model::internal::{USER_TEMPLATE, template_source};
+use coel_base::system::run_blocking;
+use coel_model::text::chat::replacement::template_source;
+use coel_model::text::chat::sources::USER_TEMPLATE;
 use coel_store::{ModelDetails, ModelId, Update};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::registry::ModelRegistry;
 use crate::mesh::MeshView;
-use crate::util::system::run_blocking;
 
 /// The chat template that a model uses.
 #[derive(Debug, Serialize, Deserialize)]

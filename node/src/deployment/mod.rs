@@ -4,34 +4,27 @@
 //! of them. All state of the serving path is reached through these handles, and none of it is global. Status and the
 //! dashboard read that state, but this module does not depend on them.
 
-pub(crate) mod encoders;
-pub mod experts;
+pub mod encoders;
+pub(crate) mod experts;
 pub(crate) mod gate;
-pub mod generation;
+pub(crate) mod generation;
 pub mod hosting;
 mod models;
 pub(crate) mod purge;
-pub(crate) mod readiness;
+pub mod readiness;
 pub(crate) mod served;
-pub(crate) mod stages;
+pub mod stages;
 mod tasks;
 
 use std::sync::Arc;
 
 use coel_api::service::ServiceError;
+use coel_base::metrics::Metrics;
+use coel_model::speculation::draft_model::VocabularyMismatch;
+use coel_model::system::guest::Yields;
+use coel_placement::budget::Limits;
 use coel_store::{Blobs, ModelId};
 use coel_transfer::fetch::Fetcher;
-
-use coel_model::internal::{VocabularyMismatch, Yields};
-
-use crate::catalog::cloud::CloudModels;
-use crate::catalog::imports::Imports;
-use crate::catalog::registry::ModelRegistry;
-use crate::config::{Limits, NodeConfig};
-use crate::mesh::planning::reports::{ModelMeasurements, OwnTraffic};
-use crate::mesh::{MeshView, ModelOffer, ModelView};
-use crate::util::lifecycle::Lifecycle;
-use crate::util::metrics::Metrics;
 use encoders::Encoders;
 use experts::caller::{ModelCaller, ModelCallerHandles};
 use gate::OwnGate;
@@ -39,9 +32,17 @@ use generation::{AnswerGate, RequestHandles, Requests};
 pub(crate) use hosting::adapters;
 use hosting::{Broker, Loaded, ModelHosting, PartStore};
 pub(crate) use models::{Admitter, Hold, LocalDeployments, Supervisor, UnknownModel, resolve_model};
-pub use models::{ModelShare, ModelState, ModelSummary};
+pub use models::{ModelState, ModelSummary};
 use readiness::ModelReadiness;
 use stages::{StageHandles, Stages};
+
+use crate::catalog::cloud::CloudModels;
+use crate::catalog::imports::Imports;
+use crate::catalog::registry::ModelRegistry;
+use crate::config::NodeConfig;
+use crate::mesh::planning::reports::{ModelMeasurements, OwnTraffic};
+use crate::mesh::{MeshView, ModelOffer, ModelView};
+use crate::util::lifecycle::Lifecycle;
 
 /// The parts of a node that a deployment uses but does not own.
 pub(crate) struct DeploymentHandles {
@@ -133,7 +134,7 @@ impl LocalDeployment {
             metrics: metrics.clone(),
             lifecycle: lifecycle.clone(),
             newcomer: node.newcomer,
-            rows_max: experts::wire::rows_max,
+            rows_max: coel_calls::wire::rows_max,
         };
         let readiness = ModelReadiness {
             view: view.clone(),

@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::internal::{MeshState, import_note};
-use coel_store::{BlobError, BlobId, Blobs, Manifest, ModelId, Removed, Update};
+use coel_base::system::run_blocking;
+use coel_store::{BlobError, BlobId, Blobs, Manifest, MeshState, ModelId, Removed, Update, import_note};
 use coel_transfer::fetch::Fetcher;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -27,7 +27,6 @@ use crate::catalog::registry::{ModelRegistry, extra_files_path};
 use crate::catalog::{records, unrecorded, variants};
 use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::weights::quota::Disk;
-use crate::util::system::run_blocking;
 
 /// The pause after a purge that could not finish. It doubles up to the maximum, since each attempt is a log entry.
 const RETRY_MIN: Duration = Duration::from_millis(50);

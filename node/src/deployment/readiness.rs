@@ -3,24 +3,23 @@
 //! A node is ready when it runs all layers or has a live route through them, and every expert has a live replica. A
 //! model that is not loaded counts as ready if a request would load it.
 
-pub(crate) mod conditions;
+pub mod conditions;
 
 use std::sync::Arc;
 
 use coel_api::service::Readiness;
-use coel_store::ModelId;
-use coel_store::internal::ModelSnapshot;
+use coel_calls::dispatch::MissingExperts;
+use coel_placement::LeaderReport;
+use coel_placement::size::Size;
+use coel_store::{ModelId, ModelSnapshot};
 use tokio::sync::watch;
 
 use self::conditions::{Conditions, Layers, Unready};
-use super::experts::dispatch::MissingExperts;
 use super::hosting::coverage::Coverage;
 use super::hosting::{LoadProgress, Loaded};
 use super::stages;
 use crate::catalog::imports::Imports;
-use crate::config::Size;
 use crate::mesh::{MeshView, ModelView};
-use crate::placement::LeaderReport;
 
 const CATCHING_UP: &str = "catching up with the placement log";
 

@@ -3,19 +3,19 @@
 
 use std::sync::Arc;
 
+use coel_base::metrics::Metrics;
+use coel_calls::wire::{self, model_tag};
 use coel_gossip::{Access, Multiaddr};
 use coel_store::ModelId;
 use coel_transfer::uploads::Uploads;
 
 use super::experts::host::{self, Hosts};
 use super::experts::shares::SpareCpu;
-use super::experts::wire::{self, model_tag};
 use super::hosting::{LoadProgress, watch_space};
 use super::{DeploymentHandles, LocalDeployment, LocalDeployments, encoders, stages};
 use crate::mesh::advert::{self, direct};
 use crate::mesh::planning::{leader, reports, residency, routing};
 use crate::mesh::rpc::server::{BoxTask, Calls};
-use crate::util::metrics::Metrics;
 
 /// Passes the node-wide tasks to `spawn`, with their names. None of them ends while the node runs.
 pub(crate) fn start(

@@ -5,22 +5,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use coel_cloud::Location;
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::folder::ModelFolder;
-use coel_placement::internal::PagingForecast;
-use coel_store::internal::{Ladder, Provenance, Rung};
-use coel_store::state::apply::MODELS_MAX;
-use coel_store::{BlobId, Bounds, ModelId, Split};
+use coel_placement::budget::{ModelSizes, Unmet};
+use coel_placement::models::paging::PagingForecast;
+use coel_placement::models::{Shortage, Unloadable};
+use coel_store::{BlobId, Bounds, Ladder, MODELS_MAX, ModelId, Provenance, Rung, Split};
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::folder::ModelFolder;
 use tracing::warn;
 
 use super::error::Conflict;
 use super::files::{self, Files};
 use super::ollama::OllamaModel;
 use super::{ImportError, Importer};
-use crate::budget::{ModelSizes, Unmet};
 use crate::catalog::inventory::succession::Origin;
 use crate::catalog::registry::{ModelMeta, RegistryError};
-use crate::placement::models::{Shortage, Unloadable};
 
 /// Placeholder for the id of a new model, which is known only once all its weights are hashed.
 const NEW_MODEL: ModelId = ModelId([0; 32]);

@@ -2,31 +2,31 @@
 
 use std::sync::Arc;
 
-use coel_base::internal::{MemoryLedger, MemoryUse};
+use coel_base::memory::{MemoryLedger, MemoryUse};
 use coel_model::text::tokenizer::TokenizerError;
 use coel_model::tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT};
 use coel_model::tools::survey::{self, Calibration, Survey, SurveySource};
-use coel_model::weights::error::LoadError;
-use coel_model::weights::internal::table_layer;
-use coel_model::weights::layout::ExpertId;
-use coel_model::weights::memory::{Buffer, WeightBytes};
-use coel_model::weights::parts::PartKind;
-use coel_model::weights::slices::{PartBlobs, Precision};
-use coel_model::weights::tensors::Tensors;
+use coel_os::process::trim_heap;
+use coel_placement::budget::ModelSizes;
+use coel_placement::ids::to_store;
 use coel_store::{BlobEntry, Blobs, Loss, Manifest, Model, ModelDetails, ModelId, PartEntry, Slices};
 use coel_transfer::exact::{mapped_tensors, verify_if_changed};
+use coel_weights::error::LoadError;
+use coel_weights::layout::ExpertId;
+use coel_weights::layout::tables::table_layer;
+use coel_weights::memory::{Buffer, WeightBytes};
+use coel_weights::parts::PartKind;
+use coel_weights::slices::{PartBlobs, Precision};
+use coel_weights::tensors::Tensors;
 
 use super::workspace::{WorkError, Workspace};
 use super::{Registration, reuse};
-use crate::budget::ModelSizes;
 use crate::catalog::progress::{Phase, Unit};
 use crate::catalog::registry::ModelMeta;
-use crate::util::ids;
-use crate::util::system::trim_heap;
 
 pub(super) const STEP: &Phase = &Phase::counting("calibrating", Unit::Layers);
 // The planner and the calibration must use the same reference error, since the planner scales losses relative to it.
-const _: () = assert!(coel_model::internal::REFERENCE_ERROR == coel_store::internal::REFERENCE_ERROR);
+const _: () = assert!(survey::noise::REFERENCE_ERROR == coel_store::REFERENCE_ERROR);
 
 /// All-zero popularity counts for an uncalibrated model. Their shape still gives the number of experts in each layer.
 pub(super) fn unmeasured(meta: &ModelMeta) -> Vec<Vec<u32>> {
@@ -162,7 +162,7 @@ impl Experts<'_> {
 
 impl SurveySource for Experts<'_> {
     fn expert(&mut self, id: ExpertId, precision: Precision) -> Result<Option<Tensors>, LoadError> {
-        let Some(slices) = self.manifest.experts.get(&ids::to_store(id)) else { return Ok(None) };
+        let Some(slices) = self.manifest.experts.get(&to_store(id)) else { return Ok(None) };
         match precision {
             Precision::Exact => self.exact(id, &slices.exact).map(Some),
             _ if slices.base.is_none() => Ok(None),
@@ -231,7 +231,7 @@ mod tests {
         let names = ["config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"];
         let files = BTreeMap::from(names.map(|name| (name.to_owned(), std::fs::read(folder.join(name)).unwrap())));
         let manifest = Manifest {
-            format: coel_store::manifest::FORMAT,
+            format: coel_store::MANIFEST_FORMAT,
             architecture: String::new(),
             files: Vec::new(),
             trunk: Vec::new(),

@@ -5,20 +5,19 @@
 
 use std::path::PathBuf;
 
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::parts::{Part, PartKind, parts};
-use coel_model::weights::slices::SliceError;
-use coel_model::weights::slicing::ReadAt;
-use coel_model::weights::slicing::source::{SourceError, SourceFiles};
-use coel_model::weights::slicing::writer::PartError;
-use coel_store::internal::FileStamp;
+use coel_placement::ids::to_store;
+use coel_store::stamps::FileStamp;
 use coel_store::{BlobEntry, BlobError, Blobs, CHUNK_BYTES, Manifest, NewPart, NewSlices, PartKey, Segment, Slices};
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::parts::{Part, PartKind, parts};
+use coel_weights::slices::SliceError;
+use coel_weights::slicing::writer::PartError;
+use coel_weights::slicing::{ReadAt, SourceError, SourceFiles};
 
 use super::OnStep;
 use super::ahead::Ahead;
 use super::hash::hash_parts;
 use crate::catalog::progress::Phase;
-use crate::util::ids;
 
 /// Limits of a commit batch. Each batch costs one index sync, but larger ones lose more work on interruption.
 const BATCH_BYTES: u64 = 128 << 20;
@@ -45,7 +44,7 @@ pub enum CutError {
 pub fn slices_in<'a>(manifest: &'a Manifest, part: &PartKind) -> Option<&'a Slices> {
     match part {
         PartKind::Trunk { name } => manifest.trunk.iter().find(|part| part.name == *name).map(|part| &part.slices),
-        PartKind::Expert(expert) => manifest.experts.get(&ids::to_store(*expert)),
+        PartKind::Expert(expert) => manifest.experts.get(&to_store(*expert)),
     }
 }
 

@@ -6,10 +6,12 @@
 use std::sync::Arc;
 
 use coel_api::service::ModelInfo;
-use coel_model::internal::encoder::text::EmbedderConfig;
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_store::internal::EncoderEntry;
-use coel_store::{BlobEntry, Model, ModelDetails};
+use coel_base::system::run_blocking;
+use coel_encoder::text::EmbedderConfig;
+use coel_os::process::trim_heap;
+use coel_placement::size::Size;
+use coel_store::{BlobEntry, EncoderEntry, Model, ModelDetails};
+use coel_weights::checkpoint::Checkpoint;
 use futures::FutureExt;
 use tracing::info;
 
@@ -26,8 +28,6 @@ use super::{ImportError, Importer, names};
 use crate::catalog::encoder_files::{EncoderError, Files, FoundEncoder, projector_beside};
 use crate::catalog::inventory::succession::predecessor;
 use crate::catalog::progress::Phase;
-use crate::config::Size;
-use crate::util::system::{run_blocking, trim_heap};
 
 /// Hashes the weights in place. Blocks.
 fn hash(importer: &Importer, found: &FoundEncoder, turn: &Turn) -> Result<EncoderEntry, CutError> {

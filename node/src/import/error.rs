@@ -5,18 +5,17 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use coel_base::internal::shell_operand;
+use coel_base::shell::shell_operand;
 use coel_cloud::{Kind, Location};
 use coel_model::text::chat::ChatError;
 use coel_model::text::model::TextError;
 use coel_model::text::tokenizer::TokenizerError;
-use coel_model::weights::error::LoadError;
-use coel_model::weights::input::fault;
-use coel_model::weights::internal::UnusedTensor;
-use coel_model::weights::slicing::source::SourceError;
 use coel_os::text::DecodeError;
-use coel_store::state::apply::MODELS_MAX;
-use coel_store::{BlobError, ManifestError, ParseIdError, UpdateRefusal};
+use coel_store::{BlobError, MODELS_MAX, ManifestError, ParseIdError, UpdateRefusal};
+use coel_weights::checkpoint::unused::UnusedTensor;
+use coel_weights::error::LoadError;
+use coel_weights::input::fault;
+use coel_weights::slicing::SourceError;
 use serde::{Deserialize, Serialize};
 
 use super::admission::Unfit;

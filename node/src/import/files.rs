@@ -3,13 +3,13 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use coel_model::internal::USER_TEMPLATE;
+use coel_model::text::chat::sources::USER_TEMPLATE;
 use coel_model::text::model::TextModel;
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::config::ModelSpec;
-use coel_model::weights::model_files::is_extra;
 use coel_os::text;
 use coel_store::ModelDetails;
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::config::ModelSpec;
+use coel_weights::model_files::is_extra;
 use tracing::warn;
 
 use super::ImportError;

@@ -6,12 +6,13 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coel_model::internal::encoder::text;
-use coel_model::weights::checkpoint::{Checkpoint, INDEX};
-use coel_model::weights::parts::parts;
+use coel_base::system::run_blocking;
+use coel_encoder::text;
 use coel_os::file::FileExt;
-use coel_store::internal::EncoderEntry;
-use coel_store::{BlobEntry, BlobError, Manifest};
+use coel_placement::size::Size;
+use coel_store::{BlobEntry, BlobError, EncoderEntry, Manifest};
+use coel_weights::checkpoint::{Checkpoint, INDEX};
+use coel_weights::parts::parts;
 use tokio::runtime::Handle;
 
 use super::cut::slices_in;
@@ -22,8 +23,6 @@ use super::{Importer, mtp};
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, CloudError, WeightFile};
 use crate::catalog::encoder_files::FoundEncoder;
 use crate::catalog::frame::{Layout, OriginalFile};
-use crate::config::Size;
-use crate::util::system::run_blocking;
 
 /// Leaves room for tensors that coel skips, such as an audio tower.
 const FRAME_BYTES_MAX: u64 = 2 << 30;

@@ -8,13 +8,11 @@ use std::sync::mpsc::sync_channel;
 use std::time::Instant;
 use std::{io, thread};
 
-use coel_model::weights::internal::digest_part;
-use coel_model::weights::parts::Part;
-use coel_model::weights::slicing::ReadAt;
-use coel_model::weights::slicing::source::SourceFiles;
-use coel_model::weights::slicing::writer::PartError;
 use coel_os::page_cache::read_uncached;
 use coel_store::BlobEntry;
+use coel_weights::parts::Part;
+use coel_weights::slicing::writer::PartError;
+use coel_weights::slicing::{ReadAt, SourceFiles, digest_part};
 use serde_json::Value;
 
 use super::ahead::Ahead;

@@ -6,9 +6,8 @@
 
 use std::sync::Arc;
 
-use coel_model::internal::USER_TEMPLATE;
-use coel_store::internal::EncoderEntry;
-use coel_store::{BlobId, Manifest, ManifestError, ModelDetails, ModelId};
+use coel_model::text::chat::sources::USER_TEMPLATE;
+use coel_store::{BlobId, EncoderEntry, Manifest, ManifestError, ModelDetails, ModelId};
 
 use crate::catalog::encoders::is_same_tower;
 use crate::catalog::registry::ExtraFiles;

@@ -1,9 +1,7 @@
 //! Keeps the names of two sources apart while their files differ, and joins them when they are equal again. Pure.
 
-use coel_model::internal::USER_TEMPLATE;
-use coel_store::internal::{MeshState, Mirror, ModelRecord, Provenance};
-use coel_store::state::apply::MODELS_MAX;
-use coel_store::{ModelDetails, ModelId};
+use coel_model::text::chat::sources::USER_TEMPLATE;
+use coel_store::{MODELS_MAX, MeshState, Mirror, ModelDetails, ModelId, ModelRecord, Provenance};
 
 use super::admission::ImportContext;
 use super::error::Conflict;
@@ -91,8 +89,7 @@ impl ImportContext {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::BlobEntry;
-    use coel_store::internal::EncoderEntry;
+    use coel_store::{BlobEntry, EncoderEntry};
 
     use super::*;
 

@@ -9,7 +9,7 @@
 //! caller waits for them. The exact weights are not copied, so the checkpoint's files must not be moved.
 
 mod admission;
-pub(crate) mod ahead;
+pub mod ahead;
 pub(crate) mod background;
 mod calibration;
 mod cut;
@@ -28,8 +28,8 @@ pub mod pull;
 pub(crate) mod recognition;
 mod registration;
 mod replacement;
-pub mod restore;
-pub(crate) mod reuse;
+pub(crate) mod restore;
+pub mod reuse;
 mod slices;
 mod source;
 pub(crate) mod staging;
@@ -39,36 +39,35 @@ mod workspace;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_store::{Attachment, Blobs, Model, ModelDetails, ModelId, Update};
-use tokio_util::sync::{CancellationToken, DropGuard};
-use tracing::instrument;
-
-pub use crate::catalog::imports::{ImportProgress, Imports};
-use crate::catalog::progress::{Phase, Report};
-pub use calibration::measurements;
-pub(crate) use error::{ImportError, ImportFailure};
-pub(crate) use ladder::listing::ladder_sizes;
-pub use source::default_name;
-
-use crate::catalog::cloud::CloudModels;
-use crate::catalog::encoder_files::FoundEncoder;
-use crate::catalog::registry::{ModelMeta, ModelRegistry};
-use crate::config::Limits;
-use crate::mesh::local::ChangeError;
-use crate::mesh::weights::quota::Disk;
-use crate::mesh::{MeshView, OwnOffer};
-use crate::util::system::run_blocking;
 use admission::ImportContext;
 use ahead::Ahead;
+pub use calibration::measurements;
 use coel_api::service::ModelInfo;
+use coel_base::system::run_blocking;
+use coel_placement::budget::Limits;
+use coel_store::{Attachment, Blobs, Model, ModelDetails, ModelId, Update};
 use coel_transfer::fetch::Fetcher;
+use coel_weights::checkpoint::Checkpoint;
 use cut::Cut;
+pub(crate) use error::{ImportError, ImportFailure};
 use files::{load_text, read_files};
+pub(crate) use ladder::listing::ladder_sizes;
 use ollama::OllamaModel;
 use pull::part::PartPuller;
 use registration::{Hashed, register};
+pub use source::default_name;
+use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::instrument;
 use turn::Turn;
+
+use crate::catalog::cloud::CloudModels;
+use crate::catalog::encoder_files::FoundEncoder;
+pub(crate) use crate::catalog::imports::Imports;
+use crate::catalog::progress::{Phase, Report};
+use crate::catalog::registry::{ModelMeta, ModelRegistry};
+use crate::mesh::local::ChangeError;
+use crate::mesh::weights::quota::Disk;
+use crate::mesh::{MeshView, OwnOffer};
 
 /// The work that an import completes before it registers the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

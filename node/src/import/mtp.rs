@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::parts::Part;
+use coel_placement::size::Size;
 use coel_store::{Attachment, BlobEntry, ModelDetails, ModelId};
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::parts::Part;
 use tracing::warn;
 
 use super::ahead::Ahead;
@@ -13,7 +14,6 @@ use super::pull::download::download_part;
 use super::turn::Turn;
 use super::{ImportError, Importer};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
-use crate::config::Size;
 
 pub(super) const LAYER: &str = "the multi-token prediction layer";
 const LEFT_OUT: &str = "the multi-token prediction layer is left out";

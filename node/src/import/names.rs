@@ -2,8 +2,7 @@
 
 use coel_api::service::ModelInfo;
 use coel_cloud::Location;
-use coel_store::internal::MeshState;
-use coel_store::{Model, ModelDetails, ModelId, Update};
+use coel_store::{MeshState, Model, ModelDetails, ModelId, Update};
 
 use super::admission::ImportContext;
 use super::cut::are_parts_of;

@@ -4,15 +4,15 @@
 //! them is the GGUF file. Since Ollama 0.40, a name is a link in `manifests-v2`, and may point to a list with one
 //! manifest per runner.
 
-use std::io::ErrorKind;
-use std::num::NonZeroUsize;
-use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::{
+    fs, io,
+    io::ErrorKind,
+    num::NonZeroUsize,
+    path::{Path, PathBuf},
+};
 
-use coel_model::weights::input::{fault, json, path::clean};
-use coel_model::weights::internal::read_regular;
-use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use coel_weights::input::{bytes::read_regular, fault, json, path::clean};
+use serde::{Deserialize, de::DeserializeOwned};
 
 /// The stores used if `OLLAMA_MODELS` is unset: the user's and the Linux service's.
 const STORES: [&str; 2] = ["~/.ollama/models", "/usr/share/ollama/.ollama/models"];

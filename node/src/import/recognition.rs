@@ -3,8 +3,9 @@
 use std::path::Path;
 
 use coel_api::service::ModelInfo;
-use coel_model::weights::checkpoint::Checkpoint;
+use coel_base::system::run_blocking;
 use coel_store::ModelId;
+use coel_weights::checkpoint::Checkpoint;
 
 use super::admission::ImportContext;
 use super::cut::Cut;
@@ -13,7 +14,6 @@ use super::files::read_files;
 use super::identity::Tower;
 use super::registration::{describe, present};
 use super::{ImportError, Importer, usable_path};
-use crate::util::system::run_blocking;
 
 /// The chat model that was imported from `dir`, if its files are unchanged and it has their tower. Anything else must
 /// be imported to find out. Changes nothing.

@@ -4,15 +4,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use coel_api::service::ModelInfo;
-use coel_model::internal::USER_TEMPLATE;
+use coel_base::system::run_blocking;
+use coel_model::text::chat::sources::USER_TEMPLATE;
 use coel_model::text::model::TextModel;
-use coel_model::weights::config::ModelSpec;
-use coel_model::weights::parts::{Part, PartKind};
-use coel_store::manifest::FORMAT;
+use coel_os::process::trim_heap;
+use coel_placement::ids::to_store;
 use coel_store::{
-    AttachedManifest, BlobEntry, BlobError, BlobId, Blobs, FileEntry, Manifest, ManifestError, Model, ModelDetails,
-    ModelId, PartEntry, Preparation, Slices, Update,
+    AttachedManifest, BlobEntry, BlobError, BlobId, Blobs, FileEntry, MANIFEST_FORMAT as FORMAT, Manifest,
+    ManifestError, Model, ModelDetails, ModelId, PartEntry, Preparation, Slices, Update,
 };
+use coel_weights::config::ModelSpec;
+use coel_weights::parts::{Part, PartKind};
 use futures::FutureExt;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -31,8 +33,6 @@ use super::turn::Turn;
 use super::workspace::OnNode;
 use super::{ImportError, Importer, OnStep, Until, names};
 use crate::catalog::registry::ModelMeta;
-use crate::util::ids;
-use crate::util::system::{run_blocking, trim_heap};
 
 /// Time that an update waits for the old version to be removed. Requests that are still running then continue on the
 /// old version.
@@ -295,7 +295,7 @@ pub(super) fn describe(architecture: &str, files: &Files, parts: &[Part], blobs:
     for (part, slices) in parts.iter().zip(blobs) {
         match &part.kind {
             PartKind::Trunk { name } => trunk.push(PartEntry { name: name.clone(), slices }),
-            PartKind::Expert(expert) => drop(experts.insert(ids::to_store(*expert), slices)),
+            PartKind::Expert(expert) => drop(experts.insert(to_store(*expert), slices)),
         }
     }
     Manifest { format: FORMAT, architecture: architecture.to_owned(), files: files.collect(), trunk, experts }

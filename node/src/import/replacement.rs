@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use coel_adapters::{AdapterError, BaseModel};
 use coel_cloud::Location;
-use coel_model::weights::hub_cache;
-use coel_model::weights::internal::read_model_file;
-use coel_store::internal::{MeshState, Provenance};
-use coel_store::{BlobId, Bounds, Manifest, ModelId, Segment};
+use coel_placement::budget::{ModelSizes, Unmet};
+use coel_placement::models::Unloadable;
+use coel_store::{BlobId, Bounds, Manifest, MeshState, ModelId, Provenance, Segment};
+use coel_weights::hub_cache;
+use coel_weights::model_files::limits::read_model_file;
 
 use super::admission::{ImportContext, KnownModel};
 use super::error::Conflict;
@@ -17,10 +18,8 @@ use super::identity::{Content, Identity, Registered, Relation, Tower, identify, 
 use super::ladder::note::is_changed_rung;
 use super::source::{canonical, default_name};
 use super::{ImportError, Importer};
-use crate::budget::{ModelSizes, Unmet};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::inventory::succession::{LocalPlace, check_importable, own_source, predecessor, revision};
-use crate::placement::models::Unloadable;
 
 /// Why a model cannot be replaced by its new version, with the remedy.
 #[derive(Debug, thiserror::Error)]

@@ -7,8 +7,12 @@ use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
-use coel_store::internal::{EncoderEntry, MeshState};
-use coel_store::{AttachedManifest, Blobs, Manifest, Model, ModelDetails, ModelId, Preparation, Slices, Update};
+use coel_api::service::ModelInfo;
+use coel_base::system::run_blocking;
+use coel_store::{
+    AttachedManifest, Blobs, EncoderEntry, Manifest, MeshState, Model, ModelDetails, ModelId, Preparation, Slices,
+    Update,
+};
 use coel_transfer::exact::ExactBlob;
 use tracing::{info, warn};
 
@@ -25,8 +29,6 @@ use crate::catalog::unregistered::Unregistered;
 use crate::catalog::variants;
 use crate::mesh::local::ChangeError;
 use crate::mesh::weights::quota::Disk;
-use crate::util::system::run_blocking;
-use coel_api::service::ModelInfo;
 
 /// The name of a model that has no [`Record`].
 const NAME: &str = "model";
@@ -88,16 +90,11 @@ pub(crate) async fn brought(importer: &Importer) -> Vec<String> {
 }
 
 /// Registers every unregistered model on this disk, so that `gc` and the disk quota keep their weights. The model with
-/// the most experts on this node gets `name`, and is returned.
+/// the most experts on this node gets `name`, and is returned. The command prints `notes`.
 ///
 /// # Errors
 /// No model can be restored, or the one that gets `name` cannot. Other failures are only logged.
-pub async fn restore(importer: &Importer, name: Option<String>) -> Result<ModelInfo, String> {
-    restore_with_notes(importer, name, &mut Vec::new()).await.map_err(|error| error.to_string())
-}
-
-/// [`restore`], which also appends the notes for the command to print to `notes`.
-pub(crate) async fn restore_with_notes(
+pub(crate) async fn restore(
     importer: &Importer,
     name: Option<String>,
     notes: &mut Vec<String>,
@@ -330,7 +327,7 @@ async fn prepare_chat_model(
 /// this disk.
 fn missing_slices(blobs: &Blobs, meta: &ModelMeta) -> Option<Vec<SliceBytes>> {
     let is_sliced = meta.manifest.slices().any(|slices| slices.base.is_some());
-    if meta.manifest.format != coel_store::manifest::FORMAT || is_sliced {
+    if meta.manifest.format != coel_store::MANIFEST_FORMAT || is_sliced {
         return None;
     }
     let each = kinds(&meta.manifest).into_iter().zip(meta.manifest.slices());

@@ -6,22 +6,22 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use coel_model::weights::config::ModelSpec;
-use coel_model::weights::parts::{Part, PartKind};
-use coel_model::weights::slices::SliceError;
-use coel_model::weights::slicing::part_slices::{part_bytes, write_part};
-use coel_model::weights::slicing::quantized::ExactOnly;
-use coel_store::internal::Rounded;
-use coel_store::{BlobEntry, BlobError, BlobHasher, Blobs, Manifest, NewPart, NewSlices, Slices};
+use coel_placement::ids::{to_model, to_store};
+use coel_placement::size::Size;
+use coel_store::{
+    BlobEntry, BlobError, BlobHasher, Blobs, Manifest, NewPart, NewSlices, Rounded, Slices, free_disk_bytes,
+};
 use coel_transfer::exact::ExactBlob;
+use coel_weights::config::ModelSpec;
+use coel_weights::parts::{Part, PartKind};
+use coel_weights::slices::SliceError;
+use coel_weights::slicing::part_slices::{part_bytes, write_part};
+use coel_weights::slicing::quantized::ExactOnly;
 use tracing::warn;
 
 use super::workspace::{WorkError, Workspace};
 use crate::catalog::blob_users::slices_key;
 use crate::catalog::progress::{Phase, Unit};
-use crate::config::Size;
-use crate::util::ids;
-use crate::util::system::free_disk_bytes;
 
 /// The size of a batch. Larger batches need fewer index syncs, but lose more work when they are interrupted.
 const BATCH_BYTES: u64 = 64 << 20;
@@ -59,7 +59,7 @@ pub(super) fn announce(spec: &ModelSpec, parts: &[Part]) -> Vec<SliceBytes> {
     let exact_only = ExactOnly::of(spec, parts);
     let mut sorted = Vec::from_iter(parts);
     // Trunk parts have the key `None`, so they come first and keep their order.
-    sorted.sort_by_key(|part| part.expert().map(ids::to_store));
+    sorted.sort_by_key(|part| part.expert().map(to_store));
     let bytes = |part: &Part| if exact_only.includes(part) { None } else { part_bytes(part).ok() };
     sorted.into_iter().map(|part| bytes(part).map(|bytes| [bytes.base, bytes.refine])).collect()
 }
@@ -67,7 +67,7 @@ pub(super) fn announce(spec: &ModelSpec, parts: &[Part]) -> Vec<SliceBytes> {
 /// The parts of a manifest, in its order.
 pub(super) fn kinds(manifest: &Manifest) -> Vec<PartKind> {
     let trunk = manifest.trunk.iter().map(|part| PartKind::Trunk { name: part.name.clone() });
-    trunk.chain(manifest.experts.keys().map(|expert| PartKind::Expert(ids::to_model(*expert)))).collect()
+    trunk.chain(manifest.experts.keys().map(|expert| PartKind::Expert(to_model(*expert)))).collect()
 }
 
 /// Adds to `manifest` the slices that earlier runs have kept, and returns the bytes of those that it still lacks.

@@ -4,9 +4,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use coel_cloud::Location;
-use coel_model::weights::checkpoint::folder_of;
-use coel_model::weights::hub_cache;
 use coel_os::path::canonicalize;
+use coel_weights::checkpoint::folder_of;
+use coel_weights::hub_cache;
 
 /// The canonical path of a checkpoint. For a GGUF file, only the folder is resolved. In the Hugging Face cache the file
 /// is a symlink to a blob, and the link's name is needed to find the other shards.

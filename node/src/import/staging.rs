@@ -9,12 +9,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use coel_base::system::run_blocking;
 use coel_base::text::{abridged, single_line};
 use coel_gossip::{Frame, FrameStream, Incoming, OpenError, Protocol};
-use coel_store::blobs::{Pinned, Tracker};
-use coel_store::internal::EncoderEntry;
-use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{BlobEntry, Manifest, ManifestError, ModelId, NodeId, Precision};
+use coel_store::{
+    BlobEntry, EncoderEntry, MANIFEST_BYTES_MAX, Manifest, ManifestError, ModelId, NodeId, Pinned, Precision, Tracker,
+};
 use coel_transfer::fetch::{FETCHES_MAX, FetchError};
 use coel_transfer::sources::Priority;
 use futures::future::join_all;
@@ -29,11 +29,10 @@ use crate::catalog::inventory::staging::{Stager, StagingStep, next_step, share_o
 use crate::catalog::progress::Phase;
 use crate::mesh::rpc::starting;
 use crate::util::ids;
-use crate::util::system::run_blocking;
 
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/update/1", MANIFEST_BYTES_MAX as u32 + 64);
 /// Maximum number of streams that a member serves at once. An update has at most five open.
-const STREAMS_MAX: usize = 5 * coel_store::state::apply::MODELS_MAX;
+const STREAMS_MAX: usize = 5 * coel_store::MODELS_MAX;
 /// The time that a member fetches before it replies to a poll.
 const POLL: Duration = Duration::from_millis(500);
 /// Timeout for a live member's reply, which may include receiving the manifest.

@@ -4,11 +4,12 @@ use std::error::Error;
 use std::sync::Arc;
 
 use coel_model::tools::survey::SurveyError;
-use coel_model::weights::error::LoadError;
-use coel_model::weights::parts::PartKind;
+use coel_placement::ids::to_store;
 use coel_store::{BlobEntry, BlobError, BlobId, Blobs, ModelId, Precision, Slice};
 use coel_transfer::fetch::FetchError;
 use coel_transfer::sources::Priority;
+use coel_weights::error::LoadError;
+use coel_weights::parts::PartKind;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::OwnedRwLockWriteGuard;
@@ -16,7 +17,6 @@ use tokio::sync::OwnedRwLockWriteGuard;
 use super::cut::CutError;
 use super::{Importer, OnStep};
 use crate::catalog::progress::Phase;
-use crate::util::ids;
 
 /// Why slicing or calibration has failed.
 #[derive(Debug, thiserror::Error)]
@@ -117,7 +117,7 @@ impl Workspace for OnNode<'_> {
             Some(Precision::Q8) => Slice::Refine,
             _ => Slice::Exact,
         };
-        let expert = if let PartKind::Expert(id) = part { Some((ids::to_store(*id), slice)) } else { None };
+        let expert = if let PartKind::Expert(id) = part { Some((to_store(*id), slice)) } else { None };
         let (sources, priority) = if self.is_urgent {
             (view.blob_sources(&view.mesh(), self.model, expert), Priority::Placed)
         } else {

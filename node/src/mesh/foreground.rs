@@ -8,11 +8,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::Foreground;
+use coel_model::system::guest::Foreground;
 use coel_os::beacon::Beacon;
 use coel_os::sync::lock;
-use coel_store::internal::MeshState;
-use coel_store::{BlobId, ModelId, Peer};
+use coel_store::{BlobId, MeshState, ModelId, Peer};
 use tokio::sync::watch;
 
 /// How long a reading of the other members' beacons is reused.

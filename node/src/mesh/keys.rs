@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_api::internal::{KeyScope, NamedKeys};
+use coel_api::http::keys::{KeyScope, NamedKeys};
+use coel_base::system::run_blocking;
 use coel_gossip::{Incoming, Protocol};
 use coel_os::sync::lock;
-use coel_store::internal::{Access, KEYS_MAX, MeshState};
-use coel_store::{NodeId, TokenHash, cbor, replace_file};
+use coel_store::{Access, KEYS_MAX, MeshState, NodeId, TokenHash, cbor, replace_file};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tracing::warn;
@@ -21,7 +21,6 @@ use tracing::warn;
 use super::rpc::fan_out;
 use super::{MeshView, now_ms};
 use crate::util::beat;
-use crate::util::system::run_blocking;
 
 /// A request is empty, and the reply is a [`KeyReport`].
 pub(crate) const PROTOCOL: Protocol = Protocol::new("/coel/keys/1", REPORT_BYTES_MAX as u32 + 64);

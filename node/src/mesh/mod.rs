@@ -19,36 +19,29 @@
 
 pub mod admission;
 pub mod advert;
-pub(crate) mod consensus;
+pub mod consensus;
 pub(crate) mod foreground;
-pub(crate) mod keys;
+pub mod keys;
 pub(crate) mod local;
-pub(crate) mod membership;
-pub(crate) mod planning;
+pub mod membership;
+pub mod planning;
 pub(crate) mod prompt_cache;
 pub(crate) mod rpc;
-pub mod view;
+pub(crate) mod view;
 pub(crate) mod weights;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+pub(crate) use advert::{ModelOffer, OwnOffer};
 use coel_store::{NodeLabels, ProposeError, Refusal};
-
-pub(crate) use advert::ModelOffer;
-pub use advert::OwnOffer;
-pub use consensus::quorum::Quorum;
-pub use view::MeshView;
+// The public paths of modules that are in private folders. Code in this crate uses the folder paths.
+pub(crate) use consensus::quorum::Quorum;
+pub(crate) use view::MeshView;
 pub(crate) use view::model::ModelView;
 pub(crate) use view::models::ModelMember;
 
-// The public paths of modules that are in private folders. Code in this crate uses the folder paths.
-pub use consensus::{divergence, leader_failure, quorum, raft_network, updates};
-pub use membership::{bootstrap, duplicate, exclusion, identity, members, readmission};
-pub use planning::{churn, leader, reports};
-pub use rpc::fan_out;
-
 /// Timeout for a proposal, including an election.
-pub const PROPOSE_DEADLINE: Duration = Duration::from_secs(15);
+pub(crate) const PROPOSE_DEADLINE: Duration = Duration::from_secs(15);
 
 /// Why a proposal failed.
 #[derive(Debug, thiserror::Error)]

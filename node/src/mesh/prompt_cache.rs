@@ -10,11 +10,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coel_base::system::run_blocking;
 use coel_gossip::{Incoming, Protocol};
-use coel_model::internal::disk::{PromptCache, Stored};
+use coel_model::serve::disk::{PromptCache, Stored};
 use coel_os::sync::lock;
-use coel_store::internal::{Reclaimable, cache_room_bytes, register_cache};
-use coel_store::{BlobId, MeshId, ModelId, NodeId, cbor, replace_file};
+use coel_store::{BlobId, MeshId, ModelId, NodeId, Reclaimable, cache_room_bytes, cbor, register_cache, replace_file};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -24,7 +24,6 @@ use tracing::{info, warn};
 use super::advert::clears::Clears;
 use super::rpc::fan_out;
 use super::{MeshView, now_ms};
-use crate::util::system::run_blocking;
 use crate::util::{beat, ids};
 
 /// A request is the number of the latest clear. The reply is a [`Report`], once that clear has been carried out.

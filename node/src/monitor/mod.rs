@@ -1,7 +1,7 @@
 //! Status, history and dashboard. They read the rest of the node, and the serving path never imports them.
 
 pub mod dashboard;
-pub(crate) mod history;
+pub mod history;
 pub(crate) mod q8_gain;
 pub(crate) mod role;
 pub mod status;

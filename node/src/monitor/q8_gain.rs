@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_model::kernels::kv::KvPrecision;
+use coel_kernels::kv::KvPrecision;
 use coel_store::Precision::{self, Exact, Q8};
 use coel_store::{Bounds, NodeId, Preference};
 use serde::{Deserialize, Serialize};

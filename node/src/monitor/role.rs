@@ -5,8 +5,7 @@
 
 use std::ops::Range;
 
-use coel_store::NodeId;
-use coel_store::internal::ModelRecord;
+use coel_store::{ModelRecord, NodeId};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

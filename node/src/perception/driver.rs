@@ -3,9 +3,13 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use coel_base::system::run_blocking;
 use coel_gossip::Handle;
-use coel_model::serve::device::Device;
+use coel_model::serve::device_name::Device;
 use coel_model::serve::engine::Engine;
+use coel_placement::budget::Limits;
+use coel_placement::size::Size;
+use coel_placement::{Allowance, Governor};
 use tracing::info;
 
 use super::estimate::{Estimator, Headroom, SAMPLE_PERIOD, reserve_bytes};
@@ -13,11 +17,8 @@ use super::imposed::ImposedLoad;
 use super::readings::{Gpu, Memory, Readings, Usage};
 use super::sensor::Sensor;
 use super::shares::part_of;
-use crate::config::{Limits, Size};
 use crate::deployment::{LocalDeployment, LocalDeployments};
-use crate::placement::{Allowance, Governor};
 use crate::util::beat;
-use crate::util::system::run_blocking;
 use crate::util::training::TrainingLoad;
 
 /// How long an evicted training run gets to free its memory. After that, serving has to release memory too.

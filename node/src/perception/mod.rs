@@ -18,9 +18,9 @@ mod estimate;
 mod imposed;
 mod readings;
 mod sensor;
-pub(crate) mod shares;
+pub mod shares;
 
 pub(crate) use driver::{PerceptionHandles, run};
-pub use estimate::{Estimator, Headroom, SAMPLE_PERIOD, reserve_bytes};
+pub use estimate::{Estimator, SAMPLE_PERIOD};
 pub use readings::{Cpu, Memory, Readings, Usage};
 pub use sensor::limit_memory;

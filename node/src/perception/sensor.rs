@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
-use coel_model::serve::device::{self, Device};
+use coel_model::serve::device_name::Device;
 use coel_os::sensor;
 use tracing::info;
 
@@ -55,7 +55,7 @@ impl Sensor {
 
     /// `machine` is the system memory, which an integrated GPU allocates from.
     fn gpu_memory(&mut self, device: Device, machine: Option<Memory>) -> Option<Memory> {
-        let Some(memory) = device::memory(device) else {
+        let Some(memory) = coel_model::serve::drivers::memory(device) else {
             if !self.is_gpu_silent {
                 self.is_gpu_silent = true;
                 info!(%device, "the driver does not report free GPU memory; assuming that the whole budget is usable");

@@ -1,6 +1,6 @@
 //! Divides a node's allowance among the models that it has loaded. Pure.
 
-use crate::placement::Allowance;
+use coel_placement::Allowance;
 
 /// One model's part of the node's `allowance`. `budget_bytes` is that model's budget, and `all_bytes` is the sum over
 /// all loaded models. Memory that belongs to no model is given up first. Beyond that, the models shrink in proportion

@@ -4,14 +4,17 @@ use std::any::Any;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coel_api::internal::{EmbedRequest, Embeddings, ModelKind, RequestError, SubmittedRequest, Tokenizing};
+use coel_api::service::encoders::{EmbedRequest, Embeddings, ModelKind};
+use coel_api::service::submitted::{RequestError, SubmittedRequest};
+use coel_api::service::tokenizing::Tokenizing;
 use coel_api::service::{
     AdapterInfo, AnswerStream, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull, PullRefusal,
     Readiness, Selected, Service, ServiceError,
 };
-use coel_base::internal::{MemoryLedger, shell_operand};
-use coel_model::internal::ChatImages;
-use coel_model::serve::device::Device;
+use coel_base::memory::MemoryLedger;
+use coel_base::shell::shell_operand;
+use coel_model::serve::device_name::Device;
+use coel_model::text::images::ChatImages;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::watch;

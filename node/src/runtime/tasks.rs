@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use coel_base::metrics::Metrics;
 use coel_gossip::{Access, Incoming, Protocol};
-use coel_store::BlobId;
-use coel_store::internal::Preload;
+use coel_store::{BlobId, Preload};
 use coel_transfer::derive::Deriver;
 use coel_transfer::downloads::Downloads;
 use coel_transfer::serve::{FindSlice, ServeHandles};
@@ -31,12 +31,10 @@ use crate::mesh::membership::{duplicate, exclusion, members, readmission};
 use crate::mesh::prompt_cache::{self, Caches};
 use crate::mesh::rpc::server::{BoxTask, Calls};
 use crate::mesh::{self, MeshView};
-use crate::monitor::dashboard::stats;
-use crate::monitor::dashboard::{self, Dashboard};
+use crate::monitor::dashboard::{self, Dashboard, stats};
 use crate::perception::{self, PerceptionHandles};
 use crate::training::{self, Training};
 use crate::util::ids;
-use crate::util::metrics::Metrics;
 use crate::weights::pushing;
 
 /// A started node's tasks, and the handles that its commands and its shutdown need.
@@ -245,7 +243,7 @@ impl Starter<'_> {
         let blobs = self.node.blobs.clone();
         let deriver = Deriver::start_with(blobs.clone(), self.view.waiters().any_model_of_neighbor());
         let view = self.view.clone();
-        let downloads = coel_transfer::internal::paced(downloads, uploads.clone(), move || view.has_requests());
+        let downloads = coel_transfer::downloads::paced(downloads, uploads.clone(), move || view.has_requests());
         let serving = ServeHandles {
             blobs,
             deriver,

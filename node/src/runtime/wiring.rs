@@ -3,18 +3,25 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use coel_api::internal::api_url;
+use coel_api::service::api_url;
+use coel_base::metrics::Metrics;
 use coel_gossip::Handle;
-use coel_model::internal::Yields;
-use coel_model::internal::disk::PromptCache;
+use coel_model::serve::disk::PromptCache;
+use coel_model::system::guest::Yields;
+use coel_model::system::resident_bytes;
+use coel_placement::budget::Limits;
 use coel_store::{BlobId, Blobs, Log};
+use coel_transfer::derive::Derived;
+use coel_transfer::downloads::Downloads;
+use coel_transfer::fetch::Fetcher;
+use coel_transfer::serve::FindSlice;
 use tokio::sync::mpsc;
 
 use super::api_pull::ApiPuller;
 use super::service::NodeService;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::registry::ModelRegistry;
-use crate::config::{Limits, NodeConfig};
+use crate::config::NodeConfig;
 use crate::control::handles::NodeHandles;
 use crate::deployment::encoders::Encoders;
 use crate::deployment::generation::AnswerGate;
@@ -36,12 +43,6 @@ use crate::monitor::dashboard::Dashboard;
 use crate::monitor::status::unused::LossyFlags;
 use crate::monitor::status::{StatusSource, data_bytes_at_start};
 use crate::util::lifecycle::Lifecycle;
-use crate::util::metrics::Metrics;
-use crate::util::system::resident_bytes;
-use coel_transfer::derive::Derived;
-use coel_transfer::downloads::Downloads;
-use coel_transfer::fetch::Fetcher;
-use coel_transfer::serve::FindSlice;
 
 /// Capacity of the queue of damaged blobs awaiting repair.
 const DAMAGE_REPORTS_MAX: usize = 64;

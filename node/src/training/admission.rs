@@ -4,10 +4,10 @@ use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use coel_os::sync::lock;
+use coel_placement::size::Size;
 
 use super::gate::Gate;
 use super::wire::Fault;
-use crate::config::Size;
 
 /// The limits on training memory on one node.
 #[derive(Debug, Clone, Copy)]

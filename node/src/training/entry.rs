@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
+use coel_base::system::run_blocking;
 use coel_pipeline::{Entry, NoRoute, Settings, Topology};
 use coel_store::{ModelId, NodeId, Precision};
 use futures::future::join_all;
@@ -21,7 +22,6 @@ use crate::catalog::registry::text_files;
 use crate::deployment::hosting::on_disk::DiskProgress;
 use crate::deployment::{ModelState, stages};
 use crate::util::ids;
-use crate::util::system::run_blocking;
 use crate::util::training::TrainingShare;
 
 /// Time that a run waits for nodes that are down or loading. The leader reassigns a dead node's layers within this

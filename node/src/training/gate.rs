@@ -5,7 +5,7 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use coel_os::sync::lock;
-use coel_placement::internal::encoders::Pace;
+use coel_placement::encoders::pace::Pace;
 
 #[derive(Default)]
 pub(super) struct Gate {

@@ -6,12 +6,15 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::{Foreground, give_way};
-use coel_model::serve::device::{self, Device as EngineDevice};
-use coel_store::Blobs;
-use coel_store::blobs::Pinned;
-use coel_train::internal::lent_bytes;
-use coel_train::{Device, LayerSource, MESSAGE_BYTES_MAX, Part, Request, Stage, StageError, Worker};
+use coel_autodiff::{Device, Part, Source, lent_bytes};
+use coel_base::metrics::Metrics;
+use coel_base::system::run_blocking;
+use coel_model::serve::device_name::Device as EngineDevice;
+use coel_model::system::guest::{Foreground, give_way};
+use coel_os::process::trim_heap;
+use coel_placement::size::Size;
+use coel_store::{Blobs, Pinned};
+use coel_train::{MESSAGE_BYTES_MAX, Request, Stage, StageError, Worker};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 use tracing::info;
@@ -23,11 +26,8 @@ use super::weights::{self, StoredPart};
 use super::wire::{self, Capacity, Fault, HELLO_BYTES_MAX, Hello, Job, Open, Packet, Ready};
 use super::{ModelTraining, Training};
 use crate::catalog::registry::ModelMeta;
-use crate::config::Size;
 use crate::deployment::hosting::LoadProgress;
 use crate::deployment::hosting::on_disk::DiskProgress;
-use crate::util::metrics::Metrics;
-use crate::util::system::{run_blocking, trim_heap};
 use crate::util::training::{Counted, TrainingShare};
 
 const SERVING_POLL: Duration = Duration::from_millis(20);
@@ -214,7 +214,7 @@ impl ModelTraining<'_> {
             EngineDevice::Cuda(index) if open.job.cuda => Some(index),
             _ => None,
         });
-        let gpu = run_blocking(move || device::memory(EngineDevice::Cuda(cuda?))).await;
+        let gpu = run_blocking(move || coel_model::serve::drivers::memory(EngineDevice::Cuda(cuda?))).await;
         let unmeasured = || coel_model::system::memory_bytes().saturating_sub(self.all.deployments.ledger_bytes());
         let bounds = MemoryBounds {
             command: open.job.memory_bytes,
@@ -232,7 +232,7 @@ impl ModelTraining<'_> {
         &self,
         meta: Arc<ModelMeta>,
         layers: Range<usize>,
-        source: LayerSource,
+        source: Source,
         device: Device,
         memory_bytes: u64,
         lease: Lease,
@@ -291,7 +291,7 @@ fn layer_source(
     foreground: Foreground,
     metrics: Arc<Metrics>,
     threads: usize,
-) -> LayerSource {
+) -> Source {
     Box::new(move |part| {
         // A layer before the first wraps around to an index that is out of range.
         let parts = if let Part::Layer(layer) = part { layers.get(layer.wrapping_sub(first_layer)) } else { None };

@@ -4,13 +4,13 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
+use coel_base::metrics::Metrics;
 use coel_gossip::{FrameStream, StreamError};
 use coel_os::channel::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::wire::{Assembler, Fault, HEARTBEAT, Packet, SILENCE};
-use crate::util::metrics::Metrics;
 
 /// Size of the length prefix of a packet on a command link.
 const PREFIX_BYTES: usize = 4;

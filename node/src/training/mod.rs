@@ -18,11 +18,15 @@ pub(crate) mod wire;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use admission::Runs;
 use coel_gossip::Incoming;
+use coel_model::system::guest::Foreground;
 use coel_store::ModelId;
+use link::Link;
 use tokio::task::JoinSet;
-
-use coel_model::internal::Foreground;
+use wire::Fault;
+pub(crate) use wire::PROTOCOL;
+pub use wire::{accepts, samples};
 
 use crate::catalog::registry::ModelMeta;
 use crate::config::NodeConfig;
@@ -31,11 +35,6 @@ use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::mesh::foreground::{Need, Waiters};
 use crate::util::ids;
 use crate::util::training::TrainingLoad;
-use admission::Runs;
-use link::Link;
-use wire::Fault;
-pub(crate) use wire::PROTOCOL;
-pub use wire::{accepts, samples};
 
 /// This node's part in training. Cloning is cheap.
 #[derive(Clone)]

@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
-use coel_model::weights::internal::table_layer;
+use coel_autodiff::{Batch, input_width, look_up};
+use coel_base::system::run_blocking;
 use coel_store::cbor;
-use coel_train::internal::{input_width, look_up};
-use coel_train::{Batch, MESSAGE_BYTES_MAX, Rows};
+use coel_train::{MESSAGE_BYTES_MAX, Rows};
+use coel_weights::layout::tables::table_layer;
 use serde::{Deserialize, Serialize};
 
 use super::ModelTraining;
@@ -17,7 +18,6 @@ use super::wire::{self, Fault, Job, Packet};
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::WantedPart;
 use crate::deployment::hosting::on_disk::DiskProgress;
-use crate::util::system::run_blocking;
 
 /// The arguments of [`look_up`]. The reply is [`Rows`].
 #[derive(Debug, Serialize, Deserialize)]

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use anyhow::Context;
-use coel_model::weights::tensors::Tensors;
+use coel_base::system::run_blocking;
 use coel_store::{BlobEntry, Blobs, ExpertId, Precision, free_disk_bytes};
 use coel_transfer::exact::mapped_tensors;
+use coel_weights::tensors::Tensors;
 
 use super::ModelTraining;
 use super::link::Link;
 use super::wire::{Capacity, Fault, Job, Packet};
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::{HostingError, WantedPart};
-use crate::util::system::run_blocking;
 
 /// The blobs of one part, the base slice before its refinement.
 pub(super) struct StoredPart {

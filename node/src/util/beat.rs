@@ -3,16 +3,16 @@
 //!
 //! On a follower, the timer ticks when the leader's heartbeat arrives, since the heartbeat wakes the node anyway.
 
-use std::io;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::{
+    io,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
 
-use coel_gossip::internal::Source;
-pub(crate) use coel_gossip::internal::{PERIOD, sleep, timeout};
-use coel_os::clock::Alarm;
+use coel_gossip::beat::Source;
+pub(crate) use coel_gossip::beat::{PERIOD, sleep, timeout};
+use coel_os::clock::{Alarm, process_cpu_time as cpu_time};
 use tokio::sync::Notify;
-
-use super::system::cpu_time;
 
 /// Time that a follower waits for a late heartbeat before it ticks by itself.
 const GRACE: Duration = Duration::from_millis(30);
@@ -48,7 +48,7 @@ pub(crate) fn follow() {
 
 /// Runs the shared timer until the future is dropped. If it fails, each task uses a timer of its own.
 pub(super) async fn run() -> io::Result<()> {
-    coel_store::internal::share_timer(|duration| Box::pin(sleep(duration)));
+    coel_store::share_timer(|duration| Box::pin(sleep(duration)));
     let source = Source;
     let alarm = Alarm::new()?;
     let mut wait = PERIOD;

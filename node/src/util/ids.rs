@@ -1,9 +1,7 @@
-//! Converts between the id types of the leaf crates. No other module does.
+//! Converts between gossip's peer ids and the store's. No other module does.
 
 use coel_gossip::PeerId;
 use coel_store::Peer;
-
-pub use coel_placement::ids::*;
 
 /// Converts a peer id to the store's opaque form.
 pub fn peer_key(peer: PeerId) -> Peer {

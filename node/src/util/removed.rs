@@ -3,7 +3,7 @@
 use std::fmt;
 
 use coel_base::text::single_line;
-use coel_store::internal::{Removal, RemovalKind};
+use coel_store::{Removal, RemovalKind};
 
 /// This node's loss of its membership, with the log's record of it if that is known.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -5,11 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::internal::Rungs;
-use coel_store::{Bounds, ParseIdError, Precision};
+use coel_placement::budget::ModelSizes;
+use coel_store::{Bounds, ParseIdError, Precision, Rungs};
 use serde::{Deserialize, Serialize};
-
-use crate::budget::ModelSizes;
 
 /// The name of the rung in each precision slot. Empty for a model without a ladder.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

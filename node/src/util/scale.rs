@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::system::run_blocking;
+use coel_base::system::run_blocking;
 
 /// Scanning this many experts takes less than a millisecond.
 pub(crate) const FEW_EXPERTS: usize = 1024;

@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::anyhow;
-use coel_base::internal::shell_path;
+use coel_base::shell::shell_path;
+use coel_base::system::run_blocking;
 use coel_store::{BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, ModelId, Slice};
 
 use super::stock::Stock;
@@ -17,7 +18,6 @@ use crate::deployment::hosting::corruption::is_corrupt;
 use crate::deployment::hosting::make_slices;
 use crate::mesh::membership::former_member::FormerMember;
 use crate::mesh::prompt_cache::clear_stopped;
-use crate::util::system::run_blocking;
 
 /// Verification results that are recorded in one write.
 const RESULTS_PER_WRITE: usize = 64;

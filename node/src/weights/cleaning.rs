@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coel_base::system::run_blocking;
+use coel_placement::size::Size;
 use coel_store::{BlobError, Blobs};
 use tokio::time::Instant;
 
@@ -18,9 +20,7 @@ use crate::catalog::inventory::ledger::{Judged, enough};
 use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::inventory::replicas::Worth;
 use crate::catalog::inventory::spare::{Verdict, WeightFile};
-use crate::config::Size;
 use crate::mesh::weights::quota::Disk;
-use crate::util::system::run_blocking;
 
 /// Bytes verified and deleted per batch. A batch must end before the peers' promises to keep their copies expire.
 const BATCH_BYTES: u64 = 4 << 30;

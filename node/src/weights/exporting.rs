@@ -16,16 +16,18 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, anyhow, bail};
-use coel_base::internal::shell_path;
-use coel_model::internal::encoder::vision::TowerConfig;
+use coel_base::shell::shell_path;
+use coel_base::system::run_blocking;
+use coel_encoder::vision::TowerConfig;
 use coel_model::tools::assembly::{Assembly, expected, expected_like};
-use coel_model::weights::config::ModelSpec;
-use coel_model::weights::input::{json, target};
-use coel_model::weights::matrix::DType;
-use coel_model::weights::model_files::is_extra;
-use coel_model::weights::parts::{Part, PartKind, part_kinds};
 use coel_os::sync::lock;
+use coel_placement::size::Size;
 use coel_store::{Blobs, Precision, Slice};
+use coel_weights::config::ModelSpec;
+use coel_weights::input::{json, target};
+use coel_weights::matrix::DType;
+use coel_weights::model_files::is_extra;
+use coel_weights::parts::{Part, PartKind, part_kinds};
 
 use self::folder::{FolderError, Target, Written};
 use self::originals::Originals;
@@ -35,9 +37,7 @@ use crate::catalog::encoders::{UNKNOWN_GGUF_TOWER, read_note};
 use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of};
 use crate::catalog::progress::Phase;
 use crate::catalog::registry::held_extra_files;
-use crate::config::Size;
 use crate::mesh::membership::former_member::FormerMember;
-use crate::util::system::run_blocking;
 
 /// Writes the checkpoint to `dir`, in weight files of at most `shard_bytes` bytes of tensors, unless `wanted` leaves
 /// it out.
@@ -421,7 +421,7 @@ mod tests {
     #[test]
     fn types_are_learnt_from_tensors_of_other_layers() {
         let mut types = Types::new(DType::BF16);
-        let tensor = |name: &str, dtype| coel_model::weights::parts::TensorRange {
+        let tensor = |name: &str, dtype| coel_weights::parts::TensorRange {
             name: name.into(),
             dtype,
             shape: vec![1],

@@ -8,9 +8,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
-use coel_base::internal::shell_word;
+use coel_base::shell::shell_word;
+use coel_base::system::run_blocking;
 use coel_os::sync::lock;
+use coel_placement::size::Size;
 use coel_store::{BlobError, BlobId, Blobs, Command, ExpertId, Precision, Preference, Slice, free_disk_bytes};
+use coel_transfer::fetch::FETCHES_MAX;
 use futures::stream::{self, StreamExt};
 use tokio::time::interval;
 
@@ -20,10 +23,7 @@ use super::{Did, FetchFrom, Report, Shares, Step, Talk};
 use crate::catalog::inventory::copies::Way;
 use crate::catalog::inventory::parts::{ModelPart, PartName, slice_of, slot_of};
 use crate::catalog::progress::Phase;
-use crate::config::Size;
 use crate::mesh::weights::quota::Disk;
-use crate::util::system::run_blocking;
-use coel_transfer::fetch::FETCHES_MAX;
 
 /// Interval between progress reports.
 const TICK: Duration = Duration::from_millis(250);

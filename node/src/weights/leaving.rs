@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::anyhow;
+use coel_base::system::run_blocking;
+use coel_placement::size::Size;
 use coel_store::{NodeId, Precision, Update};
 use tracing::info;
 
@@ -18,10 +20,8 @@ use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::inventory::spare::WeightFile;
 use crate::catalog::progress::Phase;
-use crate::config::Size;
 use crate::deployment::LocalDeployment;
 use crate::mesh::weights::quota::Disk;
-use crate::util::system::run_blocking;
 
 /// Maximum handover rounds. Another round is needed if a peer has dropped the copies or is leaving too.
 const ATTEMPTS: usize = 3;

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::bail;
-use coel_store::internal::MeshState;
-use coel_store::{BlobError, Blobs, Update};
+use coel_base::system::run_blocking;
+use coel_placement::size::Size;
+use coel_store::{BlobError, Blobs, MeshState, Update};
 use futures::future::join_all;
 use tokio::time::timeout;
 
@@ -17,10 +18,8 @@ use super::{Did, Report, Step, Talk, Task};
 use crate::catalog::blob_users::{UsedBlobs, models_on_disk, stored_files};
 use crate::catalog::inventory::ledger::{DiskLedger, enough};
 use crate::catalog::inventory::spare::WeightFile;
-use crate::config::Size;
 use crate::import::Importer;
 use crate::mesh::MeshView;
-use crate::util::system::run_blocking;
 
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::internal::EncoderEntry;
-use coel_store::{BlobId, NodeId, Slice};
+use coel_base::system::run_blocking;
+use coel_store::{BlobId, EncoderEntry, NodeId, Slice};
 use serde::{Deserialize, Serialize};
 
 use super::stock::Stock;
@@ -14,7 +14,6 @@ use crate::catalog::inventory::copies::{Holders, Way};
 use crate::catalog::inventory::parts::{ModelPart, PartName, Selection, slice_name, stored_precision};
 use crate::catalog::inventory::share::DiskShare;
 use crate::mesh::weights::single_copies::SingleCopy;
-use crate::util::system::run_blocking;
 
 /// The output of `coel weights ls`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

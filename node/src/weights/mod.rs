@@ -39,30 +39,30 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use anyhow::{Context, anyhow, bail};
+use coel_base::system::run_blocking;
 use coel_cloud::Location;
 use coel_os::sync::lock;
+use coel_placement::budget::Unmet;
+use coel_placement::size::Size;
 use coel_store::{Blobs, Bounds, Deployment, Precision, Slice};
-use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
-
-use crate::budget::Unmet;
-use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
-use crate::catalog::inventory::succession::successor;
-use crate::catalog::progress::{self, Phase};
-use crate::config::Size;
-use crate::deployment::LocalDeployment;
-use crate::mesh::foreground::Need;
-use crate::util::rung_names::RungNames;
-use crate::util::system::run_blocking;
-
-pub use details::{Details, ExportedFile};
+pub(crate) use details::Details;
 pub(crate) use handles::ToolHandles;
 pub(crate) use leaving::hand_over;
 pub(crate) use leftovers::leftover_notice;
-pub use listing::{Group, Listing, SliceRow};
-pub use reply::TaskReply;
+pub(crate) use listing::Group;
+pub use listing::{Listing, SliceRow};
+pub(crate) use reply::TaskReply;
+use serde::{Deserialize, Serialize};
 use shares::Shares;
 use stocks::{Stocks, Wanted};
+use tokio::sync::mpsc;
+
+use crate::catalog::inventory::parts::{PartName, Selection, slice_name};
+use crate::catalog::inventory::succession::successor;
+use crate::catalog::progress::{self, Phase};
+use crate::deployment::LocalDeployment;
+use crate::mesh::foreground::Need;
+use crate::util::rung_names::RungNames;
 
 /// A `coel weights` subcommand.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -255,7 +255,7 @@ impl Report {
 
 /// Sends a task's progress events and totals them for its report.
 #[derive(Debug)]
-pub struct Talk {
+pub(crate) struct Talk {
     to: mpsc::Sender<TaskReply>,
     report: Mutex<Report>,
     details: Mutex<Details>,

@@ -8,9 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use coel_base::system::run_blocking;
 use coel_os::sync::lock;
-use coel_store::internal::MeshState;
-use coel_store::{BlobEntry, BlobId, NodeId, Precision, Slice};
+use coel_store::{BlobEntry, BlobId, MeshState, NodeId, Precision, Slice};
+use coel_transfer::fetch::{FetchError, Fetcher};
+use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source, SourceFault};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
@@ -23,9 +25,6 @@ use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::deployment::hosting::{Loaded, ModelHosting, PartStore, WantedPart};
 use crate::mesh::{MeshView, ModelView};
 use crate::util::ids;
-use crate::util::system::run_blocking;
-use coel_transfer::fetch::{FetchError, Fetcher};
-use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source, SourceFault};
 
 /// Time to keep retrying unreachable peers. Long enough to wait for a node that is suspended for 40 s.
 const UNREACHABLE_PEER_TIMEOUT: Duration = Duration::from_secs(90);

@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_model::weights::config::ModelSpec;
+use coel_base::system::run_blocking;
 use coel_store::{Deployment, NodeId, Precision, Stage};
+use coel_weights::config::ModelSpec;
 
 use super::stock::Stock;
 use crate::catalog::inventory::copies::Holders;
@@ -11,7 +12,6 @@ use crate::catalog::inventory::layouts::Layouts;
 use crate::catalog::inventory::replicas::Contents;
 use crate::catalog::inventory::share::DiskShare;
 use crate::deployment::adapters::AdapterBlobs;
-use crate::util::system::run_blocking;
 
 /// The model's deployment, as `coel weights` needs it. An encoder's is empty.
 #[derive(Clone, Default)]

@@ -6,16 +6,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use coel_model::weights::parts::PartKind;
-use coel_store::internal::{EncoderEntry, Ladder, MeshState, Nesting, Rung, Standing, standing};
+use coel_base::system::run_blocking;
+use coel_placement::Liveness;
+use coel_placement::budget::Offer;
+use coel_placement::ids::to_model;
+use coel_store::stamps::{Standing, standing};
 use coel_store::{
-    BlobEntry, BlobId, Blobs, ExpertId, Manifest, ModelId, NodeId, PartEntry, Placement, Precision, Slice, Slices,
+    BlobEntry, BlobId, Blobs, EncoderEntry, ExpertId, Ladder, Manifest, MeshState, ModelId, Nesting, NodeId, PartEntry,
+    Placement, Precision, Rung, Slice, Slices,
 };
-
-use super::running::Running;
+use coel_weights::parts::PartKind;
 
 use super::ToolHandles;
-use crate::budget::Offer;
+use super::running::Running;
 use crate::catalog::blob_users::manifest_of;
 use crate::catalog::inventory::copies::Copies;
 use crate::catalog::inventory::parts::{Assigned, ModelPart, PartName, slot_of, stored_precision};
@@ -26,10 +29,7 @@ use crate::deployment::LocalDeployment;
 use crate::deployment::hosting::HeldExperts;
 use crate::mesh::membership::data_folder::no_node;
 use crate::mesh::membership::names::{MemberError, find_member};
-use crate::placement::Liveness;
-use crate::util::ids;
 use crate::util::rung_names::RungNames;
-use crate::util::system::run_blocking;
 
 /// Something that a task needs and this node lacks.
 #[derive(Debug, thiserror::Error)]
@@ -276,8 +276,7 @@ impl Stock {
             }
             (None, _) => self.state.members.keys().map(|node| (*node, None)).collect(),
         };
-        let cloud = self.running.is_some() && self.source().is_some();
-        let mut copies = Copies { model: self.model, placement: self.placement(), others, cloud };
+        let mut copies = Copies { model: self.model, placement: self.placement(), others };
         if let Some(own) = self.node {
             copies.others.remove(&own);
         }
@@ -319,7 +318,7 @@ pub(crate) fn slices_of<'a>(manifest: &'a Manifest, part: &PartName) -> Option<(
             let part = manifest.trunk.iter().find(|part| part.name == *name)?;
             Some((PartKind::Trunk { name: name.clone() }, &part.slices))
         }
-        PartName::Expert(expert) => Some((PartKind::Expert(ids::to_model(*expert)), manifest.experts.get(expert)?)),
+        PartName::Expert(expert) => Some((PartKind::Expert(to_model(*expert)), manifest.experts.get(expert)?)),
     }
 }
 

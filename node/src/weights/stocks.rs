@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::anyhow;
-use coel_store::internal::MeshState;
-use coel_store::{BlobId, Blobs, Deployment, Log, Manifest, ModelId, NodeId, Recovery};
+use coel_base::system::run_blocking;
+use coel_store::{BlobId, Blobs, Deployment, Log, Manifest, MeshState, ModelId, NodeId, Recovery};
 use tracing::warn;
 
 use super::stock::{Stock, StockError};
@@ -14,7 +14,6 @@ use super::{Shares, Step};
 use crate::catalog::blob_users::{OnDisk, UsedBlobs, has_weights, manifest_blobs, models_on_disk, stored_manifest};
 use crate::catalog::inventory::ledger::{DiskLedger, Tenant};
 use crate::catalog::unregistered::{self, Unregistered};
-use crate::util::system::run_blocking;
 
 /// One or more models on one node's disk.
 #[derive(Clone)]
@@ -291,8 +290,7 @@ fn no_manifest(id: ModelId) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::internal::EncoderEntry;
-    use coel_store::{BlobEntry, Model, ModelDetails, Update};
+    use coel_store::{BlobEntry, EncoderEntry, Model, ModelDetails, Update};
 
     use super::*;
 

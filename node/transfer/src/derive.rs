@@ -11,14 +11,14 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_model::internal::{Foreground, NICE_FAIR, Tallied, Tally, give_way};
-use coel_model::weights::error::LoadError;
-use coel_model::weights::layout::ExpertId;
-use coel_model::weights::parts::{Part, PartKind};
-use coel_model::weights::slices::{Slice, SliceError};
-use coel_model::weights::slicing::part_slices::{Piece, pieces};
-use coel_store::internal::Nesting;
-use coel_store::{BlobEntry, BlobError, BlobId, Blobs, CHUNK_BYTES, Manifest, Slices};
+use coel_kernels::tally::{Tallied, Tally};
+use coel_model::system::guest::{Foreground, NICE_FAIR, give_way};
+use coel_store::{BlobEntry, BlobError, BlobId, Blobs, CHUNK_BYTES, Manifest, Nesting, Slices};
+use coel_weights::error::LoadError;
+use coel_weights::layout::ExpertId;
+use coel_weights::parts::{Part, PartKind};
+use coel_weights::slices::{Slice, SliceError};
+use coel_weights::slicing::part_slices::{Piece, pieces};
 use tokio::sync::oneshot;
 use tracing::warn;
 
@@ -240,13 +240,12 @@ impl Slicer {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use coel_model::weights::layout::ExpertId;
-    use coel_model::weights::matrix::DType;
-    use coel_model::weights::memory::WeightBytes;
-    use coel_model::weights::parts::TensorRange;
-    use coel_model::weights::slicing::part_slices::write_part;
-    use coel_store::PartEntry;
-    use coel_store::manifest::FORMAT;
+    use coel_store::{MANIFEST_FORMAT as FORMAT, PartEntry};
+    use coel_weights::layout::ExpertId;
+    use coel_weights::matrix::DType;
+    use coel_weights::memory::WeightBytes;
+    use coel_weights::parts::TensorRange;
+    use coel_weights::slicing::part_slices::write_part;
 
     use super::*;
 

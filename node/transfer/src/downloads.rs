@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coel_base::memory::MemoryUse;
+use coel_base::metrics::Metrics;
 use coel_gossip::Handle;
 use coel_store::{BlobEntry, BlobError, BlobId, Blobs, Partial};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -22,8 +24,7 @@ use super::schedule::{Effect, Schedule, Want};
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::watch::DownloadWatch;
 use super::wire::Ask;
-use coel_base::internal::MemoryUse;
-use coel_base::metrics::Metrics;
+use crate::uploads::Uploads;
 
 /// Interval between checks for stalled sources and cancelled callers.
 const TICK: Duration = Duration::from_millis(100);
@@ -483,4 +484,15 @@ impl Downloads {
             self.links.retain(|_, link| link.used.elapsed() < LINK_IDLE_TIMEOUT);
         }
     }
+}
+
+/// Paces downloads of the lowest priority while this node serves calls or stages, or while `has_requests` reports
+/// requests in the mesh.
+pub fn paced(
+    mut downloads: Downloads,
+    uploads: Uploads,
+    has_requests: impl Fn() -> bool + Send + Sync + 'static,
+) -> Downloads {
+    downloads.has_requests = Box::new(move || uploads.is_called() || has_requests());
+    downloads
 }

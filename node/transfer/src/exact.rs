@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
-use coel_model::weights::error::LoadError;
-use coel_model::weights::memory::WeightBytes;
-use coel_model::weights::parts::{Part, PartKind};
-use coel_model::weights::slicing::ReadAt;
-use coel_model::weights::tensors::Tensors;
 use coel_store::{BlobEntry, BlobError, BlobReader, Blobs, Segment};
+use coel_weights::error::LoadError;
+use coel_weights::memory::WeightBytes;
+use coel_weights::parts::{Part, PartKind};
+use coel_weights::slicing::ReadAt;
+use coel_weights::tensors::Tensors;
 
 /// An open exact blob.
 pub struct ExactBlob {
@@ -126,8 +126,7 @@ fn mapped(segment: Segment) -> Result<WeightBytes, MapError> {
 mod tests {
     use std::time::{Duration, SystemTime};
 
-    use coel_store::manifest::CHUNK_BYTES;
-    use coel_store::{NewPart, NewSlices};
+    use coel_store::{CHUNK_BYTES, NewPart, NewSlices};
 
     use super::*;
 

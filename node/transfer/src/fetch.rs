@@ -8,11 +8,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coel_base::metrics::Metrics;
+use coel_base::system::run_blocking;
 use coel_gossip::{Frame, FrameStream, Handle, PeerId};
 use coel_os::sync::lock;
-use coel_store::internal::Nesting;
-use coel_store::manifest::MANIFEST_BYTES_MAX;
-use coel_store::{BlobEntry, BlobError, BlobId, Blobs, CHUNK_BYTES, Holdings, Manifest, ModelId};
+use coel_store::{
+    BlobEntry, BlobError, BlobId, Blobs, CHUNK_BYTES, Holdings, MANIFEST_BYTES_MAX, Manifest, ModelId, Nesting,
+};
 use futures::future::join_all;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::{Semaphore, oneshot};
@@ -25,8 +27,6 @@ use super::pacing::Pacer;
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::watch::{CloudClaim, DownloadWatch};
 use super::wire::{Ask, BLOBS_MAX, ChunkReply, HELD, PROTOCOL, READ, WANTED, ask_held, decode_header, request};
-use coel_base::metrics::Metrics;
-use coel_base::system::run_blocking;
 
 /// Timeout for one chunk: 1 MiB at the slowest supported rate, about 300 kbit/s.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);

@@ -19,7 +19,7 @@ pub mod exact;
 pub mod fetch;
 pub mod link;
 mod pacing;
-pub mod schedule;
+mod schedule;
 pub mod serve;
 pub mod sources;
 mod tally;
@@ -29,20 +29,3 @@ pub mod wire;
 
 #[cfg(test)]
 mod tests;
-
-/// Items that other crates of this workspace need. They are unsupported and may change in any release.
-pub mod internal {
-    pub use crate::tally::SourceTally;
-    use crate::{downloads::Downloads, uploads::Uploads};
-
-    /// Paces downloads of the lowest priority while this node serves calls or stages, or while `has_requests` reports
-    /// requests in the mesh.
-    pub fn paced(
-        mut downloads: Downloads,
-        uploads: Uploads,
-        has_requests: impl Fn() -> bool + Send + Sync + 'static,
-    ) -> Downloads {
-        downloads.has_requests = Box::new(move || uploads.is_called() || has_requests());
-        downloads
-    }
-}

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coel_base::metrics::Metrics;
+use coel_base::system::run_blocking;
 use coel_gossip::{Frame, FrameStream, Incoming, PeerId, StreamError};
-use coel_store::internal::Preload;
-use coel_store::{BlobError, BlobId, Blobs};
+use coel_os::process::trim_heap;
+use coel_store::{BlobError, BlobId, Blobs, Preload};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
 use tracing::{debug, warn};
@@ -15,8 +17,6 @@ use super::derive::{DeriveError, Derived, Deriver};
 use super::fetch::Fetcher;
 use super::uploads::Uploads;
 use super::wire::{Ask, ChunkReply, HELD, WireError, blobs_asked, decode_request, encode, piece_asked, shortened};
-use coel_base::metrics::Metrics;
-use coel_base::system::{run_blocking, trim_heap};
 
 /// Maximum concurrent streams: a few per downloading member, while bounding the memory of chunk buffers.
 pub(super) const STREAMS_MAX: usize = 64;

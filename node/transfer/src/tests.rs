@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coel_base::metrics::Metrics;
 use coel_gossip::{Access, FrameStream, Handle, Identity};
 use coel_os::file::FileExt;
 use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES};
@@ -16,14 +17,13 @@ use tokio::time::{sleep, timeout};
 
 use super::derive::{Derived, Deriver, tests as derive_tests};
 use super::fetch::{FetchError, Fetcher};
-use super::internal::paced;
 use super::link::NoCloud;
 use super::pacing::PIECE_BYTES;
 use super::serve::{FindSlice, STREAM_TIMEOUT, STREAMS_MAX, ServeHandles, serve_with_timeout};
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::uploads::Uploads;
 use super::wire::{Ask, ChunkReply, PROTOCOL, asked, decode, encode, piece_asked, request};
-use coel_base::metrics::Metrics;
+use crate::downloads::paced;
 
 const LIMIT: Duration = Duration::from_secs(120);
 

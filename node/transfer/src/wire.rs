@@ -15,15 +15,15 @@ pub const PROTOCOL: Protocol = Protocol::new("/coel/weights", (1 << 20) + 4096);
 const HEADER_BYTES_MAX: usize = 1024;
 
 /// Blob status: stored on this node.
-pub const HELD: u8 = 1;
+pub(crate) const HELD: u8 = 1;
 /// Blob status: this node intends to download it from the cloud, unless another node does.
-pub const WANTED: u8 = 2;
+pub(crate) const WANTED: u8 = 2;
 /// Blob status: this node is downloading it from the cloud.
-pub const READ: u8 = 3;
+pub(crate) const READ: u8 = 3;
 
 /// The header of a request frame.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Request {
+pub(crate) struct Request {
     /// [`VERSION`].
     pub version: u32,
     /// The operation.
@@ -72,7 +72,7 @@ pub(super) enum WireError {
 
 /// Truncates an error message to fit in a header. It keeps as much as possible, because file paths come late in these
 /// messages.
-pub fn shortened(error: &str) -> String {
+pub(crate) fn shortened(error: &str) -> String {
     error[..error.floor_char_boundary(HEADER_BYTES_MAX - 64)].to_owned()
 }
 
@@ -108,7 +108,7 @@ pub(super) fn piece_asked(frame: &Frame, bytes: usize) -> Range<usize> {
 }
 
 /// Maximum number of blobs in one status query.
-pub const BLOBS_MAX: usize = CHUNK_BYTES / size_of::<BlobId>();
+pub(crate) const BLOBS_MAX: usize = CHUNK_BYTES / size_of::<BlobId>();
 
 /// Encodes a status query for at most [`BLOBS_MAX`] blobs.
 pub fn ask_held(blobs: &[BlobId]) -> Frame {
@@ -117,7 +117,7 @@ pub fn ask_held(blobs: &[BlobId]) -> Frame {
 }
 
 /// Decodes the blob ids of a status query.
-pub fn blobs_asked(frame: &Frame) -> Vec<BlobId> {
+pub(crate) fn blobs_asked(frame: &Frame) -> Vec<BlobId> {
     frame.payload.as_chunks().0.iter().copied().map(BlobId).collect()
 }
 

@@ -24,8 +24,8 @@ mod cache;
 mod environment;
 mod error;
 mod files;
-mod gguf;
-mod http;
+pub mod gguf;
+pub mod http;
 mod hugging_face;
 mod limiter;
 mod location;
@@ -41,16 +41,7 @@ pub use environment::Environment;
 pub use error::{Error, Kind, Problem};
 pub use files::File;
 pub use location::{Location, LocationError};
-pub use repository::{Cloud, Quantization, READ_BYTES_MAX, Reader, Repository};
+pub use repository::hub::{bypass_cache, published_sha256};
+pub use repository::{Cloud, Quantization, Reader, Repository};
 pub use retry::Limits;
 pub use waits::{Wait, Waits};
-
-/// Items that are public only for coel's other crates. They are unsupported, and may change in any release.
-pub mod internal {
-    pub use crate::testing::controls::{hold_from, release};
-
-    pub use crate::gguf::choose_projector;
-    pub use crate::http::tls as client_tls;
-    pub use crate::repository::hub::{bypass_cache, published_sha256};
-    pub use crate::testing::controls::{damage, delay, list_hashes, squash};
-}

@@ -537,7 +537,7 @@ async fn send_file(stream: &mut TcpStream, path: &Path, range: Range<u64>, share
 }
 
 /// Settings of a [`Hub`] that only coel's own tests use.
-pub(crate) mod controls {
+pub mod controls {
     use super::{Damage, Duration, Hub, files_below, io, sha256};
 
     /// Hashes each file now, and publishes its SHA-256 in the repository's description. Blocks.

@@ -37,7 +37,7 @@ mod purge;
 mod quota;
 mod references;
 mod segment;
-pub(crate) mod stamps;
+pub mod stamps;
 mod store;
 mod verified;
 

@@ -24,7 +24,7 @@
 //!
 //! The log does not manage connections or detect failures. The caller supplies liveness ([`Log::reconcile`]).
 
-mod calls;
+pub(crate) mod calls;
 mod error;
 pub(crate) mod folder;
 mod follow;
@@ -38,18 +38,17 @@ mod rollback;
 mod timing;
 mod voting;
 
-pub(crate) use calls::admission;
 pub use calls::propose::ProposeError;
-pub use error::{DamagedLog, LogError};
+pub use error::LogError;
 pub use folder::recover::{LogEnd, Recovery};
 pub use handle::Log;
 pub use raft::network::{Transport, Unreachable};
-pub use raft::rpc::{RPC_BYTES_MAX, RPC_VERSION, RpcRefusal};
+pub use raft::rpc::RPC_VERSION;
 pub use raft::state_machine::SNAPSHOT_FORMAT;
 pub use raft::types::ENTRY_FORMAT;
-pub use rollback::standing::{Durable, Progress, Standing};
+pub use rollback::standing::{Progress, Standing};
 pub use timing::Timing;
-pub use voting::voters::{Presence, VOTERS_MAX, majority, voters, voters_among};
+pub use voting::voters::{Presence, majority, voters_among};
 
 #[cfg(test)]
 mod tests;

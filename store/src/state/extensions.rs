@@ -7,20 +7,19 @@ mod deployment;
 mod models;
 mod moves;
 
+use std::collections::BTreeMap;
+
 pub(super) use deployment::stages_of;
-pub use deployment::{
-    AdapterVersion, Deployment, Layout, Pending, RunningStage, Slot, Split, Stage, Stages, UnknownSplit,
-};
+pub use deployment::{AdapterVersion, Deployment, Layout, Pending, RunningStage, Slot, Split, Stage, Stages};
 pub use models::{Drain, Removed, ResidencyChange, Resident, Shares, Wish};
 pub use moves::{Cause, Move};
+use serde::{Deserialize, Serialize};
 
 use super::access::ApiKey;
 use super::attachments::Attachment;
 use super::command::{Command, Outcome, Refusal};
 use super::{Model, ModelDetails};
 use crate::ids::{Epoch, ModelId, NodeId, TokenHash};
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
 
 /// A log entry other than a [`Command`]. Applying one twice has the same effect as applying it once.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -1,9 +1,8 @@
 //! Checks that updates are preserved by forwarding, snapshots, restarts and recovery.
 
 use crate::mesh::{GUARD, Mesh, peer, settings_and_models, timing};
-use coel_store::internal::MeshState;
 use coel_store::{
-    Cause, Log, Model, ModelDetails, ModelId, Move, NodeId, Recovery, Refusal, Timing, Update, UpdateRefusal,
+    Cause, Log, MeshState, Model, ModelDetails, ModelId, Move, NodeId, Recovery, Refusal, Timing, Update, UpdateRefusal,
 };
 use std::assert_matches;
 

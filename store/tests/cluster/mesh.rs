@@ -1,8 +1,7 @@
 //! A test mesh whose members run in one process, connected by an in-memory transport.
 
-use coel_store::internal::MeshState;
 use coel_store::{
-    Command, Log, MemberInfo, NodeId, Outcome, Peer, Presence, Timing, TokenHash, Transport, Unreachable,
+    Command, Log, MemberInfo, MeshState, NodeId, Outcome, Peer, Presence, Timing, TokenHash, Transport, Unreachable,
 };
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -8,11 +8,11 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Result, anyhow, ensure};
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::input::{fault, target};
-use coel_node::budget::ModelSizes;
-use coel_node::placement::Outlook;
+use coel_placement::Outlook;
+use coel_placement::budget::ModelSizes;
 use coel_store::Precision;
+use coel_weights::folder::ModelFolder;
+use coel_weights::input::{fault, target};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
 

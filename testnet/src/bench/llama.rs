@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use coel_model::weights::input::fault;
+use coel_weights::input::fault;
 use serde_json::{Value, json};
 use tokio::net::TcpStream;
 

@@ -9,9 +9,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
+use coel_api::service::ModelInfo;
 use coel_cloud::testing::Hub;
 use coel_model::tools::synth::SynthSpec;
-use coel_node::service::ModelInfo;
 
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{Node, NodeSpec};

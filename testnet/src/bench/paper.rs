@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use coel_model::weights::input::target;
 use coel_store::{Precision, Split};
+use coel_weights::input::target;
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -11,13 +11,13 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use coel_model::nn::router::GateBias;
-use coel_model::serve::engine::block_on;
+use coel_common::router::GateBias;
+use coel_common::trace::RouteTrace;
+use coel_model::serve::block_on::block_on;
 use coel_model::tools::eval::{TextReport, WINDOW_TOKENS, eval_text_against};
 use coel_model::tools::gate_bias;
-use coel_model::tools::trace::RouteTrace;
-use coel_node::budget::{ExpertSizes, SizeByPrecision};
-use coel_node::placement::{
+use coel_placement::budget::{ExpertSizes, SizeByPrecision};
+use coel_placement::{
     Candidate, Current, Evidence, ExpectedLoss, Load, Plan, Popularity, RecentTraffic, Speeds, Traffic, arrange, plan,
     submodel_plan,
 };

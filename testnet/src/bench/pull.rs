@@ -12,11 +12,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use coel_cloud::internal::{delay, list_hashes};
+use coel_api::service::ModelInfo;
 use coel_cloud::testing::Hub;
-use coel_model::weights::input::fault;
+use coel_cloud::testing::controls::{delay, list_hashes};
 use coel_node::import::Until;
-use coel_node::service::ModelInfo;
+use coel_weights::input::fault;
 
 use crate::bench::weights::synthesize;
 use crate::checkpoint::budget::Budget;

@@ -1,6 +1,6 @@
 //! Repeated measurements of a figure, and their comparison with its targets.
 
-use coel_node::internal::median;
+use coel_node::util::median::median;
 use serde::ser::SerializeStruct;
 use serde::{Serialize, Serializer};
 

@@ -12,28 +12,27 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use coel_api::service::ModelInfo;
 use coel_cloud::testing::Hub;
 use coel_model::serve::scratch::executor_bytes;
-use coel_model::weights::checkpoint::folder_of;
-use coel_model::weights::{hub_cache, input};
-use coel_node::budget::ModelSizes;
-use coel_node::cloud::standalone;
-use coel_node::config::Size;
-use coel_node::placement::Candidate;
-use coel_node::service::ModelInfo;
-use coel_node::status::StatusDocument;
+use coel_node::catalog::cloud::standalone;
+use coel_node::monitor::status::StatusDocument;
+use coel_placement::Candidate;
+use coel_placement::budget::ModelSizes;
+use coel_placement::size::Size;
 use coel_store::{Assignment, Bounds, NodeId, Precision};
+use coel_weights::checkpoint::folder_of;
+use coel_weights::{hub_cache, input};
+use quality::Evaluator;
 use serde_json::json;
 
 use crate::ask;
-use crate::checkpoint::bundled;
-use crate::checkpoint::remote;
+use crate::checkpoint::{bundled, remote};
 use crate::cluster::flags::ExecutorArg;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::NodeSpec;
 use crate::cluster::requests;
 use crate::progress::Progress;
-use quality::Evaluator;
 
 const NODES: usize = 3;
 const REPOSITORY: &str = "coel/shift";

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use coel_node::cli::console::note;
-use coel_node::config::Size;
+use coel_placement::size::Size;
 use coel_store::Split;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;

@@ -1,16 +1,16 @@
 //! Memory budgets of testnet nodes.
 //!
 //! Every node runs the trunk, so a budget covers the trunk, KV cache and buffers in full, plus a percentage of the
-//! expert bytes. Below 100 %, no node can hold every expert. The sizes come from `coel_node::budget`.
+//! expert bytes. Below 100 %, no node can hold every expert. The sizes come from `coel_placement::budget`.
 
 use std::path::Path;
 
 use anyhow::{Context, Result};
 use coel_model::serve::scratch::executor_bytes;
 use coel_model::serve::setup::ExecutorKind;
-use coel_model::weights::folder::ModelFolder;
-use coel_node::budget::ModelSizes;
+use coel_placement::budget::ModelSizes;
 use coel_store::Precision;
+use coel_weights::folder::ModelFolder;
 
 /// KV cache of a testnet node, in tokens: one full context of the bundled model.
 const KV_TOKENS: usize = 2048;

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result};
-use coel_model::weights::input::target;
+use coel_weights::input::target;
 
 /// Nodes name a model after its folder; this is the name that it has in the repository.
 const FOLDER_NAME: &str = "fixture";

@@ -6,13 +6,14 @@
 use std::path::Path;
 
 use anyhow::Result;
-use coel_model::internal::{EngineSettings, LocalSettings, Purpose};
-use coel_model::kernels::kv::KvPrecision;
-use coel_model::serve::device::Device;
+use coel_kernels::kv::KvPrecision;
+use coel_model::serve::device_name::Device;
+use coel_model::serve::options::EngineSettings;
 use coel_model::text::chat::Message;
 use coel_model::text::sampling::SamplingParams;
 use coel_model::text::sequence::{Emitted, GenerateParams, Sequence};
 use coel_model::tools::local::LocalModel;
+use coel_model::tools::local::settings::{LocalSettings, Purpose};
 
 /// Log-probabilities this close are a tie. The margin allows for different rounding in the F16 KV cache.
 pub(crate) const TIE_NATS: f32 = 0.02;

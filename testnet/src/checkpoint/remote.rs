@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use coel_cloud::{Location, LocationError};
-use coel_model::weights::checkpoint::folder_of;
-use coel_model::weights::hub_cache;
-use coel_node::cloud::checkpoint::CloudCheckpoint;
-use coel_node::cloud::standalone;
+use coel_node::catalog::cloud::checkpoint::CloudCheckpoint;
+use coel_node::catalog::cloud::standalone;
+use coel_weights::checkpoint::folder_of;
+use coel_weights::hub_cache;
 
 use super::bundled;
 use crate::progress::Progress;

@@ -4,9 +4,9 @@ use std::ops::Range;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use coel_model::weights::folder::ModelFolder;
-use coel_node::budget::ModelSizes;
+use coel_placement::budget::ModelSizes;
 use coel_store::Precision;
+use coel_weights::folder::ModelFolder;
 
 /// Headroom for swapping experts. Every budget except [`Shares::percent`] has room for this many more.
 const SPARE_EXPERTS: u64 = 4;

@@ -6,9 +6,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use coel_model::weights::input::fault::without_errno;
-use coel_node::cli::console::{message, note};
-use coel_node::runtime::signals::{Stop, StopSignals, is_stdout_closed};
+use coel_base::text::message;
+use coel_node::cli::console::note;
+use coel_os::signals::{Stop, StopSignals, is_stdout_closed};
+use coel_weights::input::fault::without_errno;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::system::linux::unmount_below;

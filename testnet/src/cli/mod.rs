@@ -11,12 +11,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{CommandFactory, Parser, Subcommand};
+use coel_base::text::ReplyText;
 use coel_model::nn::wire_costs::WireSetting;
-use coel_model::serve::device::Device;
+use coel_model::serve::device_name::Device;
 use coel_model::serve::setup::ExecutorKind;
-use coel_node::cli::console::{self, ReplyText, note, note_part};
-use coel_node::config::Size;
-use coel_node::runtime::signals::Stop;
+use coel_node::cli::console::{self, note, note_part};
+use coel_os::signals::Stop;
+use coel_placement::size::Size;
 use coel_store::{Bounds, Split};
 
 use crate::bench::agent::Agent;
@@ -66,7 +67,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Starts a mesh of real nodes on this machine, none of which can hold the model alone, and has it answer a question.
 #[derive(Debug, Parser)]
-#[command(name = "coel-testnet", version = coel_node::system::release(), args_conflicts_with_subcommands = true)]
+#[command(name = "coel-testnet", version = coel_base::system::release(), args_conflicts_with_subcommands = true)]
 struct Args {
     #[command(subcommand)]
     command: Option<Command>,
@@ -473,7 +474,7 @@ async fn main_job(args: &Args, mesh: &mut Mesh, progress: &mut Progress) -> Resu
     let slices_later = !job.uses_calibration(&budget) && job.fault.is_none();
     // Background slicing and calibration would change the figures while they are read. The node pauses that work for as
     // long as a command waits for the model.
-    let _waiter = coel_node::internal::await_model(&mesh.nodes()[0].data(), &job.model_name).await;
+    let _waiter = coel_node::control::models::await_model(&mesh.nodes()[0].data(), &job.model_name).await;
     progress.step("loading the nodes' files into one local engine");
     let local = LocalEngine::load(mesh, &job, budget.kv_tokens).await?;
     progress.done("one local engine has the same weights, to check the reply");

@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use coel_model::serve::device::{self, Device};
+use coel_model::serve::device;
+use coel_model::serve::device_name::Device;
 use coel_model::serve::scratch::gpu_memory;
 use coel_model::serve::setup::ExecutorKind;
-use coel_model::weights::folder::ModelFolder;
-use coel_node::budget::ModelSizes;
-use coel_node::config::Size;
+use coel_placement::budget::ModelSizes;
+use coel_placement::size::Size;
 use coel_store::Precision;
+use coel_weights::folder::ModelFolder;
 
 use super::node::NodeSpec;
 use crate::checkpoint::budget::Budget;

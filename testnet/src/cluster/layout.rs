@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::Range;
 
-use coel_node::status::{DeploymentStatus, HopStatus, StageState};
+use coel_node::monitor::status::{DeploymentStatus, HopStatus, StageState};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -7,11 +7,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use coel_model::weights::input::{fault, path, target};
 use coel_node::control::ControlRequest;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_os::channel::short_temp_dir;
 use coel_store::Split;
+use coel_weights::input::{fault, path, target};
 use tempfile::TempDir;
 
 use crate::checkpoint::budget::Budget;

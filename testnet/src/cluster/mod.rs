@@ -9,4 +9,4 @@ pub mod node;
 pub mod requests;
 pub mod settle;
 pub mod stages;
-pub(crate) mod steps;
+pub mod steps;

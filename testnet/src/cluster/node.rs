@@ -12,12 +12,12 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use coel_api::service::ModelInfo;
 use coel_cloud::Environment;
 use coel_model::serve::setup::ExecutorKind;
 use coel_node::control::{ControlRequest, NodeFile};
 use coel_node::import::Until;
-use coel_node::service::ModelInfo;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_os::child::Signal;
 use serde::de::DeserializeOwned;
 

@@ -4,7 +4,7 @@
 //! seconds. A mesh passes only if every node reports ready *and* the replicated placement confirms it. No I/O and no
 //! clock.
 
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::voters_among;
 
 /// Rounds that a fault must persist before it is fatal. A node that has just joined may lack a peer, and the leader may
@@ -28,7 +28,7 @@ pub struct Wanted {
 
 /// The result of one round.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub(crate) enum Verdict {
     /// The target is reached, at this (applied log index, placement epoch).
     Settled(u64, u64),
     /// The target is not reached yet. Holds a progress message.
@@ -38,7 +38,7 @@ pub enum Verdict {
 }
 
 /// Evaluates one status from each node.
-pub fn judge(statuses: &[StatusDocument], wanted: Wanted) -> Verdict {
+pub(crate) fn judge(statuses: &[StatusDocument], wanted: Wanted) -> Verdict {
     for status in statuses {
         if let Some(problem) = &status.readiness.problem {
             return Verdict::Fault(format!("{}: {problem}", status.name));
@@ -103,7 +103,7 @@ fn progress(statuses: &[StatusDocument], ready: usize) -> String {
 
 /// The action after a round.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Decision {
+pub(crate) enum Decision {
     /// The mesh is ready.
     Go,
     /// Poll again, and show this progress message.
@@ -114,7 +114,7 @@ pub enum Decision {
 
 /// Counts consecutive rounds with the same verdict.
 #[derive(Debug)]
-pub struct Patience {
+pub(crate) struct Patience {
     wanted: Wanted,
     last: Option<Verdict>,
     rounds: u32,
@@ -148,7 +148,7 @@ impl Patience {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use coel_node::status::StatusDocument;
+    use coel_node::monitor::status::StatusDocument;
     use serde_json::{Value, json};
 
     use super::*;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use coel_node::cli::console::note;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::Precision;
 
 use super::client::Client;

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
+use coel_api::service::ModelInfo;
 use coel_node::control::ControlRequest;
 use coel_node::import::Until;
-use coel_node::service::ModelInfo;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use tokio::sync::Notify;
 
 use super::mesh::Mesh;

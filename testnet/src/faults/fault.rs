@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::layout::ExpertId;
-use coel_model::weights::parts::{Part, PartKind, TensorRange, parts};
 use coel_os::file::FileExt;
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::layout::ExpertId;
+use coel_weights::parts::{Part, PartKind, TensorRange, parts};
 use serde_json::{Map, json};
 
 /// A fault in the importer's copy of the checkpoint.
@@ -59,7 +59,7 @@ fn copy_file(from: &Path, to: &Path) -> Result<()> {
 }
 
 /// The expert that faults target. The choice of the last expert is arbitrary.
-pub fn victim(dir: &Path) -> Result<ExpertId> {
+pub(crate) fn victim(dir: &Path) -> Result<ExpertId> {
     let checkpoint = Checkpoint::open(dir).with_context(|| format!("the model in {}", dir.display()))?;
     let last = checkpoint.spec().experts().last();
     last.with_context(|| format!("the model in {} has no experts", dir.display()))
@@ -69,7 +69,7 @@ pub fn victim(dir: &Path) -> Result<ExpertId> {
 ///
 /// # Errors
 /// An I/O error.
-pub fn strike(fault: Fault, dir: &Path, victim: ExpertId) -> Result<()> {
+pub(crate) fn strike(fault: Fault, dir: &Path, victim: ExpertId) -> Result<()> {
     match fault {
         Fault::MissingExpert => {
             let path = dir.join(LONE_SHARD);
@@ -90,7 +90,7 @@ pub fn strike(fault: Fault, dir: &Path, victim: ExpertId) -> Result<()> {
 ///
 /// # Errors
 /// An I/O error.
-pub fn flip_bit(path: &Path, offset: u64) -> Result<()> {
+pub(crate) fn flip_bit(path: &Path, offset: u64) -> Result<()> {
     let flip = || {
         let file = File::options().read(true).write(true).open(path)?;
         let mut byte = [0];
@@ -105,7 +105,7 @@ pub fn flip_bit(path: &Path, offset: u64) -> Result<()> {
 ///
 /// # Errors
 /// An I/O error.
-pub fn largest_file(folder: &Path) -> Result<Option<PathBuf>> {
+pub(crate) fn largest_file(folder: &Path) -> Result<Option<PathBuf>> {
     let mut folders = vec![folder.to_owned()];
     let mut largest = None;
     let mut largest_bytes = 0;

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
 use coel_model::serve::setup::ExecutorKind;
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::input::target;
 use coel_store::Split;
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::input::target;
 
 use super::scenario::{HOUSEHOLD, Scenario};
 use crate::cluster::flags::ExecutorArg;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use coel_node::control::ControlRequest;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::{Assignment, NodeId};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};

@@ -7,12 +7,12 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use coel_model::kernels::kv::KvPrecision;
-use coel_model::weights::folder::ModelFolder;
-use coel_node::budget::{Limits, ModelSizes};
-use coel_node::config::Rate;
-use coel_node::placement::{Machine, Proposal};
+use coel_kernels::kv::KvPrecision;
+use coel_placement::budget::{Limits, ModelSizes};
+use coel_placement::size::Rate;
+use coel_placement::{Machine, Proposal};
 use coel_store::{Assignment, Bounds, NodeId, Precision};
+use coel_weights::folder::ModelFolder;
 use serde_json::{Value, json};
 
 use super::emulated::{Texts, ask, place, reshape};

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use coel_node::control::{ControlRequest, Plan};
-use coel_node::placement::Proposal;
+use coel_placement::Proposal;
 use coel_store::{Assignment, ExpertId, NodeId, Precision};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};

@@ -9,8 +9,8 @@ use std::ops::Range;
 
 use anyhow::{Context, Result, bail, ensure};
 use coel_node::control::{ControlRequest, Plan};
-use coel_node::internal::upper_median;
-use coel_node::placement::{Proposal, Share as Prediction};
+use coel_node::util::median::upper_median;
+use coel_placement::{Proposal, Share as Prediction};
 use comfy_table::presets::UTF8_HORIZONTAL_ONLY;
 use comfy_table::{CellAlignment, Table};
 use rand::rngs::SmallRng;

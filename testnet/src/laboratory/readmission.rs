@@ -5,8 +5,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use coel_node::internal::phrases::OWN_LOG;
-use coel_node::status::StatusDocument;
+use coel_node::mesh::consensus::OWN_LOG;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::voters_among;
 
 use super::scenario::Action;

@@ -5,7 +5,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use coel_node::config::Size;
+use coel_placement::size::Size;
 use comfy_table::{CellAlignment, Table, presets};
 use serde::Serialize;
 

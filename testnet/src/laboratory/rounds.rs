@@ -9,14 +9,12 @@ use std::fmt;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
-use coel_model::serve::engine::block_on;
-use coel_model::tools::trace::RouteTrace;
-use coel_model::weights::folder::ModelFolder;
-use coel_node::budget::ModelSizes;
-use coel_node::placement::{
-    Candidate, Current, Evidence, ExpectedLoss, Load, Popularity, Speeds, Traffic, arrange, plan,
-};
+use coel_common::trace::RouteTrace;
+use coel_model::serve::block_on::block_on;
+use coel_placement::budget::ModelSizes;
+use coel_placement::{Candidate, Current, Evidence, ExpectedLoss, Load, Popularity, Speeds, Traffic, arrange, plan};
 use coel_store::{Bounds, ExpertId, NodeId};
+use coel_weights::folder::ModelFolder;
 use serde::Serialize;
 
 use super::scenario::Scenario;

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use coel_node::config::Size;
+use coel_placement::size::Size;
 use coel_store::Split;
 use serde::Deserialize;
 use tokio::task::JoinSet;

@@ -6,9 +6,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
-use coel_model::weights::input::{path, text};
-use coel_node::config::{Rate, Size, size, spelling, toml_file};
+use coel_node::config::{size, spelling, toml_file};
+use coel_placement::size::{Rate, Size};
 use coel_store::Split;
+use coel_weights::input::{path, text};
 use serde::{Deserialize, Deserializer};
 use toml::Table;
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use coel_node::config::{BadSize, Size, spelling};
+use coel_node::config::spelling;
+use coel_placement::size::{BadSize, Size};
 
 /// A malformed value in a scenario.
 #[derive(Debug, thiserror::Error)]

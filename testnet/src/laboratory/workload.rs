@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use coel_weights::input;
 use rand::seq::IndexedRandom;
 use rand::{Rng, RngExt};
 use serde::Serialize;
@@ -16,9 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::scenario::Workload;
-use crate::ask;
-use crate::network;
-use coel_model::weights::input;
+use crate::{ask, network};
 
 /// A source of prompts.
 #[derive(Debug)]

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use coel_node::control::{ControlRequest, Scope};
-use coel_node::internal::invite_verifier;
 use coel_node::mesh::admission::invite::Invite;
-use coel_node::status::StatusDocument;
+use coel_node::mesh::admission::verifier::invite_verifier;
+use coel_node::monitor::status::StatusDocument;
 use coel_os::sync::lock;
 use coel_store::{Recovery, TokenHash};
 use serde::Serialize;

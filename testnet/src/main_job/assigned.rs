@@ -8,9 +8,9 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::{ExpertId, Manifest, ModelId, NodeId, Precision};
+use coel_weights::checkpoint::Checkpoint;
 
 use crate::main_job::checks::{BlobSizes, keeper};
 use crate::main_job::report::Report;
@@ -107,8 +107,7 @@ fn blob_path(data: &Path, id: &str) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::manifest::FORMAT;
-    use coel_store::{BlobEntry, PartEntry, Precision, Slices};
+    use coel_store::{BlobEntry, MANIFEST_FORMAT as FORMAT, PartEntry, Precision, Slices};
     use serde_json::json;
 
     use super::*;

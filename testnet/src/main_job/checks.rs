@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_node::config::Size;
+use coel_placement::size::Size;
 
 use crate::checkpoint::budget::Budget;
 use crate::main_job::report::{NodeReport, Report};
@@ -15,7 +15,7 @@ pub const RSS_SLACK_BYTES: u64 = 32 << 20;
 
 /// The expected outcome of a run.
 #[derive(Debug, Clone, Copy)]
-pub struct Expected {
+pub(crate) struct Expected {
     /// The model's needs.
     pub budget: Budget,
     /// Ready replicas of every expert.

@@ -1,8 +1,8 @@
 //! Checks that the nodes computed with the main job's `--executor` and `--device`.
 
 use anyhow::Result;
-use coel_model::kernels::is_batch_invariant;
-use coel_model::serve::device::Device;
+use coel_kernels::is_batch_invariant;
+use coel_model::serve::device_name::Device;
 use coel_model::serve::setup::ExecutorKind;
 use serde_json::Value;
 

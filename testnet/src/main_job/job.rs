@@ -10,11 +10,11 @@ use anyhow::{Context, Result, anyhow, bail};
 use coel_cloud::Location;
 use coel_model::nn::wire_costs::WireSetting;
 use coel_node::cli::console::note;
-use coel_node::config::Size;
+use coel_node::control::models::await_model;
 use coel_node::import::Until;
-use coel_node::internal::await_model;
-use coel_node::status::StatusDocument;
+use coel_node::monitor::status::StatusDocument;
 use coel_os::process::data_bytes;
+use coel_placement::size::Size;
 use coel_store::{Bounds, Precision, Split, free_disk_bytes, voters_among};
 
 use crate::ask::scored::{self, ScoredAnswer};
@@ -26,8 +26,8 @@ use crate::cluster::node::{NodeSpec, Start};
 use crate::cluster::requests;
 use crate::cluster::settle::Wanted;
 use crate::cluster::stages::{self, Goal};
-use crate::cluster::steps::{POLL, STEP_LIMIT, register};
-pub use crate::cluster::steps::{import, settle};
+pub(crate) use crate::cluster::steps::settle;
+use crate::cluster::steps::{POLL, STEP_LIMIT, import, register};
 use crate::faults::fault::{self, Fault};
 use crate::main_job::assigned::{self, Assigned};
 use crate::main_job::checks::{self, Expected};
@@ -303,4 +303,13 @@ impl Job {
 /// An error that lists the failures, if there are any.
 pub(crate) fn verdict(failures: &[String]) -> Result<()> {
     if failures.is_empty() { Ok(()) } else { bail!("the run failed its checks: {}", failures.join("; ")) }
+}
+
+/// Waits until the nodes of `job` serve with the best precision and replica count that their budgets allow, in
+/// whichever split the planner chooses.
+///
+/// # Errors
+/// A node exits, a problem persists, or there is no progress for several minutes.
+pub async fn wait_for_any_split(mesh: &mut Mesh, job: &Job, budget: &Budget) -> Result<()> {
+    stages::wait_for(mesh, job.auto_goal(budget)).await.map(drop)
 }

@@ -6,7 +6,7 @@ pub(crate) mod executor;
 pub mod job;
 pub(crate) mod next_steps;
 pub(crate) mod peaks;
-pub(crate) mod proof;
+pub mod proof;
 pub(crate) mod rejected;
 pub mod report;
 pub(crate) mod staging;

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use coel_model::gpu::internal::HAS_BACKENDS;
-use coel_node::internal::{shell_path, shell_word};
+use coel_base::shell::{shell_path, shell_word};
+use coel_gpu::hardware::HAS_BACKENDS;
 
 use crate::main_job::job::Job;
 use crate::main_job::report::Report;

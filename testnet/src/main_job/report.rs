@@ -3,8 +3,8 @@
 //! Its figures come from the nodes' statuses, except for `rss_bytes` and `bytes_assigned`, which are measured
 //! independently. `checks` evaluates them.
 
-use coel_node::config::Size;
-use coel_node::status::{Counts, StatusDocument};
+use coel_node::monitor::status::{Counts, StatusDocument};
+use coel_placement::size::Size;
 use comfy_table::{CellAlignment, ColumnConstraint, Table, presets};
 use serde::{Deserialize, Serialize};
 

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use anyhow::Result;
-use coel_node::config::Size;
+use coel_placement::size::Size;
 use coel_store::{Precision, Split};
 use serde_json::{Value, json};
 

@@ -5,8 +5,8 @@
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use coel_node::config::Size;
 use coel_os::file::Stamp;
+use coel_placement::size::Size;
 use comfy_table::{CellAlignment, ColumnConstraint, Table, presets};
 use serde_json::Value;
 

@@ -25,7 +25,7 @@ pub mod link;
 pub mod nat;
 #[cfg(target_os = "linux")]
 mod relay;
-pub mod switch;
+pub(crate) mod switch;
 
 #[cfg(not(target_os = "linux"))]
 mod relay {
@@ -185,7 +185,7 @@ where
 }
 
 /// Measures the round-trip time from the caller's namespace, by connecting to a closed port.
-pub async fn round_trip(to: Ipv4Addr) -> Duration {
+pub(crate) async fn round_trip(to: Ipv4Addr) -> Duration {
     let begun = Instant::now();
     let _ = TcpStream::connect((to, CLOSED_PORT)).await;
     begun.elapsed()

@@ -11,14 +11,13 @@ use std::time::{Duration, Instant};
 use coel_model::serve::setup::ExecutorKind;
 use coel_os::child::{Signal, Tied, ending_signal};
 use coel_os::process::memory;
-use coel_store::Split;
-use coel_store::internal::TEST_DISK_VARIABLE;
+use coel_store::{Split, TEST_DISK_VARIABLE};
 
 /// Variables that select or disable the Hub. Children do not inherit them, so that tests reach only their mock hubs.
 /// The main job passes them on explicitly.
 pub(crate) const HUB_VARIABLES: [&str; 3] = ["HF_ENDPOINT", "HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"];
 /// The first argument that makes this crate's binary behave as `coel`.
-pub const NODE_ARGUMENT: &str = "__node";
+pub(crate) const NODE_ARGUMENT: &str = "__node";
 /// The polling interval while waiting for a child to exit.
 const REAP_POLL: Duration = Duration::from_millis(20);
 /// Log lines included in an error message.
@@ -224,7 +223,7 @@ pub(crate) fn log_tail(path: &Path) -> String {
 }
 
 /// Describes an exit status.
-pub fn describe(status: ExitStatus) -> String {
+pub(crate) fn describe(status: ExitStatus) -> String {
     match (status.code(), ending_signal(status)) {
         (Some(code), _) => format!("ended with exit code {code}"),
         (None, Some(signal)) => format!("was ended by signal {signal}"),

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 use coel_cloud::testing::Hub;
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::packed::Encoding;
 use coel_store::Precision;
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::packed::Encoding;
 
 use crate::checkpoint::budget::Budget;
 use crate::checkpoint::bundled;

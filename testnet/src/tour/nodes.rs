@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use coel_node::internal::await_model;
-use coel_node::status::{MemberStatus, ReplicaStatus, StatusDocument};
+use coel_node::control::models::await_model;
+use coel_node::monitor::status::{MemberStatus, ReplicaStatus, StatusDocument};
 use serde::de::DeserializeOwned;
 
 use super::cloud::{LocalCloud, Rung};

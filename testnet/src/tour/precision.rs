@@ -4,8 +4,8 @@
 //! one expert through each rise.
 
 use anyhow::{Context, Result, ensure};
-use coel_node::config::Size;
 use coel_node::weights::{Listing, SliceRow};
+use coel_placement::size::Size;
 
 use super::cloud::{HIGH, LOW, LocalCloud, MIDDLE, Rung};
 use super::failover::answer;

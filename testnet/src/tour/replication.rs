@@ -1,7 +1,7 @@
 //! Step 3: the leader plans a second replica of each expert, and every node lists the same entry for it.
 
 use anyhow::{Context, Result, ensure};
-use coel_node::internal::phrases::REPLICATES;
+use coel_node::monitor::history::replicas::REPLICATES;
 use serde::Deserialize;
 
 use super::cloud::{HIGH, LOW, LocalCloud, MIDDLE, REPOSITORY};

@@ -13,9 +13,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use coel_cloud::testing::Hub;
-use coel_node::config::Size;
+use coel_placement::size::Size;
 use coel_testnet::ask::local_client;
-use coel_testnet::process::Process;
+use coel_testnet::system::process::Process;
 use serde_json::{Value, json};
 
 use super::fields::paths;

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use coel_store::internal::{TEST_DISK_READING, TEST_DISK_VARIABLE};
+use coel_store::{TEST_DISK_READING, TEST_DISK_VARIABLE};
 
 use super::program;
 

@@ -3,18 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use coel_gossip::internal::connections::{
-    ConnectedPoint, ConnectionId, Connections, Endpoint, IDLE_STREAM_TTL, Paths, PortUse, Step,
-};
-use coel_gossip::membership::liveness::{self, Detector};
+use coel_gossip::driver::connections::Connections;
+use coel_gossip::driver::paths::{Paths, Step};
+use coel_gossip::membership::liveness::{self, Detector, Liveness};
 use coel_gossip::membership::message::Message;
 use coel_gossip::membership::process::Process;
 use coel_gossip::membership::state::{self, State};
-use coel_gossip::{Config, Identity, Liveness, Multiaddr, PeerId, Status};
-use coel_node::ids::{peer_id, peer_key};
-use coel_node::internal::Cadence;
-use coel_node::placement::internal::MembershipFacts;
+use coel_gossip::{Config, IDLE_STREAM_TTL, Identity, Multiaddr, PeerId, Status};
+use coel_node::mesh::advert::cadence::Cadence;
+use coel_node::util::ids::{peer_id, peer_key};
+use coel_placement::MembershipFacts;
 use coel_store::{Log, NodeId, Progress, cbor};
+use libp2p::core::transport::PortUse;
+use libp2p::core::{ConnectedPoint, Endpoint};
+use libp2p::swarm::ConnectionId;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 

@@ -13,11 +13,10 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use coel_gossip::{Identity, PeerId};
-use coel_node::ids::peer_key;
-use coel_node::placement::{Effect, Leader};
+use coel_node::util::ids::peer_key;
+use coel_placement::{Effect, Leader};
 use coel_store::simulation::{self, Process, SimulatedDisk, Simulation};
 use coel_store::{Command, Log, MemberInfo, NodeId, Outcome, Timing, TokenHash, Transport, voters_among};
-
 use member::Member;
 use network::{Inbox, LogTransport, Network};
 

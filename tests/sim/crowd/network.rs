@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use coel_gossip::PeerId;
-use coel_gossip::internal::connections::ConnectionId;
 use coel_gossip::membership::message::Message;
 use coel_store::simulation::Simulation;
 use coel_store::{NodeId, Peer, Transport, Unreachable};
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use libp2p::swarm::ConnectionId;
 use tokio::sync::{mpsc, oneshot};
 
 const DELAY: Duration = Duration::from_millis(1);
@@ -168,7 +168,7 @@ pub struct LogTransport {
 
 impl Transport for LogTransport {
     fn call(&self, to: Peer, _: NodeId, rpc: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
-        let to = coel_node::ids::peer_id(&to).expect("members have valid peer ids");
+        let to = coel_node::util::ids::peer_id(&to).expect("members have valid peer ids");
         let (reply, response) = oneshot::channel();
         self.network.post(self.me, Duration::ZERO, Event::Send(to, Packet::Request(rpc, reply)));
         response.map(|response| response.map_err(|_| Unreachable("no connection".into()))).boxed()

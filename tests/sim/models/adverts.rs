@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use coel_node::budget::{Limits, Offer};
-use coel_node::internal::hosting::Offering;
-use coel_node::internal::inventory::{Contents, DiskFacts, MemberDisk, Stored};
-use coel_node::placement::internal::{AUTO_DISK_BYTES, PlanFacts, ResidencyFacts};
-use coel_node::placement::models::{Demand, NodeBudget, NodeFacts};
-use coel_node::placement::{Allowance, Liveness};
-use coel_store::internal::ModelSnapshot;
-use coel_store::{Bounds, ModelId, NodeId};
+use coel_node::catalog::inventory::replicas::{Contents, DiskFacts, MemberDisk, Stored};
+use coel_node::deployment::hosting::machine::Offering;
+use coel_placement::budget::{AUTO_DISK_BYTES, Limits, Offer};
+use coel_placement::models::{Demand, NodeBudget, NodeFacts, ResidencyFacts};
+use coel_placement::{Allowance, Liveness, PlanFacts};
+use coel_store::{Bounds, ModelId, ModelSnapshot, NodeId};
 
 use super::drivers::{Driver, LocalDeployment};
 use super::weights::DiskAdvert;
@@ -108,7 +106,7 @@ impl Driver {
         let offered = |id: &ModelId| self.with(*id, |it| it.offering.as_ref().map(|it| it.memory_bytes));
         let all_bytes = registered.models.keys().filter_map(offered).sum();
         for &id in registered.models.keys() {
-            let allowance = coel_node::internal::part_of(allowance, offered(&id), all_bytes);
+            let allowance = coel_node::perception::shares::part_of(allowance, offered(&id), all_bytes);
             self.with(id, |it| {
                 let (offering, (is_complete, holds)) = (it.offering.clone(), it.inventory.clone());
                 let offer = Offer {

@@ -5,16 +5,14 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 
-use coel_model::kernels::kv::KvPrecision;
-use coel_model::weights::config::ModelSpec;
-use coel_node::budget::{Limits, ModelSizes};
-use coel_node::placement::ModelFacts;
-use coel_store::internal::{Ladder, Nesting, Rung};
-use coel_store::manifest::FORMAT;
+use coel_kernels::kv::KvPrecision;
+use coel_placement::ModelFacts;
+use coel_placement::budget::{Limits, ModelSizes};
 use coel_store::{
-    Attachment, BlobId, Bounds, ExpertId, Manifest, Model, ModelDetails, ModelId, NodeId, PartEntry, Preparation,
-    Slices, Update,
+    Attachment, BlobId, Bounds, ExpertId, Ladder, MANIFEST_FORMAT as FORMAT, Manifest, Model, ModelDetails, ModelId,
+    Nesting, NodeId, PartEntry, Preparation, Rung, Slices, Update,
 };
+use coel_weights::config::ModelSpec;
 
 use crate::model::slices;
 

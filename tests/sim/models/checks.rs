@@ -4,11 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
-use coel_node::placement::internal::ResidencyFacts;
-use coel_node::placement::{Allowance, Liveness};
-use coel_store::internal::MeshState;
+use coel_placement::models::ResidencyFacts;
+use coel_placement::{Allowance, Liveness};
 use coel_store::simulation::Process;
-use coel_store::{ExpertId, Member, ModelId, NodeId, Precision, ResidencyChange, Wish};
+use coel_store::{ExpertId, Member, MeshState, ModelId, NodeId, Precision, ResidencyChange, Wish};
 
 use super::Bug;
 use super::adverts::Advert;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_node::internal::inventory::WeightFile;
-use coel_store::internal::{FileStamp, Hashed, Nesting, Standing};
-use coel_store::{BlobEntry, BlobId, Holdings, ModelId, Precision, Slices};
+use coel_node::catalog::inventory::spare::WeightFile;
+use coel_store::stamps::{FileStamp, Hashed, Standing};
+use coel_store::{BlobEntry, BlobId, Holdings, ModelId, Nesting, Precision, Slices};
 
 use super::catalog::{self, Source};
 

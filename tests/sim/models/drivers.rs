@@ -5,14 +5,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use coel_node::budget::Holdings;
-use coel_node::ids::peer_id;
-use coel_node::internal::hosting::{Broker, EngineState, Holding, LastTrunk, Offering, Role};
-use coel_node::placement::internal::{PlanFacts, SpaceOffer};
-use coel_node::placement::models::ModelPlanner;
-use coel_node::placement::{Admission, Duty, Effect, HomeReport, Leader, Liveness, MemberFacts, Residence, Ticket};
-use coel_store::internal::{MeshState, ModelSnapshot};
-use coel_store::{Log, ModelId, RunningStage, Update, UpdateRefusal};
+use coel_node::deployment::hosting::broker::Broker;
+use coel_node::deployment::hosting::machine::{EngineState, Holding, LastTrunk, Offering, Role};
+use coel_node::util::ids::peer_id;
+use coel_placement::budget::space::SpaceOffer;
+use coel_placement::models::ModelPlanner;
+use coel_placement::{
+    Admission, Duty, Effect, HomeReport, Leader, Liveness, MemberFacts, PlanFacts, Residence, Ticket,
+};
+use coel_store::{Holdings, Log, MeshState, ModelId, ModelSnapshot, RunningStage, Update, UpdateRefusal};
 
 use super::Bug;
 use super::catalog::{self, MODELS, name};
@@ -197,7 +198,7 @@ impl Driver {
 
     /// The members and their liveness, without offers.
     pub fn members(&self) -> PlanFacts {
-        use coel_gossip::Liveness as Seen;
+        use coel_gossip::membership::liveness::Liveness as Seen;
         let (node, state, liveness) = (self.log.node_id(), self.whole(), self.node.liveness.lock().unwrap());
         let members = state.members.iter().map(|(&id, member)| {
             let liveness = match peer_id(&member.peer).and_then(|peer| liveness.get(&peer)) {

@@ -5,15 +5,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_model::serve::device::Device;
-use coel_model::serve::engine::Ledger;
-use coel_node::budget::DeviceOffer;
-use coel_node::internal::hosting::{
-    Action, EngineStart, EngineState, Event, ExpertBudget, ExpertLoad, Fault, Lease, Machine, Mtp, Request, Role,
-    Setup, Surroundings,
+use coel_common::ledger::Ledger;
+use coel_model::serve::device_name::Device;
+use coel_node::deployment::hosting::broker::Lease;
+use coel_node::deployment::hosting::budget::Request;
+use coel_node::deployment::hosting::machine::{
+    Action, EngineStart, EngineState, Event, ExpertBudget, ExpertLoad, Fault, Machine, Mtp, Role, Setup, Surroundings,
 };
-use coel_node::placement::Duty;
-use coel_node::placement::internal::Sources;
+use coel_placement::budget::DeviceOffer;
+use coel_placement::{Duty, Sources};
 use coel_store::{Layout, ModelId, Precision, RunningStage, Slices, Slot, Stage, Update};
 
 use super::Bug;
@@ -431,10 +431,7 @@ fn idle_node_reconciles_again_only_after_a_change_or_a_failure() {
         Request { limits, device, executor, memory_is_default: false, kv_tokens_is_default: true, devices: 1 };
     let setup = Setup { request, devices: vec![(device, limits)], split: None, is_store_only: true };
     let around = |disk_changes| Surroundings {
-        facts: coel_node::placement::internal::PlanFacts {
-            model: Some(catalog::facts(id).clone()),
-            ..Default::default()
-        },
+        facts: coel_placement::PlanFacts { model: Some(catalog::facts(id).clone()), ..Default::default() },
         log_changes: 0,
         disk_changes,
         space_bytes: None,

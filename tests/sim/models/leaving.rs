@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use coel_node::internal::inventory::Checks;
-use coel_node::internal::{LeaveSteps, Takeover, leave_in_order};
-use coel_store::internal::{MeshState, stranded_by_leaving};
-use coel_store::{Command, Outcome};
+use coel_node::catalog::inventory::checks::Checks;
+use coel_node::control::handover::Takeover;
+use coel_node::control::leave::order::{LeaveSteps, leave_in_order};
+use coel_store::{Command, MeshState, Outcome, stranded_by_leaving};
 use futures::future::BoxFuture;
 
 use super::Bug;

@@ -17,16 +17,17 @@ mod servable;
 mod users;
 mod weights;
 
-pub use adverts::Memory;
-pub use checks::Scene;
-pub use drivers::Driver;
-
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use coel_node::placement::Allowance;
+pub use adverts::Memory;
+use catalog::{MESH_BYTES, MODELS};
+pub use checks::Scene;
+use checks::{Hardware, Tally};
+use coel_placement::Allowance;
 use coel_store::simulation::Simulation;
 use coel_store::{Command, ModelId, Split, Update, Wish};
+pub use drivers::Driver;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 
@@ -34,8 +35,6 @@ use crate::checker::trace;
 use crate::history::{Report, report};
 use crate::node::{Faults, PROPOSE_DEADLINE};
 use crate::world::World;
-use catalog::{MESH_BYTES, MODELS};
-use checks::{Hardware, Tally};
 
 /// The default number of histories.
 const HISTORIES: u64 = 25;

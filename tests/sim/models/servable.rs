@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use coel_node::internal::hosting::Role;
+use coel_node::deployment::hosting::machine::Role;
 use coel_store::{ModelId, Precision, Slices, Split};
 
 use super::catalog::{self, LAYERS};

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_node::internal::hosting::Hosts;
-use coel_node::internal::readiness::{Conditions, Layers};
-use coel_node::internal::updates::successor;
-use coel_node::placement::internal::{expected_kv_tokens, is_starved, obstacle, requeue};
+use coel_node::catalog::inventory::succession::successor;
+use coel_node::deployment::hosting::coverage::Hosts;
+use coel_node::deployment::readiness::conditions::{Conditions, Layers};
 use coel_pipeline::{Candidate, Entry, Settings, Topology};
-use coel_store::internal::MeshState;
-use coel_store::{ModelId, NodeId, Slot, Update, Wish};
+use coel_placement::models::outlook::{expected_kv_tokens, is_starved, obstacle};
+use coel_placement::requeue;
+use coel_store::{MeshState, ModelId, NodeId, Slot, Update, Wish};
 
 use super::Bug;
 use super::catalog::{self, LAYERS};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use coel_gossip::membership::liveness::Liveness;
-use coel_node::ids::peer_key;
+use coel_node::util::ids::peer_key;
 use coel_store::{Command, NodeId, Outcome, Precision, Standing, majority, simulation};
 use rand::RngExt;
 use rand::seq::IndexedRandom;

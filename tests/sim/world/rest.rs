@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::internal::MeshState;
-use coel_store::{NodeId, majority};
+use coel_store::{MeshState, NodeId, majority};
 use rand::seq::IndexedRandom;
 
 use super::World;

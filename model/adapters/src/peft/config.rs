@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use coel_weights::input::bytes::check_regular;
 use coel_weights::input::{json, text};
-use coel_weights::internal::check_regular;
 use fancy_regex::Regex;
 use serde::Deserialize;
 use serde_json::{Map, Value};

@@ -10,8 +10,10 @@ use coel_os::durable;
 use coel_weights::{
     atomic_file::write_file,
     hub_cache,
-    input::{fault, target},
-    internal::{check_regular, read_regular},
+    input::{
+        bytes::{check_regular, read_regular},
+        fault, target,
+    },
 };
 
 use super::{foreign, templates};

@@ -5,8 +5,11 @@ use std::{collections::BTreeMap, fs, io, path::Path};
 use coel_weights::{
     atomic_file::write_file,
     input::{json, text},
-    internal::{TEMPLATE_BYTES_MAX, TEMPLATES_MAX},
-    model_files::{TEMPLATE_DIR, files_beside, template_name},
+    model_files::{
+        TEMPLATE_DIR, files_beside,
+        limits::{TEMPLATE_BYTES_MAX, TEMPLATES_MAX},
+        template_name,
+    },
 };
 use serde_json::Value;
 

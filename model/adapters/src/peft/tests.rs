@@ -12,7 +12,7 @@ use safetensors::{Dtype, SafeTensors, tensor::TensorView};
 use serde_json::{Value, json};
 use tempfile::tempdir;
 
-use super::*;
+use super::{folder::WEIGHTS_FILE, *};
 use crate::{
     Adapter, AdapterError, Lora, Target,
     lora::transposed,

@@ -2,7 +2,7 @@
 
 use std::f32::consts::FRAC_2_PI;
 
-use coel_kernels::{internal::per_isa, math::sigmoid};
+use coel_kernels::{math::sigmoid, per_isa};
 use coel_weights::matrix::Activation;
 
 use crate::{

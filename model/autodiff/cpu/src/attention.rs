@@ -7,7 +7,7 @@ use std::ops::Range;
 use self::heads::Heads;
 use crate::Threads;
 
-pub(crate) mod heads;
+pub mod heads;
 
 /// Queries in a block.
 pub const QUERIES: usize = 48;

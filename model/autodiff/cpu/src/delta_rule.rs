@@ -3,7 +3,7 @@
 //! No state is kept between the passes. A segment replays its prefix, and the backward pass recomputes states from
 //! checkpoints.
 
-use coel_kernels::internal::per_isa;
+use coel_kernels::per_isa;
 use coel_weights::config::{DeltaNet, Recurrence};
 
 use crate::{

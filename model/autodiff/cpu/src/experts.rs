@@ -207,7 +207,7 @@ fn add_biases(linear: &Linear<'_>, y: &mut [f32], factor: impl Fn(usize) -> f32)
 }
 
 /// Gathers `rows` of a matrix with `width` columns.
-pub fn gather(values: &[f32], width: usize, rows: &[usize]) -> Vec<f32> {
+pub(crate) fn gather(values: &[f32], width: usize, rows: &[usize]) -> Vec<f32> {
     let mut out = Vec::with_capacity(rows.len() * width);
     rows.iter().for_each(|row| out.extend_from_slice(&values[row * width..][..width]));
     out

@@ -5,7 +5,7 @@
 
 use std::sync::LazyLock;
 
-use coel_kernels::internal::{Dispatch, Vectors};
+use coel_kernels::cpu::dispatch::{Dispatch, Vectors};
 
 /// An instruction set that this machine has.
 #[derive(Clone, Copy, Debug)]

@@ -4,10 +4,12 @@
 use std::arch::x86_64::*;
 use std::array;
 
-use coel_kernels::internal::Lanes;
 #[cfg(target_arch = "x86_64")]
-pub(crate) use coel_kernels::internal::{Avx2, Avx512};
-pub(crate) use coel_kernels::internal::{LANES, Portable};
+pub(crate) use coel_kernels::cpu::lanes::Avx2;
+#[cfg(target_arch = "x86_64")]
+pub(crate) use coel_kernels::cpu::lanes::Avx512;
+use coel_kernels::cpu::lanes::Lanes;
+pub(crate) use coel_kernels::cpu::lanes::{LANES, Portable};
 use coel_weights::slices::constants;
 
 /// One cache line of values.

@@ -20,25 +20,15 @@
 
 pub use self::{isa::Isa, matmul::SCRATCH_BYTES, threads::Threads};
 
-mod activation;
+pub mod activation;
 pub mod attention;
-mod delta_rule;
+pub mod delta_rule;
 pub mod experts;
 mod isa;
 mod lanes;
 pub mod linear;
 mod matmul;
 mod operand;
-mod rotary;
+pub mod rotary;
 pub mod rows;
 mod threads;
-
-/// Items that are public only for `coel-autodiff`.
-pub mod internal {
-    pub use crate::{
-        activation::Gating,
-        attention::heads::{Heads, Mask},
-        delta_rule::DeltaRule,
-        rotary::rotate_heads,
-    };
-}

@@ -6,7 +6,7 @@
 
 use std::{cell::RefCell, hint::black_box, ops::Range};
 
-use coel_kernels::internal::per_isa;
+use coel_kernels::per_isa;
 
 use crate::{
     Isa, Threads,

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use coel_kernels::internal::per_isa;
+use coel_kernels::per_isa;
 use coel_weights::{
     matrix::{DType, Matrix},
     slices::{BASE_CELL, BLOCK_ROWS, GROUP, NIBBLES, REFINE_CELL, Weight},

@@ -1,11 +1,12 @@
 //! The rotary embedding.
 
-use coel_kernels::{angles::Angles, internal::per_isa};
+use coel_kernels::{angles::Angles, per_isa};
 
 use crate::Isa;
 
 per_isa! {
-    /// [`rotate`](crate::rows::rotate) for the first `2 * angles.half()` values of each head.
+    /// Rotates the first `2 * angles.half()` values of each head by its row's angles, times `direction`: 1, or -1 for the
+    /// gradient.
     pub fn rotate_heads(isa: Isa, x: &mut [f32], width: usize, head_dim: usize, angles: &Angles, direction: f32) {
         for (row, x) in x.chunks_exact_mut(width).enumerate() {
             let (cos, sin) = angles.row(row);

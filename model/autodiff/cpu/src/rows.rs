@@ -1,12 +1,11 @@
 //! Row-wise operations and their gradients. `dx` is the gradient of the loss with respect to `x`.
 
 use coel_kernels::{
-    angles::Angles,
-    internal::per_isa,
     math::{exp, sigmoid},
+    per_isa,
 };
 
-use crate::{Isa, lanes::LANES, rotary::rotate_heads};
+use crate::{Isa, lanes::LANES};
 
 /// Softmax weights below `e^NEGLIGIBLE` are zero. Their products would be subnormal, which is many times slower.
 const NEGLIGIBLE: f32 = -50.0;
@@ -122,11 +121,6 @@ per_isa! {
             }
         }
     }
-}
-
-/// Rotates the heads of each row of `width` values by the row's angles, times `direction`: 1, or -1 for the gradient.
-pub fn rotate(isa: Isa, x: &mut [f32], width: usize, angles: &Angles, direction: f32) {
-    rotate_heads(isa, x, width, 2 * angles.half(), angles, direction);
 }
 
 per_isa! {

@@ -1,7 +1,7 @@
 //! Buffer sizes of a layer's blocks, in values.
 
-use coel_adapters::{Target, internal::trunk_targets};
-use coel_autodiff_cpu::{attention::QUERIES, internal::DeltaRule};
+use coel_adapters::{Target, trunk_targets};
+use coel_autodiff_cpu::{attention::QUERIES, delta_rule::DeltaRule};
 use coel_weights::{
     config::{LayerSpec, Mixer, Mixing, ModelSpec, Recurrence, Shared},
     layout::layer_tensors,

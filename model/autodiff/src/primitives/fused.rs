@@ -5,13 +5,17 @@ use std::{ops::Deref, slice, sync::Arc};
 use burn::backend::flex::{Flex, FlexDevice, FlexTensor};
 use coel_autodiff_cpu::{
     Isa, Threads,
-    attention::QUERIES,
+    activation::Gating,
+    attention::{QUERIES, heads::Heads},
     experts::{Expert, Mixture},
-    internal::{Gating, Heads, rotate_heads},
     linear::{Linear, Update},
+    rotary::rotate_heads,
     rows,
 };
-use coel_burn::internals::{Array, Plain, Platform};
+use coel_burn::{
+    array::Array,
+    platform::{Plain, Platform},
+};
 use coel_kernels::angles::Angles;
 use coel_weights::{matrix::Activation, slices::Weight};
 

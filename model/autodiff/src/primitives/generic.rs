@@ -4,10 +4,13 @@
 use std::{ops::Range, sync::Arc};
 
 use burn::tensor::backend::Backend;
-use coel_autodiff_cpu::{attention::Attention, internal::Mask};
+use coel_autodiff_cpu::attention::{Attention, heads::Mask};
 use coel_burn::{
-    internal::{activate, rotate_heads},
-    internals::{self as ops, Array, Matrix, Platform},
+    array::Array,
+    matrix::Matrix,
+    ops,
+    ops::{activate, rotate_heads},
+    platform::Platform,
 };
 use coel_kernels::angles::Angles;
 use coel_weights::{matrix::Activation, slices::Weight};

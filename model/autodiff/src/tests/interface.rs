@@ -1,7 +1,6 @@
 //! Gradient accumulation, cancellation and invalid arguments.
 
-use std::assert_matches;
-use std::sync::mpsc;
+use std::{assert_matches, sync::mpsc};
 
 use coel_adapters::Lora;
 use coel_weights::slices::Precision;

@@ -8,9 +8,9 @@ use std::{
 };
 
 use burn::backend::flex::{Flex, FlexDevice};
-use coel_adapters::{LayerAdapter, Lora, Target as Matrix, internal::trunk_targets};
+use coel_adapters::{LayerAdapter, Lora, Target as Matrix, trunk_targets};
 use coel_autodiff_cpu::Threads;
-use coel_burn::internals::Plain;
+use coel_burn::platform::Plain;
 use coel_weights::{checkpoint::Checkpoint, config::ModelSpec, slices::Precision, tensors::Tensors};
 
 use crate::{

@@ -1,10 +1,7 @@
 //! The traits through which blocks access weights and earlier tokens. Serving and training each implement both.
 
 use burn::tensor::backend::Backend;
-use coel_kernels::{
-    angles::Angles,
-    internal::{Coordinates, Side},
-};
+use coel_kernels::{angles::Angles, images::Coordinates, side::Side};
 use coel_weights::{config::DeltaNet, layout::Role};
 
 use crate::{array::Array, ops};

@@ -1,7 +1,10 @@
 //! Embedding scaling before the first layer, and the output head after the last.
 
 use burn::tensor::backend::Backend;
-use coel_weights::{config::ModelSpec, internal::StreamRoles, layout::Role};
+use coel_weights::{
+    config::ModelSpec,
+    layout::{Role, StreamRoles},
+};
 
 use super::{IN_LAYOUT, Operations, streams::Connection};
 use crate::array::Array;

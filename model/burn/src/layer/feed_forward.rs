@@ -3,8 +3,7 @@
 use burn::tensor::backend::Backend;
 use coel_weights::{
     config::{Experts, Groups, Scoring},
-    internal::StreamRoles,
-    layout::Role,
+    layout::{Role, StreamRoles},
 };
 
 use super::Layer;

@@ -1,11 +1,10 @@
 //! Groups of consecutive tokens: a [`Pool`] reduces each to one row, and an [`Indexer`] selects those to attend to.
 
 use burn::tensor::backend::Backend;
-use coel_kernels::internal::Side;
+use coel_kernels::side::Side;
 use coel_weights::{
     config::{Indexer, Pool, Pooling},
-    internal::PoolRoles,
-    layout::Role,
+    layout::{PoolRoles, Role},
 };
 
 use super::{Layer, Sequences};

@@ -6,8 +6,7 @@
 use burn::tensor::backend::Backend;
 use coel_weights::{
     config::{Indexer, LayerSpec, Mixer, ModelSpec, Multipliers},
-    internal::StreamRoles,
-    layout::Role,
+    layout::{Role, StreamRoles},
 };
 
 use self::streams::Connection;

@@ -1,8 +1,11 @@
 //! The block that adds n-gram embeddings to the residual streams. [`Ngrams`] has the formulas.
 
 use burn::tensor::backend::Backend;
-use coel_kernels::internal::{NGRAM_SCORE_MIN, Side};
-use coel_weights::{config::Ngrams, internal::StreamRoles, layout::Role};
+use coel_kernels::{side::Side, streams::NGRAM_SCORE_MIN};
+use coel_weights::{
+    config::Ngrams,
+    layout::{Role, StreamRoles},
+};
 
 use super::{Layer, Sequences};
 use crate::{array::Array, ops};

@@ -1,7 +1,7 @@
 //! The rotary embedding of a layer's mixer, which its pools and its indexer share.
 
 use burn::tensor::backend::Backend;
-use coel_kernels::{angles::Angles, internal::Coordinates};
+use coel_kernels::{angles::Angles, images::Coordinates};
 
 use super::Layer;
 use crate::{array::Array, ops};

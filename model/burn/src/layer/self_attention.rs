@@ -3,11 +3,10 @@
 use std::ops::Range;
 
 use burn::tensor::backend::Backend;
-use coel_kernels::internal::Side;
+use coel_kernels::side::Side;
 use coel_weights::{
     config::{Attention, CompressedAttention, LatentAttention},
-    internal::PoolRoles,
-    layout::Role,
+    layout::{PoolRoles, Role},
 };
 
 use super::{Attend, GroupKeys, Groups, Layer, Sequences};

@@ -5,8 +5,7 @@ use std::ops::Range;
 use burn::tensor::backend::Backend;
 use coel_weights::{
     config::{Mixing, Streams},
-    internal::StreamRoles,
-    layout::Role,
+    layout::{Role, StreamRoles},
 };
 
 use super::{IN_LAYOUT, Operations};

@@ -3,10 +3,11 @@
 use coel_kernels::{
     DeviceWork, DynKernels, Gated,
     angles::{Angles, Rotary},
-    cpu::{CpuKernels, isa::Isa},
+    cpu::CpuKernels,
     kv::{CacheShape, KvPrecision, Span},
 };
 use coel_weights::{
+    isa::Isa,
     matrix::{DType, Matrix},
     memory::WeightBytes,
     packed::Encoding,

@@ -10,15 +10,17 @@ use burn::backend::Flex;
 use coel_kernels::{
     DeviceCache, DeviceExpert, DeviceWork, DynKernels, Gated,
     decoder::{Decoder, Mixing},
-    internal::{GroupPages, Paged, SideShape},
+    groups::GroupPages,
     kv::{CacheShape, KvPrecision, Span},
     recurrent::{DeltaShape, StateShape, StateSpan},
+    side::{Paged, SideShape},
 };
 use coel_weights::{
     config::{ModelSpec, Router},
-    internal::{NgramTable, token_experts},
     layer_weights,
+    layer_weights::token_experts::token_experts,
     layout::{self, ExpertId},
+    ngram_table::NgramTable,
     tensors::Tensors,
 };
 

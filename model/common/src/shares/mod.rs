@@ -2,6 +2,8 @@
 //!
 //! `division` predicts, for the engine and the planner alike. `tuner` keeps an engine's measurements.
 
+pub use division::{Divisible, HelperPace};
+pub use tuner::{Allotted, IdleHelper, ReplyArrival, ShareTuner, SharedTimes};
 pub(crate) mod division;
 pub(crate) mod tuner;
 

@@ -5,7 +5,7 @@
 
 use std::{array, f32::consts::LOG2_E, ops::Range};
 
-use coel_kernels::internal::{LANES, per_isa};
+use coel_kernels::{cpu::lanes::LANES, per_isa};
 
 use super::{
     Cpu, GROUP, GROUP_ROWS,

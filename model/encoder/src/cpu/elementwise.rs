@@ -2,7 +2,7 @@
 
 use std::f32::consts::{FRAC_2_SQRT_PI, LOG2_E, SQRT_2};
 
-use coel_kernels::internal::{LANES, per_isa};
+use coel_kernels::{cpu::lanes::LANES, per_isa};
 
 use super::simd::{Line, Simd, lanes};
 use crate::spec::{Activation, NormKind};

@@ -6,8 +6,12 @@
 use std::{array, ops::Range};
 
 use coel_kernels::{
-    cpu::activations::{Quantized, View},
-    internal::{LANES, packed_block, per_isa},
+    cpu::{
+        activations::{Quantized, View},
+        lanes::LANES,
+        packed::block as packed_block,
+    },
+    per_isa,
 };
 use coel_weights::{
     matrix::{DType, Matrix},

@@ -8,7 +8,7 @@
 
 use std::sync::Mutex;
 
-use coel_kernels::{cpu::threads::Pool, internal::LANES};
+use coel_kernels::cpu::{lanes::LANES, threads::Pool};
 use coel_os::sync::lock;
 use coel_weights::isa::Isa;
 

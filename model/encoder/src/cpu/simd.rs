@@ -1,7 +1,10 @@
 //! The vectors of the encoder's loops. Unlike the decoder's float kernels, these use AVX-512 even without VNNI,
 //! because they are compute-bound.
 
-use coel_kernels::internal::{Dispatch, LANES, Vectors};
+use coel_kernels::cpu::{
+    dispatch::{Dispatch, Vectors},
+    lanes::LANES,
+};
 use coel_weights::isa::Isa;
 
 /// Sixteen values in one cache line.
@@ -46,7 +49,7 @@ impl Simd {
 // SAFETY: the vectors are those that an `Isa` chooses.
 unsafe impl Dispatch for Simd {
     #[cfg(target_arch = "aarch64")]
-    type Neon = coel_kernels::internal::Neon;
+    type Neon = coel_kernels::cpu::lanes::Neon;
 
     const PORTABLE_TILE: [usize; 2] = [4, 1];
     const AVX2_TILE: [usize; 2] = [6, 1];

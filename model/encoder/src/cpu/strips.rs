@@ -3,7 +3,7 @@
 //! A matmul then broadcasts weights in their stored order, and norms and softmax need no horizontal sums. The last
 //! strip's spare lanes are computed like rows, and ignored.
 
-use coel_kernels::internal::LANES;
+use coel_kernels::cpu::lanes::LANES;
 
 use super::simd::Line;
 

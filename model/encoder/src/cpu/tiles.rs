@@ -3,7 +3,10 @@
 //! It computes `out[i] = sum over k of factor(i, k) * x[k]` for a group of strips, as one chain of fused multiply-adds
 //! in the order of `k`. The factors are broadcast scalars.
 
-use coel_kernels::internal::{LANES, Lanes, per_isa};
+use coel_kernels::{
+    cpu::lanes::{LANES, Lanes},
+    per_isa,
+};
 
 use super::simd::{Line, Simd};
 

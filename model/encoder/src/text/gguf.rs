@@ -1,6 +1,9 @@
 //! Reads an embedding model's description from a GGUF header, as llama.cpp or Ollama writes it.
 
-use coel_weights::{gguf::Metadata, internal::GgufKeys, tensors::Tensors};
+use coel_weights::{
+    gguf::{Metadata, keys::Keys as GgufKeys},
+    tensors::Tensors,
+};
 
 use super::{
     config::{EmbedderConfig, Family, Naming, Pooling, Positions},

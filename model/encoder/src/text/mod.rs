@@ -13,11 +13,9 @@ mod names;
 #[cfg(test)]
 mod tests;
 
-pub use coel_weights::internal::is_embedder_gguf;
-
 pub use self::{
     checkpoint::{FILES, Files, is_embedder},
-    config::{EmbedderConfig, Input, Pooling},
-    embedder::{EmbedError, Embedder, normalize},
+    config::{EmbedderConfig, Input},
+    embedder::{EmbedError, Embedder},
     error::{EmbedderConfigError, InputError},
 };

@@ -1,13 +1,11 @@
 //! Tests against the outputs of sentence-transformers, which `model/scripts/make_embedders.py` records.
 
-use std::assert_matches;
-use std::{collections::BTreeMap, error::Error, fs};
+use std::{assert_matches, collections::BTreeMap, error::Error, fs};
 
 use coel_weights::{
-    gguf::{Header, Writer},
-    internal::{check_gguf_architecture, gguf_tensors, safetensors_where},
+    gguf::{Header, Writer, check_gguf_architecture, gguf_tensors, is_embedder_gguf},
     matrix::DType,
-    tensors::Tensors,
+    tensors::{Tensors, safetensors_where},
 };
 use serde_json::{Value, json};
 

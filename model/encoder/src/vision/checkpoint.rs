@@ -3,7 +3,7 @@
 //! A key that `config.json` lacks has transformers' default. A key that the processor lacks has the published models'
 //! value, because fine-tunes often come without the processor's files.
 
-use coel_image::internal::Filter;
+use coel_image::Filter;
 use serde_json::{Value, json};
 
 use super::{

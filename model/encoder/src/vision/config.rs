@@ -1,6 +1,6 @@
 //! The description of a tower, whichever file it came from. It is stored in the log as JSON.
 
-use coel_image::internal::Filter;
+use coel_image::Filter;
 use serde::{Deserialize, Serialize};
 
 use super::error::TowerConfigError;

@@ -3,7 +3,7 @@
 //! Below the cap on tokens, sizes equal those of transformers' processors, whose order of floating-point operations
 //! decides the rounding.
 
-use coel_image::internal::{Image, Pixels, Size};
+use coel_image::{Image, Pixels, Size};
 
 use super::config::{Family, TowerConfig};
 

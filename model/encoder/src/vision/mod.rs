@@ -14,9 +14,5 @@ mod tests;
 mod tower;
 
 pub use self::{
-    checkpoint::PROCESSOR_FILES,
-    config::TowerConfig,
-    error::{Mismatch, TowerConfigError},
-    layout::{Grid, Layout},
-    tower::{Tower, TowerError},
+    checkpoint::PROCESSOR_FILES, config::TowerConfig, error::TowerConfigError, layout::Layout, tower::Tower,
 };

@@ -1,21 +1,19 @@
 //! Tests of the towers against transformers, on the checkpoints of `model/tests/vision`.
 
-use std::assert_matches;
 use std::{
-    fs,
+    assert_matches, fs,
     path::{Path, PathBuf},
 };
 
-use coel_image::internal::{Image, Size, test_png};
+use coel_image::{Image, Size, test_png};
 use coel_weights::{
-    gguf::{Header, Metadata, Writer},
-    internal::{gguf_tensors_where, safetensors_where},
+    gguf::{Header, Metadata, Writer, gguf_tensors_where},
     matrix::DType,
-    tensors::Tensors,
+    tensors::{Tensors, safetensors_where},
 };
 use serde_json::{Value, json};
 
-use super::{Grid, Tower, TowerConfig, TowerConfigError, TowerError, names::Names};
+use super::{Tower, TowerConfig, TowerConfigError, layout::Grid, names::Names, tower::TowerError};
 use crate::{Cpu, tests::peak_bytes};
 
 const CHECKPOINTS: [&str; 6] = ["qwen3.5-moe", "qwen3-vl-moe", "qwen3-vl", "qwen4-exp", "idefics3", "gemma4"];

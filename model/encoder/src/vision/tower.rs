@@ -5,7 +5,7 @@
 
 use std::io;
 
-use coel_image::internal::{Image, ImageError, Pixels, Size};
+use coel_image::{Image, ImageError, Pixels, Size};
 use coel_weights::{
     error::LoadError,
     matrix::{DType, Matrix},

@@ -65,7 +65,7 @@ pub fn store_rows(
     }
 }
 
-/// Pools the group that ends at each row, as `coel_kernels::internal::Pooling` describes. `halves` is 2 with overlap,
+/// Pools the group that ends at each row, as `coel_kernels::groups::Pooling` describes. `halves` is 2 with overlap,
 /// and otherwise 1.
 #[cube(launch_unchecked)]
 pub fn pool_groups(

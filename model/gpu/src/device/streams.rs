@@ -1,4 +1,4 @@
-//! Several residual streams: their gates, and how a block reads and writes them. `coel_kernels::internal::Streams` has
+//! Several residual streams: their gates, and how a block reads and writes them. `coel_kernels::streams::Streams` has
 //! the formulas.
 
 use cubecl::prelude::*;
@@ -11,7 +11,7 @@ use super::{
 
 /// Threads of a cube of [`stream_gates`] and of [`ngram_gate`].
 pub const THREADS: usize = 64;
-const SCORE_MIN: f32 = coel_kernels::internal::NGRAM_SCORE_MIN;
+const SCORE_MIN: f32 = coel_kernels::streams::NGRAM_SCORE_MIN;
 
 /// Divides each row (if `rows`) or each column of a square `matrix` by its sum plus `eps`.
 #[cube]

@@ -16,11 +16,15 @@ use coel_kernels::{
     angles::{Angles, Rotary},
     attention::Attend,
     elementwise::Elementwise,
-    internal::{Destination, Groups, PendingWeight, Pooling, Rotation, StreamGates, Streams, Variant},
+    groups::{Groups, Pooling},
     kv::{CacheShape, Span},
     low_rank::{GatedPairs, Term},
     recurrent::{DeltaNet, StateShape, StateSpan},
+    rotation::Rotation,
     routing::Routing,
+    streaming::{Destination, PendingWeight},
+    streams::{StreamGates, Streams},
+    variant::Variant,
 };
 use coel_weights::slices::{GROUP, Weight};
 use cubecl::{
@@ -45,7 +49,7 @@ use crate::{
         product::LINEAR,
         quantize::{self, GROUP_WORDS},
     },
-    internal::WGPU_API,
+    hardware::WGPU_API,
     kv_cache::{self, AttentionKernel, IndexQueries, LatentTransform, PagedCache, Source},
     launch::launch,
     matrix::{self, GpuMatrix, GpuVector, Id},

@@ -1,7 +1,7 @@
 //! Uploads a batch's RoPE angles, and rotates heads without caching them.
 
 use burn_cubecl::CubeRuntime;
-use coel_kernels::{angles::Angles, internal::Rotation};
+use coel_kernels::{angles::Angles, rotation::Rotation};
 use cubecl::CubeCount;
 
 use super::{GpuKernels, Rows, words};

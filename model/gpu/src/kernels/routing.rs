@@ -5,10 +5,12 @@ use std::sync::Arc;
 use burn_cubecl::CubeRuntime;
 use coel_kernels::{
     DeviceExpert, DeviceRows, DeviceVector, Gated,
-    internal::{Summing, Variant},
     kv::KvPrecision,
     low_rank::AdaptedRows,
-    routing::{PendingRead, QueueCounts, RoutedOutputs, Router, Routes, Routing, Scoring, Shortlists},
+    routing::{
+        PendingRead, QueueCounts, RoutedOutputs, Router, Routes, Routing, Scoring, Shortlists, summing::Summing,
+    },
+    variant::Variant,
 };
 use coel_weights::matrix::Activation;
 use cubecl::CubeCount;

@@ -1,7 +1,7 @@
 //! The launches of the operations on several residual streams.
 
 use burn_cubecl::CubeRuntime;
-use coel_kernels::internal::{StreamGates, Streams};
+use coel_kernels::streams::{StreamGates, Streams};
 use cubecl::CubeCount;
 
 use super::{GpuKernels, Rows, words};

@@ -4,7 +4,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use burn_cubecl::CubeRuntime;
-use coel_kernels::{Kernels, elementwise::Elementwise, internal::Variant, kv::KvPrecision};
+use coel_kernels::{Kernels, elementwise::Elementwise, kv::KvPrecision, variant::Variant};
 use coel_weights::{
     matrix::Matrix,
     packed::Encoding,

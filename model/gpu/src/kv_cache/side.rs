@@ -1,7 +1,7 @@
 //! The operations on a layer's side caches, which hold the rows of its compressors, its indexer and its n-gram block.
 
 use coel_kernels::{
-    internal::{Pooling, completed},
+    groups::{Pooling, completed},
     kv::{KvPrecision, Span},
 };
 use cubecl::{CubeCount, Runtime};

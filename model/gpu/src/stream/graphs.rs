@@ -7,7 +7,7 @@ use std::{
     ptr::null_mut,
 };
 
-use coel_kernels::internal::{Tallied, Tally};
+use coel_kernels::tally::{Tallied, Tally};
 use cudarc::driver::{
     result::DriverError,
     sys::{self, CUgraphExec, CUstream, CUstreamCaptureMode},

@@ -2,7 +2,7 @@
 
 use std::slice;
 
-use coel_kernels::internal::{Tallied, Tally};
+use coel_kernels::tally::{Tallied, Tally};
 use cudarc::driver::result::{self, DriverError};
 
 /// The alignment of each copy within a buffer, in bytes.

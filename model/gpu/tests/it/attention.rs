@@ -4,12 +4,13 @@ use coel_gpu::kernels::TensorCores;
 use coel_kernels::{
     DeviceCache, DeviceRows, DynKernels,
     attention::Attend,
-    internal::{Groups, Variant},
+    groups::Groups,
     kv::{
         CacheShape,
         KvPrecision::{self, F16, F32, Q8},
         Span,
     },
+    variant::Variant,
 };
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use std::{iter::repeat_with, thread};
 
-use coel_kernels::{DeviceExpert, DynKernels, Gated, internal::Destination};
+use coel_kernels::{DeviceExpert, DynKernels, Gated, streaming::Destination};
 use coel_weights::{matrix::Matrix, packed::Encoding, slices::Weight};
 
 use crate::device::gpu;

@@ -3,7 +3,7 @@
 use coel_kernels::{
     DeviceCache, DynKernels,
     attention::Attend,
-    internal::{Groups, Pooling},
+    groups::{Groups, Pooling},
     kv::{
         CacheShape,
         KvPrecision::{self, F16, F32, Q8},

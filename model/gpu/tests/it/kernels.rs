@@ -13,14 +13,15 @@ use coel_gpu::kernels::TensorCores;
 use coel_kernels::{
     DynKernels, Gated,
     angles::{Angles, Rotary},
-    cpu::CpuKernels,
-    cpu::activations::{Values, quantize},
-    cpu::isa::Isa,
+    cpu::{
+        CpuKernels,
+        activations::{Values, quantize},
+    },
     fault::DeviceFault,
-    kv::Span,
-    kv::{CacheShape, KvPrecision},
+    kv::{CacheShape, KvPrecision, Span},
 };
 use coel_weights::{
+    isa::Isa,
     matrix::{DType, Matrix},
     slices::{BASE_CELL, GROUP, NIBBLES, Precision, REFINE_CELL, Sliced, Weight, constants::Constants},
 };
@@ -145,7 +146,7 @@ fn reference_order_matches_the_portable_kernels() {
 fn the_device_works() {
     let Some(mut kernels) = gpu() else { return };
     assert!(kernels.works());
-    assert!(kernels.class().starts_with(&format!("{}-", coel_gpu::internal::WGPU_API)) || kernels.class() == "cuda");
+    assert!(kernels.class().starts_with(&format!("{}-", coel_gpu::hardware::WGPU_API)) || kernels.class() == "cuda");
     writeln!(stderr(), "{}: multiply-adds are fused: {}", kernels.class(), fuses(&mut *kernels)).unwrap();
 }
 

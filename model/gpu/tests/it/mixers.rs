@@ -6,9 +6,9 @@ use coel_kernels::{
     angles::Angles,
     attention::Attend,
     elementwise::Elementwise,
-    internal::Streams,
     kv::{CacheShape, KvPrecision, Span},
     recurrent::{DeltaNet, DeltaShape, Rule, StateShape, StateSpan},
+    streams::Streams,
 };
 use coel_weights::slices::Precision;
 

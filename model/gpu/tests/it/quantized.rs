@@ -1,10 +1,7 @@
 //! Tests the burn executor's quantized matrices.
 
 use burn_cubecl::{CubeRuntime, tensor::CubeTensor};
-use coel_gpu::{
-    cuda,
-    internal::{QuantizedMatrix, codebooks},
-};
+use coel_gpu::{QuantizedMatrix, codebooks, cuda};
 use coel_weights::{matrix::Matrix, packed::Encoding, slices::Weight};
 use cubecl::{cuda::CudaRuntime, wgpu::WgpuRuntime};
 

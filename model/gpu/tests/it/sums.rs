@@ -1,6 +1,6 @@
 //! The fixed-point sums that stay on a GPU during a long chunk are exact.
 
-use coel_kernels::internal::RowWeight;
+use coel_kernels::routing::summing::RowWeight;
 
 use crate::device::gpu;
 

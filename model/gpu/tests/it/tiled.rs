@@ -2,7 +2,7 @@
 
 use burn::tensor::DType;
 use burn_cubecl::{CubeRuntime, tensor::CubeTensor};
-use coel_gpu::{cuda, internal::matmul};
+use coel_gpu::{cuda, matmul};
 use cubecl::{cuda::CudaRuntime, wgpu::WgpuRuntime};
 use rand::RngExt;
 

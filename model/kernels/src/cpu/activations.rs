@@ -9,11 +9,15 @@
 //! The layout is `[groups, n, 32]`, so the rows of a tile are adjacent within each group and do not compete for the
 //! same cache sets. A quantized group depends on its own 32 values alone.
 
+use coel_weights::{
+    isa::{Isa, Level},
+    slices::GROUP,
+};
+
 use super::{
-    isa::{Isa, Level, fetch_far},
+    isa::fetch_far,
     threads::{Pool, Shares},
 };
-use coel_weights::slices::GROUP;
 
 /// A group with a smaller maximum is flushed to zero, because `127 / a` could overflow f32.
 const TINY: f32 = 1e-35;

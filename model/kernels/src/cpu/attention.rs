@@ -13,13 +13,14 @@
 
 use std::ops::Range;
 
+use coel_weights::isa::Isa;
+
 use self::plan::Plan;
 pub(super) use self::{
     divided::each_with,
     plan::{Load, cut, repays_division},
 };
 use super::{
-    isa::Isa,
     kv_cache::CpuCache,
     lanes::{LANES, Line},
     threads::{Pool, Shares},

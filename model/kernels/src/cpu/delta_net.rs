@@ -9,10 +9,10 @@
 
 use std::ops::Range;
 
-use coel_weights::memory::Buffer;
+use coel_weights::{isa::Isa, memory::Buffer};
 
 use super::{
-    isa::{Isa, fetch_far},
+    isa::fetch_far,
     lanes::{LANES, Lanes, Line},
     primitives::tile,
     threads::{Pool, Shares},

@@ -51,34 +51,34 @@ macro_rules! per_isa {
         #[cfg(target_arch = "x86_64")]
         #[target_feature(enable = "avx512f,avx512bw,avx512dq,avx512vl,avx2,fma,f16c")]
         fn avx512($($arg: $ty),*) $(-> $out)? {
-            const TILE: [usize; 2] = <$chooser as $crate::internal::Dispatch>::AVX512_TILE;
+            const TILE: [usize; 2] = <$chooser as $crate::cpu::dispatch::Dispatch>::AVX512_TILE;
             // SAFETY: this function enables what the lanes of `Avx512` need.
-            unsafe { $body::<$crate::internal::Avx512, { TILE[0] }, { TILE[1] }>($($arg),*) }
+            unsafe { $body::<$crate::cpu::lanes::Avx512, { TILE[0] }, { TILE[1] }>($($arg),*) }
         }
         #[cfg(target_arch = "x86_64")]
         #[target_feature(enable = "avx2,fma,f16c")]
         fn avx2($($arg: $ty),*) $(-> $out)? {
-            const TILE: [usize; 2] = <$chooser as $crate::internal::Dispatch>::AVX2_TILE;
+            const TILE: [usize; 2] = <$chooser as $crate::cpu::dispatch::Dispatch>::AVX2_TILE;
             // SAFETY: this function enables what the lanes of `Avx2` need.
-            unsafe { $body::<$crate::internal::Avx2, { TILE[0] }, { TILE[1] }>($($arg),*) }
+            unsafe { $body::<$crate::cpu::lanes::Avx2, { TILE[0] }, { TILE[1] }>($($arg),*) }
         }
-        match $crate::internal::Dispatch::vectors($isa, $is_batch) {
-            $crate::internal::Vectors::Portable => {
-                const TILE: [usize; 2] = <$chooser as $crate::internal::Dispatch>::PORTABLE_TILE;
+        match $crate::cpu::dispatch::Dispatch::vectors($isa, $is_batch) {
+            $crate::cpu::dispatch::Vectors::Portable => {
+                const TILE: [usize; 2] = <$chooser as $crate::cpu::dispatch::Dispatch>::PORTABLE_TILE;
                 // SAFETY: portable lanes need no instruction that a machine may lack.
-                unsafe { $body::<$crate::internal::Portable, { TILE[0] }, { TILE[1] }>($($arg),*) }
+                unsafe { $body::<$crate::cpu::lanes::Portable, { TILE[0] }, { TILE[1] }>($($arg),*) }
             }
             // SAFETY: `Dispatch` guarantees CPU support.
             #[cfg(target_arch = "x86_64")]
-            $crate::internal::Vectors::Avx2 => unsafe { avx2($($arg),*) },
+            $crate::cpu::dispatch::Vectors::Avx2 => unsafe { avx2($($arg),*) },
             // SAFETY: `Dispatch` guarantees CPU support.
             #[cfg(target_arch = "x86_64")]
-            $crate::internal::Vectors::Avx512 => unsafe { avx512($($arg),*) },
+            $crate::cpu::dispatch::Vectors::Avx512 => unsafe { avx512($($arg),*) },
             #[cfg(target_arch = "aarch64")]
-            $crate::internal::Vectors::Neon => {
-                const TILE: [usize; 2] = <$chooser as $crate::internal::Dispatch>::NEON_TILE;
+            $crate::cpu::dispatch::Vectors::Neon => {
+                const TILE: [usize; 2] = <$chooser as $crate::cpu::dispatch::Dispatch>::NEON_TILE;
                 // SAFETY: every AArch64 machine has NEON.
-                unsafe { $body::<<$chooser as $crate::internal::Dispatch>::Neon, { TILE[0] }, { TILE[1] }>($($arg),*) }
+                unsafe { $body::<<$chooser as $crate::cpu::dispatch::Dispatch>::Neon, { TILE[0] }, { TILE[1] }>($($arg),*) }
             }
         }
     }};
@@ -103,7 +103,7 @@ macro_rules! per_isa {
         $vis fn $name($isa: $chooser, $($arg: $ty),*) $(-> $out)? {
             #[inline(always)]
             #[allow(clippy::extra_unused_type_parameters)]
-            unsafe fn body<V: $crate::internal::Lanes $(+ $bound)?, const R: usize, const C: usize>(
+            unsafe fn body<V: $crate::cpu::lanes::Lanes $(+ $bound)?, const R: usize, const C: usize>(
                 $($arg: $ty),*
             ) $(-> $out)? $body
 

@@ -13,18 +13,20 @@
 
 use std::cell::RefCell;
 
+use coel_weights::{
+    isa::Isa,
+    matrix::{DType, Matrix},
+    packed::BlockScales,
+    slices::BLOCK_ROWS,
+};
+
 use super::{
-    isa::{Isa, fetch},
+    isa::fetch,
     lanes::{LANES, Lanes, Line, totals},
     sliced::Sums,
     stripe::{Rows, STREAMS, Stripe},
 };
 use crate::per_isa;
-use coel_weights::{
-    matrix::{DType, Matrix},
-    packed::BlockScales,
-    slices::BLOCK_ROWS,
-};
 
 mod batch;
 
@@ -39,11 +41,8 @@ const E4M3_FACTOR: f32 = 256.0;
 
 /// Computes output rows `16 * block..` of `matrix` for `rows` of `x [n, cols]` into `sums`. Outputs past the matrix's
 /// last row are left unchanged. A packed matrix gives the same bits as its F32 copy.
-pub fn block(isa: Isa, matrix: &Matrix, block: usize, x: &[f32], rows: &[u32], sums: &mut [Sums]) {
-    block_of(isa, matrix, block, Floats::new(x), rows, sums);
-}
-
-/// [`block`], which is faster if the thread's last call had the same `x` and `rows`.
+///
+/// It is faster if the thread's last call had the same `x` and `rows`.
 pub(super) fn block_of(isa: Isa, matrix: &Matrix, block: usize, x: Floats<'_>, rows: &[u32], sums: &mut [Sums]) {
     thread_local! {
         static DECODED: RefCell<Vec<Line>> = const { RefCell::new(Vec::new()) };

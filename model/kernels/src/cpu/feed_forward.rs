@@ -12,10 +12,15 @@
 
 use std::{cmp::Reverse, ops::Range, sync::OnceLock};
 
+use coel_weights::{
+    isa::Isa,
+    matrix::Activation,
+    slices::{BLOCK_ROWS, GROUP, Weight},
+};
+
 use super::{
     activations::{Quantized, Slots},
     exact::Floats,
-    isa::Isa,
     lanes::Lanes,
     low_rank::{self, Input, Job, Piece},
     primitives,
@@ -25,11 +30,6 @@ use super::{
     },
     threads::{Pool, Shares},
 };
-use coel_weights::{
-    matrix::Activation,
-    slices::{BLOCK_ROWS, GROUP, Weight},
-};
-
 use crate::{
     ExpertWork,
     low_rank::{GatedPairs, LowRank},

@@ -2,11 +2,10 @@
 
 use std::ops::Range;
 
-use coel_weights::{matrix::Matrix, slices::Weight};
+use coel_weights::{isa::Isa, matrix::Matrix, slices::Weight};
 
 use super::{
     activations::Quantized,
-    isa::Isa,
     primitives::rms_norm,
     product::{band_rows, linears},
     threads::{Pool, Shares},

@@ -3,7 +3,7 @@
 //! An [`Isa`] can only be constructed for a set that this machine supports, which makes the dispatch sound. All sets
 //! compute the same bits (see `lanes` and `sliced`), so the choice affects only speed.
 
-pub use coel_weights::isa::{Isa, Level};
+use coel_weights::isa::{Isa, Level};
 
 use super::dispatch::{Dispatch, Vectors};
 

@@ -9,12 +9,12 @@
 
 use std::ops::Range;
 
-use coel_weights::memory::Buffer;
+use coel_weights::{isa::Isa, memory::Buffer};
 use half::{f16, slice::HalfFloatSliceExt};
 
 use super::{
     delta_net::StatePool,
-    isa::{Isa, fetch_far},
+    isa::fetch_far,
     lanes::{LANES, Lanes},
     rows::RowPool,
     threads::Shares,

@@ -13,7 +13,7 @@ use half::f16;
 ///
 /// # Safety
 /// Implementations may use instructions the machine lacks: call them only from a function that enables the
-/// instruction set and was reached through an [`Isa`](super::isa::Isa). Pointers must be readable (or writable) for
+/// instruction set and was reached through an [`Isa`](coel_weights::isa::Isa). Pointers must be readable (or writable) for
 /// 16 elements; they need no alignment.
 #[allow(clippy::missing_safety_doc, reason = "the contract above covers every method")]
 pub trait Lanes: Copy {

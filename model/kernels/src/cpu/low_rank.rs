@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex};
 
 use coel_os::sync::lock;
 use coel_weights::{
+    isa::Isa,
     matrix::{DType, Matrix},
     slices::{BLOCK_ROWS, GROUP, Weight},
 };
@@ -20,7 +21,7 @@ use super::{
     CpuKernels,
     activations::View,
     exact::{self, BF16, BYTES_AHEAD, Element, F32},
-    isa::{Isa, fetch},
+    isa::fetch,
     lanes::{LANES, Lanes},
 };
 use crate::{

@@ -7,7 +7,7 @@
 #![allow(clippy::extra_unused_type_parameters)]
 
 use burn::backend::flex::{Flex, FlexTensor};
-use coel_weights::slices::Weight;
+use coel_weights::{isa::Isa, slices::Weight};
 
 use self::{
     activations::Quantized,
@@ -15,7 +15,6 @@ use self::{
     feed_forward::experts,
     flex::{FlexRows, primitive, storage, tensor, values},
     heads::rotate,
-    isa::Isa,
     kv_cache::{CpuCache, Half},
     product::linears,
     threads::Pool,
@@ -34,27 +33,27 @@ use crate::{
 };
 
 pub mod activations;
-pub mod attention;
+pub(crate) mod attention;
 pub mod bench;
 mod delta_net;
-pub(crate) mod dispatch;
-pub mod exact;
+pub mod dispatch;
+pub(crate) mod exact;
 mod feed_forward;
 mod flex;
 pub(crate) mod flush;
 mod heads;
-pub mod isa;
-pub mod kv_cache;
-pub(crate) mod lanes;
+pub(crate) mod isa;
+pub(crate) mod kv_cache;
+pub mod lanes;
 pub(crate) mod low_rank;
-pub(crate) mod packed;
+pub mod packed;
 mod parts;
 mod pooling;
 pub mod primitives;
 mod product;
-pub(crate) mod profile;
-pub(crate) mod rows;
-pub mod sliced;
+pub mod profile;
+pub mod rows;
+pub(crate) mod sliced;
 mod sparse;
 mod streams;
 mod stripe;

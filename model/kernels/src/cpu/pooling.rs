@@ -2,8 +2,9 @@
 //!
 //! A row's own position is read from the cache too, so the result does not depend on where a batch starts.
 
+use coel_weights::isa::Isa;
+
 use super::{
-    isa::Isa,
     kv_cache::{Half, SessionRows, widen},
     lanes::{LANES, Lanes},
 };

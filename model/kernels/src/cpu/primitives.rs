@@ -7,10 +7,9 @@
 // Loops over lanes and tiles index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
 
-use super::{
-    isa::Isa,
-    lanes::{LANES, Lanes},
-};
+use coel_weights::isa::Isa;
+
+use super::lanes::{LANES, Lanes};
 use crate::{elementwise::Elementwise, math, per_isa};
 
 per_isa! {

@@ -6,22 +6,22 @@
 
 use std::mem::MaybeUninit;
 
+use coel_weights::{
+    isa::Isa,
+    matrix::Matrix,
+    packed::Encoding,
+    slices::{BLOCK_ROWS, Weight},
+};
+
 use super::{
     activations::{Quantized, View},
     exact,
-    isa::Isa,
     low_rank::{self, Input, Job, Piece},
     packed::{self, Pair},
     sliced::{self, Sums},
     stripe::{DEPTH, STREAMS, Stripe},
     threads::{Pool, Shares},
 };
-use coel_weights::{
-    matrix::Matrix,
-    packed::Encoding,
-    slices::{BLOCK_ROWS, Weight},
-};
-
 use crate::low_rank::Term;
 
 /// Batch rows accumulated at a time. It is a multiple of every instruction set's tile.

@@ -1,6 +1,8 @@
 //! Reading and writing several residual streams. Each function computes one row, and adds streams in order.
 
-use super::{isa::Isa, lanes::Lanes, primitives::tile};
+use coel_weights::isa::Isa;
+
+use super::{lanes::Lanes, primitives::tile};
 use crate::{
     math, per_isa,
     streams::{NGRAM_SCORE_MIN, StreamGates, Streams},

@@ -1,6 +1,7 @@
 //! Helpers for comparing the CPU kernels with their definitions in f64.
 
-use coel_kernels::cpu::{CpuKernels, isa::Isa};
+use coel_kernels::cpu::CpuKernels;
+use coel_weights::isa::Isa;
 
 pub fn wide(values: &[f32]) -> Vec<f64> {
     values.iter().copied().map(f64::from).collect()

@@ -4,7 +4,7 @@ use coel_kernels::{
     DeviceCache, DeviceRows, DynKernels,
     angles::Rotary,
     attention::Attend,
-    internal::{GroupPages, Groups, Pooling},
+    groups::{GroupPages, Groups, Pooling},
     kv::{CacheShape, KvPrecision, Span},
 };
 

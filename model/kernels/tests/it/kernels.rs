@@ -1,9 +1,15 @@
 //! Tests the CPU kernels on irregular shapes, against plain sums in the documented order.
 
 use coel_kernels::{
-    Kernels, cpu::CpuKernels, cpu::isa::Isa, cpu::primitives, kv::CacheShape, kv::KvPrecision, kv::Span, math,
+    Kernels,
+    cpu::{CpuKernels, primitives},
+    kv::{CacheShape, KvPrecision, Span},
+    math,
 };
-use coel_weights::matrix::{DType, Matrix};
+use coel_weights::{
+    isa::Isa,
+    matrix::{DType, Matrix},
+};
 use half::{bf16, f16};
 use proptest::{collection::vec, prelude::*};
 

@@ -2,10 +2,13 @@
 
 use coel_kernels::{
     DeviceWork, DynKernels, Gated,
-    cpu::{CpuKernels, isa::Isa},
+    cpu::CpuKernels,
     low_rank::{LowRank, RANK_MAX, Term},
 };
-use coel_weights::slices::{Precision, Weight};
+use coel_weights::{
+    isa::Isa,
+    slices::{Precision, Weight},
+};
 use rand_chacha::ChaCha8Rng;
 
 use crate::support::{bits, experts, linear, mixed, oracle, rng, rows, weight};

@@ -4,12 +4,12 @@ use coel_kernels::{
     DynKernels,
     angles::{Angles, Rotary},
     attention::Attend,
-    cpu::{CpuKernels, isa::Isa},
+    cpu::CpuKernels,
     elementwise::Elementwise,
     kv::{CacheShape, KvPrecision, Span},
     recurrent::{DeltaNet, DeltaShape, Rule, StateShape, StateSpan},
 };
-use coel_weights::{matrix::Matrix, packed::Encoding, slices::Precision};
+use coel_weights::{isa::Isa, matrix::Matrix, packed::Encoding, slices::Precision};
 
 use crate::{
     definitions::{all_kernels, check_near, dot, sigmoid, wide},

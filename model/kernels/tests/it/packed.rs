@@ -1,11 +1,8 @@
 //! Packed matrices, biases and activations in the CPU's operations.
 
-use coel_kernels::{
-    DeviceWork, DynKernels, Gated,
-    cpu::{CpuKernels, isa::Isa},
-    low_rank::LowRank,
-};
+use coel_kernels::{DeviceWork, DynKernels, Gated, cpu::CpuKernels, low_rank::LowRank};
 use coel_weights::{
+    isa::Isa,
     matrix::{Activation, Matrix},
     packed::Encoding,
     slices::{Precision, Weight},

@@ -3,11 +3,15 @@
 
 use coel_kernels::{
     Gated,
-    cpu::CpuKernels,
-    cpu::activations::{Values, quantize},
-    cpu::isa::Isa,
+    cpu::{
+        CpuKernels,
+        activations::{Values, quantize},
+    },
 };
-use coel_weights::slices::{BLOCK_ROWS, GROUP, NIBBLES, Precision, Sliced, Weight};
+use coel_weights::{
+    isa::Isa,
+    slices::{BLOCK_ROWS, GROUP, NIBBLES, Precision, Sliced, Weight},
+};
 use proptest::prelude::*;
 
 use crate::support::{bits, check_close, experts, linear, mixed, oracle, reference, rng, rows, weight};

@@ -3,7 +3,8 @@
 use coel_kernels::{
     DeviceRows, DynKernels,
     angles::Angles,
-    internal::{Rotation, StreamGates, Streams},
+    rotation::Rotation,
+    streams::{StreamGates, Streams},
 };
 
 use crate::{

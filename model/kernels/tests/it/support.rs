@@ -3,11 +3,13 @@
 use coel_kernels::{
     DeviceWork, DynKernels, Gated,
     angles::Angles,
-    cpu::CpuKernels,
-    cpu::activations::{Values, quantize},
-    cpu::isa::Isa,
+    cpu::{
+        CpuKernels,
+        activations::{Values, quantize},
+    },
 };
 use coel_weights::{
+    isa::Isa,
     matrix::{DType, Matrix},
     memory::WeightBytes,
     slices::{

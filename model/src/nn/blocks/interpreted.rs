@@ -1,16 +1,16 @@
 //! Implements the blocks by delegating to an executor's own [`Decoder`].
 
+use coel_common::router::{Route, Selector};
 use coel_kernels::{
     DeviceRows, DynKernels,
     angles::Angles,
     decoder::{Decoder, Mixing},
-    internal::Coordinates,
+    images::Coordinates,
     low_rank::AdaptedRows,
 };
 use coel_weights::config::{CacheKind, ModelSpec};
 
 use super::{ADAPTS, Blocks, ExpertResults, Sequences, Stream};
-use crate::nn::router::{Route, Selector};
 
 const RUNS: &str = "a decoder can run the layers that it loads";
 

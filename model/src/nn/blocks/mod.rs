@@ -3,23 +3,23 @@
 //! [`Fused`] composes them from the tuned kernels. [`Interpreted`] delegates to a backend's own decoder, which
 //! interprets the layer specs. Routed experts are not included: their weighted sum is an input.
 
+use coel_common::router::{Route, Selector};
 use coel_kernels::{
     DeviceCache, DeviceRows, DeviceWork, DynKernels,
     angles::Angles,
-    internal::{Coordinates, ImageLayout, Sides, map_device_rows},
+    cpu::rows::map_device_rows,
+    images::{Coordinates, ImageLayout},
     kv::Span,
     low_rank::{AdaptedRows, GatedPairs},
     recurrent::StateSpan,
+    side::Sides,
 };
 
 pub(crate) use self::{
     fused::{DeviceOutputs, Fused, SharedExpert},
     interpreted::Interpreted,
 };
-use super::{
-    journal::{Journaled, state_span},
-    router::{Route, Selector},
-};
+use super::journal::{Journaled, state_span};
 
 mod fused;
 mod interpreted;

@@ -5,12 +5,15 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
-use coel_common::PAGE_TOKENS;
+use coel_common::{
+    PAGE_TOKENS,
+    sums::{ExpertSums, SumStep},
+};
 use coel_kernels::{
     DeviceWork, DynKernels, Gated,
-    internal::RowWeight,
     kv::{CacheShape, KvPrecision, Span},
     low_rank::{LowRank, Term},
+    routing::summing::RowWeight,
 };
 use coel_weights::{
     config::ModelSpec,
@@ -29,7 +32,6 @@ use self::{
 };
 use crate::nn::{
     forward::KvCache,
-    sums::{ExpertSums, SumStep},
     trunk::{Trunk, needed_tensors},
 };
 
@@ -257,8 +259,8 @@ pub(crate) fn adapter(mut both: Both<'_>, width: usize) -> Findings {
 mod tests {
     use std::{fs, path::Path};
 
-    use coel_kernels::cpu::{CpuKernels, isa::Isa};
-    use coel_weights::checkpoint::Checkpoint;
+    use coel_kernels::cpu::CpuKernels;
+    use coel_weights::{checkpoint::Checkpoint, isa::Isa};
 
     use super::*;
 

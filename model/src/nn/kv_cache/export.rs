@@ -3,7 +3,7 @@
 //! A layer may have several caches in one pool, and an exported page concatenates their rows. Its size and contents do
 //! not depend on the size of the pool or on the other layers. Only kernels of the same class can import it.
 
-use coel_kernels::{DynKernels, internal::GroupPages, kv::CacheShape};
+use coel_kernels::{DynKernels, groups::GroupPages, kv::CacheShape};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 

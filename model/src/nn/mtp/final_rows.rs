@@ -6,7 +6,9 @@
 
 use std::collections::VecDeque;
 
-use crate::nn::batch::{CHUNK_ROWS, SequenceChunk};
+use coel_common::CHUNK_ROWS;
+
+use crate::nn::batch::SequenceChunk;
 
 /// Enough for the rows of the two batches that can be in flight.
 const RECENT_MAX: usize = 2 * CHUNK_ROWS;

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use coel_kernels::{
     cpu::CpuKernels,
-    internal::{ImageSpan, ImageStyle},
+    images::{ImageSpan, ImageStyle},
 };
 use coel_weights::{checkpoint::Checkpoint, layout::ExpertId, memory::WeightBytes};
 

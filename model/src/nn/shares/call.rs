@@ -2,10 +2,12 @@
 
 use std::{ops::Range, time::Duration};
 
-use crate::nn::{codec::RowFormat, expert_call::ExpertCall};
+use coel_common::codec::RowFormat;
+
+use crate::nn::expert_call::ExpertCall;
 
 /// The most rows of a shared matmul. More are bound by computation, and their frames outgrow a socket's buffers.
-pub const PART_ROWS_MAX: usize = 8;
+pub(crate) const PART_ROWS_MAX: usize = 8;
 /// The most bytes of input rows in a call. They fit a socket's buffer, so sending does not wait.
 pub(crate) const CALL_BYTES_MAX: usize = 64 << 10;
 /// The most values in a reply, which must fit one frame.

@@ -9,6 +9,6 @@
 //! Each output is computed by one machine with the same kernels, so no share changes a bit. The home keeps all state and
 //! can compute every part itself, so no failure of a helper reaches a request.
 
-pub(crate) mod call;
+pub mod call;
 pub(crate) mod product;
 pub(crate) mod team;

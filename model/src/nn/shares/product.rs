@@ -9,7 +9,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard},
 };
 
-use coel_common::internal::PIECE_ROWS;
+use coel_common::{codec::RowFormat, shares::PIECE_ROWS};
 use coel_kernels::{DeviceRows, DynKernels, Gated, cpu::CpuKernels};
 use coel_weights::slices::Weight;
 
@@ -19,7 +19,6 @@ use super::{
     },
     team::{Matmul, MatmulKind, Pieces, Team},
 };
-use crate::nn::codec::RowFormat;
 
 /// The matrices of a complete trunk on the tuned CPU kernels, and the helpers that share them.
 #[derive(Default)]

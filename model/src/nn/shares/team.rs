@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coel_common::internal::{Allotted, IdleHelper, ReplyArrival, ShareTuner, SharedTimes};
+use coel_common::shares::{Allotted, IdleHelper, ReplyArrival, ShareTuner, SharedTimes};
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tracing::trace;
 

@@ -3,16 +3,16 @@
 //! A layer takes one round trip, which reads the routes and rows of all tiles. Expert outputs are summed on the device,
 //! including those that the host computes. If peers have sent sums too, a second round trip joins both on the host.
 
-use coel_common::internal::TILE_ROWS;
+use coel_common::{TILE_ROWS, sums::ExpertSums};
 use coel_kernels::{
     DeviceExpert, DeviceRows, DeviceWork,
-    internal::{RowWeight, Summing},
+    routing::summing::{RowWeight, Summing},
 };
 
 use super::Tiles;
 use crate::nn::{
     adapter::ExpertGroup, batch::Batch, blocks::gated, forward::ForwardContext, on_device::decode,
-    outputs::LayerOutputs, sums::ExpertSums,
+    outputs::LayerOutputs,
 };
 
 /// A layer's sums for all rows of the chunk.

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Instant};
 
 use coel_kernels::{
-    DeviceExpert, DeviceRows, DeviceWork, DynKernels, ExpertWork, Kernels, internal::Destination, low_rank::GatedPairs,
+    DeviceExpert, DeviceRows, DeviceWork, DynKernels, ExpertWork, Kernels, low_rank::GatedPairs, streaming::Destination,
 };
 use coel_weights::layout::ExpertId;
 

@@ -17,11 +17,11 @@ use std::{
 
 use coel_kernels::{
     DynKernels, Gated,
-    cpu::{CpuKernels, isa::Isa},
+    cpu::{CpuKernels, rows::RowPool},
     fault::DeviceFault,
-    internal::RowPool,
 };
 use coel_weights::{
+    isa::Isa,
     layout::ExpertId,
     slices::{Precision, Weight},
 };

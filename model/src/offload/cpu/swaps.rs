@@ -7,7 +7,7 @@ use std::{collections::VecDeque, mem};
 
 use coel_kernels::{
     DeviceExpert, DynKernels,
-    internal::{Destination, PendingExpert},
+    streaming::{Destination, PendingExpert},
 };
 use coel_weights::{layout::ExpertId, slices::Weight};
 

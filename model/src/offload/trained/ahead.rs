@@ -4,11 +4,11 @@
 //! to the real logits. It also learns to convert a logit's margin above the top-k boundary into the probability that
 //! the expert is chosen.
 
+use coel_common::router::{Route, route};
 use coel_kernels::math::sigmoid;
 use serde::Serialize;
 
 use super::linear::{Centering, Linear, either, squares};
-use crate::nn::router::{Route, route};
 
 /// The scale of the missing experts' routing weights in the inputs, and the constant bias input. The centered logits
 /// have a norm of 1.

@@ -22,16 +22,12 @@ mod linear;
 mod network;
 mod next_token;
 
+pub use self::{ahead::Horizon, file::PredictorError};
 pub(crate) use self::{
-    ahead::{Guess, Source},
-    handle::Offload,
+    ahead::{Guess, Recall, Source},
+    handle::{Offload, PredictorHandle},
     network::{Network, Shape},
     next_token::Run,
-};
-pub use self::{
-    ahead::{Horizon, Recall},
-    file::PredictorError,
-    handle::PredictorHandle,
 };
 
 /// Which predictor an engine uses.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
+use coel_common::router::Route;
 use coel_weights::{config::ModelSpec, error::LoadError, layer_weights::LayerWeights, layout::Role, tensors::Tensors};
 
 use super::{
@@ -9,7 +10,7 @@ use super::{
     file::Checksum,
     next_token::{NextToken, Run},
 };
-use crate::{nn::router::Route, offload::forecast::Outlook};
+use crate::offload::forecast::Outlook;
 
 /// The model dimensions and routers that a predictor must match.
 #[derive(Clone, Debug, PartialEq, Eq)]

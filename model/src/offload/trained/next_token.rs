@@ -3,8 +3,10 @@
 //! The prior is each expert's recent rate of use. The correction is learned from the current token's routes and hidden
 //! state.
 
+use coel_common::router::Route;
+
 use super::linear::{Centering, Linear, either};
-use crate::{nn::router::Route, offload::forecast::Outlook};
+use crate::offload::forecast::Outlook;
 
 /// The hidden state is reduced to this many inputs by summing its chunks. Using the full state predicts no better, and
 /// the larger predictor would take memory from the experts.

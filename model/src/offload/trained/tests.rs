@@ -1,10 +1,10 @@
 //! Tests the predictor on synthetic routing with a known structure, its file format, and the choice of mode.
 
+use coel_common::router::{Route, route};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::*;
-use crate::nn::router::{Route, route};
 
 const EXPERTS: usize = 16;
 const TOP_K: usize = 4;

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use coel_common::internal::WHOLE_ROWS_MAX;
-use coel_kernels::internal::ImageLayout;
+use coel_common::WHOLE_ROWS_MAX;
+use coel_kernels::images::ImageLayout;
 
 use crate::serve::{
     ids::RequestId,

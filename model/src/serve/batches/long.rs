@@ -12,11 +12,7 @@
 
 use std::time::Instant;
 
-use coel_common::{
-    CHUNK_ROWS,
-    footprint::Footprint,
-    internal::{PAGED_CHUNK_ROWS_MAX, TILE_ROWS},
-};
+use coel_common::{CHUNK_ROWS, PAGED_CHUNK_ROWS_MAX, TILE_ROWS, footprint::Footprint};
 use coel_kernels::fault::DeviceFault;
 
 use super::{Batches, OpenRequest, row_limit::RowLimit};

@@ -2,7 +2,7 @@
 
 use std::{mem, ops::Range, time::Instant};
 
-use coel_kernels::internal::ImageLayout;
+use coel_kernels::images::ImageLayout;
 
 use super::Batches;
 use crate::serve::{

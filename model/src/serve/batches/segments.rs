@@ -12,7 +12,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use coel_kernels::internal::ImageLayout;
+use coel_kernels::images::ImageLayout;
 use tokio::sync::oneshot;
 
 use super::{Batches, OpenRequest};

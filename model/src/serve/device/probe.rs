@@ -5,10 +5,7 @@ use std::{
     time::Duration,
 };
 
-use coel_gpu::{
-    hardware::{GpuKind, Unavailable},
-    internal::TEST_SPEEDUP,
-};
+use coel_gpu::hardware::{GpuKind, TEST_SPEEDUP, Unavailable};
 use coel_kernels::{DynKernels, fault::DeviceFault};
 
 use super::{

@@ -6,8 +6,8 @@ use std::{
 };
 
 use coel_kernels::{DeviceExpert, DeviceWork, DynKernels, Gated};
+use coel_os::mapping::Resident;
 use coel_weights::{
-    internal::Resident,
     matrix::Matrix,
     memory::WeightBytes,
     slices::{GROUP, Precision, Slice, Sliced, Weight},

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use coel_common::{CHUNK_ROWS, footprint::measured_blocks};
 use coel_weights::{
     config::ModelSpec,
     folder::ModelFolder,
@@ -11,8 +12,6 @@ use coel_weights::{
     slices::{Precision, is_sliced},
     tensors::ElementType,
 };
-
-use crate::{budget::footprint::measured_blocks, nn::batch::CHUNK_ROWS};
 
 /// A type with less than `1 / SHARE_DIVISOR` of a token's weights is not timed.
 const SHARE_DIVISOR: usize = 50;
@@ -192,8 +191,7 @@ impl Workload {
 
 #[cfg(test)]
 mod tests {
-    use std::assert_matches;
-    use std::path::Path;
+    use std::{assert_matches, path::Path};
 
     use Encoding::*;
     use TensorType::{Float, Packed, Sliced};

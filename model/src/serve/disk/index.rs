@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_kernels::internal::{Tallied, Tally};
+use coel_kernels::tally::{Tallied, Tally};
 
-use super::budget::{Cost, Item, LIFETIME_MS};
-use super::format::{Header, link};
-use super::keys::Hash;
+use super::{
+    budget::{Cost, Item, LIFETIME_MS},
+    format::{Header, link},
+    keys::Hash,
+};
 
 /// The memory per record, with its share of its entry and of eviction's ranking.
 const LINK_BYTES: usize = 128;

@@ -1,14 +1,13 @@
 //! Validates and runs expert calls, which may come from peers.
 
+use coel_common::{codec::RowFormat, sums::ExpertSums};
 use coel_weights::layout::ExpertId;
 
 use super::{Engine, Summed};
 use crate::{
     nn::{
         adapter::{BatchAdapters, RowAdapter},
-        codec::RowFormat,
         expert_call::ExpertCall,
-        sums::ExpertSums,
     },
     serve::{error::EngineError, jobs::Job, requests::RemoteCall, results::Computed},
 };

@@ -3,7 +3,7 @@
 //! The first experts that are read for a layer stay in memory for its later calls. The first absent experts of the next
 //! layer are read while the peer computes its trunk.
 
-use coel_common::internal::TILE_ROWS;
+use coel_common::TILE_ROWS;
 use coel_weights::layout::ExpertId;
 
 use super::Executor;

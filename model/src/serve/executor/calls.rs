@@ -9,12 +9,13 @@ use std::{
     time::Instant,
 };
 
+use coel_common::codec::RowFormat;
 use coel_kernels::DeviceWork;
 use coel_weights::{layout::ExpertId, slices::Precision};
 
 use super::{Executor, cpu_offload::phase_of_rows};
 use crate::{
-    nn::{blocks::gated, codec::RowFormat},
+    nn::blocks::gated,
     offload::{cpu::CpuOffload, disk::ClaimId},
     serve::{error::EngineError, requests::RemoteCall, results::Computed, state::health::is_finite},
 };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_common::internal::TILE_ROWS;
+use coel_common::TILE_ROWS;
 use coel_kernels::low_rank::GatedPairs;
 use coel_weights::layout::ExpertId;
 

@@ -6,17 +6,17 @@
 
 use std::{collections::BTreeSet, ops::Range};
 
+use coel_common::{CHUNK_ROWS, router::Route};
 use coel_weights::layout::ExpertId;
 
 use super::{Executor, cpu_offload::phase_of_rows, on_device::FEW_ROWS};
 use crate::{
     lossy::ReducedCall,
     nn::{
-        batch::{Batch, BatchInput, CHUNK_ROWS, DecodeError, Step},
+        batch::{Batch, BatchInput, DecodeError, Step},
         expert_call::{by_expert, row_counts},
         forward::ForwardContext,
         journal::{Journal, Journaled},
-        router::Route,
     },
     offload::{cpu::CpuOffload, disk::ClaimId},
     serve::{

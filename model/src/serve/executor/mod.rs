@@ -13,11 +13,12 @@ use std::{
     time::Instant,
 };
 
+use coel_common::router::GateBias;
 use coel_kernels::{DynKernels, Gated, fault::DeviceFault};
 use coel_weights::{
     config::ModelSpec,
     error::LoadError,
-    internal::blank_expert,
+    layer_weights::blank::blank_expert,
     layout::ExpertId,
     memory::MappedFiles,
     packed::Encoding,
@@ -34,7 +35,6 @@ use crate::{
         forward::{ForwardContext, KvCache},
         mtp::Mtp,
         outputs::{Launched, LayerOutputs, Weighted, add},
-        router::GateBias,
         trunk::{Trunk, expert_weights},
     },
     offload::{

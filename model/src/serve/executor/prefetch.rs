@@ -6,11 +6,12 @@
 
 use std::{collections::BTreeMap, time::Instant};
 
+use coel_common::router::Route;
 use coel_weights::layout::ExpertId;
 
 use super::Executor;
 use crate::{
-    nn::{batch::Batch, outputs::LayerOutputs, router::Route},
+    nn::{batch::Batch, outputs::LayerOutputs},
     offload::{
         cpu::CpuOffload,
         disk::rate,

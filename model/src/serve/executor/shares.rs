@@ -8,14 +8,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coel_kernels::{DeviceWork, internal::RowPool};
+use coel_common::{codec::RowFormat, sums::ExpertSums};
+use coel_kernels::{DeviceWork, cpu::rows::RowPool};
 use coel_weights::layout::ExpertId;
 
 use super::Executor;
 use crate::{
     nn::{
         batch::Batch,
-        codec::RowFormat,
         expert_call::{ExpertCall, Pair, by_expert},
         outputs::{LayerOutputs, Weighted, add},
         shares::{
@@ -26,7 +26,6 @@ use crate::{
             product::{MatrixCatalog, free_team},
             team::{Matmul, MatmulKind, Pieces, Team},
         },
-        sums::ExpertSums,
     },
     serve::{
         error::EngineError,

@@ -1,5 +1,6 @@
 //! Benchmarks an engine's device, and the CPU to which it offloads experts.
 
+use coel_common::footprint::measured_blocks;
 use coel_kernels::{
     DynKernels,
     speed::{ExpertSpeed, TokenExperts, prefill_speedup},
@@ -7,13 +8,10 @@ use coel_kernels::{
 use coel_weights::config::ModelSpec;
 
 use super::Executor;
-use crate::{
-    budget::footprint::measured_blocks,
-    serve::{
-        device::workload::exact_encoding,
-        error::EngineError,
-        pace::{OffloadBenchmark, benchmark_bytes},
-    },
+use crate::serve::{
+    device::workload::exact_encoding,
+    error::EngineError,
+    pace::{OffloadBenchmark, benchmark_bytes},
 };
 
 /// Caps the width of a benchmarked dense block. A full-width block can take hundreds of megabytes, outside any budget.

@@ -1,6 +1,6 @@
 //! Steps a long chunk, one tile or a few experts at a time.
 
-use coel_common::{CHUNK_ROWS, internal::WHOLE_ROWS_MAX};
+use coel_common::{CHUNK_ROWS, WHOLE_ROWS_MAX};
 use coel_weights::layout::ExpertId;
 
 use super::Executor;

@@ -1,11 +1,12 @@
 //! The origin of a stage's input rows, which is part of the stage's cache keys.
 
+use coel_common::rounding::WirePrecision;
+
 use super::{
     Lineage, digest,
     fingerprint::{Fingerprint, take},
     handle,
 };
-use crate::nn::rounding::WirePrecision;
 
 /// The 256-bit form of a [`Lineage`], with the predicted loss of its rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

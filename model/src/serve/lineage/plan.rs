@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use coel_common::router::GateBias;
 use coel_kernels::kv::KvPrecision;
 use coel_weights::{
     config::ModelSpec,
@@ -21,7 +22,7 @@ use super::{
     digest,
     fingerprint::{Fingerprint, expert_bit, trunk_bit},
 };
-use crate::{nn::router::GateBias, serve::options::EngineSettings};
+use crate::serve::options::EngineSettings;
 
 /// Raise these with any change to the bits of a layer's rows or to the layout of its pages: the second for the tuned GPU
 /// kernels, and the first for all others. Pages that earlier revisions stored are then misses.

@@ -1,5 +1,6 @@
 use std::{collections::BTreeMap, ops::Range, path::Path};
 
+use coel_common::router::GateBias;
 use coel_kernels::kv::KvPrecision;
 use coel_weights::{
     config::ModelSpec,
@@ -9,7 +10,7 @@ use coel_weights::{
 };
 
 use super::*;
-use crate::{nn::router::GateBias, serve::options::EngineSettings};
+use crate::serve::options::EngineSettings;
 
 /// The inputs of a plan for two layers. The first `coarse` experts of each are at Q4, with a loss of 1 each. The others
 /// are at Q8, with none.

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_common::{CHUNK_ROWS, internal::WHOLE_ROWS_MAX};
+use coel_common::{CHUNK_ROWS, WHOLE_ROWS_MAX};
 
 use super::{Pools, Tables, WindowPool, WindowTable};
 use crate::serve::retention::Forks;

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coel_kernels::{DeviceExpert, DeviceWork, DynKernels, Gated, fault::DeviceFault, internal::Destination};
+use coel_kernels::{DeviceExpert, DeviceWork, DynKernels, Gated, fault::DeviceFault, streaming::Destination};
 use coel_weights::slices::Weight;
 
 use super::SelfCheck;

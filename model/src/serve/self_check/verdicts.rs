@@ -11,9 +11,8 @@ use std::{
 };
 
 use blake3::Hash;
-use coel_kernels::internal::Variant;
-use coel_os::sync::lock;
-use coel_os::{folders, machine};
+use coel_kernels::variant::Variant;
+use coel_os::{folders, machine, sync::lock};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -72,7 +71,7 @@ impl Store {
         let gpu = probe(device).map(|gpu| (gpu.name, gpu.driver)).map_err(|error| error.to_string());
         let compiler = matches!(device, Device::Cuda(_)).then(coel_gpu::cuda::compiler);
         // Metal's version is that of the system.
-        let driver = (gpu, compiler, machine::system_name(), coel_gpu::internal::planted());
+        let driver = (gpu, compiler, machine::system_name(), coel_gpu::planted());
         Self::new(folders::cache(), device, driver, *BUILD)
     }
 

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use coel_kernels::internal::{Tallied, Tally};
+use coel_kernels::tally::{Tallied, Tally};
 
 use crate::serve::pools::PageChain;
 

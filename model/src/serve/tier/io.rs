@@ -15,7 +15,7 @@ use std::{
     thread,
 };
 
-use coel_kernels::internal::{Tallied, Tally};
+use coel_kernels::tally::{Tallied, Tally};
 use coel_weights::slices::Precision;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 

@@ -1,7 +1,7 @@
 //! Steps the worker loop round by round, with real sessions, no thread and a manual clock.
 
-use std::assert_matches;
 use std::{
+    assert_matches,
     path::Path,
     pin::Pin,
     sync::{
@@ -11,13 +11,14 @@ use std::{
     task::{Context, Waker},
 };
 
+use coel_common::codec::RowFormat;
 use coel_kernels::{
     DeviceCache, DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork, Gated,
     angles::Rotary,
     cpu::CpuKernels,
-    internal::{Destination, PendingExpert},
     kv::{CacheShape, Span},
     routing::Routing,
+    streaming::{Destination, PendingExpert},
 };
 use coel_weights::{
     checkpoint::Checkpoint,
@@ -30,7 +31,6 @@ use super::*;
 use crate::{
     nn::{
         batch::Want,
-        codec::RowFormat,
         expert_call::{ExpertCall, by_expert},
     },
     serve::{

@@ -8,7 +8,7 @@ use std::mem::take;
 use serde_json::{Value, json};
 
 /// The text in every argument of a voided call. A client that quotes the arguments in its error shows it to the model.
-pub(crate) const MALFORMED_CALL: &str = "this tool call was malformed and must be written again";
+pub const MALFORMED_CALL: &str = "this tool call was malformed and must be written again";
 /// JSON parsers refuse deeper values.
 const DEPTH_MAX: usize = 100;
 

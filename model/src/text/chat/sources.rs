@@ -2,15 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use coel_weights::input;
-use coel_weights::internal::TEMPLATES_MAX;
-use coel_weights::model_files::template_name;
+use coel_weights::{
+    input,
+    model_files::{limits::TEMPLATES_MAX, template_name},
+};
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::{ChatError, DEFAULT};
-use crate::text::markup::{Markup, dsml::Version};
-use crate::text::tokenizer::config::{CONFIG, Files, TokenizerConfig};
+use crate::text::{
+    markup::{Markup, dsml::Version},
+    tokenizer::config::{CONFIG, Files, TokenizerConfig},
+};
 
 /// The file name under which a user's template is stored with the model. A non-empty file replaces all other templates.
 pub const USER_TEMPLATE: &str = "user_chat_template.jinja";

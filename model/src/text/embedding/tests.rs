@@ -2,8 +2,8 @@
 
 use std::error::Error;
 
-use coel_weights::gguf::Metadata;
-use coel_weights::internal::{embedder_tokenizer, gguf_tensors};
+use coel_weights::gguf::tokenizer::embedder::embedder_tokenizer;
+use coel_weights::gguf::{Metadata, gguf_tensors};
 use serde_json::{Value, json};
 
 use super::*;

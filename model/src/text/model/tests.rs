@@ -261,8 +261,10 @@ fn a_replacement_template_is_checked_and_brings_its_special_tokens() {
 #[test]
 fn a_users_template_replaces_one_that_does_not_compile() {
     let render = |given: &str| {
-        let files =
-            Files::from([("chat_template.jinja", &b"{% if"[..]), (crate::internal::USER_TEMPLATE, given.as_bytes())]);
+        let files = Files::from([
+            ("chat_template.jinja", &b"{% if"[..]),
+            (crate::text::chat::sources::USER_TEMPLATE, given.as_bytes()),
+        ]);
         ChatTemplate::load(&files, &TokenizerConfig::default()).unwrap().render(&vec![Message::user("Hi")].into(), true)
     };
     assert_eq!(render("Q: {{ messages[0].content }}").unwrap(), "Q: Hi");

@@ -138,7 +138,7 @@ fn encodings_are_small_and_the_largest_fit_their_limits() {
         assert_eq!(size(Some(mask)), 39);
     }
     let longest = Logprobs { chosen: -1.0, top: vec![(u32::MAX, -1.0); LOGPROBS_MAX] };
-    assert!(Answer::Scores(vec![longest; score_rows_max(1)]).encode().len() <= ANSWER_BYTES_MAX);
+    assert!(Answer::Scores(vec![longest; score_rows_max(1)]).encode().len() <= wire::ANSWER_BYTES_MAX);
 }
 
 #[track_caller]

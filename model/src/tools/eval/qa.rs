@@ -5,6 +5,7 @@ use std::{
     path::Path,
 };
 
+use coel_weights::input::json::parse_record;
 use serde::{Deserialize, Serialize};
 
 use super::{EvalError, LocalError, LocalModel};
@@ -12,7 +13,6 @@ use crate::{
     text::{sampling::SamplingParams, sequence::GenerateParams},
     tools::text_file::{self, failed},
 };
-use coel_weights::internal::parse_record;
 
 /// The answer length limit.
 pub const ANSWER_TOKENS_MAX: usize = 40;

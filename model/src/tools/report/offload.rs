@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
+use coel_common::PAGED_CHUNK_ROWS_MAX;
 use serde::Serialize;
 
 use super::speed::Speed;

@@ -5,6 +5,7 @@
 //! root mean square of its block of `x`. One more matmul with the packed matrix therefore gives the noise, and no
 //! weight is decoded or copied.
 
+use coel_common::CHUNK_ROWS;
 use coel_kernels::{DynKernels, Gated};
 use coel_weights::{
     matrix::Activation,
@@ -12,8 +13,6 @@ use coel_weights::{
 };
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-
-use crate::nn::batch::CHUNK_ROWS;
 
 /// The relative mean squared weight error that is simulated, which is about that of a Q4 slice.
 pub const REFERENCE_ERROR: f32 = 0.006;
@@ -67,8 +66,11 @@ fn activate(activation: Activation, gate: f32, up: f32) -> f32 {
 
 #[cfg(test)]
 mod tests {
-    use coel_kernels::cpu::{CpuKernels, isa::Isa};
-    use coel_weights::matrix::{DType, Matrix};
+    use coel_kernels::cpu::CpuKernels;
+    use coel_weights::{
+        isa::Isa,
+        matrix::{DType, Matrix},
+    };
 
     use super::*;
     use crate::tools::survey::outputs_of;

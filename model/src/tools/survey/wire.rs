@@ -1,21 +1,18 @@
 //! Simulates the rounding, fusion and pruning of remote expert calls, and measures the resulting divergence.
 
 use bytes::BytesMut;
+use coel_common::{
+    codec::{RowFormat, SumFormat},
+    rounding::WirePrecision,
+    sums::ExpertSums,
+};
 use coel_kernels::DynKernels;
 use coel_weights::config::ModelSpec;
 use half::bf16;
 
 use crate::{
     lossy::{CALIBRATED, LossyCosts, Measured, ReducedCall, ReducedPrompt, Reduction, Span, differences},
-    nn::{
-        batch::Batch,
-        codec::{RowFormat, SumFormat},
-        expert_call::ExpertCall,
-        rounding::WirePrecision,
-        sums::ExpertSums,
-        trunk::Trunk,
-        wire_costs::WireCosts,
-    },
+    nn::{batch::Batch, expert_call::ExpertCall, trunk::Trunk, wire_costs::WireCosts},
     tools::eval::divergence,
 };
 

@@ -7,10 +7,7 @@ use std::{
 };
 
 use coel_os::path::canonicalize;
-use coel_weights::{
-    input::{json, text},
-    internal::{parse_record, too_long, without_path},
-};
+use coel_weights::input::{bytes::too_long, fault::without_path, json, json::parse_record, text};
 use serde_json::{Value, json, value::RawValue};
 
 use super::{

@@ -8,10 +8,7 @@ use std::{
 };
 
 use coel_os::path::canonicalize;
-use coel_weights::{
-    input::{fault, target::is_clutter},
-    internal::check_regular,
-};
+use coel_weights::input::{bytes::check_regular, fault, target::is_clutter};
 
 use super::{Dataset, SkipReason, files::kind, splits::Kind};
 

@@ -5,13 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use coel_model::{
-    internal::without_breaks,
-    text::{
-        chat::{ChatError, Conversation, Message},
-        model::TextModel,
-        tokenizer::TokenizerError,
-    },
+use coel_model::text::{
+    chat::{ChatError, Conversation, Message},
+    model::TextModel,
+    tokenizer::{TokenizerError, without_breaks},
 };
 use serde_json::Value;
 

@@ -20,7 +20,7 @@ use std::{
 
 use coel_adapters::{Adapter, ChatFormat};
 use coel_autodiff::Routing;
-use coel_model::{internal::template_source, text::model::TextModel};
+use coel_model::text::{chat::replacement::template_source, model::TextModel};
 use coel_weights::{
     config::ModelSpec,
     input::{fault, target},

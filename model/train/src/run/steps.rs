@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use coel_adapters::{LayerAdapter, Target, internal::trunk_targets};
+use coel_adapters::{LayerAdapter, Target, trunk_targets};
 use coel_autodiff::{Device, Memory};
 use coel_weights::{atomic_file, input::fault};
 

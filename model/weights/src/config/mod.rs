@@ -28,17 +28,20 @@ pub use compressed::{CompressedAttention, Indexer, Pool, Pooling};
 pub use families::Family;
 pub(crate) use families::{FusedNames, Spelling};
 pub use layer::{
-    Attention, CacheKind, DeltaNet, Experts, FeedForward, Groups, LatentAttention, LayerSpec, Mixer, Norm, Recurrence,
+    Attention, CacheKind, DeltaNet, Experts, FeedForward, Groups, LatentAttention, LayerSpec, Mixer, Recurrence,
     Router, Scoring, Shared,
 };
 pub use ngrams::Ngrams;
-pub use rope::{RopeScaling, Yarn};
-pub use rotary::{Llama3, Rotary, RotaryScaling};
+pub(crate) use rope::RopeScaling;
+use rope::Yarn;
+use rotary::Llama3;
+pub use rotary::Rotary;
+pub(crate) use rotary::RotaryScaling;
 pub use spec::{ModelSpec, Multipliers};
 pub(crate) use storage::{ExpertForm, Storage};
 pub use streams::{Mixing, Streams};
 
-pub use crate::matrix::Activation;
+pub(crate) use crate::matrix::Activation;
 
 /// Largest value accepted for a size in `config.json`. It exceeds every known model, and a product of two fits in u64.
 const SIZE_MAX: usize = 1 << 24;

@@ -51,11 +51,6 @@ const ARCHITECTURES: [(&str, Describe); 24] = [
     ("nemotron_h_moe", nemotron::nemotron_h),
 ];
 
-/// The quantization type in this `config.json`, such as `Q4_K_M`, `MXFP4` or `FP8`; `None` if unquantized.
-pub fn source_type(config: &[u8]) -> Option<String> {
-    crate::config::ModelSpec::from_bytes(config).ok()?.quantization().map(str::to_owned)
-}
-
 /// The file's architecture. Fails unless it is a supported language model.
 pub(super) fn architecture(metadata: &Metadata) -> Result<&'static str, ArchitectureError> {
     let found = metadata.get_string("general.architecture")?;

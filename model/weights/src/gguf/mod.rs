@@ -11,7 +11,7 @@ pub(crate) mod config;
 mod convert;
 mod find;
 mod header;
-pub(crate) mod keys;
+pub mod keys;
 mod mapping;
 pub(crate) mod metadata;
 pub(crate) mod model;
@@ -20,21 +20,21 @@ mod ollama;
 mod table;
 #[cfg(test)]
 mod tests;
-pub(crate) mod tokenizer;
+pub mod tokenizer;
 mod types;
 mod writer;
 
-pub use self::{
-    config::source_type,
-    find::{is_model_name, shard_names},
-    header::{HEADER_BYTES_MAX, Header, HeaderError, TensorInfo},
-    metadata::{Metadata, Value},
-    model::check,
-    types::TensorType,
-    writer::{Writer, WrittenTensor},
-};
 pub(crate) use self::{
     convert::convert,
     find::{is_file, only_model, shard_paths},
     model::Model,
 };
+pub use self::{
+    find::{is_model_name, shard_names},
+    header::{Header, HeaderError},
+    metadata::Metadata,
+    model::{check, check_gguf_architecture, gguf_tensors, gguf_tensors_where, is_embedder_gguf},
+    types::TensorType,
+    writer::Writer,
+};
+use self::{header::TensorInfo, metadata::Value};

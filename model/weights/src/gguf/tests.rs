@@ -5,7 +5,7 @@ mod architectures;
 
 use std::{fs, path::Path};
 
-use super::*;
+use super::{writer::WrittenTensor, *};
 use crate::{
     checkpoint::Checkpoint,
     layout::ExpertId,
@@ -185,10 +185,10 @@ fn unsupported_features_are_refused_by_name() {
 fn unsupported_architecture_is_detected_from_a_prefix() {
     let mut writer = quantized("mixtral");
     let file = writer.to_bytes();
-    assert!((0..1000).all(|end| model::check_gguf_architecture(&file[..end]).is_ok()));
+    assert!((0..1000).all(|end| check_gguf_architecture(&file[..end]).is_ok()));
     writer.metadata.insert("general.architecture", "mamba");
     writer.tensors[0].kind.number = 99;
-    let error = model::check_gguf_architecture(&writer.to_bytes()[..100]).unwrap_err();
+    let error = check_gguf_architecture(&writer.to_bytes()[..100]).unwrap_err();
     assert!(error.to_string().contains("\"mamba\""), "{error}");
     check_refused(writer.to_bytes(), &["unsupported GGUF architecture \"mamba\""]);
 }
@@ -299,7 +299,8 @@ fn blobs_and_exported_folders_keep_every_encoding() {
     writer.metadata.insert("general.file_type", 15u32);
     writer.write(&dir.path().join("a.gguf")).unwrap();
     let checkpoint = Checkpoint::open(dir.path()).unwrap();
-    assert_eq!(source_type(&checkpoint.generated_files()[0].1).as_deref(), Some("Q4_K_M"));
+    let spec = crate::config::ModelSpec::from_bytes(&checkpoint.generated_files()[0].1).unwrap();
+    assert_eq!(spec.quantization(), Some("Q4_K_M"));
 
     let (parts, stored) = (parts(&checkpoint), blobs(&checkpoint));
     for (part, blob) in parts.iter().zip(&stored) {

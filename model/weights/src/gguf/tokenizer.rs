@@ -3,8 +3,8 @@
 //! The tokenizer gives the ids that llama.cpp gives for the same file. The files depend on the metadata alone and are
 //! part of the model's id, so a change to their bytes changes the id of every GGUF model.
 
-pub(crate) mod embedder;
-pub(crate) mod error;
+pub mod embedder;
+pub mod error;
 mod merges;
 mod pre_tokenizers;
 mod vocabulary;

@@ -2,7 +2,7 @@
 //!
 //! An [`io::Error`](std::io::Error) from a function that takes a path already names the path and the cause.
 
-pub(crate) mod bytes;
+pub mod bytes;
 pub mod fault;
 pub mod json;
 pub mod path;

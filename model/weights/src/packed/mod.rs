@@ -10,7 +10,7 @@ pub use self::{
     ggml::{FP4_LEVELS, IQ4_LEVELS, Levels},
 };
 
-pub(crate) mod codebooks;
+pub mod codebooks;
 mod fp8;
 mod ggml;
 mod sample;

@@ -25,8 +25,8 @@
 pub(crate) use self::format::{FORMAT_KEY, SLICE_KEY};
 pub use self::{
     cell::{BASE_CELL, BLOCK_ROWS, GROUP, NIBBLES, REFINE_CELL, cells},
-    format::{FORMAT, PartBlobs, Slice, SliceError, is_sliced},
-    precision::{BadPrecision, Precision},
+    format::{FORMAT, PartBlobs, Slice, SliceError, is_on_disk, is_sliced},
+    precision::Precision,
     sliced::{Sliced, Weight},
 };
 

@@ -19,14 +19,14 @@ mod folder_sink;
 pub mod part_slices;
 pub mod quantized;
 pub mod sliced_folder;
-pub mod source;
+pub(crate) mod source;
 pub(crate) mod tee;
 mod widened;
 pub mod writer;
 
 pub use self::{
     folder_sink::{Material, SlicingError, slice_checkpoint, write_slices},
-    source::ReadAt,
-    tee::Digest,
+    source::{ReadAt, SourceError, SourceFiles},
+    tee::{Digest, digest_part},
     widened::widened_parts,
 };

@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// The index file, whose presence marks a sliced folder.
-pub const SLICES: &str = "slices.json";
+pub(crate) const SLICES: &str = "slices.json";
 
 /// Size limit of `slices.json`: about 200 bytes per part, for the largest practical number of parts.
 pub(super) const SLICES_BYTES_MAX: u64 = 64 << 20;

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::Response;
-use coel_model::internal::ChatImages;
 use coel_model::text::grammar::Form;
+use coel_model::text::images::ChatImages;
 use coel_os::sync::lock;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -163,8 +163,3 @@ pub fn check_bind(address: SocketAddr, key: Option<&str>) -> Result<(), BindRefu
 fn effective(key: Option<&str>) -> Option<&str> {
     key.map(str::trim).filter(|key| !key.is_empty())
 }
-
-/// Whether `auth` refuses requests without a valid key.
-pub fn requires_key(auth: &Auth) -> bool {
-    auth.requires_key
-}

@@ -15,17 +15,17 @@ use axum::body::{Body, HttpBody};
 use axum::extract::Request;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderName, StatusCode};
+use buffer::Buffer;
+use coel_base::system::run_blocking;
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
 use futures::StreamExt;
+use memory::{Arrival, BodyCharge};
+pub(super) use memory::{Held, Size, Turn, Turns};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::connections::Answering;
 use super::error::ApiError;
 use super::media_type::JsonType;
-use buffer::Buffer;
-use coel_base::system::run_blocking;
-use memory::{Arrival, BodyCharge};
-pub(super) use memory::{Held, Size, Turn, Turns};
 
 /// Maximum size of a request body in memory. A longer one loses its oldest images.
 pub(super) const BODY_BYTES_MAX: usize = 64 << 20;
@@ -265,7 +265,7 @@ fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Cow<'a, str> {
 #[cfg(test)]
 mod tests {
     use axum::body::Bytes;
-    use coel_base::internal::{MemoryLedger, MemoryUse};
+    use coel_base::memory::{MemoryLedger, MemoryUse};
     use futures::{FutureExt, stream};
 
     use super::ContentEncoding::Plain;

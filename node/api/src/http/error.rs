@@ -12,7 +12,7 @@ use axum::body::Body;
 use axum::http::header::{CONTENT_LENGTH, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
-use coel_store::internal::Rounded;
+use coel_store::Rounded;
 use serde::Serialize;
 use serde_json::json;
 

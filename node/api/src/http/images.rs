@@ -8,15 +8,15 @@ mod omission;
 
 use std::sync::LazyLock;
 
-use coel_model::internal::ChatImages;
-use coel_model::internal::image::{Image, ImageError};
+use coel_image::{Image, ImageError};
+use coel_model::text::images::ChatImages;
 use data_encoding::{BASE64_NOPAD, DecodeError, Encoding};
+pub(super) use omission::IMAGES_MAX;
 use serde_json::Value;
 
 use super::error::ApiError;
 use super::fields::{Fields, shorten};
 use super::ignored::{Entry, Ignored};
-pub(super) use omission::IMAGES_MAX;
 
 /// The text that replaces an image that the model does not get.
 pub(super) const PLACEHOLDER: &str = "[image omitted]";

@@ -25,7 +25,7 @@
 //! Quotas are deliberately left to a reverse proxy.
 
 mod answer;
-pub mod anthropic;
+pub(crate) mod anthropic;
 pub(crate) mod auth;
 mod body;
 mod connections;
@@ -34,26 +34,26 @@ mod embeddings;
 mod error;
 mod fields;
 pub mod fuzzing;
-pub(crate) mod ignored;
+pub mod ignored;
 mod images;
 mod json;
-pub(crate) mod keys;
+pub mod keys;
 mod media_type;
 mod models;
 mod ollama;
-pub mod openai;
+pub(crate) mod openai;
 mod origin;
 mod page;
-pub(crate) mod protection;
+pub mod protection;
 mod reply;
 mod request;
-pub mod responses;
+pub(crate) mod responses;
 mod routes;
 mod stream;
 #[cfg(test)]
 mod tests;
-pub(crate) mod thinking;
-pub(crate) mod tls;
+pub mod thinking;
+pub mod tls;
 mod tokens;
 mod tool_result;
 mod truncation;
@@ -63,18 +63,16 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use auth::{Auth, BindRefused, check_bind};
+use coel_os::process::open_files_max;
+use connections::Limits;
+pub use connections::bind;
+pub use cors::{BadOrigin, Cors};
+use protection::Protection;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-pub use auth::{Auth, BindRefused, check_bind};
-pub use connections::bind;
-pub use cors::{BadOrigin, Cors};
-pub use error::ApiError;
-
 use crate::service::Service;
-use coel_base::system::open_files_max;
-use connections::Limits;
-use protection::{Protection, serve_protected};
 
 /// Access control and validation settings.
 #[derive(Debug, Clone, Default)]
@@ -119,19 +117,6 @@ impl Default for Timeouts {
 /// A quarter of the process's file descriptor limit. The mesh, the disk and the control socket need the rest.
 fn connections_max() -> usize {
     (open_files_max() / 4).clamp(8, 1024)
-}
-
-/// Serves the API on the listeners until `shutdown` completes.
-///
-/// It then accepts no connections, closes idle ones, and lets running requests finish. After ten seconds they are ended
-/// with an error. It returns at most a second later, whatever the clients do.
-pub async fn serve(
-    listeners: Vec<TcpListener>,
-    service: Arc<dyn Service>,
-    options: Options,
-    shutdown: impl Future<Output = ()> + Send + 'static,
-) {
-    serve_protected(listeners, service, options, Protection::default(), shutdown).await;
 }
 
 async fn serve_with(

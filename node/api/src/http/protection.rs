@@ -17,7 +17,10 @@ pub struct Protection {
     pub tls: Option<Tls>,
 }
 
-/// Like [`serve`](super::serve), with named keys and HTTPS.
+/// Serves the API on the listeners until `shutdown` completes.
+///
+/// It then accepts no connections, closes idle ones, and lets running requests finish. After ten seconds they are ended
+/// with an error. It returns at most a second later, whatever the clients do.
 pub async fn serve_protected(
     listeners: Vec<TcpListener>,
     service: Arc<dyn Service>,

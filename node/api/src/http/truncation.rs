@@ -5,8 +5,8 @@
 //!
 //! Invariant: however long the chat is, no more than a few contexts of it are rendered.
 
-use coel_model::internal::ChatImages;
 use coel_model::text::chat::{Conversation, Message};
+use coel_model::text::images::ChatImages;
 
 use super::answer::{Target, prompt_tokens_max, until_closing};
 use super::body::Turn;

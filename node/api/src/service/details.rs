@@ -3,9 +3,9 @@
 use coel_model::text::chat::{Conversation, Message};
 use coel_model::text::model::TextModel;
 use coel_model::text::sampling::SamplingPreferences;
-use coel_model::weights::config::ModelSpec;
-use coel_model::weights::internal::table_shards;
-use coel_model::weights::layout::trunk_tensors;
+use coel_weights::config::ModelSpec;
+use coel_weights::layout::tables::table_shards;
+use coel_weights::layout::trunk_tensors;
 use serde::Serialize;
 
 /// The fill-in-the-middle tokens (prefix, suffix, middle) of Qwen, of StarCoder and Granite, and of DeepSeek.
@@ -119,7 +119,7 @@ fn parameters(spec: &ModelSpec) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use coel_model::weights::parts::part_kinds;
+    use coel_weights::parts::part_kinds;
 
     use super::*;
 

@@ -6,45 +6,43 @@
 //! Invariant: a submitted generation ends with exactly one [`Event::Finished`] or [`Event::Failed`].
 
 mod adapters;
-pub(crate) mod callable;
+pub mod callable;
 mod details;
-pub(crate) mod encoders;
+pub mod encoders;
 mod overview;
 mod prefill;
 pub(crate) mod prompt_usage;
 mod pull;
 pub(crate) mod route;
-pub(crate) mod submitted;
-pub(crate) mod tokenizing;
+pub mod submitted;
+pub mod tokenizing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use coel_base::internal::MemoryLedger;
-use coel_model::internal::ChatImages;
-use coel_model::kernels::is_batch_invariant;
-use coel_model::nn::rounding::WireMode;
+pub use adapters::{AdapterInfo, AdapterUsage, Selected};
+use coel_base::memory::MemoryLedger;
+use coel_common::rounding::WireMode;
+use coel_kernels::is_batch_invariant;
 use coel_model::text::chat::Conversation;
 use coel_model::text::grammar::Form;
+use coel_model::text::images::ChatImages;
 use coel_model::text::sampling::{Logprobs, SamplingPreferences};
 use coel_model::text::sequence::{Emitted, FinishReason, GenerateParams};
 use coel_store::Precision;
-use futures::future::BoxFuture;
-use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, watch};
-
-pub use adapters::{AdapterInfo, AdapterUsage, Selected};
 pub use details::{ModelDetails, ModelState};
 pub(crate) use encoders::{EmbedInput, EmbedRequest, Embeddings, ModelKind};
+use futures::future::BoxFuture;
 pub use overview::{Audience, Overview};
 pub use prefill::{CONTINUE_FINAL_MESSAGE, take_final_message, take_prefill};
-pub(crate) use prompt_usage::PrefillProgress;
-pub use prompt_usage::PromptUsage;
+pub use prompt_usage::{PrefillProgress, PromptUsage};
 pub use pull::{Pull, PullProgress, PullRefusal};
-pub use route::{NodeApi, RouteStage, RouteUsage};
+pub use route::{NodeApi, RouteStage, RouteUsage, api_url};
+use serde::{Deserialize, Serialize};
 pub(crate) use submitted::{RequestError, SubmittedRequest};
 pub(crate) use tokenizing::Tokenizing;
+use tokio::sync::{mpsc, watch};
 
 /// How long a streamed request waits for its model to load before the response starts with keep-alives. An error after
 /// that point cannot get its own HTTP status.

@@ -1,6 +1,6 @@
 //! The request that the API submits to a service, and why it may fail.
 
-use coel_model::internal::ChatImages;
+use coel_model::text::images::ChatImages;
 
 use super::{GenerateRequest, Readiness, ServiceError, SubmitOptions};
 

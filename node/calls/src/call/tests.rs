@@ -4,11 +4,11 @@ use std::assert_matches;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use coel_common::codec::{RowFormat, SumFormat};
+use coel_common::router::Route;
+use coel_common::sums::{ExpertSums, SumStep};
 use coel_gossip::Frame;
-use coel_model::nn::codec::{RowFormat, SumFormat};
 use coel_model::nn::expert_call::ExpertCall;
-use coel_model::nn::router::Route;
-use coel_model::nn::sums::{ExpertSums, SumStep};
 use coel_model::serve::expert_source::ExpertOutputs;
 use coel_store::{ExpertId, ModelId, NodeId, Precision};
 use proptest::prelude::*;

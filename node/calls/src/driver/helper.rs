@@ -4,8 +4,8 @@ use std::sync::LazyLock;
 use std::time::Instant;
 
 use coel_gossip::Frame;
-use coel_model::internal::ComputeTasks;
-use coel_model::internal::shares::PartReply;
+use coel_model::nn::shares::call::PartReply;
+use coel_model::serve::tasks::ComputeTasks;
 use tracing::debug;
 
 use super::host::Host;

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use coel_base::metrics::Metrics;
-use coel_gossip::internal::DIRECT_IDLE_TIMEOUT;
-use coel_gossip::{Frame, FrameStream, Incoming, PeerId, StreamError};
-use coel_model::internal::{ComputeTask, ComputeTasks};
+use coel_gossip::{DIRECT_IDLE_TIMEOUT, Frame, FrameStream, Incoming, PeerId, StreamError};
 use coel_model::nn::adapter::RowAdapter;
-use coel_model::serve::engine::{Engine, EngineError, Summed};
+use coel_model::serve::engine::{Engine, Summed};
+use coel_model::serve::error::EngineError;
+use coel_model::serve::tasks::{ComputeTask, ComputeTasks};
 use coel_placement::ids;
 use coel_store::{BlobId, ExpertId, ModelId, Precision};
 use coel_transfer::uploads::Uploads;

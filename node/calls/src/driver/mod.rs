@@ -11,7 +11,7 @@
 //! Tasks are spawned by functions that are neither generic nor `async`, so that they are compiled in this crate.
 
 mod helper;
-pub(crate) mod home;
-pub(crate) mod host;
-pub(crate) mod planted;
-pub(crate) mod watch;
+pub mod home;
+pub mod host;
+pub mod planted;
+pub mod watch;

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_gossip::{Liveness, PeerId, PeerView, Peers};
-use coel_store::internal::{MeshState, ModelSnapshot};
-use coel_store::{ExpertId, Member, ModelId, NodeId, Precision};
+use coel_gossip::membership::liveness::Liveness;
+use coel_gossip::{PeerId, PeerView, Peers};
+use coel_store::{ExpertId, Member, MeshState, ModelId, ModelSnapshot, NodeId, Precision};
 use tokio::sync::watch;
 
 use crate::dispatch::LayerReplicas;

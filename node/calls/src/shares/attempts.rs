@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::shares::HELPERS_MAX;
+use coel_common::shares::HELPERS_MAX;
 use coel_store::NodeId;
 
 /// The time from one greeting to the next. It doubles while a peer declines or its links end soon.

@@ -11,6 +11,6 @@
 //! any.
 
 mod attempts;
-pub(crate) mod record;
-pub(crate) mod recruiter;
-pub(crate) mod wire;
+pub mod record;
+pub mod recruiter;
+pub mod wire;

@@ -6,9 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use coel_base::metrics::Metrics;
-use coel_gossip::internal::{PolledStream, open_polled};
-use coel_gossip::{Handle, PeerId};
-use coel_model::internal::shares::{
+use coel_gossip::{Handle, PeerId, PolledStream, open_polled};
+use coel_model::nn::shares::call::{
     HelperLink, HelperLost, HelperPeer, HelperSource, PartCall, PartOutcome, PartReply,
 };
 use coel_os::sync::lock;

@@ -19,9 +19,9 @@
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use coel_common::codec::{RowFormat, SumFormat};
 use coel_gossip::Frame;
-use coel_model::internal::shares::{CopyDigests, MatmulPart, PartCall, PartOutputs, PartReply, ProductPart};
-use coel_model::nn::codec::{RowFormat, SumFormat};
+use coel_model::nn::shares::call::{CopyDigests, MatmulPart, PartCall, PartOutputs, PartReply, ProductPart};
 use coel_store::ModelId;
 
 use crate::wire::{Call, decode_call, encode_call};
@@ -210,9 +210,9 @@ pub fn decode_part_reply(frame: &Frame, shape: OutputShape) -> Option<PartReply>
 
 #[cfg(test)]
 mod tests {
+    use coel_common::router::Route;
+    use coel_common::sums::SumStep;
     use coel_model::nn::expert_call::ExpertCall;
-    use coel_model::nn::router::Route;
-    use coel_model::nn::sums::SumStep;
 
     use super::*;
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use coel_store::{NodeId, Slot};
 
-use crate::internal::{read_annex, write_annex};
+use crate::wire::annex::{read_annex, write_annex};
 use crate::{
     AdapterVersion, Advance, Candidate, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Job, Message, Outcome,
     Profile, Reply, RequestId, Route, Serving, SessionKey, Settings, Topology,

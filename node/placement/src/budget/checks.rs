@@ -2,8 +2,7 @@
 
 use std::fmt::Display;
 
-use coel_store::Precision;
-use coel_store::internal::Rounded;
+use coel_store::{Precision, Rounded};
 
 use super::{Limits, ModelSizes};
 use crate::size::Size;

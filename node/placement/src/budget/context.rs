@@ -130,3 +130,8 @@ impl ModelSizes {
         Some(format!("{goal} tokens take {more} more: {remedies} or add a node."))
     }
 }
+
+/// The context length that takes priority over precision on a device with these limits.
+pub fn context_target(sizes: &ModelSizes, limits: &Limits, floor: usize) -> usize {
+    sizes.context_in(limits.fixed_budget().1, limits.kv, floor).max(limits.kv_tokens)
+}

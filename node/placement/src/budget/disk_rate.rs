@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
+use coel_common::PAGED_CHUNK_ROWS_MAX;
 use coel_store::{NodeId, Precision};
 
 use super::ModelSizes;

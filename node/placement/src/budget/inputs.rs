@@ -3,8 +3,7 @@
 //! Slices do, and so does every quantized type except FP8. Other nodes know only an expert's size, so its host has the
 //! last word: it asks for unquantized rows if it needs them.
 
-use coel_store::internal::Nesting;
-use coel_store::{ExpertId, Precision};
+use coel_store::{ExpertId, Nesting, Precision};
 
 use super::ModelSizes;
 

@@ -7,55 +7,51 @@
 //! not know the placement or the current free space.
 
 mod checks;
-pub(crate) mod context;
-pub(crate) mod disk_rate;
+pub mod context;
+pub mod disk_rate;
 mod expert_table;
-pub(crate) mod inputs;
+pub mod inputs;
 pub(crate) mod layers;
 mod limits;
 pub(crate) mod noise;
 pub(crate) mod offer;
 mod quantized;
 mod rungs;
-pub(crate) mod space;
+pub mod space;
 pub(crate) mod speed_report;
 mod stage_offer;
-pub(crate) mod trunk_sources;
+pub mod trunk_sources;
 
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-use coel_common::CHUNK_ROWS;
-use coel_common::PAGE_TOKENS;
+pub(crate) use checks::TooSmall;
 use coel_common::codec::{RowFormat, SUM_BYTES};
 use coel_common::footprint::{Footprint, measured_blocks};
 use coel_common::inventory::range_needs;
 use coel_common::ledger::Ledger;
+use coel_common::{CHUNK_ROWS, PAGE_TOKENS};
 use coel_kernels::kv::KvPrecision;
-use coel_store::internal::{Nesting, Rungs};
-use coel_store::{Bounds, ExpertId, Manifest, Precision, Slices};
+use coel_store::{Bounds, ExpertId, Manifest, Nesting, Precision, Rungs, Slices};
 use coel_weights::config::{LayerSpec, ModelSpec};
 use coel_weights::folder::ModelFolder;
-use coel_weights::internal::table_layer;
 use coel_weights::layout::layer_tensors;
+use coel_weights::layout::tables::table_layer;
 use coel_weights::memory::PAGE;
 use coel_weights::parts::{Part, PartKind, parts};
 use coel_weights::slicing::part_slices::part_bytes;
 use coel_weights::slicing::quantized::ExactOnly;
+pub use limits::Limits;
+pub use offer::{AUTO_DISK_BYTES, Offer};
+pub use quantized::Unmet;
 use serde::Serialize;
+pub(crate) use stage_offer::StageTimes;
+pub use stage_offer::{DeviceOffer, StageOffer};
 
 use self::expert_table::ExpertTable;
 use self::inputs::Int8Inputs;
 use crate::ids;
-
-pub use checks::TooSmall;
-pub use coel_store::Holdings;
-pub use limits::Limits;
-pub use offer::Offer;
-pub use quantized::Unmet;
-pub use stage_offer::StageTimes;
-pub use stage_offer::{DeviceOffer, StageOffer};
 
 /// Maximum concurrent generations on a node. A KV pool never needs more full contexts than this.
 pub const RUNNING_MAX: usize = 32;

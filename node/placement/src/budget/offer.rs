@@ -1,10 +1,9 @@
 //! The resources that a node advertises to the mesh.
 
 use coel_kernels::kv::KvPrecision;
-use coel_store::{Bounds, ModelId, Precision};
+use coel_store::{Bounds, Holdings, ModelId, Precision};
 use serde::{Deserialize, Serialize};
 
-use super::Holdings;
 use super::speed_report::SpeedReport;
 
 /// The disk budget of a node that allows paging and has no `--disk`. Only its free space limits it.

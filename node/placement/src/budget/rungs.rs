@@ -1,7 +1,6 @@
 //! Size calculations for a ladder: a model whose precisions, called rungs, come from separately quantized files.
 
-use coel_store::Precision;
-use coel_store::internal::Rungs;
+use coel_store::{Precision, Rungs};
 
 use super::ModelSizes;
 

@@ -5,8 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use coel_store::internal::Rounded;
-use coel_store::{Bounds, Precision, Split};
+use coel_store::{Bounds, Precision, Rounded, Split};
 
 use super::{Limits, ModelSizes};
 

@@ -1,6 +1,6 @@
 //! The resources that a node advertises for pipeline stages, in addition to its [`Offer`](super::Offer).
 
-use coel_common::internal::EngineTimes;
+use coel_common::times::EngineTimes;
 use coel_store::{Bounds, Precision};
 use serde::{Deserialize, Serialize};
 

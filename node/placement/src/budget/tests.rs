@@ -1,8 +1,6 @@
 use std::assert_matches;
 
-use coel_store::internal::Rounded;
-use coel_store::manifest::FORMAT;
-use coel_store::{BlobEntry, PartEntry};
+use coel_store::{BlobEntry, MANIFEST_FORMAT as FORMAT, PartEntry, Rounded};
 use coel_weights::checkpoint::Checkpoint;
 use coel_weights::config::ModelSpec;
 

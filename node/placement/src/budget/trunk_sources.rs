@@ -3,8 +3,7 @@
 use std::ops::Range;
 
 use coel_common::inventory::range_needs;
-use coel_store::internal::Nesting;
-use coel_store::{Manifest, ModelId, Precision, Slice};
+use coel_store::{Manifest, ModelId, Nesting, Precision, Slice};
 use coel_weights::config::ModelSpec;
 use coel_weights::parts::PartKind;
 

@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use coel_common::CHUNK_ROWS;
-use coel_common::internal::{BatchTimes, EngineTimes};
+use coel_common::times::{BatchTimes, EngineTimes};
 use coel_store::Precision;
 
 use super::device::{DeviceSpeed, PIPELINED_ROWS, attention_macs, gpu_share, prefilled_share};

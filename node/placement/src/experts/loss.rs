@@ -8,8 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::internal::{ModelRecord, REFERENCE_ERROR, RungSummary, Rungs};
-use coel_store::{ExpertId, Loss, Precision};
+use coel_store::{ExpertId, Loss, ModelRecord, Precision, REFERENCE_ERROR, RungSummary, Rungs};
 
 use super::downloads::Downloads;
 use crate::budget::disk_rate::DiskRates;

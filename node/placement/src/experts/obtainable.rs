@@ -6,10 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::internal::{Nesting, Rungs};
-use coel_store::{ExpertId, Manifest, ModelId, Precision, Slice, Slices};
+use coel_store::{ExpertId, Holdings, Manifest, ModelId, Nesting, Precision, Rungs, Slice, Slices};
 
-use crate::budget::{ExpertSizes, Holdings, SizeByPrecision};
+use crate::budget::{ExpertSizes, SizeByPrecision};
 
 /// A model's experts at the precisions obtainable from `holders` and from the replicas in `serves`.
 ///
@@ -80,8 +79,7 @@ pub fn explain_unobtainable(
 
 #[cfg(test)]
 mod tests {
-    use coel_store::manifest::FORMAT;
-    use coel_store::{BlobEntry, BlobId};
+    use coel_store::{BlobEntry, BlobId, MANIFEST_FORMAT as FORMAT};
 
     use super::*;
 

@@ -5,8 +5,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use coel_store::internal::Rounded;
-use coel_store::{Bounds, ExpertId, NodeId, Precision, Replica};
+use coel_store::{Bounds, ExpertId, NodeId, Precision, Replica, Rounded};
 
 use super::displace::{Exchanges, Spares};
 use super::loss::ExpectedLoss;

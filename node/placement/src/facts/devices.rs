@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coel_kernels::kv::KvPrecision;
-use coel_store::internal::Rounded;
-use coel_store::{Bounds, Deployment, NodeId, Precision, Slot, Split, Stages};
+use coel_store::{Bounds, Deployment, NodeId, Precision, Rounded, Slot, Split, Stages};
 
 use super::inputs::{Liveness, MemberFacts, ModelFacts, PlanFacts};
 use crate::budget::trunk_sources::best_trunk;

@@ -1,7 +1,6 @@
 //! Checks whether the live members' disks can supply a model, and whether placing it needs downloads.
 
-use coel_store::internal::Nesting;
-use coel_store::{Holdings, Manifest, ModelId, Precision, Slice};
+use coel_store::{Holdings, Manifest, ModelId, Nesting, Precision, Slice};
 
 use crate::budget::Offer;
 use crate::budget::trunk_sources::precision;

@@ -6,8 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::internal::{MeshState, ModelSnapshot, Nesting};
-use coel_store::{Bounds, Deployment, Manifest, Model, ModelId, NodeId, Placement, Precision, Split};
+use coel_store::{
+    Bounds, Deployment, Manifest, MeshState, Model, ModelId, ModelSnapshot, Nesting, NodeId, Placement, Precision,
+    Split,
+};
 
 use super::governor::Allowance;
 use crate::budget::{ExpertSizes, ModelSizes, Offer, SizeByPrecision, StageOffer};

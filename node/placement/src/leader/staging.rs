@@ -15,18 +15,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::internal::MeshState;
-use coel_store::{Cause, Deployment, Layout, NodeId, Slot, Split, Stages};
+use coel_store::{Cause, Deployment, Layout, MeshState, NodeId, Slot, Split, Stages};
 
 use self::goal::{LayoutGoal, first_reason};
 use self::unstaging::without_stages;
-use super::HOUR;
 use super::causes::Reason;
 use super::interim::Interim;
 use super::placing::as_plan;
 use super::rollout::{Rollout, RolloutStep};
-use super::takeover;
 use super::unavailable::Unavailable;
+use super::{HOUR, takeover};
 use crate::budget::StageTimes;
 use crate::budget::disk_rate::DiskRates;
 use crate::budget::speed_report::SpeedReport;

@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::internal::{MeshState, ModelSnapshot};
-use coel_store::{Cause, ExpertId, ModelId, Move, NodeId, Precision, Preference};
+use coel_store::{Cause, ExpertId, MeshState, ModelId, ModelSnapshot, Move, NodeId, Precision, Preference};
 
 use super::causes::{Reason, holders};
 use crate::budget::ExpertSizes;

@@ -5,19 +5,16 @@ use std::assert_matches;
 use std::sync::Arc;
 
 use coel_kernels::kv::KvPrecision;
-use coel_store::internal::{MeshState, ModelRecord};
-use coel_store::manifest::FORMAT;
 use coel_store::{
-    BlobEntry, BlobId, Bounds, Epoch, ExpertId, Manifest, Member, Model, ModelId, PartEntry, Peer, Placement,
-    Precision, Replica, Slices,
+    BlobEntry, BlobId, Bounds, Epoch, ExpertId, MANIFEST_FORMAT as FORMAT, Manifest, Member, MeshState, Model, ModelId,
+    ModelRecord, PartEntry, Peer, Placement, Precision, Replica, Slices,
 };
 use coel_weights::config::ModelSpec;
 
 use super::*;
-use crate::Traffic;
 use crate::budget::{ModelSizes, Offer};
 use crate::tests::state::{record_mut, with_model};
-use crate::{Liveness, MemberFacts, ModelFacts, Unplaceable};
+use crate::{Liveness, MemberFacts, ModelFacts, Traffic, Unplaceable};
 
 const MODEL: ModelId = ModelId([7; 32]);
 const EXPERTS: u16 = 4;

@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::internal::MeshState;
-use coel_store::{Bounds, Deployment, ExpertId, Manifest, ModelId, NodeId, Placement};
+use coel_store::{Bounds, Deployment, ExpertId, Manifest, MeshState, ModelId, NodeId, Placement};
 
 use super::demand::Demand;
 use super::division::within;

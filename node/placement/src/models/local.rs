@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::internal::MeshState;
-use coel_store::{ModelId, NodeId, Placement, Resident, Wish};
+use coel_store::{MeshState, ModelId, NodeId, Placement, Resident, Wish};
 
 use super::demand::Demand;
 use super::facts::ResidencyFacts;
@@ -304,8 +303,7 @@ impl PlanFacts {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::internal::ModelRecord;
-    use coel_store::{Precision, Slot, Stage};
+    use coel_store::{ModelRecord, Precision, Slot, Stage};
 
     use super::*;
 

@@ -5,8 +5,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use coel_store::internal::Rounded;
-use coel_store::{Bounds, ModelId, NodeId, Split};
+use coel_store::{Bounds, ModelId, NodeId, Rounded, Split};
 
 use super::facts::ResidencyFacts;
 use super::needs::{Host, Needs, Room, Rooms, Space, with_space};

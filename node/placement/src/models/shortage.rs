@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use coel_store::internal::Rounded;
-use coel_store::{Bounds, ModelId, NodeId, Precision, Split};
+use coel_store::{Bounds, ModelId, NodeId, Precision, Rounded, Split};
 
 use super::division::fit;
 use super::facts::ResidencyFacts;

@@ -12,15 +12,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::internal::{MeshState, ModelSnapshot};
 use coel_store::{
-    Bounds, Command, Member, Model, ModelDetails, ModelId, NodeId, Peer, Precision, Resident, RunningStage, Slot,
-    Split, Update, Wish,
+    Bounds, Command, Member, MeshState, Model, ModelDetails, ModelId, ModelSnapshot, NodeId, Peer, Precision, Resident,
+    RunningStage, Slot, Split, Update, Wish,
 };
 
+use super::planner::Step;
 use super::*;
 use crate::budget::{DeviceOffer, Limits, ModelSizes, Offer, StageOffer};
-use crate::internal::{PlanFacts, ResidencyFacts};
+use crate::facts::inputs::PlanFacts;
+use crate::models::facts::ResidencyFacts;
 use crate::stages::tests::{DENSE, KV_TOKENS, SMALL, Shape};
 use crate::{Effect, Leader, Liveness, MemberFacts, ModelFacts};
 

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_common::internal::{Divisible, HELPERS_MAX, HelperPace, PIECE_ROWS};
+use coel_common::shares::{Divisible, HELPERS_MAX, HelperPace, PIECE_ROWS};
 use coel_store::{ExpertId, NodeId, Precision};
 use coel_weights::layout::{Role, layer_tensors};
 

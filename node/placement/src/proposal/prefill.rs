@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
+use coel_common::PAGED_CHUNK_ROWS_MAX;
 use coel_store::{Assignment, NodeId};
 
 use crate::budget::ModelSizes;

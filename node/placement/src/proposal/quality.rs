@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
+use coel_common::PAGED_CHUNK_ROWS_MAX;
 use coel_store::NodeId;
 
 use super::helpers::helped_tokens_s;

@@ -7,8 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use coel_store::internal::ModelRecord;
-use coel_store::{Bounds, Epoch, NodeId, Placement, Update};
+use coel_store::{Bounds, Epoch, ModelRecord, NodeId, Placement, Update};
 
 use super::{RoutingBase, RoutingWindow, hash};
 use crate::budget::ExpertSizes;

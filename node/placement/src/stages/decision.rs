@@ -3,8 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use coel_store::internal::Rounded;
-use coel_store::{NodeId, Precision, Split, Stages};
+use coel_store::{NodeId, Precision, Rounded, Split, Stages};
 
 use super::capacity::{Level, Overflow, Planner};
 use super::contenders::{Contender, Design, Merit};

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_common::internal::PAGED_CHUNK_ROWS_MAX;
+use coel_common::PAGED_CHUNK_ROWS_MAX;
 use coel_store::{NodeId, Precision, Stages};
 
 use super::capacity::{Fitted, Planner};

@@ -21,11 +21,9 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::internal::{MeshState, ModelRecord};
-use coel_store::manifest::FORMAT;
 use coel_store::{
-    BlobEntry, Cause, ExpertId, Layout, Manifest, Member, Model, ModelId, Move, Outcome, PartEntry, Peer, RunningStage,
-    Slices, Update,
+    BlobEntry, Cause, ExpertId, Layout, MANIFEST_FORMAT as FORMAT, Manifest, Member, MeshState, Model, ModelId,
+    ModelRecord, Move, Outcome, PartEntry, Peer, RunningStage, Slices, Update,
 };
 use coel_weights::config::ModelSpec;
 

@@ -2,8 +2,7 @@
 
 use std::sync::Arc;
 
-use coel_store::internal::{MeshState, ModelRecord, ModelSnapshot};
-use coel_store::{Model, ModelId, Resident};
+use coel_store::{MeshState, Model, ModelId, ModelRecord, ModelSnapshot, Resident};
 
 /// A mesh without members, whose only model is loaded.
 pub(crate) fn with_model(id: ModelId, model: Model) -> ModelSnapshot {

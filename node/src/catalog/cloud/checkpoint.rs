@@ -15,20 +15,18 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use coel_cloud::internal::{bypass_cache, published_sha256};
-use coel_cloud::{File, Location, Repository};
-use coel_model::internal::encoder::{text, vision};
-use coel_model::weights::checkpoint::{Checkpoint, FILES, INDEX};
-use coel_model::weights::input::fault;
-use coel_model::weights::model_files::{TIKTOKEN, is_extra};
-use coel_model::weights::parts::{Part, PartKind};
-use coel_model::weights::slices::FORMAT;
-use coel_model::weights::slicing::quantized::ExactOnly;
+use coel_cloud::{File, Location, Repository, bypass_cache, published_sha256};
+use coel_encoder::{text, vision};
 use coel_store::PartKey;
+use coel_weights::checkpoint::{Checkpoint, INDEX};
+use coel_weights::input::fault;
+use coel_weights::model_files::{FILES, TIKTOKEN, is_extra};
+use coel_weights::parts::{Part, PartKind};
+use coel_weights::slices::FORMAT;
+use coel_weights::slicing::quantized::ExactOnly;
 use tokio::sync::OnceCell;
 
 pub(crate) use self::headers::HeaderRead;
-pub use self::reader::PartReader;
 pub(super) use self::reader::{Piece, pieces};
 use crate::catalog::encoder_files::{EncoderError, FoundEncoder, NOT_A_CHAT_MODEL};
 
@@ -68,7 +66,7 @@ pub struct CloudCheckpoint {
     /// The index of each part in `parts`.
     positions: BTreeMap<PartKind, usize>,
     exact_only: ExactOnly,
-    /// Names of the weight files, by [`TensorRange::file`](coel_model::weights::parts::TensorRange::file).
+    /// Names of the weight files, by [`TensorRange::file`](coel_weights::parts::TensorRange::file).
     weight_files: Vec<String>,
     /// A stable version tag for each weight file. If the server gives none, a random tag that changes each time the
     /// checkpoint is opened.

@@ -18,23 +18,21 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use bytes::Bytes;
-use coel_cloud::{Cloud, Environment, Limits, Location, Problem, Repository, Waits};
-use coel_model::weights::hub_cache;
-use coel_model::weights::parts::PartKind;
-use coel_os::sync::lock;
-use coel_store::internal::{EncoderEntry, Ladder, Rung};
-use coel_store::{BlobEntry, BlobId, CHUNK_BYTES, Manifest, ModelId};
-use futures::future::BoxFuture;
-use futures::{FutureExt, TryFutureExt};
-use tokio::sync::OnceCell;
-
 use checkpoint::{CloudCheckpoint, CloudError, HeaderRead, is_model_file};
 use coel_base::system::run_blocking;
+use coel_cloud::{Cloud, Environment, Limits, Location, Problem, Repository, Waits};
+use coel_os::sync::lock;
 use coel_placement::ids;
+use coel_store::{BlobEntry, BlobId, CHUNK_BYTES, EncoderEntry, Ladder, Manifest, ModelId, Rung};
 use coel_transfer::link::ChunkReader;
 use coel_transfer::sources::Place;
+use coel_weights::hub_cache;
+use coel_weights::parts::PartKind;
+use futures::future::BoxFuture;
+use futures::{FutureExt, TryFutureExt};
 use ranges::RangesError;
 use rungs::Denial;
+use tokio::sync::OnceCell;
 
 /// Subfolders of the node's cloud folder.
 const HEADERS: &str = "headers";

@@ -12,13 +12,12 @@ use std::sync::{Arc, LazyLock};
 use bytes::{Buf, Bytes};
 use coel_base::system::run_blocking;
 use coel_cloud::Reader;
-use coel_model::weights::error::LoadError;
-use coel_model::weights::parts::{Part, PartKind};
-use coel_model::weights::slices::SliceError;
-use coel_model::weights::slicing::part_slices::check_part;
-use coel_store::internal::{keep_drafts, keep_written};
-use coel_store::{BlobEntry, BlobError, Blobs, Draft, NewPart, NewSlices, PartKey};
+use coel_store::{BlobEntry, BlobError, Blobs, Draft, NewPart, NewSlices, PartKey, keep_drafts, keep_written};
 use coel_transfer::exact::ExactBlob;
+use coel_weights::error::LoadError;
+use coel_weights::parts::{Part, PartKind};
+use coel_weights::slices::SliceError;
+use coel_weights::slicing::part_slices::check_part;
 use futures::{StreamExt, stream};
 use tokio::sync::Semaphore;
 

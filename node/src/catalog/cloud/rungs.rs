@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coel_cloud::{Location, Problem};
-use coel_model::weights::parts::PartKind;
 use coel_os::sync::lock;
 use coel_store::{BlobEntry, Blobs, ModelId};
+use coel_weights::parts::PartKind;
 
 use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead};
 use super::ranges::{FillError, RangesError};
@@ -90,7 +90,7 @@ mod tests {
 
     use coel_cloud::Environment;
     use coel_cloud::testing::{COMMIT, Hub};
-    use coel_model::weights::gguf::Header;
+    use coel_weights::gguf::Header;
 
     use super::*;
 

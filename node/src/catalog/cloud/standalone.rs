@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use coel_cloud::{Cloud, Environment, Limits, Location, Wait, Waits};
-use coel_model::weights::checkpoint::INDEX;
+use coel_weights::checkpoint::INDEX;
 
 use super::checkpoint::{CloudCheckpoint, CloudError, HeaderRead, unchecked_notice};
 use super::copy;

@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coel_placement::budget::Offer;
 use coel_store::{BlobEntry, Holdings, Manifest, ModelId, NodeId, Placement, Precision, Slice};
 
 use super::ledger::Claims;
 use super::parts::{ModelPart, PartName};
 use super::share::DiskShare;
-use crate::budget::Offer;
 
 /// The other members' copies of one model's weights.
 #[derive(Clone)]
@@ -21,8 +21,6 @@ pub struct Copies<'a> {
     pub placement: Option<&'a Placement>,
     /// The live members other than this node, with their offers.
     pub others: BTreeMap<NodeId, Option<Arc<Offer>>>,
-    /// Whether exact weights can be read from the model's cloud origin.
-    pub cloud: bool,
 }
 
 impl Copies<'_> {
@@ -206,12 +204,8 @@ pub(super) mod tests {
     #[test]
     fn copies_include_served_listed_and_complete_models() {
         let (manifest, placement) = (manifest(), placement());
-        let mut copies = Copies {
-            model: MODEL,
-            placement: Some(&placement),
-            others: others(&manifest, &["1.1 exact"]),
-            cloud: false,
-        };
+        let mut copies =
+            Copies { model: MODEL, placement: Some(&placement), others: others(&manifest, &["1.1 exact"]) };
         let parts = ModelPart::all(&manifest);
         let of = |copies: &Copies<'_>, name: &str, slice| {
             copies.of(parts.iter().find(|part| part.name.to_string() == name).unwrap(), slice)
@@ -235,7 +229,6 @@ pub(super) mod tests {
             model: MODEL,
             placement: Some(&placement),
             others: others(&manifest, &["1.0 exact", "1.1 exact", "1.1 base"]),
-            cloud: false,
         };
         let here = ["0.1 exact", "0.0 refine"].map(id);
         for (name, slice, way, bytes) in [
@@ -247,17 +240,15 @@ pub(super) mod tests {
             ("0.0", Slice::Exact, Way::Lost, None),
         ] {
             let part = ModelPart::all(&manifest).into_iter().find(|part| part.name.to_string() == name).unwrap();
-            let found = holders(&copies).way(&part, slice, copies.cloud, |blob| here.contains(&blob.id));
+            let found = holders(&copies).way(&part, slice, false, |blob| here.contains(&blob.id));
             assert_eq!((found.fetched_bytes(&part, slice), &found), (bytes, &way), "{name} {slice:?}");
         }
-        copies.cloud = true;
         let part = &ModelPart::all(&manifest)[6];
-        let ways =
-            [Slice::Exact, Slice::Refine].map(|slice| holders(&copies).way(part, slice, copies.cloud, |_| false));
+        let ways = [Slice::Exact, Slice::Refine].map(|slice| holders(&copies).way(part, slice, true, |_| false));
         assert_eq!(ways, [Way::Fetched(nodes([3])), Way::Fetched(nodes([3]))], "peers come first");
         copies.others.clear();
         assert_eq!(
-            holders(&copies).way(part, Slice::Refine, copies.cloud, |_| false).fetched_bytes(part, Slice::Refine),
+            holders(&copies).way(part, Slice::Refine, true, |_| false).fetched_bytes(part, Slice::Refine),
             Some(16)
         );
     }
@@ -266,9 +257,9 @@ pub(super) mod tests {
     fn rungs_are_not_derived_from_each_other() {
         let (manifest, placement) = (three_rungs().0, placement());
         let others = others(&manifest, &["layer.0 highest"]);
-        let copies = Copies { model: MODEL, placement: Some(&placement), others, cloud: true };
+        let copies = Copies { model: MODEL, placement: Some(&placement), others };
         let part = &ModelPart::all(&manifest)[1];
-        let way = holders(&copies).way(part, Slice::Refine, copies.cloud, |blob| blob.id == id("layer.0 highest"));
+        let way = holders(&copies).way(part, Slice::Refine, true, |blob| blob.id == id("layer.0 highest"));
         assert_eq!((way.fetched_bytes(part, Slice::Refine), way), (Some("layer.0 middle".len() as u64), Way::Cloud));
     }
 }

@@ -5,8 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::internal::MeshState;
-use coel_store::{BlobId, Manifest, MeshId, ModelId, NodeId, Precision};
+use coel_store::{BlobId, Manifest, MeshId, MeshState, ModelId, NodeId, Precision};
 
 use super::parts::ModelPart;
 
@@ -49,8 +48,7 @@ pub fn is_whole(manifest: &Manifest, blobs: &BTreeSet<BlobId>) -> bool {
 mod tests {
     use std::sync::Arc;
 
-    use coel_store::internal::{EncoderEntry, Provenance};
-    use coel_store::{BlobEntry, Model, ModelDetails, Update, Wish, cbor};
+    use coel_store::{BlobEntry, EncoderEntry, Model, ModelDetails, Provenance, Update, Wish, cbor};
 
     use super::super::parts::tests::{id, manifest};
     use super::*;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use coel_model::weights::config::ModelSpec;
 use coel_store::{BlobId, Deployment, Manifest, NodeId, Placement, Precision, Slice, Stage};
+use coel_weights::config::ModelSpec;
 
 use super::ledger::Judged;
 use super::parts::{ModelPart, PartName};

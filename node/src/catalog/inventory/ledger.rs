@@ -8,8 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::internal::Ladder;
-use coel_store::{BlobId, Manifest, NodeId};
+use coel_store::{BlobId, Ladder, Manifest, NodeId};
 
 use super::parts::ModelPart;
 use super::ranges::disposable;
@@ -159,7 +158,7 @@ impl DiskLedger<'_> {
 }
 
 /// Takes deletable files in order until their sizes add up to `bytes`, or until none is left.
-pub fn enough(judged: &[Judged], mut bytes: u64) -> Vec<Judged> {
+pub(crate) fn enough(judged: &[Judged], mut bytes: u64) -> Vec<Judged> {
     let mut taken = Vec::new();
     for one in judged.iter().filter(|it| it.verdict.may_go()) {
         if bytes == 0 {

@@ -12,18 +12,18 @@
 //! | What goes first when a load needs space? | `eviction` |
 //! | What does an import replace? | `succession` |
 
-pub(crate) mod checks;
-pub mod copies;
+pub mod checks;
+pub(crate) mod copies;
 pub(crate) mod eviction;
-pub(crate) mod fate;
+pub mod fate;
 pub(crate) mod layouts;
-pub(crate) mod leaving;
-pub(crate) mod ledger;
+pub mod leaving;
+pub mod ledger;
 pub mod parts;
 pub(crate) mod ranges;
-pub(crate) mod replicas;
-pub(crate) mod share;
+pub mod replicas;
+pub mod share;
 pub mod spare;
-pub(crate) mod staging;
-pub(crate) mod succession;
-pub(crate) mod used;
+pub mod staging;
+pub mod succession;
+pub mod used;

@@ -5,9 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use coel_model::weights::internal::table_layer;
-use coel_store::internal::Nesting;
-use coel_store::{BlobEntry, ExpertId, Holdings, Manifest, Precision, Slice, Slices};
+use coel_store::{BlobEntry, ExpertId, Holdings, Manifest, Nesting, Precision, Slice, Slices};
+use coel_weights::layout::tables::table_layer;
 use serde::{Deserialize, Serialize};
 
 use super::share::DiskShare;
@@ -139,7 +138,7 @@ pub(crate) fn stored_precision(manifest: &Manifest) -> Precision {
 }
 
 /// The user-facing name of a slice.
-pub fn slice_name(slice: Slice) -> &'static str {
+pub(crate) fn slice_name(slice: Slice) -> &'static str {
     match slice {
         Slice::Exact => "exact",
         Slice::Base => "base",
@@ -271,8 +270,7 @@ impl Extent {
 
 #[cfg(test)]
 pub(super) mod tests {
-    use coel_store::manifest::FORMAT;
-    use coel_store::{BlobId, FileEntry, PartEntry};
+    use coel_store::{BlobId, FileEntry, MANIFEST_FORMAT as FORMAT, PartEntry};
 
     use super::super::ranges::tests::{ladder, three_rungs};
     use super::*;

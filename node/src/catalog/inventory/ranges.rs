@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::internal::Ladder;
-use coel_store::{BlobId, Manifest, Precision};
+use coel_store::{BlobId, Ladder, Manifest, Precision};
 
 use super::parts::{ModelPart, slot_of};
 use super::share::DiskShare;
@@ -29,8 +28,7 @@ pub(crate) fn disposable(manifest: &Manifest, ladder: Option<&Ladder>, needed: &
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use coel_store::internal::{Ranges, Rung};
-    use coel_store::{BlobEntry, Slices};
+    use coel_store::{BlobEntry, Ranges, Rung, Slices};
 
     use super::super::parts::tests::{id, manifest};
     use super::*;

@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use coel_model::budget::inventory::range_needs;
-use coel_model::weights::config::ModelSpec;
-use coel_model::weights::parts::PartKind;
-use coel_store::internal::{MeshState, Nesting};
-use coel_store::{BlobId, ExpertId, Manifest, ModelId, NodeId, Precision, Slice, Stage};
+use coel_common::inventory::range_needs;
+use coel_store::{BlobId, ExpertId, Manifest, MeshState, ModelId, Nesting, NodeId, Precision, Slice, Stage};
+use coel_weights::config::ModelSpec;
+use coel_weights::parts::PartKind;
 
 use super::layouts::Layouts;
 use super::parts::{Assigned, ModelPart, PartName};

@@ -32,7 +32,8 @@ impl Verdict {
 }
 
 /// The files to delete so that at most `keep_bytes` remain, or all deletable ones if that is not enough.
-pub fn spare(judged: &[(WeightFile, Verdict)], keep_bytes: u64) -> Vec<WeightFile> {
+#[cfg(test)]
+pub(crate) fn spare(judged: &[(WeightFile, Verdict)], keep_bytes: u64) -> Vec<WeightFile> {
     let mut left: u64 = judged.iter().map(|(file, _)| file.bytes).sum();
     let mut to_delete = Vec::new();
     for (file, verdict) in judged {
@@ -100,7 +101,7 @@ mod tests {
     fn dropped(files: &[WeightFile], is_importing: bool, keep_bytes: u64) -> Vec<String> {
         let (manifest, placement) = (manifest(), placement());
         let others = others(&manifest, &["1.1 exact"]);
-        let copies = Copies { model: MODEL, placement: Some(&placement), others, cloud: false };
+        let copies = Copies { model: MODEL, placement: Some(&placement), others };
         let mut needed = DiskShare::whole(&manifest, &assigned(&[("1.0", Precision::Exact)], Precision::Q4));
         needed.add_experts([("0.1".parse().unwrap(), Precision::Q4)]);
         let judged = judge_for(&manifest, &needed, &holders(&copies), files, is_importing);
@@ -118,12 +119,7 @@ mod tests {
     #[test]
     fn exact_weights_are_copies_of_their_slices() {
         let (manifest, placement) = (manifest(), placement());
-        let copies = Copies {
-            model: MODEL,
-            placement: Some(&placement),
-            others: others(&manifest, &["1.1 exact"]),
-            cloud: false,
-        };
+        let copies = Copies { model: MODEL, placement: Some(&placement), others: others(&manifest, &["1.1 exact"]) };
         let needed = DiskShare::whole(&manifest, &assigned(&[("1.0", Precision::Exact)], Precision::Q4));
         let verdicts = |names: &[&str]| -> BTreeMap<BlobId, Verdict> {
             let files: Vec<_> = names.iter().map(|name| file(name)).collect();
@@ -145,7 +141,7 @@ mod tests {
             share
         };
         // Node 2 is in `trunk_ready` and offers the whole trunk at Q8, but only its running stage counts.
-        let copies = Copies { model: MODEL, placement: Some(&placement), others: others(&manifest, &[]), cloud: false };
+        let copies = Copies { model: MODEL, placement: Some(&placement), others: others(&manifest, &[]) };
         let dropped = |running: Option<DiskShare>| {
             let stages = Some(running.map(|share| (NodeId(2), share)).into_iter().collect());
             let names = ["layer.0 base", "layer.1 base", "layer.1 refine", "head exact"];
@@ -177,7 +173,7 @@ mod tests {
     fn lowest_rung_is_kept_as_a_fallback() {
         let (manifest, _) = three_rungs();
         let others = others(&manifest, &["0.0 low", "0.1 highest", "1.0 low"]);
-        let copies = Copies { model: MODEL, placement: None, others, cloud: true };
+        let copies = Copies { model: MODEL, placement: None, others };
         let needs = DiskShare::whole(&manifest, &assigned(&[("0.0", Precision::Exact)], Precision::Q4));
         let files = ["0.0 low", "0.0 highest", "0.1 low", "0.1 highest", "1.0 low"].map(file);
         let judged = judge_for(&manifest, &needs, &holders(&copies), &files, false);

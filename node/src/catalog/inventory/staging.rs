@@ -5,8 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::internal::Rounded;
-use coel_store::{BlobEntry, Manifest, ModelId, NodeId, Slice};
+use coel_store::{BlobEntry, Manifest, ModelId, NodeId, Rounded, Slice};
 use serde::{Deserialize, Serialize};
 
 use super::parts::ModelPart;

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use coel_cloud::Location;
-use coel_store::internal::{MeshState, ModelRecord};
-use coel_store::{ModelId, NodeId, Wish};
+use coel_store::{MeshState, ModelId, ModelRecord, NodeId, Wish};
 
 /// The sources and the model name of an import or a pull. For a ladder, this covers all of its files.
 #[derive(Clone, Default)]
@@ -137,8 +136,7 @@ pub fn successor(state: &MeshState, old: ModelId, name: &str) -> Option<ModelId>
 
 #[cfg(test)]
 mod tests {
-    use coel_store::internal::Provenance;
-    use coel_store::{Model, ModelDetails, Update};
+    use coel_store::{Model, ModelDetails, Provenance, Update};
 
     use super::*;
 

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::internal::Ladder;
-use coel_store::{AttachedManifest, BlobId, Manifest, ModelDetails, ModelId};
+use coel_store::{AttachedManifest, BlobId, Ladder, Manifest, ModelDetails, ModelId};
 
 /// The blobs of some models: their manifests, files, weights and adapters.
 #[derive(Debug, Clone, Default)]

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use coel_model::internal::Profile;
+use coel_kernels::cpu::profile::Profile;
 use coel_model::tools::bench::Bench;
 use serde::Serialize;
 

@@ -3,14 +3,14 @@
 use std::io::Write;
 use std::path::Path;
 
+use coel_base::system::release;
 use coel_model::tools::report::{DeviceReport, SYNTHETIC_BYTES, SYNTHETIC_NAME, start_synthetic};
-use coel_model::weights::folder::ModelFolder;
+use coel_placement::size::Size;
+use coel_weights::folder::ModelFolder;
 
 use crate::cli::console::note;
 use crate::cli::local::LocalArgs;
 use crate::cli::{Failure, print};
-use crate::config::Size;
-use crate::util::system::release;
 
 /// The placeholder value of `--model` when the user gave no model.
 pub(super) const NO_MODEL: &str = "(synthetic)";
@@ -58,7 +58,7 @@ pub(super) fn run(mut local: LocalArgs, json: bool) -> Result<(), Failure> {
     if json {
         print::json(&report)?;
     } else {
-        write!(crate::cli::console::stdout(), "{report}")?;
+        write!(coel_base::text::stdout(), "{report}")?;
     }
     report.error().map_or(Ok(()), |error| Err(Failure { message: error.to_owned(), code: 1 }))
 }

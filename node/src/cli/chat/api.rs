@@ -2,14 +2,12 @@
 //!
 //! Invariant: prompts and the API key go to the given node only, never through a proxy or a redirect.
 
-use std::fmt;
-use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use anyhow::Context;
-use coel_api::internal::{PrefillProgress, api_url};
-use coel_api::service::RouteUsage;
+use coel_api::service::{PrefillProgress, RouteUsage, api_url};
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -199,7 +197,7 @@ impl ChatApi {
             // Do not pool connections: the node closes idle ones sooner than users send their next message.
             .pool_max_idle_per_host(0);
         // A node's certificate often comes from a private authority, which only the system's store has.
-        let client = match coel_cloud::internal::client_tls() {
+        let client = match coel_cloud::http::tls() {
             Ok(tls) => client.tls_backend_preconfigured(tls),
             Err(_) => client,
         };
@@ -348,7 +346,7 @@ impl EventReader {
             self.prefill = serde_json::from_value(event["coel"]["prefill"].clone()).ok();
             let ignored = event["coel"]["ignored"].as_array().into_iter().flatten().filter_map(Value::as_str);
             self.finished.omitted_images +=
-                ignored.filter(|entry| coel_api::internal::reports_omitted_image(entry)).count();
+                ignored.filter(|entry| coel_api::http::ignored::reports_omitted_image(entry)).count();
             let choice = &event["choices"][0];
             self.has_finish_reason |= choice["finish_reason"].is_string();
             self.finished.was_cut_off |= choice["finish_reason"] == "length";

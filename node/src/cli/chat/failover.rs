@@ -7,11 +7,11 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use coel_api::service::CONTINUE_FINAL_MESSAGE;
+use coel_calls::wait::WAIT_MAX;
 use serde_json::{Value, json};
 
 use super::api::{ChatApi, Delta, Finished, Node, ReplyError};
 use crate::cli::console::note;
-use crate::deployment::experts::wait::WAIT_MAX;
 
 /// Delay before retrying nodes that are not ready.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -5,8 +5,8 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::{anyhow, bail};
-use coel_model::internal::image::Image;
-use coel_model::weights::input::fault;
+use coel_image::Image;
+use coel_weights::input::fault;
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 

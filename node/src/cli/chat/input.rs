@@ -9,11 +9,10 @@ use std::sync::{Arc, Mutex};
 
 use coel_os::access::{Open, open_private};
 use coel_os::sync::lock;
+use coel_os::terminal::TerminalMode;
 use rustyline::error::ReadlineError;
 use rustyline::{Behavior, Config, DefaultEditor};
 use tokio::sync::oneshot;
-
-use crate::util::system::TerminalMode;
 
 const HISTORY_FILE: &str = "chat_history";
 const HISTORY_LINES: usize = 1000;

@@ -3,12 +3,14 @@
 use std::io::{self, Write};
 use std::path::Path;
 
+use coel_base::text::{printable, single_line};
+
 use super::api::ReplyError;
 use super::commands::{self, HELP, Setting, Topic, Typed};
 use super::input::{Line, LineEditor};
 use super::session::Session;
 use super::{Conversation, choose_model};
-use crate::cli::console::{note, printable, single_line};
+use crate::cli::console::note;
 use crate::cli::{Failure, interruptible, print};
 use crate::control::description::Description;
 use crate::control::template::ModelTemplate;

@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal, Write};
 use std::time::{Duration, Instant};
 
-use coel_api::internal::PrefillProgress;
+use coel_api::service::PrefillProgress;
 
 use crate::catalog::work::time_left;
 use crate::cli::console::note;

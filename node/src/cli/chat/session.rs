@@ -4,9 +4,9 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
-use coel_model::weights::input::fault;
 use coel_os::access::{Open, create_private_folder, open_private};
 use coel_os::durable;
+use coel_weights::input::fault;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 

@@ -3,24 +3,24 @@
 //! Invariant: a finding has a remedy if and only if its check has failed. Warnings carry their advice in their text.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::io;
 use std::path::Path;
 use std::time::Duration;
+use std::{fmt, io};
 
+use coel_base::system::ProcessLimits;
 use coel_gossip::relay_of;
-use coel_model::serve::device::{Device, DeviceError};
-use coel_model::weights::internal::without_path;
+use coel_model::serve::device_name::{Device, DeviceError};
 use coel_os::local_network;
+use coel_placement::size::Size;
 use coel_store::NodeId;
+use coel_weights::input::fault::without_path;
 use humantime::format_duration;
 use serde::Serialize;
 
 use super::reach::{Endpoint, Reply, Transport};
-use crate::config::{Size, TlsFiles};
+use crate::config::TlsFiles;
 use crate::mesh::membership::former_member::FormerMember;
 use crate::monitor::status::{DeploymentStatus, GpuFallback, MemberStatus, ModelSummary, StageStatus, StatusDocument};
-use crate::util::system::ProcessLimits;
 
 /// Free disk space below which a node soon stops accepting weights.
 const DISK_BYTES_MIN: u64 = 1 << 30;

@@ -8,25 +8,27 @@ mod reach;
 use std::collections::BTreeMap;
 use std::io::Write;
 
+use checks::{Finding, Idle};
 use clap::Args;
-use coel_model::internal::recorded_verdicts;
-use coel_model::serve::device::{Device, select};
-use coel_model::weights::input::target;
-use coel_store::NodeId;
+use coel_base::system::ProcessLimits;
+use coel_base::text::single_line;
+use coel_model::serve::device::select;
+use coel_model::serve::device_name::Device;
+use coel_model::serve::self_check::verdicts::recorded_verdicts;
+use coel_os::process::raise_open_files;
+use coel_placement::Proposal;
+use coel_store::{NodeId, free_disk_bytes};
+use coel_weights::input::target;
 use futures::future::join_all;
+use reach::{Endpoint, Transport, endpoints, probe};
 
-use super::console::single_line;
 use super::{ClientArgs, Failure, print};
 use crate::config::{NodeConfig, StartArgs, Startup};
 use crate::control::request::Plan;
 use crate::control::{ControlError, ControlRequest, Scope};
 use crate::mesh::membership::former_member::FormerMember;
 use crate::monitor::status::{ModelState, StatusDocument};
-use crate::placement::Proposal;
-use crate::util::system::{ProcessLimits, free_disk_bytes, raise_open_files};
 use crate::util::test_variables;
-use checks::{Finding, Idle};
-use reach::{Endpoint, Transport, endpoints, probe};
 
 /// The most addresses probed per peer. A peer announces a few, the best first.
 const ENDPOINTS_MAX: usize = 6;

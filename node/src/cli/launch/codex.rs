@@ -54,7 +54,7 @@ struct Layer {
 }
 
 fn read_settings(path: &Path) -> std::io::Result<String> {
-    coel_model::weights::input::text::read_at_most(path, crate::config::toml_file::BYTES_MAX)
+    coel_weights::input::text::read_at_most(path, crate::config::toml_file::BYTES_MAX)
 }
 
 impl Layer {

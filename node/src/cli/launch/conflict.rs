@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::io;
 use std::process::ExitStatus;
 
-use crate::cli::console::single_line;
+use coel_base::text::single_line;
 
 /// A reason not to start an agent.
 #[derive(Debug, thiserror::Error)]

@@ -16,15 +16,16 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
+use coel_base::text::single_line;
 use coel_os::{durable, program};
+use conflict::Arguments;
+use recipe::{Agent, Recipe, Target};
 
 use super::chat::api::{ChatApi, Node, local_address};
-use super::console::{note, single_line};
+use super::console::note;
 use super::{Failure, chat, print};
 use crate::config::{DataArgs, Flags};
 use crate::control::Scope;
-use conflict::Arguments;
-use recipe::{Agent, Recipe, Target};
 
 /// The placeholder for the API key in the output of `--print`.
 const HIDDEN_KEY: &str = "<API key>";

@@ -7,8 +7,8 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use coel_model::weights::input::text::read_at_most;
 use coel_os::access::{Open, open_private};
+use coel_weights::input::text::read_at_most;
 use serde_json::{Value, json};
 
 use super::conflict::{Arguments, Conflict, ResolveError, Stop};

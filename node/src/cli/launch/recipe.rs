@@ -9,7 +9,7 @@ use std::process::Command;
 
 use anyhow::Context;
 use coel_api::service::ModelInfo;
-use coel_base::internal::{Shell, shell_flag};
+use coel_base::shell::{Shell, shell_flag};
 use serde_json::{Value, json};
 
 /// Request timeout. The agents default to 5 or 10 minutes, and the first prefill on a CPU may take longer.

@@ -5,22 +5,22 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use clap::{ArgGroup, Args};
-use coel_model::internal::{LocalSettings, Purpose};
-use coel_model::kernels::kv::KvPrecision;
+use coel_calls::loopback::{Loopback, LoopbackOptions};
+use coel_kernels::kv::KvPrecision;
 use coel_model::nn::wire_costs::WireSetting;
 use coel_model::tools::eval::{
     LOGIT_ROWS, RemoteExperts, TextReport, WINDOW_TOKENS, eval_qa, eval_reference, eval_text, eval_text_against,
 };
-use coel_model::tools::generate::LocalModel;
+use coel_model::tools::local::LocalModel;
+use coel_model::tools::local::settings::{LocalSettings, Purpose};
 use coel_model::tools::text_file::{self, Rereadable};
-use coel_model::weights::slices::Precision;
+use coel_weights::slices::Precision;
 use serde::Serialize;
 
 use super::{LocalArgs, wire};
 use crate::cli::model_arg::{model_dir, require_experts};
 use crate::cli::policies::{self, Comparison};
 use crate::cli::{Failure, Output, print};
-use crate::deployment::experts::loopback::{Loopback, LoopbackOptions};
 
 /// The arguments of `coel eval`.
 #[derive(Debug, Args)]

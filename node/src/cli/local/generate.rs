@@ -4,15 +4,16 @@ use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 
 use clap::Args;
-use coel_model::internal::{Reply, Speculation};
-use coel_model::kernels::is_batch_invariant;
+use coel_base::text::ReplyText;
+use coel_kernels::is_batch_invariant;
+use coel_model::speculation::Speculation;
 use coel_model::text::chat::Message;
 use coel_model::text::sampling::SamplingParams;
 use coel_model::text::sequence::{GenerateParams, Sequence};
+use coel_model::tools::local::reply::Reply;
 use coel_model::tools::text_file::check_length;
 
 use super::LocalArgs;
-use crate::cli::console::ReplyText;
 use crate::cli::{Failure, Output, print, stdin, template};
 
 /// `coel generate`.

@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use clap::Args;
+use coel_base::text::stdout;
 use coel_model::tools::trace::write_trace;
 use coel_model::tools::{gate_bias, popularity, text_file};
-use coel_model::weights::input::target;
+use coel_weights::input::target;
 
 use super::LocalArgs;
-use crate::cli::console::stdout;
 use crate::cli::model_arg::require_experts;
 use crate::cli::{Failure, Output, print};
 

@@ -5,26 +5,26 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use coel_calls::loopback::Loopback;
+use coel_common::rounding::WirePrecision;
 use coel_model::lossy::{Fuse, LossyCosts, LossySettings, Prune, Reduction};
-use coel_model::nn::rounding::WirePrecision;
 use coel_model::nn::wire_costs::{WireCosts, WireSetting};
 use coel_model::text::model::TextModel;
 use coel_model::tools::eval::{PromptReport, eval_prompts};
 use coel_model::tools::local::LocalModel;
 use coel_model::tools::popularity::{CALIBRATION_TEXT, WINDOW_TOKENS};
 use coel_model::tools::survey::{Calibration, SurveySource};
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::error::LoadError;
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::layout::ExpertId;
-use coel_model::weights::slices::Precision;
-use coel_model::weights::tensors::Tensors;
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::error::LoadError;
+use coel_weights::folder::ModelFolder;
+use coel_weights::layout::ExpertId;
+use coel_weights::slices::Precision;
+use coel_weights::tensors::Tensors;
 use serde_json::Value;
 
 use crate::catalog::progress::{Phase, Unit};
 use crate::cli::Failure;
 use crate::cli::print::Progress;
-use crate::deployment::experts::loopback::Loopback;
 
 /// The flags of `coel eval` that an evaluation with remote experts cannot be combined with.
 pub const CONFLICTS: [&str; 7] = ["reference", "against", "policies", "memory", "vram", "kv", "recall"];

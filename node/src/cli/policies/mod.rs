@@ -11,25 +11,25 @@ use std::path::{Path, PathBuf};
 
 use coel_model::text::model::TextModel;
 use coel_model::tools::eval::{Closeness, TextReport, eval_qa, eval_text, eval_text_against};
-use coel_model::tools::generate::LocalModel;
+use coel_model::tools::local::LocalModel;
 use coel_model::tools::popularity::{CALIBRATION_NAME, CALIBRATION_TEXT};
 use coel_model::tools::survey::{SurveySource, survey};
-use coel_model::weights::error::LoadError;
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::layout::ExpertId;
-use coel_model::weights::slices::Precision;
-use coel_model::weights::tensors::Tensors;
+use coel_placement::Popularity;
+use coel_placement::budget::{ExpertSizes, SizeByPrecision};
+use coel_placement::ids::{to_model, to_model_precision, to_store};
+use coel_weights::error::LoadError;
+use coel_weights::folder::ModelFolder;
+use coel_weights::layout::ExpertId;
+use coel_weights::slices::Precision;
+use coel_weights::tensors::Tensors;
+use rules::{Measured, Policy, bytes_at};
 use serde::Serialize;
 
 use super::local::LocalArgs;
 use super::print::{self, Progress};
 use super::{Failure, Output};
-use crate::budget::{ExpertSizes, SizeByPrecision};
 use crate::catalog::progress::{Phase, Unit};
 use crate::import::measurements;
-use crate::placement::Popularity;
-use crate::util::ids;
-use rules::{Measured, Policy, bytes_at};
 
 /// The inputs and settings of a comparison.
 pub struct Comparison<'a> {
@@ -98,7 +98,7 @@ pub fn run(local: &LocalArgs, compared: &Comparison<'_>, output: Output) -> Resu
     let q8 = bench.evaluate_all_at(Precision::Q8, "q8")?;
     let count = bench.held.len().max(1) as u64;
     let mean_sizes = SizeByPrecision::new([Some(q4.expert_bytes / count), Some(q8.expert_bytes / count), None]);
-    let experts: ExpertSizes = bench.held.keys().map(|&expert| (ids::to_store(expert), mean_sizes)).collect();
+    let experts: ExpertSizes = bench.held.keys().map(|&expert| (to_store(expert), mean_sizes)).collect();
     let bytes_max = bytes_at(compared.bits, q4.expert_bytes, q8.expert_bytes);
     rows.extend([q8, q4]);
     let mut random_rows = Vec::new();
@@ -106,7 +106,7 @@ pub fn run(local: &LocalArgs, compared: &Comparison<'_>, output: Output) -> Resu
         show_done(3 + index);
         let mixed = rule.assign(&experts, bytes_max, &measured).expect("at least Q4's bytes");
         let wanted = mixed.into_iter();
-        let wanted = wanted.map(|(expert, precision)| (ids::to_model(expert), ids::to_model_precision(precision)));
+        let wanted = wanted.map(|(expert, precision)| (to_model(expert), to_model_precision(precision)));
         let row = bench.evaluate(&wanted.collect(), rule.name())?;
         match rule {
             Policy::Random { .. } => random_rows.push(row),

@@ -5,12 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use coel_placement::budget::ExpertSizes;
+use coel_placement::{ExpectedLoss, Popularity, assign_precisions};
 use coel_store::{Bounds, ExpertId, Loss, Precision};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-
-use crate::budget::ExpertSizes;
-use crate::placement::{ExpectedLoss, Popularity, assign_precisions};
 
 /// A mixed-precision policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,8 +92,9 @@ pub fn bytes_at(bits: f64, q4: u64, q8: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use coel_placement::budget::SizeByPrecision;
+
     use super::*;
-    use crate::budget::SizeByPrecision;
 
     const LAYERS: u16 = 6;
     const PER_LAYER: u16 = 24;

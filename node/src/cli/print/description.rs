@@ -2,10 +2,10 @@
 
 use std::io::{self, Write};
 
-use coel_base::internal::shell_operand;
+use coel_base::shell::shell_operand;
+use coel_placement::size::Size;
 
 use super::{line, models};
-use crate::config::Size;
 use crate::control::description::{Description, Holder};
 
 /// Prints a line for each known fact.

@@ -2,12 +2,12 @@
 
 use std::io::{self, Write};
 
-use coel_api::internal::ModelKind;
+use coel_api::service::encoders::ModelKind;
+use coel_placement::size::Size;
 use comfy_table::Table;
 
 use super::{line, narrow, table};
 use crate::cli::wrap::terminal_columns;
-use crate::config::Size;
 use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::status::{ModelState, ModelSummary, RemovalStatus, StatusDocument};
 

@@ -3,12 +3,12 @@
 use std::fmt;
 use std::io::{self, Write};
 
+use coel_base::text::printable;
 use comfy_table::presets::NOTHING;
 use comfy_table::{ColumnConstraint, Table, Width};
 use textwrap::{Options, WordSplitter};
 use unicode_width::UnicodeWidthStr;
 
-use crate::cli::console::printable;
 use crate::cli::wrap::terminal_columns;
 
 const WIDTH: u16 = 80;

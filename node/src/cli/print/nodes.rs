@@ -2,8 +2,9 @@
 
 use std::io::{self, Write};
 
+use coel_placement::size::Size;
+
 use super::{age, ago, line, narrow, table};
-use crate::config::Size;
 use crate::monitor::role::{Role, RoleKind};
 use crate::monitor::status::{Counts, MemberStatus, ModelState, StatusDocument};
 use crate::util::rung_names::RungNames;

@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 
-use coel_base::internal::shell_word;
+use coel_base::shell::shell_word;
+use coel_base::text::single_line;
+use coel_placement::size::Size;
+use coel_placement::{Alternative, Change, JudgedBy, Machine, PipelinePlan, Proposal, Share, StagePlan};
 use coel_store::{NodeId, NodeLabels, Precision};
 
 use super::{narrow, stdout, wide_table};
 use crate::cli::Failure;
-use crate::cli::console::single_line;
-use crate::config::Size;
 use crate::monitor::status::Counts;
-use crate::placement::{Alternative, Change, JudgedBy, Machine, PipelinePlan, Proposal, Share, StagePlan};
 use crate::util::rung_names::RungNames;
 
 /// The title of a column that only some plans have.

@@ -2,10 +2,10 @@
 
 use std::io::{self, Write};
 
+use coel_base::text::single_line;
 use coel_store::NodeId;
 
 use super::narrow;
-use crate::cli::console::single_line;
 use crate::monitor::status::{DeploymentStatus, HopStatus, PendingStatus, StageStatus};
 use crate::util::rung_names::RungNames;
 

@@ -2,17 +2,17 @@
 
 use std::io::{self, Write};
 
-use coel_api::internal::ModelKind;
-use coel_base::internal::shell_flag;
-use coel_model::kernels::is_batch_invariant;
-use coel_model::nn::rounding::WireMode;
+use coel_api::service::encoders::ModelKind;
+use coel_base::shell::shell_flag;
+use coel_common::rounding::WireMode;
+use coel_kernels::is_batch_invariant;
 use coel_model::nn::wire_costs::WireCosts;
 use coel_model::serve::setup::ExecutorKind;
+use coel_placement::size::Size;
 use coel_store::{Bounds, NodeId, Preference};
 
 use super::narrow::wrapped;
 use super::{line, models, nodes, stages};
-use crate::config::Size;
 use crate::deployment::generation::CacheHits;
 use crate::mesh::now_ms;
 use crate::mesh::view::progress::without_progress;

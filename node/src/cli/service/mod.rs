@@ -12,18 +12,19 @@ use std::path::Path;
 
 use anyhow::{anyhow, bail};
 use clap::{Args, Subcommand};
-use coel_model::weights::input::{fault, path};
+use coel_base::text::stdout;
 use coel_os::access::{self, Open};
 use coel_os::durable;
 use coel_os::service::{self, Manager, Unit};
 use coel_store::Log;
+use coel_weights::input::{fault, path};
+use variables::is_url_with_secret;
 
-use super::console::{note, stdout};
+use super::console::note;
 use super::up::Up;
 use super::{Cli, Failure};
 use crate::config::DataArgs;
 use crate::runtime::{self, RunError};
-use variables::is_url_with_secret;
 
 /// `coel service`.
 #[derive(Debug, Subcommand)]

@@ -3,13 +3,12 @@
 use std::fmt::{self, Debug};
 use std::io::{self, Write};
 
+use coel_base::text::{abridged, printable_json, single_line};
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing_subscriber::field::{RecordFields, VisitOutput};
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultVisitor, Writer};
-
-use crate::cli::console::{abridged, printable_json, single_line};
 
 pub const FIELD_CHARS_MAX: usize = 1000;
 

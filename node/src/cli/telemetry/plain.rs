@@ -2,6 +2,7 @@
 
 use std::fmt::{self, Debug};
 
+use coel_base::text::{abridged, single_line};
 use tracing::field::{Field, Visit};
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::fmt::format::Writer;
@@ -9,7 +10,6 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 use super::escape::FIELD_CHARS_MAX;
-use crate::cli::console::{abridged, single_line};
 
 /// The fields that hold the cause of what a message reports.
 const CAUSES: [&str; 4] = ["error", "reason", "why", "fault"];

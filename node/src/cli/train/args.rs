@@ -5,13 +5,15 @@ use std::path::PathBuf;
 
 use anyhow::{anyhow, bail};
 use clap::Args;
-use coel_model::internal::threads_or_default;
-use coel_model::serve::device::Device as ServingDevice;
-use coel_model::weights::slices::Precision;
-use coel_train::{Device, Overlong, Settings};
+use coel_autodiff::Device;
+use coel_model::serve::device_name::Device as ServingDevice;
+use coel_model::system::guest::threads_or_default;
+use coel_placement::size::Size;
+use coel_train::{Overlong, Settings};
+use coel_weights::slices::Precision;
 
 use crate::cli::Output;
-use crate::config::{DataArgs, Size};
+use crate::config::DataArgs;
 
 const TRAINING: &str = "Training";
 const DATA: &str = "Data";

@@ -4,12 +4,13 @@ use std::io::{IsTerminal, Write};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use coel_base::text::stdout;
 use coel_train::{Change, Event, Report};
 use humantime::format_duration;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
-use crate::cli::console::{note, stdout};
+use crate::cli::console::note;
 use crate::cli::{Failure, Output, print};
 
 /// Without a terminal, steps are logged at most this often.

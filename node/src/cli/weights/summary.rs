@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use coel_placement::size::Size;
 use comfy_table::Table;
 
 use crate::cli::print;
-use crate::config::Size;
 use crate::weights::{Did, Group, Listing, Report, SliceRow, Step};
 
 /// The precision that a slice or a rung stands for, and its place in a list.

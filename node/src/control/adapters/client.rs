@@ -4,16 +4,15 @@ use std::collections::VecDeque;
 
 use coel_adapters::stored::Manifest;
 use coel_adapters::{Adapter, AdapterError};
-use coel_model::weights::config::ModelSpec;
 use coel_os::channel::Stream;
+use coel_weights::config::ModelSpec;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 
 use super::Published;
 use crate::control::client::broken;
-use crate::control::explain_older;
-use crate::control::{ControlError, ControlRequest, Reply, Scope};
+use crate::control::{ControlError, ControlRequest, Reply, Scope, explain_older};
 use crate::deployment::adapters::AdapterStatus;
 
 /// Lists the adapter named `only`, or else all adapters of the scope's model. If the scope names no model, lists those

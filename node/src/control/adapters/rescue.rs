@@ -7,14 +7,14 @@ use std::{fs, io};
 
 use coel_adapters::stored::{LAYER_BYTES_MAX, MANIFEST_BYTES_MAX, Manifest};
 use coel_adapters::{Adapter, AdapterError, check_name};
-use coel_model::weights::internal::read_regular;
+use coel_base::system::run_blocking;
 use coel_os::access::create_private_folder;
 use coel_store::{AdapterVersion, BlobId, ModelId, replace_file};
 use coel_transfer::sources::SourceFault;
+use coel_weights::input::bytes::read_regular;
 
 use crate::deployment::adapters::read_stored;
 use crate::import::Importer;
-use crate::util::system::run_blocking;
 
 /// The folder for the adapters of removed models, within the data folder.
 pub(crate) const SAVED: &str = "removed-adapters";

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::internal::MeshState;
+use coel_store::MeshState;
 use futures::future::BoxFuture;
 
 use crate::catalog::inventory::checks::Checks;

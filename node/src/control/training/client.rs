@@ -8,16 +8,17 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use coel_autodiff::Device;
 use coel_base::text::single_line;
 use coel_model::text::model::TextModel;
-use coel_model::weights::config::ModelSpec;
-use coel_model::weights::memory::{Buffer, WeightBytes};
-use coel_model::weights::slices::{PartBlobs, Precision};
-use coel_model::weights::tensors::Tensors;
 use coel_os::channel::{BlockingStream, connect_blocking};
+use coel_placement::ids::to_store_precision;
 use coel_store::{ModelId, cbor};
-use coel_train::internal::{Tables, with_tables};
-use coel_train::{Base, Device, MESSAGE_BYTES_MAX, Pipeline, Request, Rows, Stage, StageError};
+use coel_train::{Base, MESSAGE_BYTES_MAX, Pipeline, Request, Rows, Stage, StageError, Tables, with_tables};
+use coel_weights::config::ModelSpec;
+use coel_weights::memory::{Buffer, WeightBytes};
+use coel_weights::slices::{PartBlobs, Precision};
+use coel_weights::tensors::Tensors;
 use serde::de::DeserializeOwned;
 
 use crate::control::request::RequestLine;
@@ -25,7 +26,6 @@ use crate::control::{ControlError, ControlRequest, NodeFile, Reply, Scope, expla
 use crate::training::entry::{Ask, ModelFiles, TrainingPlan};
 use crate::training::tables::Lookup;
 use crate::training::wire::{self, Assembler, Fault, Hello, Job, Packet, Ready, SILENCE};
-use crate::util::ids;
 
 /// Maximum number of attempts to open a route. An attempt is repeated if a node is lost before training begins.
 const OPEN_TRIES: u32 = 3;
@@ -97,7 +97,7 @@ impl Mesh {
         precision: Option<Precision>,
         progress: Progress<'_>,
     ) -> anyhow::Result<MeshRoute> {
-        let precision = precision.map(ids::to_store_precision);
+        let precision = precision.map(to_store_precision);
         let cuda = matches!(device, Device::Cuda(_));
         let job = Job { run: self.run, model: self.model, memory_bytes, precision, cuda };
         let mut tries = 1;

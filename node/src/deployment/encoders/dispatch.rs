@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use coel_api::service::ServiceError;
 use coel_os::sync::lock;
-use coel_placement::internal::encoders::{Attempt, Lane, Schedule, kept_bytes_max, sufficient_budget};
-use coel_store::NodeId;
-use coel_store::internal::Rounded;
+use coel_placement::encoders::memory::{kept_bytes_max, sufficient_budget};
+use coel_placement::encoders::pace::Lane;
+use coel_placement::encoders::schedule::{Attempt, Schedule};
+use coel_store::{NodeId, Rounded};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio_util::sync::CancellationToken;

@@ -5,7 +5,8 @@
 use std::sync::{Arc, Mutex};
 
 use coel_os::sync::lock;
-use coel_placement::internal::encoders::{Attempt, Lane};
+use coel_placement::encoders::pace::Lane;
+use coel_placement::encoders::schedule::Attempt;
 use coel_store::ModelId;
 use futures::future::join_all;
 use tokio::sync::mpsc::UnboundedReceiver;

@@ -3,19 +3,19 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use coel_api::internal::{EmbedInput, EmbedRequest, Embeddings};
+use coel_api::service::encoders::{EmbedInput, EmbedRequest, Embeddings};
 use coel_api::service::{ModelDetails, ServiceError};
-use coel_model::internal::EmbeddingTokenizer;
-use coel_model::internal::encoder::text::Input;
-use coel_placement::internal::encoders::{Lane, chunks};
-use coel_store::ModelId;
-use coel_store::internal::MeshState;
+use coel_base::system::run_blocking;
+use coel_encoder::text::Input;
+use coel_model::text::embedding::EmbeddingTokenizer;
+use coel_placement::encoders::pace::Lane;
+use coel_placement::encoders::schedule::chunks;
+use coel_store::{MeshState, ModelId};
 use tokio_util::sync::CancellationToken;
 
 use super::job::{Config, Job, Registered};
 use super::{Encoders, Record};
 use crate::mesh::ModelOffer;
-use crate::util::system::run_blocking;
 
 /// Bounds the memory of token ids. A reranking repeats its query for each document, so a small body can have many.
 const TOKENS_MAX: usize = 1 << 23;

@@ -7,10 +7,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use coel_api::internal::ModelKind;
+use coel_api::service::encoders::ModelKind;
+use coel_base::system::run_blocking;
 use coel_gossip::Incoming;
+use coel_os::process::trim_heap;
 use coel_os::sync::lock;
-use coel_placement::internal::encoders::{Accounts, Lane, set_aside};
+use coel_placement::encoders::memory::{Accounts, set_aside};
+use coel_placement::encoders::pace::Lane;
+use coel_placement::size::Size;
 use coel_store::{BlobId, ModelId};
 use tokio::time::timeout;
 use tracing::info;
@@ -19,12 +23,10 @@ use super::Encoders;
 use super::job::{Fault, Job, Registered, Weights};
 use super::lanes::Work;
 use super::wire::{Call, reply_frame};
-use crate::config::Size;
 use crate::deployment::hosting::loans::Loan;
 use crate::mesh::advert::EncoderAdvert;
 use crate::mesh::foreground::Need;
 use crate::util::beat;
-use crate::util::system::{run_blocking, trim_heap};
 use crate::util::workers::spawn_for_clients;
 
 /// The longest wait for memory. A KV pool shrinks only after the requests that could outgrow it have ended.

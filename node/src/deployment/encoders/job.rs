@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
-use coel_api::internal::ModelKind;
-use coel_model::internal::encoder::text::{EmbedError, Embedder, EmbedderConfig, Input};
-use coel_model::internal::encoder::vision::{Tower, TowerConfig};
-use coel_model::internal::encoder::{Cpu, Proceed};
-use coel_model::internal::image::Image;
-use coel_model::weights::tensors::Tensors;
-use coel_placement::internal::encoders::Lane;
-use coel_store::internal::{EncoderEntry, MeshState};
-use coel_store::{BlobId, ModelId};
+use coel_api::service::encoders::ModelKind;
+use coel_encoder::text::{EmbedError, Embedder, EmbedderConfig, Input};
+use coel_encoder::vision::{Tower, TowerConfig};
+use coel_encoder::{Cpu, Proceed};
+use coel_image::Image;
+use coel_placement::encoders::pace::Lane;
+use coel_store::{BlobId, EncoderEntry, MeshState, ModelId};
+use coel_weights::tensors::Tensors;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::encoder_files::EncoderError;

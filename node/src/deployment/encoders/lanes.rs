@@ -6,11 +6,11 @@
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::encoder::{Cpu, Proceed};
-use coel_model::internal::{Foreground, NICE_FAIR, NICE_LOW, at_compute_priority, give_way};
+use coel_encoder::{Cpu, Proceed};
+use coel_model::system::guest::{Foreground, NICE_FAIR, NICE_LOW, at_compute_priority, give_way};
 use coel_os::process::register_arena;
 use coel_os::sync::lock;
-use coel_placement::internal::encoders::{Lane, Pace};
+use coel_placement::encoders::pace::{Lane, Pace};
 use tokio::sync::oneshot;
 
 use super::job::Fault;

@@ -2,7 +2,7 @@
 //!
 //! An encoder runs whole on the CPU of any node, in memory that the chat models [lend](super::hosting::loans) it. Only
 //! its registration is in the log, so it needs neither the leader nor a quorum. The decisions are in
-//! [`coel_placement::internal::encoders`].
+//! [`coel_placement::encoders`].
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -21,20 +21,22 @@ mod job;
 mod lanes;
 mod queue;
 mod tokenizers;
-pub(crate) mod wire;
+pub mod wire;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use coel_api::internal::ModelKind;
 use coel_api::service::ServiceError;
-use coel_model::internal::image::Image;
-use coel_model::internal::{ChatImages, Yields};
+use coel_api::service::encoders::ModelKind;
+use coel_base::metrics::Metrics;
+use coel_image::Image;
+use coel_model::system::guest::Yields;
+use coel_model::text::images::ChatImages;
 use coel_os::sync::lock;
-use coel_placement::internal::encoders::{Attempt, Lane};
-use coel_store::internal::MeshState;
-use coel_store::{ModelId, NodeId};
+use coel_placement::Counts;
+use coel_placement::encoders::{pace::Lane, schedule::Attempt};
+use coel_store::{MeshState, ModelId, NodeId};
 use futures::future::join_all;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::timeout;
@@ -51,8 +53,6 @@ use super::hosting::loans::Loans;
 use crate::config::NodeConfig;
 use crate::mesh::MeshView;
 use crate::mesh::weights::encoders::EncoderStore;
-use crate::placement::Counts;
-use crate::util::metrics::Metrics;
 
 /// The longest wait for the adverts to show a load or an unload.
 const ADVERT_TIMEOUT: Duration = Duration::from_secs(2);

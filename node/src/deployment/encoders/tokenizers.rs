@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_api::service::ServiceError;
-use coel_model::internal::EmbeddingTokenizer;
+use coel_model::text::embedding::EmbeddingTokenizer;
 use coel_os::sync::lock;
-use coel_placement::internal::encoders::Accounts;
+use coel_placement::encoders::memory::Accounts;
 use tokio::sync::{Mutex, Notify};
 
 use super::job::{Registered, TOKENIZER_TOKEN_BYTES};

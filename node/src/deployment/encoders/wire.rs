@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use coel_base::text::single_line;
+use coel_encoder::text::Input;
 use coel_gossip::{Frame, Protocol};
-use coel_model::internal::encoder::text::Input;
-use coel_model::internal::image::{Image, test_png};
-use coel_placement::internal::encoders::Lane;
+use coel_image::{Image, test_png};
+use coel_placement::encoders::pace::Lane;
 use coel_store::{BlobId, ModelId, cbor};
 use serde::{Deserialize, Serialize};
 

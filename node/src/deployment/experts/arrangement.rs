@@ -10,17 +10,15 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
-use coel_model::internal::{RemoteExpert, RemoteExperts, Tolerance};
-use coel_model::nn::rounding::{WireMode, WirePrecision};
+use coel_common::rounding::{WireMode, WirePrecision};
 use coel_model::serve::expert_source::Arrangement;
+use coel_model::serve::lineage::{RemoteExpert, RemoteExperts, Tolerance};
 use coel_os::sync::lock;
-use coel_placement::internal::LossShares;
-use coel_store::internal::{MeshState, ModelSnapshot};
-use coel_store::{Bounds, NodeId, Precision, Replica};
+use coel_placement::LossShares;
+use coel_placement::budget::{Limits, ModelSizes};
+use coel_placement::ids::{to_model, to_model_precision};
+use coel_store::{Bounds, MeshState, ModelSnapshot, NodeId, Precision, Replica};
 
-use crate::budget::ModelSizes;
-use crate::config::Limits;
-use crate::util::ids;
 use crate::util::memo::{Memo, Version};
 
 /// The number of remembered arrangements. It exceeds the number of changes expected during one batch.
@@ -91,7 +89,7 @@ impl KnownArrangement {
             let called = computed_among(&|node| node != self.home && live.contains(&node)).or_else(assigned);
             let local = computed_among(&|node| node == self.home);
             (expert, local.as_ref().or(called.as_ref())).hash(&mut hasher);
-            experts.extend(called.map(|called| (ids::to_model(*expert), called)));
+            experts.extend(called.map(|called| (to_model(*expert), called)));
         }
         let id = hasher.finish();
         let remote = RemoteExperts { experts, rounding: known.rounding.clone() };
@@ -144,7 +142,7 @@ fn computed_by(replicas: impl Iterator<Item = (NodeId, Precision)> + Clone, kern
         }
     }
     let kernels = names.into_iter().map(|name: &str| Arc::from(name)).collect();
-    Some(RemoteExpert { precision: ids::to_model_precision(best), kernels, unnamed_hosts })
+    Some(RemoteExpert { precision: to_model_precision(best), kernels, unnamed_hosts })
 }
 
 fn tolerance(layers: &Range<usize>, state: &ModelSnapshot, sizes: &ModelSizes, limits: &Limits) -> Tolerance {
@@ -164,13 +162,13 @@ fn tolerance(layers: &Range<usize>, state: &ModelSnapshot, sizes: &ModelSizes, l
         stages.map(|stage| shares.trunk[stage.trunk as usize]).min()
     });
     let own = shares.experts.iter().filter(|(expert, _)| layers.contains(&usize::from(expert.layer)));
-    let range = |bounds: Bounds| ids::to_model_precision(bounds.lowest())..=ids::to_model_precision(bounds.highest());
+    let range = |bounds: Bounds| to_model_precision(bounds.lowest())..=to_model_precision(bounds.highest());
     Tolerance {
         is_strict: settings.frozen.is_some(),
         rungs: rung_names(state),
         expert_bounds: range(settings.bounds.and(limits.experts).unwrap_or(settings.bounds)),
         trunk_bounds: range(sizes.trunk_bounds(limits)),
-        expert_losses: own.map(|(expert, losses)| (ids::to_model(*expert), *losses)).collect(),
+        expert_losses: own.map(|(expert, losses)| (to_model(*expert), *losses)).collect(),
         trunk_losses: shares.trunk,
         later_loss: later_experts.chain(later_trunks).fold(0, u64::saturating_add),
     }
@@ -178,8 +176,7 @@ fn tolerance(layers: &Range<usize>, state: &ModelSnapshot, sizes: &ModelSizes, l
 
 #[cfg(test)]
 mod tests {
-    use coel_store::internal::ModelRecord;
-    use coel_store::{Epoch, ExpertId, ModelId, Placement};
+    use coel_store::{Epoch, ExpertId, ModelId, ModelRecord, Placement};
 
     use super::*;
 

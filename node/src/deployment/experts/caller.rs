@@ -7,31 +7,32 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_calls::internal::{CallSetup, Home, HomeNode, LiveHosts, Paging, Recruiter, RecruiterHandles, live_hosts};
+use coel_base::metrics::Metrics;
+use coel_calls::disks::Paging;
+use coel_calls::driver::home::{CallSetup, Home, HomeNode};
+use coel_calls::driver::watch::{LiveHosts, live_hosts};
+use coel_calls::shares::recruiter::{Recruiter, RecruiterHandles};
+use coel_common::rounding::{WireMode, WirePrecision};
 use coel_gossip::{PeerId, PeerView};
-use coel_model::gate::ExpertCosts;
-use coel_model::internal::shares::HelperSource;
-use coel_model::internal::{RemoteExperts, Tolerance};
 use coel_model::lossy::{LossySettings, Reduction};
-use coel_model::nn::rounding::{WireMode, WirePrecision};
+use coel_model::nn::cost_gate::ExpertCosts;
+use coel_model::nn::shares::call::HelperSource;
 use coel_model::serve::engine::Engine;
 use coel_model::serve::expert_source::{Arrangement, ExpertRequest, ExpertSource};
-use coel_model::weights::config::{LayerSpec, ModelSpec};
-use coel_placement::internal::DISK_BYTES_S;
-use coel_store::internal::{MeshState, ModelSnapshot};
-use coel_store::{ExpertId, NodeId, NodeLabels};
+use coel_model::serve::lineage::{RemoteExperts, Tolerance};
+use coel_placement::WayReport;
+use coel_placement::budget::disk_rate::DISK_BYTES_S;
+use coel_store::{ExpertId, MeshState, ModelSnapshot, NodeId, NodeLabels};
+use coel_weights::config::{LayerSpec, ModelSpec};
 
 use super::arrangement::KnownArrangement;
-pub use super::call::CallError;
 use super::shares::helper_candidates;
 use super::watch::watch_replicas;
 use crate::deployment::hosting::{Loaded, WeakLoaded};
 use crate::mesh::ModelView;
 use crate::mesh::advert::ModelAdvert;
-use crate::placement::WayReport;
 use crate::util::ids;
 use crate::util::memo::{Memo, Version};
-use crate::util::metrics::Metrics;
 
 type PeersVersion = Version<BTreeMap<PeerId, PeerView>>;
 

@@ -3,7 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use coel_calls::internal::{AdapterLoadError, AdapterSource, Host, HostNode, HostedModel};
+use coel_base::metrics::Metrics;
+use coel_calls::driver::host::{AdapterLoadError, AdapterSource, Host, HostNode, HostedModel};
+use coel_calls::wire::model_tag;
 use coel_gossip::Incoming;
 use coel_model::nn::adapter::RowAdapter;
 use coel_model::serve::engine::Engine;
@@ -12,10 +14,8 @@ use coel_transfer::uploads::Uploads;
 use futures::future::BoxFuture;
 
 use super::shares::SpareCpu;
-use super::wire::model_tag;
 use crate::deployment::adapters::AdapterError;
 use crate::deployment::hosting::Loaded;
-use crate::util::metrics::Metrics;
 
 /// The node handles for serving expert calls.
 #[derive(Clone)]
@@ -32,7 +32,7 @@ pub(crate) struct Hosts {
 pub(crate) async fn serve_models(incoming: Incoming, handles: Hosts) {
     let metrics = handles.metrics.clone();
     let uploads = handles.uploads.clone();
-    coel_calls::internal::serve(incoming, Host { node: Arc::new(handles), metrics, uploads }).await;
+    coel_calls::driver::host::serve(incoming, Host { node: Arc::new(handles), metrics, uploads }).await;
 }
 
 impl HostNode for Hosts {

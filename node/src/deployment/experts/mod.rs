@@ -10,8 +10,6 @@
 //! | `unreadable` | lets a request wait for weights that this node has failed to read |
 //! | `watch` | the node's sources of a set of experts' replicas |
 
-pub use coel_calls::{auto, call, class, dispatch, hosts, loopback, way, wire};
-
 mod arrangement;
 pub mod caller;
 pub mod host;

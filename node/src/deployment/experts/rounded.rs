@@ -3,9 +3,9 @@
 use std::sync::Mutex;
 use std::time::Instant;
 
-use coel_model::nn::rounding::WirePrecision;
+use coel_common::rounding::WirePrecision;
 use coel_os::sync::lock;
-use coel_pipeline::internal::coarser;
+use coel_pipeline::coarser;
 
 /// The time of the latest call at each precision. A call serves a whole batch, so it is not known by request.
 #[derive(Debug, Default)]

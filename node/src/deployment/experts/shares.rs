@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use coel_calls::internal::{BUSY_BELOW, HelperCandidate};
-use coel_gossip::Liveness;
+use coel_calls::hosts::BUSY_BELOW;
+use coel_calls::shares::recruiter::HelperCandidate;
+use coel_gossip::membership::liveness::Liveness;
 use coel_os::sync::lock;
-use coel_placement::internal::SITE_S;
-use coel_store::NodeId;
-use coel_store::internal::ModelSnapshot;
+use coel_placement::SITE_S;
+use coel_store::{ModelSnapshot, NodeId};
 use tracing::debug;
 
 use crate::mesh::{MeshView, ModelView};

@@ -3,7 +3,7 @@
 
 use coel_model::nn::batch::DecodeError;
 use coel_model::offload::OffloadError;
-use coel_model::serve::engine::EngineError;
+use coel_model::serve::error::EngineError;
 use coel_model::serve::expert_source::SourceError;
 
 /// Turns a failed read into [`SourceError::Unavailable`], and returns any other error unchanged.
@@ -19,8 +19,8 @@ pub(crate) fn as_unavailable(error: EngineError) -> EngineError {
 
 #[cfg(test)]
 mod tests {
-    use coel_model::weights::layout::ExpertId;
-    use coel_model::weights::memory::ReadError;
+    use coel_weights::layout::ExpertId;
+    use coel_weights::memory::ReadError;
 
     use super::*;
 

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-pub use coel_calls::wait::{ExpertWait, WAIT_MAX, WaitStep};
+use coel_calls::wait::{ExpertWait, WaitStep};
 use tokio::time::timeout;
 
 use super::watch::watch_replicas;

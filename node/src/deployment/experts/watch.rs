@@ -1,6 +1,6 @@
 //! Subscribes a [`ReplicaWatch`] to the placement, gossip and the local engine's state.
 
-use coel_calls::internal::{MeshFeeds, ReplicaWatch};
+use coel_calls::driver::watch::{MeshFeeds, ReplicaWatch};
 
 use crate::deployment::hosting::Loaded;
 use crate::mesh::ModelView;

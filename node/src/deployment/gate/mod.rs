@@ -6,9 +6,11 @@ mod samples;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use coel_model::gate::{CostGate, ExpertCosts, Fit, Fitter, Pause};
+use coel_base::metrics::Metrics;
+use coel_model::gate::{Fit, Fitter, Pause};
+use coel_model::nn::cost_gate::{CostGate, ExpertCosts};
 use coel_os::sync::lock;
-use coel_placement::internal::encoders::Pace;
+use coel_placement::encoders::pace::Pace;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -16,7 +18,6 @@ use self::samples::Samples;
 use super::experts::caller::ModelCaller;
 use super::hosting::Loaded;
 use crate::mesh::view::serving::ServingSignal;
-use crate::util::metrics::Metrics;
 use crate::util::{beat, scale};
 
 const PERIOD: Duration = Duration::from_secs(1);

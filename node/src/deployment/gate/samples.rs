@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-use coel_model::gate::{ExpertCosts, SAMPLE_TOKENS};
+use coel_model::gate::SAMPLE_TOKENS;
+use coel_model::nn::cost_gate::ExpertCosts;
 
 /// The minimum number of tokens for a fit. The fit is repeated after this many new tokens.
 const TOKENS_MIN: usize = 512;

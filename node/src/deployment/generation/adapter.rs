@@ -3,14 +3,13 @@
 use std::sync::Arc;
 
 use coel_api::service::{AdapterUsage, ServiceError};
+use coel_base::system::run_blocking;
 use coel_model::nn::adapter::LoadedAdapter;
-use coel_store::blobs::Pinned;
-use coel_store::{AdapterVersion, BlobId};
+use coel_store::{AdapterVersion, BlobId, Pinned};
 
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::adapters::{Adapted, AdapterError, Adapters};
 use crate::deployment::hosting::LoadedModel;
-use crate::util::system::run_blocking;
 
 /// A pinned adapter version, shared by the completions of one request.
 pub(super) struct RequestAdapter {

@@ -8,14 +8,17 @@ use std::ops::Range;
 use std::time::Instant;
 
 use coel_api::service::ServiceError;
-use coel_model::internal::Verifier;
+use coel_base::system::run_blocking;
+use coel_calls::wait::ExpertWait;
 use coel_model::lossy::Reduction;
 use coel_model::nn::batch::{DecodeError, Want};
 use coel_model::serve::Advanced;
-use coel_model::serve::engine::EngineError;
+use coel_model::serve::error::EngineError;
 use coel_model::serve::expert_source::SourceError;
-use coel_model::serve::session::{Session, SessionOptions};
+use coel_model::serve::requests::SessionOptions;
+use coel_model::serve::session::Session;
 use coel_model::serve::verify::Verify;
+use coel_model::speculation::Verifier;
 use coel_model::text::query::{Answer, Query};
 use coel_model::text::sequence::Sequence;
 use coel_store::{NodeId, Slot};
@@ -26,11 +29,10 @@ use super::overflow::Limit;
 use super::reload::ReloadWatch;
 use super::{Counted, internal};
 use crate::deployment::experts::unreadable::as_unavailable;
-use crate::deployment::experts::wait::{self, ExpertWait};
+use crate::deployment::experts::wait;
 use crate::deployment::hosting::{KvNeed, LoadedModel};
 use crate::deployment::stages::prefixes::Prompt;
 use crate::deployment::stages::{self, RouteHints, StageClient, StageFailure, StageReply};
-use crate::util::system::run_blocking;
 
 /// The maximum number of times that one forward pass is retried because an expert was evicted during it.
 const DROPPED_RETRIES_MAX: usize = 64;

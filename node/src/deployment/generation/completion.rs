@@ -6,15 +6,19 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use coel_api::service::{Event, PromptUsage, RouteStage, RouteUsage, ServiceError, Usage};
-use coel_model::gate::CostGate;
-use coel_model::internal::{DraftCounts, Lookup, Obstacle, generate_speculating};
+use coel_calls::wait::ExpertWait;
+use coel_common::rounding::{WireMode, WirePrecision};
+use coel_model::generation::rounds::generate_speculating;
 use coel_model::lossy::ReducedRows;
-use coel_model::nn::rounding::{WireMode, WirePrecision};
+use coel_model::nn::cost_gate::CostGate;
 use coel_model::serve::Advanced;
-use coel_model::serve::session::PromptTreatment;
+use coel_model::serve::prompt_watch::{Lookup, Obstacle};
+use coel_model::serve::requests::PromptTreatment;
+use coel_model::speculation::DraftCounts;
 use coel_model::text::query::{Answer, Query};
 use coel_model::text::sequence::{self, FinishReason, Sequence, SequenceError};
-use coel_pipeline::internal::coarser;
+use coel_pipeline::coarser;
+use coel_placement::ids::to_store_precision;
 use coel_store::{NodeId, Precision, Slot};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tracing::{info, warn};
@@ -29,12 +33,10 @@ use super::prefill::Prefill;
 use super::stopwatch::Stopwatch;
 use super::{Queue, RequestHandles, Resubmit, SharedHitLog, Submission, internal, usage};
 use crate::catalog::registry::ModelMeta;
-use crate::deployment::experts::wait::ExpertWait;
 use crate::deployment::hosting::LoadedModel;
 use crate::deployment::stages::StageReply;
 use crate::mesh::now_ms;
 use crate::mesh::planning::routing;
-use crate::util::ids;
 
 /// One completion of a request.
 pub(super) struct Completion {
@@ -260,7 +262,7 @@ impl Completion {
 
     /// Records the precisions and kernel classes of a local advance.
     pub fn count_local(&mut self, model: &LoadedModel, advanced: &Advanced) {
-        let local: BTreeSet<_> = advanced.precisions.iter().map(|&p| ids::to_store_precision(p)).collect();
+        let local: BTreeSet<_> = advanced.precisions.iter().map(|&p| to_store_precision(p)).collect();
         // The trunk may have been replaced since the session was opened.
         let trunk = self.node.loaded.whole().map_or(model.trunk, |now| now.trunk.min(model.trunk));
         usage::add_local_classes(&mut self.usage, advanced, &local, trunk, |precisions| model.class(precisions));

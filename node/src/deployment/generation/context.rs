@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use coel_placement::internal::expected_kv_tokens;
+use coel_placement::models::outlook::expected_kv_tokens;
 
 use super::RequestHandles;
 use super::overflow::Limit;

@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use coel_api::service::{Event, ServiceError};
 use coel_model::generation::Driver;
-use coel_model::internal::{DraftCounts, Verifier, Window};
 use coel_model::nn::batch::Want;
 use coel_model::serve::Advanced;
+use coel_model::speculation::{DraftCounts, Verifier, Window};
 use coel_model::text::query::{Answer, Query, Verdict};
 use coel_model::text::sampling::Choice;
 use coel_model::text::sequence::{self, Emitted, FinishReason, Sequence};

@@ -7,7 +7,9 @@
 
 use std::sync::Arc;
 
-use coel_api::internal::partition_tools;
+use coel_api::service::callable::partition_tools;
+use coel_api::service::{GenerateRequest, Prompt, ServiceError, SubmitOptions};
+use coel_base::system::run_blocking;
 use coel_model::generation;
 use coel_model::text::grammar::{Allowed, Constraint, Form, GrammarError};
 use coel_model::text::sequence::Emitted;
@@ -15,8 +17,6 @@ use coel_model::text::sequence::Emitted;
 use super::completion::End;
 use super::prompt::Encoding;
 use crate::catalog::registry::ModelMeta;
-use crate::util::system::run_blocking;
-use coel_api::service::{GenerateRequest, Prompt, ServiceError, SubmitOptions};
 
 /// Constraints up to this length compile in milliseconds; longer ones may take seconds.
 const SHORT_BYTES: usize = 8 << 10;

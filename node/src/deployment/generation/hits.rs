@@ -7,9 +7,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::Range;
 
-use coel_base::internal::{MissReason, PromptMetrics};
-use coel_model::internal::{ImageSpan, LONG_MISS_TOKENS, Lookup, Obstacle};
-use coel_model::serve::pages::PAGE_TOKENS;
+use coel_base::metrics::prompts::{MissReason, PromptMetrics};
+use coel_common::PAGE_TOKENS;
+use coel_kernels::images::ImageSpan;
+use coel_model::serve::prompt_watch::{LONG_MISS_TOKENS, Lookup, Obstacle};
 use coel_store::{BlobId, Precision, Slot};
 use serde::{Deserialize, Serialize};
 

@@ -4,12 +4,12 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use coel_api::service::ServiceError;
-use coel_model::internal::encoder::vision::TowerConfig;
-use coel_model::internal::image::Image;
-use coel_model::internal::{ChatImages, ImageLayout, ImagePrompt, Vision};
-use coel_model::serve::session::SessionOptions;
-use coel_store::ModelId;
-use coel_store::internal::EncoderEntry;
+use coel_encoder::vision::TowerConfig;
+use coel_image::Image;
+use coel_kernels::images::ImageLayout;
+use coel_model::serve::requests::SessionOptions;
+use coel_model::text::images::{ChatImages, ImagePrompt, Vision};
+use coel_store::{EncoderEntry, ModelId};
 use futures::FutureExt;
 
 use super::RequestHandles;

@@ -1,7 +1,7 @@
 //! Engine metrics, summed over a node's devices. The counters restart with the engines, when the node's layers change.
 
 use coel_model::offload::meter::OffloadStats;
-use coel_model::serve::engine::Activity;
+use coel_model::serve::state::Activity;
 
 use crate::deployment::hosting::LoadedModel;
 

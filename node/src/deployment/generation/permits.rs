@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
+use coel_placement::budget::RUNNING_MAX;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::budget::RUNNING_MAX;
 
 /// The maximum number of completions that wait for a slot.
 const WAITING_MAX: usize = 64;

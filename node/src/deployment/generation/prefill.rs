@@ -7,11 +7,10 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use coel_api::internal::PrefillProgress;
-use coel_api::service::PromptUsage;
-use coel_model::internal::{Lookup, PromptWatch};
-use coel_model::serve::pages::PAGE_TOKENS;
-use coel_model::serve::session::SessionOptions;
+use coel_api::service::{PrefillProgress, PromptUsage};
+use coel_common::PAGE_TOKENS;
+use coel_model::serve::prompt_watch::{Lookup, PromptWatch};
+use coel_model::serve::requests::SessionOptions;
 use coel_os::sync::lock;
 use coel_store::ModelId;
 

@@ -4,17 +4,17 @@
 
 use std::sync::Arc;
 
-use coel_api::internal::Tokenizing;
-use coel_model::internal::ImagePrompt;
+use coel_api::service::tokenizing::Tokenizing;
+use coel_api::service::{Prompt, ServiceError};
+use coel_base::system::run_blocking;
 use coel_model::text::chat::{ChatError, Conversation, Message};
+use coel_model::text::images::ImagePrompt;
 use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::internal;
 use super::overflow::Limit;
 use crate::catalog::registry::ModelMeta;
-use crate::util::system::run_blocking;
-use coel_api::service::{Prompt, ServiceError};
 
 /// The longest text that counts as short.
 const SHORT_BYTES: usize = 64 << 10;

@@ -5,15 +5,19 @@
 
 use std::sync::Arc;
 
-use coel_api::internal::take_callable_names;
-use coel_api::internal::{RequestError, SubmittedRequest};
+use coel_api::service::callable::take_callable_names;
+use coel_api::service::submitted::{RequestError, SubmittedRequest};
 use coel_api::service::{
     AnswerStream, GenerateRequest, Prompt, PromptUsage, ServiceError, SubmitOptions, Usage, take_prefill,
 };
-use coel_model::gate::CostGate;
-use coel_model::internal::{ChatImages, DraftCounts, ImagePrompt, Lookup};
+use coel_base::system::run_blocking;
+use coel_calls::wait::ExpertWait;
+use coel_model::nn::cost_gate::CostGate;
+use coel_model::serve::prompt_watch::Lookup;
+use coel_model::speculation::DraftCounts;
 use coel_model::text::chat::Message;
 use coel_model::text::grammar::Form;
+use coel_model::text::images::{ChatImages, ImagePrompt};
 use coel_model::text::sequence::{GenerateParams, Sequence, SequenceError};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tracing::{Instrument, info_span};
@@ -31,9 +35,7 @@ use super::stopwatch::Stopwatch;
 use super::{Answering, Requests, Resubmit, SharedHitLog, node_is_leaving};
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::Hold;
-use crate::deployment::experts::wait::ExpertWait;
 use crate::deployment::hosting::KvHold;
-use crate::util::system::run_blocking;
 
 /// The capacity of a completion's event channel. It holds all events of a scored prompt, so a stalled client cannot
 /// block the scoring of the next prompt.

@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 
 use coel_api::service::Usage;
-use coel_model::kernels::is_batch_invariant;
+use coel_calls::class;
+use coel_kernels::is_batch_invariant;
 use coel_model::serve::Advanced;
 use coel_store::Precision;
-
-use crate::deployment::experts::class;
 
 /// Records the kernel classes used by one step of a local session. `local` has the precisions of this node's experts,
 /// and `trunk` is the trunk's precision. `class_of` returns this node's class for a set of precisions.

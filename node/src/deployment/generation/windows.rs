@@ -2,13 +2,13 @@
 //! usage.
 
 use coel_api::service::ServiceError;
-use coel_model::internal::{DraftCounts, Speculation, Window};
+use coel_base::system::run_blocking;
+use coel_model::speculation::{DraftCounts, Speculation, Window};
 use coel_model::text::query::Verdict;
 
 use super::backend::{Backend, Local, Staged, Step};
 use super::completion::Completion;
 use super::internal;
-use crate::util::system::run_blocking;
 
 /// The number of (row, expert) pairs that a draft window computed.
 #[derive(Default)]

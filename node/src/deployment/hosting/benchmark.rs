@@ -3,11 +3,10 @@
 //! A benchmark is *disturbed* if it competed for the CPU, for example with the loading of another model. Unless it is
 //! repeated, the device looks slow, and routes avoid it permanently.
 
-use coel_model::internal::OffloadBenchmark;
-use coel_model::serve::device::Device;
-use coel_placement::internal::OffloadSpeeds;
-
-use crate::budget::DeviceOffer;
+use coel_model::serve::device_name::Device;
+use coel_model::serve::pace::OffloadBenchmark;
+use coel_placement::OffloadSpeeds;
+use coel_placement::budget::DeviceOffer;
 
 /// Limits the repeats on a machine that is never idle.
 const REPEATS_MAX: u8 = 3;
@@ -67,8 +66,9 @@ impl Benchmark {
 
 #[cfg(test)]
 mod tests {
+    use coel_placement::SpeedReport;
+
     use super::*;
-    use crate::placement::SpeedReport;
 
     fn run(bytes_s: u64, is_disturbed: bool) -> Benchmark {
         let offer = DeviceOffer {

@@ -10,14 +10,22 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use coel_model::weights::internal::{Resident, table_layer};
-use coel_model::weights::memory::WeightBytes;
-use coel_model::weights::parts::PartKind;
-use coel_model::weights::slices::PartBlobs;
-use coel_model::weights::tensors::Tensors;
+use coel_base::system::run_blocking;
+use coel_os::mapping::Resident;
 use coel_os::sync::lock;
-use coel_store::internal::{MeshState, Nesting, Preload};
-use coel_store::{BlobEntry, BlobError, BlobId, Blobs, ExpertId, Manifest, PartEntry, Precision, Slice, Slices};
+use coel_placement::ids::{to_model, to_model_precision, to_store};
+use coel_store::{
+    BlobEntry, BlobError, BlobId, Blobs, ExpertId, Manifest, MeshState, Nesting, PartEntry, Precision, Preload, Slice,
+    Slices,
+};
+use coel_transfer::exact::{mapped_tensors, verify_if_changed};
+use coel_transfer::fetch::{FetchError, Fetcher};
+use coel_transfer::sources::{BlobSource, Priority, Source, SourceFault};
+use coel_weights::layout::tables::table_layer;
+use coel_weights::memory::WeightBytes;
+use coel_weights::parts::PartKind;
+use coel_weights::slices::PartBlobs;
+use coel_weights::tensors::Tensors;
 use futures::future::join_all;
 use futures::{StreamExt, stream};
 use tokio::sync::{Mutex, MutexGuard, OwnedMutexGuard, OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
@@ -28,11 +36,6 @@ use super::roles::Role;
 use super::slicing::make_slices;
 use super::{Hosted, HostingError, ModelHosting};
 use crate::catalog::registry::ModelMeta;
-use crate::util::ids;
-use crate::util::system::run_blocking;
-use coel_transfer::exact::{mapped_tensors, verify_if_changed};
-use coel_transfer::fetch::{FetchError, Fetcher};
-use coel_transfer::sources::{BlobSource, Priority, Source, SourceFault};
 
 /// A part of the model at a precision.
 pub struct WantedPart<'a> {
@@ -50,7 +53,7 @@ impl<'a> WantedPart<'a> {
     /// The part `kind`, which has these slices; `what` is its name in messages.
     pub fn of(what: String, kind: PartKind, slices: &'a Slices, precision: Precision) -> Self {
         let expert = match kind {
-            PartKind::Expert(expert) => Some(ids::to_store(expert)),
+            PartKind::Expert(expert) => Some(to_store(expert)),
             PartKind::Trunk { .. } => None,
         };
         Self { what, expert, kind, slices, nesting: Nesting::Nested, precision }
@@ -70,7 +73,7 @@ impl<'a> WantedPart<'a> {
         let Some(slices) = meta.manifest.experts.get(&expert) else {
             return Err(HostingError::load(what, "the manifest does not list it"));
         };
-        Ok(Self::of(what, PartKind::Expert(ids::to_model(expert)), slices, precision).in_model(&meta.manifest))
+        Ok(Self::of(what, PartKind::Expert(to_model(expert)), slices, precision).in_model(&meta.manifest))
     }
 
     /// A part of the trunk, at `precision`, or exact if it has no slices.
@@ -88,7 +91,7 @@ impl<'a> WantedPart<'a> {
 
     /// For a ladder, labels `tensors` with their rung, which the engine cannot infer from their data types.
     pub(super) fn label(&self, tensors: Tensors) -> Tensors {
-        if self.nesting.derives() { tensors } else { tensors.labelled(ids::to_model_precision(self.precision)) }
+        if self.nesting.derives() { tensors } else { tensors.labelled(to_model_precision(self.precision)) }
     }
 
     /// Its blobs, the base before its refine slice.
@@ -453,9 +456,9 @@ impl PartStore {
 #[cfg(test)]
 mod tests {
     use coel_gossip::PeerId;
+    use coel_transfer::sources::Likelihood;
 
     use super::*;
-    use coel_transfer::sources::Likelihood;
 
     #[test]
     fn only_a_precision_upgrade_waits_for_an_unresponsive_peer() {

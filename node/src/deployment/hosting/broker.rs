@@ -8,14 +8,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_model::serve::device::Device;
+use coel_model::serve::device_name::Device;
+use coel_placement::budget::Limits;
 use coel_store::ModelId;
 use tokio::sync::watch;
 
 use super::budget;
 use super::gpu_faults::{GpuFaults, Rejection};
 use super::loans::Loans;
-use crate::config::Limits;
 
 /// The bytes of each lease. They add up to more than the budget only after the loss of a GPU has lowered it, until
 /// the models have stopped.

@@ -3,15 +3,16 @@
 //! A measured budget is never stored: every start, and every attempt to start the engine, derives it anew.
 
 use coel_model::budget::gpu::{GpuMemory, shorter_contexts};
-use coel_model::internal::Workload;
-use coel_model::serve::device::Device;
+use coel_model::serve::device::workload::Workload;
+use coel_model::serve::device_name::Device;
 use coel_model::serve::scratch::executor_bytes;
 use coel_model::serve::setup::ExecutorKind;
-use coel_placement::internal::context_target;
+use coel_placement::budget::context::context_target;
+use coel_placement::budget::{Limits, ModelSizes};
+use coel_placement::size::Size;
 use coel_store::{Precision, Split};
 
-use crate::budget::ModelSizes;
-use crate::config::{Limits, NodeConfig, Size};
+use crate::config::NodeConfig;
 
 /// The limits and the device that the user configured.
 #[derive(Debug, Clone, Copy)]
@@ -385,8 +386,8 @@ fn gains_from_offload(sizes: &ModelSizes, limits: &Limits, devices: u64) -> bool
 mod tests {
     use std::path::Path;
 
-    use coel_model::weights::folder::ModelFolder;
     use coel_store::Bounds;
+    use coel_weights::folder::ModelFolder;
 
     use super::*;
     use crate::config::KV_TOKENS;

@@ -7,8 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coel_store::internal::ModelSnapshot;
-use coel_store::{ExpertId, NodeId};
+use coel_store::{ExpertId, ModelSnapshot, NodeId};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
@@ -136,13 +135,12 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use coel_store::{
-        Deployment, Epoch, ExpertId, Member, Peer, Placement, Precision, Replica, RunningStage, Slot, Stage,
+        Command, Deployment, Epoch, ExpertId, Member, MeshState, ModelId, ModelRecord, ModelSnapshot, NodeId, Peer,
+        Placement, Precision, Replica, RunningStage, Slot, Stage,
     };
 
     use crate::deployment::hosting::HeldExperts;
     use crate::deployment::hosting::machine::reports::{correction, stage_correction};
-    use coel_store::internal::{MeshState, ModelRecord, ModelSnapshot};
-    use coel_store::{Command, ModelId, NodeId};
 
     const NODE: NodeId = NodeId(2);
     const MODEL: ModelId = ModelId([1; 32]);

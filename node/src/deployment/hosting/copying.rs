@@ -5,8 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use coel_store::internal::spare_room_bytes;
-use coel_store::{BlobEntry, ModelId, Slice};
+use coel_base::system::run_blocking;
+use coel_placement::size::Size;
+use coel_store::{BlobEntry, ModelId, Slice, spare_room_bytes};
 use coel_transfer::fetch::FetchError;
 use coel_transfer::sources::Priority;
 use futures::future::join_all;
@@ -16,9 +17,7 @@ use tracing::{debug, info, warn};
 use super::ModelHosting;
 use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::registry::ModelMeta;
-use crate::config::Size;
 use crate::mesh::weights::census::Census;
-use crate::util::system::run_blocking;
 
 /// Copying starts once no member has loaded weights for this long. A load may make the copy unnecessary, and adverts
 /// take time to arrive.

@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use coel_placement::budget::ExpertSizes;
 use coel_store::{ExpertId, NodeId, Placement, Precision};
-
-use crate::budget::ExpertSizes;
 
 /// This node's experts, and the liveness of the other members.
 pub struct Hosts<'a> {
@@ -90,10 +89,10 @@ fn in_order<T>(sorted: impl Iterator<Item = (ExpertId, T)>) -> impl FnMut(Expert
 
 #[cfg(test)]
 mod tests {
+    use coel_placement::budget::SizeByPrecision;
     use coel_store::{Epoch, ModelId, Replica};
 
     use super::*;
-    use crate::budget::SizeByPrecision;
 
     #[test]
     fn each_expert_counts_once_at_its_live_host() {

@@ -1,12 +1,12 @@
 //! Advertises the disk of a node that may page a model's experts.
 
-use coel_placement::internal::AUTO_DISK_BYTES;
+use coel_base::system::run_blocking;
+use coel_placement::budget::AUTO_DISK_BYTES;
 use coel_store::ModelId;
 use tracing::warn;
 
 use super::ModelHosting;
 use crate::catalog::registry::ModelMeta;
-use crate::util::system::run_blocking;
 
 impl ModelHosting {
     /// Offers the disk for paging the model's experts, if the node allows that without `--disk`.

@@ -4,15 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_model::internal::disk_rate::{self, PROBED_EXPERTS_MAX, StoredExpert};
-use coel_placement::internal::can_measure_disk;
+use coel_base::system::run_blocking;
+use coel_model::offload::disk::probe::{PROBED_EXPERTS_MAX, StoredExpert, probe};
+use coel_model::offload::disk::rate::observed;
+use coel_placement::budget::disk_rate::can_measure_disk;
 use coel_store::{Blobs, ExpertId, Precision, Segment};
 use tracing::debug;
 
 use super::keeping::RECHECK;
 use super::{HeldExperts, ModelHosting, WantedPart};
 use crate::catalog::registry::ModelMeta;
-use crate::util::system::run_blocking;
 
 /// The time between the end of a load and the probe. In it the node writes to its log that it is ready, and a request
 /// that has waited for the load begins.
@@ -24,7 +25,7 @@ impl ModelHosting {
         if self.offer.get().disk_bytes.is_none() || !can_measure_disk(&meta.sizes) {
             return;
         }
-        if let Some(bytes_s) = disk_rate::observed() {
+        if let Some(bytes_s) = observed() {
             self.offer.observe_disk_rate(bytes_s);
         } else if self.offer.disk_bytes_s().is_none() && self.may_have_to_page(meta) {
             let node = self.clone();
@@ -68,7 +69,7 @@ impl ModelHosting {
         let blobs = self.blobs.clone();
         let probed = run_blocking(move || {
             let stored = sample.into_iter().filter_map(|(expert, precision)| locate(&meta, &blobs, expert, precision));
-            disk_rate::probe(&Vec::from_iter(stored), meta.sizes.experts_per_token())
+            probe(&Vec::from_iter(stored), meta.sizes.experts_per_token())
         });
         let bytes_s = probed.await.inspect_err(|error| debug!(%error, "cannot measure the disk")).ok()?;
         self.is_disk_quiet().then_some(bytes_s)

@@ -3,10 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use coel_model::budget::inventory::range_needs;
-use coel_model::weights::parts::PartKind;
-use coel_store::internal::Nesting;
-use coel_store::{BlobError, ModelId, NodeId, Precision};
+use coel_base::system::run_blocking;
+use coel_common::inventory::range_needs;
+use coel_placement::size::Size;
+use coel_store::{BlobError, ModelId, Nesting, NodeId, Precision};
+use coel_transfer::fetch::FETCHES_MAX;
+use coel_weights::parts::PartKind;
 use tracing::{info, warn};
 
 use super::ModelHosting;
@@ -19,12 +21,9 @@ use crate::catalog::inventory::layouts::Layouts;
 use crate::catalog::inventory::ledger::{Claims, DiskLedger, Judged, Tenant, enough};
 use crate::catalog::inventory::spare::Verdict;
 use crate::catalog::registry::ModelMeta;
-use crate::config::Size;
 use crate::mesh::weights::census::Census;
 use crate::mesh::weights::quota::{Disk, STEPS};
 use crate::util::scale::FEW_EXPERTS;
-use crate::util::system::run_blocking;
-use coel_transfer::fetch::FETCHES_MAX;
 
 /// Concurrent part downloads under a disk budget. Each needs its own space.
 const FETCHES_UNDER_QUOTA_MAX: usize = 16;

@@ -2,7 +2,7 @@
 //!
 //! It passes the held set to the engines whenever that changes. See docs/design/placement.md for the cost in quality.
 
-use coel_model::nn::router::GateBias;
+use coel_common::router::GateBias;
 use tokio::select;
 
 use super::Loaded;

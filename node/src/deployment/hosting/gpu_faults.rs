@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_model::serve::device::Device;
+use coel_model::serve::device_name::Device;
 use coel_store::ModelId;
 
 /// The way in which a GPU has failed.

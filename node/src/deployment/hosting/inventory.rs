@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use coel_os::sync::lock;
-use coel_store::internal::{blob_changes, standing};
-use coel_store::{BlobId, Blobs, Holdings, Manifest};
+use coel_store::stamps::standing;
+use coel_store::{BlobId, Blobs, Holdings, Manifest, blob_changes};
 use coel_transfer::fetch::Fetcher;
 use tokio::sync::watch;
 

@@ -6,15 +6,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::internal::{MeshState, blob_changes, spare_room_bytes};
-use coel_store::{Blobs, ModelId};
+use coel_base::system::run_blocking;
+use coel_store::{Blobs, MeshState, ModelId, blob_changes, spare_room_bytes};
 use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use super::inventory::Found;
 use super::{HostingError, ModelHosting};
 use crate::catalog::registry::{ModelMeta, RegistryError};
-use crate::util::system::run_blocking;
 use crate::util::{beat, scale};
 
 /// The minimum interval between two scans of a disk that keeps changing.

@@ -6,12 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-use coel_calls::internal::HelpRecord;
-use coel_model::nn::rounding::WireMode;
+use coel_calls::shares::record::HelpRecord;
+use coel_common::rounding::WireMode;
 use coel_model::serve::engine::Engine;
-use coel_placement::internal::PagingForecast;
-use coel_store::internal::{MeshState, ModelSnapshot, Rungs};
-use coel_store::{ExpertId, NodeId, Precision, RunningStage};
+use coel_placement::SpeedReport;
+use coel_placement::budget::{DeviceOffer, Limits, ModelSizes};
+use coel_placement::models::NodeBudget;
+use coel_placement::models::paging::PagingForecast;
+use coel_store::{ExpertId, MeshState, ModelSnapshot, NodeId, Precision, Rungs, RunningStage};
 use tokio::sync::watch;
 
 use super::adapters::Adapters;
@@ -25,13 +27,9 @@ use super::kv_holds::{KvHold, KvHolds};
 use super::machine::LastTrunk;
 use super::reservations::Reservations;
 use super::roles::Role;
-use crate::budget::{DeviceOffer, ModelSizes};
 use crate::catalog::registry::ModelMeta;
-use crate::config::Limits;
 use crate::deployment::experts::rounded::RoundedCalls;
 use crate::mesh::ModelView;
-use crate::placement::SpeedReport;
-use crate::placement::models::NodeBudget;
 use crate::util::memo::{Memo, Version};
 
 /// A model with one device's engine. The trunk of the engine's layers is loaded, while its experts may change.
@@ -46,11 +44,6 @@ pub struct LoadedModel {
 }
 
 impl LoadedModel {
-    /// Whether the engine runs any layers. An engine without layers only serves expert calls.
-    pub fn has_layers(&self) -> bool {
-        !self.engine.layers().is_empty()
-    }
-
     /// Whether the engine has failed, and no other device will take its place.
     pub(crate) fn has_failed_for_good(&self) -> bool {
         self.engine.fault().is_some() && !self.engine.health().has_fallback()
@@ -59,7 +52,7 @@ impl LoadedModel {
     /// The kernel class to report to other homes for these precisions: `cpu-avx512/exact`, or `cpu-avx512/q4+q8` if
     /// experts of both took part.
     pub fn class(&self, precisions: &BTreeSet<Precision>) -> String {
-        coel_calls::internal::class_of(&self.engine, precisions)
+        coel_calls::driver::host::class_of(&self.engine, precisions)
     }
 }
 

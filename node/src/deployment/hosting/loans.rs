@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coel_base::internal::{self as ledger, MemoryLedger, MemoryUse};
-use coel_placement::internal::encoders::{Accounts, Occupancy};
+use coel_base::memory::{MemoryLedger, MemoryUse};
+use coel_placement::encoders::memory::{Accounts, Occupancy};
 use tokio::sync::watch;
 
 /// The node's [`Accounts`], and its ledger, whose room follows them. Clones share them.
@@ -73,7 +73,7 @@ impl Loans {
 pub(crate) struct Charge {
     from: Loans,
     account: fn(&mut Accounts) -> &mut u64,
-    counted: ledger::Charge,
+    counted: coel_base::memory::Charge,
 }
 
 impl Charge {

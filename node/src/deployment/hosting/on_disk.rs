@@ -2,11 +2,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coel_model::weights::internal::table_layer;
-use coel_store::blobs::Pinned;
-use coel_store::{BlobEntry, BlobError, Blobs};
+use coel_store::{BlobEntry, BlobError, Blobs, Pinned};
 use coel_transfer::exact::verify_if_changed;
 use coel_transfer::sources::Priority;
+use coel_weights::layout::tables::table_layer;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::{HostingError, ModelHosting, WantedPart};

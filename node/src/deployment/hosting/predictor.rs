@@ -13,6 +13,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use coel_base::system::run_blocking;
 use coel_model::offload::trained::PredictorError;
 use coel_model::serve::engine::Engine;
 use coel_model::tools::predictor::FILE_NAME;
@@ -23,7 +24,6 @@ use tracing::{info, warn};
 use super::Loaded;
 use crate::mesh::MeshView;
 use crate::util::beat;
-use crate::util::system::run_blocking;
 
 /// Suffix of the file that records which model owns the predictor files whose names have no model id.
 const OWNER_SUFFIX: &str = "model";

@@ -6,9 +6,9 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use coel_placement::internal::Sources;
-use coel_store::internal::ModelSnapshot;
-use coel_store::{Layout, ModelId, Pending, Precision, Update};
+use coel_placement::Sources;
+use coel_placement::size::Size;
+use coel_store::{Layout, ModelId, ModelSnapshot, Pending, Precision, Update};
 use coel_transfer::sources::Priority;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -18,7 +18,6 @@ use super::machine::short_members;
 use super::roles::Role;
 use super::{HostingError, ModelHosting, RETRY};
 use crate::catalog::registry::ModelMeta;
-use crate::config::Size;
 
 /// The interval at which a starting node checks whether it knows the model and its devices.
 pub(super) const OFFER_PERIOD: Duration = Duration::from_millis(100);

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use coel_model::budget::inventory::range_needs;
-use coel_model::weights::parts::PartKind;
-use coel_store::internal::Preload;
-use coel_store::{BlobId, Precision};
+use coel_base::system::run_blocking;
+use coel_common::inventory::range_needs;
+use coel_placement::ids::to_model;
+use coel_store::{BlobId, Precision, Preload};
+use coel_weights::parts::PartKind;
 
 use super::blobs::{WantedPart, trunk_parts};
 use super::loans::Loans;
@@ -13,8 +14,6 @@ use super::machine::{Action, Role};
 use super::reclaim::displaced_preload_bytes;
 use super::{Hosted, ModelHosting, RETRY};
 use crate::mesh::MeshView;
-use crate::util::ids;
-use crate::util::system::run_blocking;
 
 /// Adjusts the limit to the node's models, its encoders and memory pressure, and keeps the weights for as long as a
 /// model is loading. Runs until the task is dropped.
@@ -92,8 +91,7 @@ impl ModelHosting {
             for (_, stage) in state.deployment(meta.id).stages_of(self.view.node()) {
                 let role = Role::of(stage, spec);
                 let experts = meta.manifest.experts.keys().copied();
-                let own =
-                    experts.filter(|it| range_needs(spec, &role.layers(spec), &PartKind::Expert(ids::to_model(*it))));
+                let own = experts.filter(|it| range_needs(spec, &role.layers(spec), &PartKind::Expert(to_model(*it))));
                 // A ladder's registered file can be any of its precisions.
                 for precision in Precision::ALL {
                     parts.extend(trunk_parts(&meta, &role, precision));

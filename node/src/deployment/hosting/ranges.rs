@@ -9,22 +9,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coel_base::system::run_blocking;
 use coel_cloud::{Location, LocationError};
-use coel_model::weights::parts::PartKind;
-use coel_store::internal::{Ladder, Nesting, Rung};
-use coel_store::{BlobEntry, BlobId, ModelId, Precision};
+use coel_placement::ids::to_store;
+use coel_placement::size::Size;
+use coel_store::{BlobEntry, BlobId, Ladder, ModelId, Nesting, Precision, Rung};
 use coel_transfer::fetch::FetchError;
 use coel_transfer::sources::SourceFault;
 use coel_transfer::watch::CloudClaim;
+use coel_weights::parts::PartKind;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep};
 
 use super::{HostingError, ModelHosting, RETRY};
 use crate::catalog::cloud::OriginError;
 use crate::catalog::registry::ModelMeta;
-use crate::config::Size;
-use crate::util::system::run_blocking;
-use crate::util::{ids, scale};
+use crate::util::scale;
 
 /// The number of parts that are claimed together. Each has two open files while it is downloaded.
 const GROUP_PARTS: usize = 32;
@@ -98,7 +98,7 @@ pub(super) fn pending<'a>(meta: &'a ModelMeta, kind: &PartKind, rung: Precision)
     let (index, slices) = match kind {
         PartKind::Trunk { name } => trunk.iter().position(|it| it.name == *name).map(|at| (at, &trunk[at].slices))?,
         PartKind::Expert(expert) => {
-            let expert = ids::to_store(*expert);
+            let expert = to_store(*expert);
             (trunk.len() + meta.sizes.expert_position(expert)?, experts.get(&expert)?)
         }
     };

@@ -6,15 +6,16 @@
 
 use std::time::{Duration, Instant};
 
-use coel_base::internal::{MemoryLedger, MemoryUse};
-use coel_model::internal::{Tallied, Tally};
-use coel_placement::internal::encoders::sufficient_budget;
+use coel_base::memory::{MemoryLedger, MemoryUse};
+use coel_base::system::run_blocking;
+use coel_kernels::tally::{Tallied, Tally};
+use coel_os::process::trim_heap;
+use coel_placement::encoders::memory::sufficient_budget;
 use tokio::sync::Notify;
 
 use super::loans::Loans;
 use crate::mesh::MeshView;
 use crate::util::beat;
-use crate::util::system::{run_blocking, trim_heap};
 
 /// The interval between passes. Only a charge that lasts for two passes takes memory from a model.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -225,7 +226,7 @@ async fn reclaim(loans: &Loans, view: MeshView) {
 
 #[cfg(test)]
 mod tests {
-    use coel_placement::internal::encoders::{Occupancy, unpaged_bytes};
+    use coel_placement::encoders::memory::{Occupancy, unpaged_bytes};
 
     use super::*;
 

@@ -6,7 +6,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use coel_base::system::run_blocking;
 use coel_store::{BlobId, Blobs, Precision};
+use coel_transfer::fetch::Fetcher;
+use coel_transfer::sources::Priority;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval, sleep};
 use tracing::{debug, info, warn};
@@ -16,9 +19,6 @@ use crate::catalog::inventory::parts::{ModelPart, PartName};
 use crate::catalog::inventory::ranges::disposable;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
 use crate::mesh::MeshView;
-use crate::util::system::run_blocking;
-use coel_transfer::fetch::Fetcher;
-use coel_transfer::sources::Priority;
 
 /// The interval at which the registry is polled for a first model.
 const RETRY: Duration = Duration::from_secs(1);

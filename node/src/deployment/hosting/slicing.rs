@@ -7,14 +7,13 @@
 use std::convert::Infallible;
 use std::io::{self, Write};
 
-use coel_model::weights::error::LoadError;
-use coel_model::weights::parts::PartKind;
-use coel_model::weights::slices::SliceError;
-use coel_model::weights::slicing::source::SourceError;
-use coel_model::weights::slicing::writer::{Kept, Made, PartError, SliceSink, slice_parts};
 use coel_store::{BlobEntry, BlobError, Blobs, Draft, Slice, Slices};
-
 use coel_transfer::exact::ExactBlob;
+use coel_weights::error::LoadError;
+use coel_weights::parts::PartKind;
+use coel_weights::slices::SliceError;
+use coel_weights::slicing::SourceError;
+use coel_weights::slicing::writer::{Kept, Made, PartError, SliceSink, slice_parts};
 
 /// Why slices were not made.
 #[derive(Debug, thiserror::Error)]
@@ -111,9 +110,9 @@ impl Write for Out {
 mod tests {
     use std::path::Path;
 
-    use coel_model::weights::checkpoint::Checkpoint;
-    use coel_model::weights::parts::parts;
-    use coel_model::weights::slicing::part_slices::write_part;
+    use coel_weights::checkpoint::Checkpoint;
+    use coel_weights::parts::parts;
+    use coel_weights::slicing::part_slices::write_part;
 
     use super::*;
 

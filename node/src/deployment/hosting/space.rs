@@ -1,13 +1,14 @@
-//! Measures the file system for the planners. [`SpaceOffer`](coel_placement::internal::SpaceOffer) decides what to
+//! Measures the file system for the planners. [`SpaceOffer`](coel_placement::budget::space::SpaceOffer) decides what to
 //! offer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_placement::internal::{SpaceReading, ample_space_bytes};
-use coel_store::internal::partial_bytes;
-use coel_store::{BlobId, Blobs, Slices};
+use coel_base::system::run_blocking;
+use coel_placement::budget::Limits;
+use coel_placement::budget::space::{SpaceReading, ample_space_bytes};
+use coel_store::{BlobId, Blobs, Slices, partial_bytes};
 use coel_transfer::fetch::FetchError;
 
 use super::blobs::{WantedPart, trunk_parts};
@@ -15,10 +16,8 @@ use super::inventory::Found;
 use super::roles::Role;
 use super::{HostingError, ModelHosting, steps};
 use crate::catalog::registry::{ModelMeta, RegistryError};
-use crate::config::Limits;
 use crate::mesh::OwnOffer;
 use crate::util::beat;
-use crate::util::system::run_blocking;
 
 /// The interval between two readings of the free space, each of which is one system call.
 const PERIOD: Duration = Duration::from_secs(5);

@@ -5,11 +5,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::internal::{MeshState, ModelSnapshot};
-use coel_store::{ExpertId, ModelId, NodeId, Precision};
+use coel_placement::Popularity;
+use coel_store::{ExpertId, MeshState, ModelId, ModelSnapshot, NodeId, Precision};
 
 use super::HeldExperts;
-use crate::placement::Popularity;
 
 /// The experts of `model` that are assigned to a node. `None` while the model has no placement.
 pub fn assigned_to(state: &MeshState, model: ModelId, node: NodeId) -> Option<HeldExperts> {
@@ -47,7 +46,11 @@ pub(super) fn stays_elsewhere(state: &ModelSnapshot, expert: ExpertId, node: Nod
 }
 
 /// Sorts experts by how likely tokens are to need them: by this home's recent `uses`, then by overall popularity.
-pub fn likeliest_first(experts: &mut [(ExpertId, Precision)], uses: &BTreeMap<ExpertId, u32>, popularity: &Popularity) {
+pub(crate) fn likeliest_first(
+    experts: &mut [(ExpertId, Precision)],
+    uses: &BTreeMap<ExpertId, u32>,
+    popularity: &Popularity,
+) {
     let likelihood = |expert| (uses.get(&expert).copied().unwrap_or(0), popularity.of(expert));
     experts.sort_by_key(|&(expert, _)| (Reverse(likelihood(expert)), expert));
 }

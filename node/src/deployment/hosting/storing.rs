@@ -5,17 +5,16 @@
 
 use std::cmp::Reverse;
 
-use coel_store::internal::MeshState;
-use coel_store::{BlobEntry, Precision};
+use coel_placement::size::Size;
+use coel_store::{BlobEntry, MeshState, Precision};
+use coel_transfer::fetch::FetchError;
+use coel_transfer::sources::{Likelihood, Priority};
 use tracing::debug;
 
 use super::blobs::WantedPart;
 use super::{HostingError, ModelHosting};
 use crate::catalog::inventory::parts::{slice_of, stored_precision};
 use crate::catalog::registry::ModelMeta;
-use crate::config::Size;
-use coel_transfer::fetch::FetchError;
-use coel_transfer::sources::{Likelihood, Priority};
 
 /// A part that this node lacks.
 struct Missing<'a> {

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use coel_model::internal::select_except;
-use coel_model::serve::device::Device;
+use coel_base::system::run_blocking;
+use coel_model::serve::device::select_except;
+use coel_model::serve::device_name::Device;
 use coel_model::serve::scratch::{executor_bytes, gpu_memory};
 
 use super::budget::Request;
 use super::{Broker, ModelHosting, prefetch};
-use crate::util::system::run_blocking;
 
 /// Maintains a registered model's adapters and advertises its scratch memory, whether or not the model is loaded. Never
 /// returns.

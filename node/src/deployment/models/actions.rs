@@ -7,15 +7,14 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use coel_api::service::ServiceError;
-use coel_store::internal::MeshState;
-use coel_store::{ModelId, NodeId, Update, Wish};
+use coel_base::system::run_blocking;
+use coel_placement::Residence;
+use coel_store::{MeshState, ModelId, NodeId, Update, Wish};
 use tokio::time::timeout;
 
 use super::LocalDeployments;
 use crate::deployment::LocalDeployment;
 use crate::mesh::local::ChangeError;
-use crate::placement::Residence;
-use crate::util::system::run_blocking;
 
 /// The interval at which a wait checks the quorum and which members are down.
 const POLL: Duration = Duration::from_millis(250);

@@ -5,9 +5,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_api::internal::RequestError;
 use coel_api::service::ServiceError;
-use coel_placement::internal::{adopt_load, is_starved, requeue};
+use coel_api::service::submitted::RequestError;
+use coel_base::system::run_blocking;
+use coel_placement::models::outlook::is_starved;
+use coel_placement::{Admission, Duty, Residence, Ticket, Turn, adopt_load, requeue};
 use coel_store::{ModelId, NodeId, Resident, Wish};
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
@@ -17,9 +19,7 @@ use crate::deployment::readiness::ModelReadiness;
 use crate::mesh::local::LOCAL_NUMBERS;
 use crate::mesh::view::progress::WorkStatus;
 use crate::mesh::{ModelMember, ModelView};
-use crate::placement::{Admission, Duty, Residence, Ticket, Turn};
 use crate::util::lifecycle::Lifecycle;
-use crate::util::system::run_blocking;
 
 /// The interval at which a waiting request polls conditions that have no notification.
 const POLL: Duration = Duration::from_millis(250);

@@ -7,7 +7,7 @@
 //! - [`local`]: enters and leaves local mode.
 //! - [`summary`]: a model's summary for status, the dashboard and the API.
 //!
-//! The decisions are in [`Admission`](crate::placement::Admission), which is pure.
+//! The decisions are in [`Admission`](coel_placement::Admission), which is pure.
 
 mod actions;
 mod admitter;
@@ -19,22 +19,21 @@ mod waiting;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+pub(crate) use admitter::{Admitter, Hold};
 use coel_api::service::{ModelInfo, Readiness};
-use coel_model::internal::DraftModel;
-use coel_store::internal::MeshState;
-use coel_store::{ModelId, Wish};
+use coel_base::metrics::Metrics;
+use coel_model::speculation::draft_model::DraftModel;
+use coel_placement::budget::Limits;
+use coel_store::{MeshState, ModelId, Wish};
+pub use summary::{ModelState, ModelSummary};
+pub(crate) use supervisor::Supervisor;
 use tokio::sync::{mpsc, watch};
 
 use super::generation::registered_models;
 use super::{Broker, DeploymentHandles, Encoders, LocalDeployment, readiness};
 use crate::catalog::inventory::succession::successor;
-use crate::config::Limits;
 use crate::mesh::MeshView;
 use crate::util::lifecycle::Lifecycle;
-use crate::util::metrics::Metrics;
-pub(crate) use admitter::{Admitter, Hold};
-pub use summary::{ModelShare, ModelState, ModelSummary};
-pub(crate) use supervisor::Supervisor;
 
 /// The shortest prefix that names a model by its id.
 const ID_PREFIX_MIN: usize = 6;
@@ -205,7 +204,7 @@ impl LocalDeployments {
 
     /// The memory of imported weights that no engine has taken yet.
     pub(crate) fn preloaded_bytes(&self) -> u64 {
-        coel_store::internal::Preload::of(&self.0.node.blobs).bytes()
+        coel_store::Preload::of(&self.0.node.blobs).bytes()
     }
 
     /// The node's budget. If one model has all of it, these are the limits that its hosting has settled on.

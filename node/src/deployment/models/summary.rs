@@ -2,18 +2,17 @@
 
 use std::fmt;
 
-use coel_api::internal::ModelKind;
-use coel_store::internal::MeshState;
-use coel_store::{ModelDetails, ModelId, NodeId, Precision};
+use coel_api::service::encoders::ModelKind;
+use coel_placement::budget::ModelSizes;
+use coel_placement::{Counts, Residence};
+use coel_store::{MeshState, ModelDetails, ModelId, NodeId, Precision};
 use serde::{Deserialize, Serialize};
 
 use super::LocalDeployments;
-use crate::budget::ModelSizes;
 use crate::deployment::LocalDeployment;
 use crate::deployment::encoders::model_kind;
 use crate::deployment::generation::CacheHits;
 use crate::mesh::view::progress::{WorkKind, WorkStatus};
-use crate::placement::{Counts, Residence};
 use crate::util::rung_names::{RungNames, source_type};
 
 /// Whether a registered model is in memory, as one node sees it.

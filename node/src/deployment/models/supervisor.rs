@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use coel_placement::Duty;
 use coel_store::{ModelId, Update};
 use coel_transfer::uploads::Uploads;
 use tokio::sync::mpsc;
@@ -14,7 +15,6 @@ use tracing::{debug, info};
 
 use super::LocalDeployments;
 use crate::deployment::LocalDeployment;
-use crate::placement::Duty;
 use crate::util::beat;
 
 /// The delay before repeating a report that failed, or that the log does not show yet.

@@ -5,7 +5,7 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
-use coel_api::internal::RequestError;
+use coel_api::service::submitted::RequestError;
 use coel_api::service::{LOAD_SILENCE, Readiness, ServiceError};
 
 /// The timeout without progress while there is a known problem. It must exceed the 30 s that the leader waits, at each

@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use coel_model::internal::PromptWatch;
-use coel_model::nn::rounding::WirePrecision;
+use coel_calls::class;
+use coel_common::rounding::WirePrecision;
+use coel_model::serve::prompt_watch::PromptWatch;
 use coel_model::text::query::{Answer, Query};
-use coel_pipeline::internal::Reuse;
-use coel_pipeline::{Advance, Reply, RequestId, Route};
+use coel_pipeline::{Advance, Reply, RequestId, Reuse, Route};
 use coel_store::{ModelId, NodeId, Slot};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -17,7 +17,6 @@ use tokio_util::sync::CancellationToken;
 use super::prefixes::{Located, Prompt};
 use super::topology::model_tag;
 use super::{StageFailure, Stages, images};
-use crate::deployment::experts::class;
 use crate::util::ids;
 
 /// A decode step counts as late after this time plus twice the request's slowest step so far. The route's nodes are

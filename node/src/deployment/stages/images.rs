@@ -10,12 +10,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coel_gossip::{Frame, FrameStream, Incoming, Protocol};
-use coel_model::internal::{ImageLayout, ImageReply, ImageRows, ImageSource, ImageSpan, ImageStyle};
-use coel_model::serve::session::SessionOptions;
+use coel_kernels::images::{ImageLayout, ImageSpan, ImageStyle};
+use coel_model::nn::images::ImageRows;
+use coel_model::serve::images::{ImageReply, ImageSource};
+use coel_model::serve::requests::SessionOptions;
 use coel_os::sync::lock;
-use coel_pipeline::internal::{Images, Span};
-use coel_pipeline::{Fault, Resume};
+use coel_pipeline::{Fault, Images, Resume, Span};
 use coel_store::{ModelId, NodeId};
+pub(crate) use store::{ImageStore, Offer};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -26,7 +28,6 @@ use super::link::{HEADER_TIMEOUT, LinkError, peer_of};
 use crate::deployment::hosting::loans::Charge;
 use crate::mesh::ModelView;
 use crate::mesh::rpc::fan_out::{model_header, model_of};
-pub(crate) use store::{ImageStore, Offer};
 
 /// The question's header names the model. Its payload is a byte that allows encoding if it is 1, then the key. The reply
 /// is the rows as little-endian `f32` in frames without a header, then a frame with [`END`] and the error, if any.

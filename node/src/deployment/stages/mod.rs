@@ -8,7 +8,7 @@ mod client;
 pub(crate) mod images;
 mod link;
 mod outbox;
-pub(crate) mod prefixes;
+pub mod prefixes;
 mod profile;
 mod rounding;
 mod switchboard;
@@ -18,14 +18,19 @@ mod worker;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use coel_base::internal::MemoryUse;
+pub(crate) use client::{RouteHints, StageClient, StageReply};
+use coel_base::memory::MemoryUse;
+use coel_base::metrics::Metrics;
 use coel_gossip::Protocol;
 pub(crate) use coel_pipeline::{CHUNK_ROWS_MAX, Failure as StageFailure};
 use coel_pipeline::{MESSAGE_BYTES_MAX, Settings};
 use coel_transfer::uploads::Uploads;
+pub(crate) use link::accept;
+use switchboard::Switchboard;
 use tokio::sync::{Notify, watch};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
+pub(crate) use topology::{kv_tokens_max, of_model as topology, route, stays_home};
 
 use super::hosting::batches::Batches;
 use super::hosting::loans::Loans;
@@ -33,11 +38,6 @@ use super::hosting::{LoadProgress, Loaded};
 use crate::mesh::admission::formats::STAGE_PROTOCOL;
 use crate::mesh::planning::reports::OwnTraffic;
 use crate::mesh::{ModelOffer, ModelView};
-use crate::util::metrics::Metrics;
-pub(crate) use client::{RouteHints, StageClient, StageReply};
-pub(crate) use link::accept;
-use switchboard::Switchboard;
-pub(crate) use topology::{kv_tokens_max, of_model as topology, route, stays_home};
 
 /// The one-way stage stream. The header of its first frame names the model, and the payload of each later frame is one
 /// or more messages.
@@ -79,11 +79,8 @@ impl Stages {
     /// Creates the state machines. Their timers do not fire, so requests cannot recover from faults, until
     /// [`run`](Self::run) is started.
     pub fn new(node: StageHandles) -> Self {
-        let settings = Settings {
-            standby: node.keeps_standby,
-            page_tokens: coel_model::serve::pages::PAGE_TOKENS,
-            ..Settings::default()
-        };
+        let settings =
+            Settings { standby: node.keeps_standby, page_tokens: coel_common::PAGE_TOKENS, ..Settings::default() };
         let switchboard = Mutex::new(Switchboard::new(node.view.node(), settings));
         let images = images::ImageStore::new(node.loans.clone());
         let (prefixes, inbound, busy, uploads, stopped) = Default::default();

@@ -12,15 +12,22 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_gossip::{Frame, Incoming, Liveness, PeerId, PeerView, Protocol, RequestError};
-use coel_model::internal::disk::{ModelCache, Refusal};
-use coel_model::internal::{ImageLayout, cache_tokens};
-use coel_model::serve::pages::PAGE_TOKENS;
+use coel_base::system::run_blocking;
+use coel_common::PAGE_TOKENS;
+use coel_gossip::membership::liveness::Liveness;
+use coel_gossip::{Frame, Incoming, PeerId, PeerView, Protocol, RequestError};
+use coel_kernels::images::ImageLayout;
+use coel_model::serve::disk::{ModelCache, Refusal};
+use coel_model::serve::images::cache_tokens;
 use coel_os::sync::lock;
 use coel_pipeline::{AdapterVersion, Candidate, TOKENS_MAX};
-use coel_store::{CborError, ModelId, NodeId, Slot, cbor};
+use coel_store::cbor::CborError;
+use coel_store::{ModelId, NodeId, Slot, cbor};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+pub(crate) use holdings::Located;
+use holdings::{GAIN_TOKENS_MIN, Holdings, Piece, Stored, Transfer, will_overrun};
+use recent::RecentPages;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
@@ -30,10 +37,6 @@ use crate::mesh::now_ms;
 use crate::mesh::rpc::fan_out::{self, model_header, model_of};
 use crate::mesh::rpc::starting;
 use crate::util::ids;
-use crate::util::system::run_blocking;
-pub(crate) use holdings::Located;
-use holdings::{GAIN_TOKENS_MIN, Holdings, Piece, Stored, Transfer, will_overrun};
-use recent::RecentPages;
 
 /// The header names the model, and the payload is a [`Question`] in CBOR. An empty reply is a refusal. A frame must hold
 /// one layer of a file.

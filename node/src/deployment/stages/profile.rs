@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use coel_model::kernels::kv::KvPrecision;
-use coel_model::nn::rounding::{WireMode, WirePrecision};
+use coel_common::rounding::{WireMode, WirePrecision};
+use coel_kernels::kv::KvPrecision;
 use coel_pipeline::CHUNK_ROWS_MAX;
-use coel_placement::internal::{DISK_BYTES_S, gpu_share, paged_chunk_rows, paged_row_s};
+use coel_placement::budget::disk_rate::{DISK_BYTES_S, paged_chunk_rows, paged_row_s};
+use coel_placement::budget::{DeviceOffer, ModelSizes};
+use coel_placement::{SpeedReport, gpu_share};
 use coel_store::{NodeId, Precision};
 
-use crate::budget::{DeviceOffer, ModelSizes};
 use crate::deployment::hosting::{Loaded, LoadedModel};
 use crate::mesh::ModelView;
 use crate::mesh::advert::StageLoad;
-use crate::placement::SpeedReport;
 use crate::util::ids;
 
 /// The speeds assumed for a device that has not been measured.
@@ -200,7 +200,7 @@ pub(super) fn of(view: &ModelView, loaded: &Loaded, device: u8, model: &LoadedMo
 #[cfg(test)]
 mod tests {
     use coel_pipeline::Settings;
-    use coel_placement::internal::STAGE_CHUNK_BYTES_MAX;
+    use coel_placement::budget::disk_rate::STAGE_CHUNK_BYTES_MAX;
 
     use super::*;
 

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use coel_model::nn::rounding::{WireMode, WirePrecision};
+use coel_common::rounding::{WireMode, WirePrecision};
 use coel_os::sync::lock;
-use coel_pipeline::internal::LinkCost;
+use coel_pipeline::LinkCost;
 use coel_store::NodeId;
 
 use super::link::peer_of;

@@ -7,23 +7,21 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
-use coel_model::internal::PromptWatch;
-use coel_model::nn::rounding::WireMode;
+use coel_common::rounding::WireMode;
+use coel_model::serve::prompt_watch::PromptWatch;
 use coel_os::sync::lock;
-use coel_pipeline::internal::{Images, occupancy};
 use coel_pipeline::{
-    AdapterVersion, Advance, Body, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Message, Outcome, Reply,
-    RequestId, Route, Serving, SessionKey, Settings, Topology,
+    AdapterVersion, Advance, Body, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Images, Message, Outcome,
+    Reply, RequestId, Route, Serving, SessionKey, Settings, Topology, occupancy,
 };
 use coel_store::{NodeId, Slot};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::Stages;
 use super::link::Link;
-use super::profile;
 use super::worker::{self, Worker};
+use super::{Stages, profile};
 use crate::mesh::advert::StageLoad;
 
 /// In a mesh of at most this many nodes, a node that runs a stage opens links to all others before any request needs

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use coel_gossip::{Liveness, PeerView, Status};
-use coel_model::internal::{PROMPT_MARGIN, SNAPSHOT_GAIN_MIN};
+use coel_gossip::membership::liveness::Liveness;
+use coel_gossip::{PeerView, Status};
+use coel_model::serve::retention::PROMPT_MARGIN;
+use coel_model::serve::state_pool::SNAPSHOT_GAIN_MIN;
 use coel_pipeline::{Candidate, Entry, Hop, NoRoute, Route, Settings, Topology};
-use coel_placement::internal::pass_rows;
-use coel_store::internal::MeshState;
-use coel_store::{ModelId, NodeId, Preference, Slot, Split};
+use coel_placement::budget::StageOffer;
+use coel_placement::pass_rows;
+use coel_store::{MeshState, ModelId, NodeId, Preference, Slot, Split};
 
 use super::profile;
-use crate::budget::StageOffer;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::{Loaded, LoadedModel};
 use crate::mesh::ModelView;

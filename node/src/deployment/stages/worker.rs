@@ -11,21 +11,25 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use coel_model::internal::{ImageLayout, PromptWatch, Provenance, after_rounding};
+use coel_base::system::run_blocking;
+use coel_common::rounding::WirePrecision;
+use coel_kernels::images::ImageLayout;
 use coel_model::nn::batch::{DecodeError, Want};
-use coel_model::nn::rounding::WirePrecision;
-use coel_model::serve::Advanced;
-use coel_model::serve::engine::EngineError;
+use coel_model::serve::error::EngineError;
 use coel_model::serve::expert_source::SourceError;
-use coel_model::serve::session::SessionOptions;
-use coel_model::serve::stage::{Lineage, Ran, StageError, StageSession};
+use coel_model::serve::lineage::{Lineage, Provenance, after_rounding};
+use coel_model::serve::prompt_watch::PromptWatch;
+use coel_model::serve::requests::SessionOptions;
+use coel_model::serve::stage::{StageError, StageSession};
 use coel_model::serve::verify::Verified;
+use coel_model::serve::{Advanced, Ran};
 use coel_model::text::query::{Answer, Query};
-use coel_model::weights::slices::Precision;
-use coel_pipeline::internal::{Reuse, coarser};
-use coel_pipeline::{AdapterVersion, Fault, Job, Outcome, Resume, Run, Serving, SessionKey};
-use coel_placement::internal::{DISK_BYTES_S, SLOWED_BELOW};
+use coel_pipeline::{AdapterVersion, Fault, Job, Outcome, Resume, Reuse, Run, Serving, SessionKey, coarser};
+use coel_placement::SLOWED_BELOW;
+use coel_placement::budget::disk_rate::DISK_BYTES_S;
+use coel_placement::ids::to_store_precision;
 use coel_store::BlobId;
+use coel_weights::slices::Precision;
 use futures::FutureExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
@@ -36,8 +40,6 @@ use super::{Stages, images, profile};
 use crate::deployment::experts::unreadable::as_unavailable;
 use crate::deployment::hosting::{KvHold, KvNeed, LoadedModel};
 use crate::mesh::planning::routing;
-use crate::util::ids;
-use crate::util::system::run_blocking;
 
 /// Up to this many logits, sampling inline is faster than handing it to another thread.
 const TRIVIAL_LOGITS_MAX: usize = 2048;
@@ -461,7 +463,7 @@ fn count(outcome: &mut Outcome, model: &LoadedModel, advanced: &mut Advanced) {
 /// The kernel classes of other machines, plus this engine's class at the precisions of its own experts.
 fn classes(model: &LoadedModel, mut others: Vec<String>, own: &BTreeSet<Precision>) -> Vec<String> {
     if !own.is_empty() {
-        others.push(model.class(&own.iter().map(|&precision| ids::to_store_precision(precision)).collect()));
+        others.push(model.class(&own.iter().map(|&precision| to_store_precision(precision)).collect()));
     }
     others
 }

@@ -16,17 +16,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use coel_common::inventory::range_needs;
 use coel_gossip::{Frame, Handle, PeerId, Protocol};
-use coel_model::budget::inventory::range_needs;
-use coel_model::internal::{NICE_FAIR, favors_foreground};
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::internal::table_layer;
-use coel_model::weights::parts::{Part, PartKind};
-use coel_model::weights::slicing::Digest;
+use coel_model::system::guest::{NICE_FAIR, favors_foreground};
 use coel_os::sync::lock;
-use coel_store::internal::{Preload, PreloadHasher};
-use coel_store::{BlobEntry, BlobId, cbor};
+use coel_placement::budget::ModelSizes;
+use coel_store::{BlobEntry, BlobId, Preload, PreloadHasher, cbor};
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::folder::ModelFolder;
+use coel_weights::layout::tables::table_layer;
+use coel_weights::parts::{Part, PartKind};
+use coel_weights::slicing::Digest;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -36,7 +36,6 @@ pub use self::peer::decode_ahead;
 pub(crate) use self::peer::serve;
 use self::session::Session;
 use super::{Importer, Until};
-use crate::budget::ModelSizes;
 use crate::util::ids;
 
 /// Size limit of an encoded list. The chunk hashes of a 256 GB model take 8 MB.

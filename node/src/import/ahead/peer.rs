@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coel_base::system::run_blocking;
 use coel_gossip::{Frame, FrameStream, Incoming, PeerId};
 use coel_store::{BlobEntry, BlobId, cbor};
 use coel_transfer::fetch::FETCHES_MAX;
@@ -16,7 +17,6 @@ use super::session::Session;
 use super::{LIST_BYTES_MAX, RETRY};
 use crate::import::Importer;
 use crate::util::ids;
-use crate::util::system::run_blocking;
 
 /// The most blobs that a node accepts for one import.
 const BLOBS_MAX: usize = 1 << 16;

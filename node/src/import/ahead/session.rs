@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coel_store::ModelId;
-use coel_store::internal::{Preload, PreloadGuard};
+use coel_base::system::run_blocking;
+use coel_os::process::trim_heap;
+use coel_store::{ModelId, Preload, PreloadGuard};
 use tokio::runtime::Handle;
 
 use crate::import::Importer;
 use crate::mesh::MeshView;
-use crate::util::system::{run_blocking, trim_heap};
 
 /// The time in which a new model must begin to load. Hosting then keeps its preloaded weights until it is ready.
 const LOAD_WITHIN: Duration = Duration::from_secs(15);

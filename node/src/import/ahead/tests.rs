@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-use coel_model::weights::parts::parts;
 use coel_store::Blobs;
+use coel_weights::parts::parts;
 
 use super::*;
 use crate::import::cut::{Cut, CutError};

@@ -11,11 +11,13 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_model::internal::give_way;
+use coel_base::system::{run_blocking, yield_to_everybody};
+use coel_model::system::guest::give_way;
 use coel_model::text::tokenizer::TokenizerError;
-use coel_placement::internal::encoders::kept_bytes_max;
-use coel_store::internal::Rounded;
-use coel_store::{Attachment, BlobError, Manifest, ModelId, Preparation};
+use coel_os::process::trim_heap;
+use coel_placement::Liveness;
+use coel_placement::encoders::memory::kept_bytes_max;
+use coel_store::{Attachment, BlobError, Manifest, ModelId, Preparation, Rounded};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tracing::{debug, info, warn};
@@ -27,9 +29,7 @@ use super::{Importer, calibration, ladder, slices};
 use crate::catalog::progress::Phase;
 use crate::catalog::registry::RegistryError;
 use crate::mesh::local::ChangeError;
-use crate::placement::Liveness;
 use crate::util::beat;
-use crate::util::system::{run_blocking, trim_heap, yield_to_everybody};
 
 /// Polling intervals: `PERIOD` while a job runs, and `PERIOD_WAITING` while no open job is due on this node.
 const PERIOD: Duration = Duration::from_millis(250);

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use coel_placement::internal::encoders::Pace;
+use coel_placement::encoders::pace::Pace;
 use coel_store::NodeId;
 
 /// Time for which the mesh still counts as active after a load, since a request usually follows.

@@ -1,14 +1,13 @@
 //! Hashes and slices the bundled model, including interrupted runs and corrupt weights.
 
-use std::assert_matches;
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::Path;
+use std::{assert_matches, fs};
 
-use coel_model::weights::memory::WeightBytes;
-use coel_model::weights::slices::PartBlobs;
-use coel_model::weights::tensors::Tensors;
 use coel_store::Precision;
+use coel_weights::memory::WeightBytes;
+use coel_weights::slices::PartBlobs;
+use coel_weights::tensors::Tensors;
 use serde_json::Value;
 
 use super::*;

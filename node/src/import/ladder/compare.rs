@@ -7,10 +7,10 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::internal::table_layer;
-use coel_model::weights::packed::Encoding;
-use coel_model::weights::parts::{Part, TensorRange};
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::layout::tables::table_layer;
+use coel_weights::packed::Encoding;
+use coel_weights::parts::{Part, TensorRange};
 use serde_json::Value;
 
 use super::error::Mismatch;
@@ -285,8 +285,8 @@ fn group_error(group: Group, samples: &[Sample], file: &Sampled, top: &Sampled) 
 mod tests {
     use std::path::Path;
 
-    use coel_model::weights::matrix::DType;
-    use coel_model::weights::parts::parts;
+    use coel_weights::matrix::DType;
+    use coel_weights::parts::parts;
 
     use super::*;
 

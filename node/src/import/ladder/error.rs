@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use coel_store::internal::{Ladder, LadderError as InvalidRungs};
+use coel_store::{Ladder, LadderError as InvalidRungs};
 
 /// Why files cannot become the rungs of a model.
 #[derive(Debug, thiserror::Error)]

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use coel_cloud::Quantization;
-use coel_model::weights::parts::Part;
-use coel_store::internal::Rung;
+use coel_store::Rung;
+use coel_weights::parts::Part;
 use futures::future::try_join_all;
 
 use super::compare::{Sample, Sampled, check_headers, check_weights, errors};
@@ -91,9 +91,9 @@ pub(super) async fn compare(opened: Vec<Arc<CloudCheckpoint>>) -> Result<Vec<Run
 mod tests {
     use std::path::Path;
 
-    use coel_model::weights::checkpoint::Checkpoint;
-    use coel_model::weights::gguf::Writer;
-    use coel_model::weights::packed::Encoding;
+    use coel_weights::checkpoint::Checkpoint;
+    use coel_weights::gguf::Writer;
+    use coel_weights::packed::Encoding;
 
     use super::*;
     use crate::catalog::cloud::CloudModels;

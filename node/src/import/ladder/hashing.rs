@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_store::internal::{Ladder, MeshState, Rung};
-use coel_store::{ModelId, Slices};
+use coel_base::system::run_blocking;
+use coel_store::{Ladder, MeshState, ModelId, Rung, Slices};
 use tracing::{info, warn};
 
 use super::error::LadderError;
@@ -17,7 +17,6 @@ use crate::import::background::until_loaded;
 use crate::import::cut::Cut;
 use crate::import::{ImportError, Importer};
 use crate::util::beat;
-use crate::util::system::run_blocking;
 
 /// Bounds of the exponential backoff after a failure.
 const RETRY_MIN: Duration = Duration::from_secs(2);

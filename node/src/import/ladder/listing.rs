@@ -3,16 +3,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use coel_base::system::run_blocking;
 use coel_cloud::{Location, Quantization};
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::internal::table_layer;
-use coel_store::internal::{Ladder, Rounded};
-use coel_store::{BlobEntry, BlobId, Precision, Slices};
+use coel_placement::Liveness;
+use coel_placement::budget::{Limits, ModelSizes};
+use coel_store::{BlobEntry, BlobId, Ladder, Precision, Rounded, Slices};
+use coel_weights::folder::ModelFolder;
+use coel_weights::layout::tables::table_layer;
 
 use super::choice::{self, Memory, Offered};
 use super::error::LadderError;
 use super::files::{compare, lengths};
-use crate::budget::{Limits, ModelSizes};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::cloud::standalone;
 use crate::import::admission::{ImportContext, KnownModel};
@@ -20,8 +21,6 @@ use crate::import::files::Files;
 use crate::import::pull::rungs::may_be_file_of;
 use crate::import::registration::describe;
 use crate::import::{ImportError, Importer};
-use crate::placement::Liveness;
-use crate::util::system::run_blocking;
 
 /// The file that a registered model seems to be from. If its hashes confirm that, the other files become its rungs.
 pub(super) struct Anchor {

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::ModelId;
-use coel_store::internal::{ModelRecord, Rung};
+use coel_store::{ModelId, ModelRecord, Rung};
 
 use super::files::RungFile;
 use crate::catalog::inventory::succession::own_source;

@@ -16,9 +16,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use coel_api::service::ModelInfo;
+use coel_base::system::run_blocking;
 use coel_cloud::Location;
-use coel_store::internal::{Ladder, MeshState, Rounded, Rung};
-use coel_store::{Attachment, Bounds, Manifest, ModelId, Precision, Slices};
+use coel_store::{Attachment, Bounds, Ladder, Manifest, MeshState, ModelId, Precision, Rounded, Rung, Slices};
 
 use self::error::LadderError;
 use self::files::RungFile;
@@ -34,7 +34,6 @@ use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::inventory::staging::with_weights;
 use crate::catalog::inventory::succession::own_source;
 use crate::catalog::progress::Phase;
-use crate::util::system::run_blocking;
 
 /// Imports two or more local files.
 pub(super) async fn import(

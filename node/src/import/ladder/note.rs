@@ -4,10 +4,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::slicing::source::SourceFiles;
-use coel_store::internal::{Ladder, Rung};
-use coel_store::{Manifest, ModelId, cbor, replace_file};
+use coel_store::{Ladder, Manifest, ModelId, Rung, cbor, replace_file};
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::slicing::SourceFiles;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use coel_model::weights::parts::Part;
+use coel_weights::parts::Part;
 
 /// Concurrent batches per node: enough to fill its link while some wait for a response or for the disk. The cloud
 /// client allows eight requests, which leaves two for the checks.

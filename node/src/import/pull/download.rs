@@ -1,27 +1,35 @@
 //! Gets a checkpoint's weights onto the mesh's disks. A file that fails its check is fetched once more.
 
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
 
-use coel_model::weights::parts::Part;
-use coel_store::internal::Rounded;
-use coel_store::{BlobEntry, ModelId, Slices};
+use coel_base::system::run_blocking;
+use coel_store::{BlobEntry, ModelId, Rounded, Slices};
+use coel_weights::parts::Part;
 use futures::TryFutureExt;
 use tracing::warn;
 
-use super::error::DownloadError;
-use super::guesses::Guesses;
-use super::lanes::Lanes;
-use super::part::PartPuller;
-use super::verify::{Arrived, Check, checked_bytes};
-use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_notice};
-use crate::catalog::progress::Phase;
-use crate::import::registration::promised_bytes;
-use crate::import::slices::check_room;
-use crate::import::turn::Turn;
-use crate::import::{Ahead, Cut, ImportError, Importer, Until, mtp};
-use crate::util::system::run_blocking;
+use super::{
+    error::DownloadError,
+    guesses::Guesses,
+    lanes::Lanes,
+    part::PartPuller,
+    verify::{Arrived, Check, checked_bytes},
+};
+use crate::{
+    catalog::{
+        cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_notice},
+        progress::Phase,
+    },
+    import::{
+        Ahead, Cut, ImportError, Importer, Until, mtp, registration::promised_bytes, slices::check_room, turn::Turn,
+    },
+};
 
 pub(super) const TOWER: &str = "the vision tower";
 

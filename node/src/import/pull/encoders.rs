@@ -5,8 +5,7 @@
 use std::sync::Arc;
 
 use coel_api::service::ModelInfo;
-use coel_store::internal::{EncoderEntry, MeshState};
-use coel_store::{BlobEntry, ModelId};
+use coel_store::{BlobEntry, EncoderEntry, MeshState, ModelId};
 
 use super::download::{Download, TOWER, download_part};
 use super::error::DownloadError;

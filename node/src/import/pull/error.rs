@@ -5,12 +5,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use coel_gossip::{OpenError, StreamError};
-use coel_model::weights::parts::PartKind;
-use coel_store::internal::Rounded;
+use coel_placement::size::Size;
+use coel_store::Rounded;
+use coel_weights::parts::PartKind;
 
 use super::sha256::MalformedState;
 use super::wire::MalformedMessage;
-use crate::config::Size;
 
 pub(in crate::import) const RESUMES: &str = "Fix that and pull again; the pull resumes";
 

@@ -5,10 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use coel_model::weights::parts::{Part, PartKind};
-use coel_store::internal::Rung;
-use coel_store::{BlobEntry, ModelId};
+use coel_store::{BlobEntry, ModelId, Rung};
 use coel_transfer::sources::Priority;
+use coel_weights::parts::{Part, PartKind};
 
 use super::likeness::has_chunk_of;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile};

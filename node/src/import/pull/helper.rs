@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use coel_cloud::{Location, LocationError};
 use coel_gossip::{FrameStream, Incoming, StreamError};
-use coel_model::weights::parts::Part;
 use coel_store::{BlobError, Slices};
+use coel_weights::parts::Part;
 use futures::FutureExt;
 use tokio::sync::{Semaphore, watch};
 use tracing::{debug, info, warn};
@@ -25,8 +25,7 @@ use super::wire::{
 };
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::cloud::checkpoint::{CloudCheckpoint, CloudError};
-use crate::catalog::imports::HelpGuard;
-use crate::catalog::imports::Imports;
+use crate::catalog::imports::{HelpGuard, Imports};
 
 /// Maximum concurrent streams. A puller opens one for each lane, and one for hashing.
 const STREAMS_MAX: usize = 5 * (LANES + 1);

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::{FrameStream, Handle, PeerId};
-use coel_model::weights::parts::Part;
 use coel_store::{BlobEntry, BlobError, BlobId, Slices};
+use coel_weights::parts::Part;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};

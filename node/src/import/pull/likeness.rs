@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use coel_model::weights::internal::table_layer;
-use coel_model::weights::parts::Part;
 use coel_store::{BlobEntry, CHUNK_BYTES, Manifest};
+use coel_weights::layout::tables::table_layer;
+use coel_weights::parts::Part;
 
 use super::error::DownloadError;
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;

@@ -4,9 +4,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use coel_gossip::{Frame, FrameStream, Handle, PeerId};
-use coel_model::weights::parts::Part;
-use coel_model::weights::slicing::part_slices::part_bytes;
 use coel_store::{BlobEntry, BlobId, Slices};
+use coel_weights::parts::Part;
+use coel_weights::slicing::part_slices::part_bytes;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 

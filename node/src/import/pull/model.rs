@@ -5,6 +5,7 @@
 use std::sync::Arc;
 
 use coel_api::service::ModelInfo;
+use coel_base::system::run_blocking;
 use coel_cloud::Location;
 use coel_model::text::model::TextModel;
 use coel_store::{BlobEntry, Manifest, ModelDetails, ModelId};
@@ -26,7 +27,6 @@ use crate::import::identity::{Relation, Tower};
 use crate::import::registration::{Hashed, amend, describe, present, register};
 use crate::import::turn::Turn;
 use crate::import::{ImportError, Importer, Until, frame, ladder, mtp, staging};
-use crate::util::system::run_blocking;
 
 /// The pull of one checkpoint.
 pub(super) struct Pull<'a> {

@@ -3,9 +3,9 @@
 //! A mesh's first model is often pulled before the machines join. The pull therefore stops only where [`check_fit`]
 //! refuses it, or where its command would fail after the download.
 
-use coel_base::internal::{shell_flag, shell_operand, shell_word};
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_placement::internal::PagingForecast;
+use coel_base::shell::{shell_flag, shell_operand, shell_word};
+use coel_placement::models::paging::PagingForecast;
+use coel_weights::checkpoint::Checkpoint;
 
 use crate::import::admission::{ImportContext, Unfit, check_fit, paging_lines};
 use crate::import::{ImportError, Importer};

@@ -11,16 +11,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_model::weights::error::LoadError;
-use coel_model::weights::parts::{Part, PartKind};
-use coel_model::weights::slices::SliceError;
-use coel_model::weights::slicing::ReadAt;
-use coel_model::weights::slicing::part_slices::{check_part, part_bytes, write_part};
-use coel_store::blobs::Tracker;
-use coel_store::internal::{keep_drafts, keep_written};
+use coel_base::system::run_blocking;
 use coel_store::{
     BlobEntry, BlobError, BlobHasher, BlobId, Blobs, CHUNK_BYTES, NewPart, NewSlices, PartKey, Segment, Slices,
+    Tracker, keep_drafts, keep_written,
 };
+use coel_transfer::exact::ExactBlob;
+use coel_weights::error::LoadError;
+use coel_weights::parts::{Part, PartKind};
+use coel_weights::slices::SliceError;
+use coel_weights::slicing::ReadAt;
+use coel_weights::slicing::part_slices::{check_part, part_bytes, write_part};
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::{sleep, timeout};
@@ -29,8 +30,6 @@ use tracing::{debug, warn};
 use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::cloud::ranges::{Came, FillError};
 use crate::mesh::weights::quota::Disk;
-use crate::util::system::run_blocking;
-use coel_transfer::exact::ExactBlob;
 
 /// Maximum parts sliced concurrently. Requests run on the same cores.
 const SLICING_MAX: usize = 1;

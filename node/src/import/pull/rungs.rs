@@ -5,10 +5,10 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
+use coel_base::system::run_blocking;
 use coel_cloud::Location;
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_store::internal::Rung;
-use coel_store::{ModelId, Slices};
+use coel_store::{ModelId, Rung, Slices};
+use coel_weights::checkpoint::Checkpoint;
 
 use super::RECHECKING;
 use super::download::{Download, Downloaded};
@@ -24,7 +24,6 @@ use crate::import::admission::KnownModel;
 use crate::import::replacement::version_of;
 use crate::import::turn::Turn;
 use crate::import::{ImportError, Importer, read_files};
-use crate::util::system::run_blocking;
 
 /// Checks the recorded parts of a complete additional rung against its published SHA-256. If they are damaged, returns
 /// the right ones like [`pull_rung`].

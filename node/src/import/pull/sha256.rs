@@ -4,12 +4,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 
+use coel_base::system::run_blocking;
 use coel_store::{BlobEntry, BlobError, Blobs};
 use serde_bytes::ByteBuf;
 use sha2::Digest;
 use sha2::digest::common::hazmat::{SerializableState, SerializedState};
-
-use crate::util::system::run_blocking;
 
 /// Bytes per read, and the number of reads that may be ahead of the hash.
 const READ_BYTES: u64 = 1 << 20;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::internal::ModelRecord;
-use coel_store::{BlobEntry, BlobId, ModelId, Precision};
+use coel_base::system::run_blocking;
+use coel_store::{BlobEntry, BlobId, ModelId, ModelRecord, Precision};
 
 use super::likeness::is_equal;
 use super::model::Pull;
@@ -15,7 +15,6 @@ use crate::import::cut::are_parts_of;
 use crate::import::replacement::version_of;
 use crate::import::slices::check_room;
 use crate::import::{ImportError, Importer, Until};
-use crate::util::system::run_blocking;
 
 impl Pull<'_> {
     pub(super) async fn survey(&self) -> Result<Vec<Facts>, ImportError> {

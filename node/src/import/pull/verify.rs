@@ -11,9 +11,10 @@ use std::fs::File;
 use std::ops::Range;
 use std::sync::Arc;
 
-use coel_model::weights::parts::Part;
+use coel_base::system::run_blocking;
 use coel_os::file::FileExt;
 use coel_store::{Blobs, Slices};
+use coel_weights::parts::Part;
 use tokio::sync::watch;
 
 use super::batches::BATCH_PARTS_MAX;
@@ -23,7 +24,6 @@ use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile};
 use crate::catalog::cloud::ranges::Came;
 use crate::catalog::progress::{Phase, Unit};
 use crate::import::ImportError;
-use crate::util::system::run_blocking;
 
 pub(super) const CHECKING: &Phase = &Phase::counting("checking the SHA-256", Unit::Bytes);
 

@@ -8,13 +8,14 @@ use std::ops::Range;
 use bytes::Bytes;
 use coel_cloud::Wait;
 use coel_gossip::{Frame, Protocol};
-use coel_store::{BlobEntry, BlobId, CborError, Slices, cbor};
+use coel_store::cbor::CborError;
+use coel_store::{BlobEntry, BlobId, Slices, cbor};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_bytes::ByteBuf;
 
 /// The protocol version. Other versions are refused.
-pub const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 1;
 /// Size limit of a message. A part of 256 GB has 16 MB of hashes.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 /// Size limit of a retry notice that is shown.
@@ -68,7 +69,7 @@ pub enum Answer {
 }
 
 /// Encodes a message as a frame.
-pub fn encode(message: &impl Serialize) -> Frame {
+pub(crate) fn encode(message: &impl Serialize) -> Frame {
     Frame { header: Bytes::new(), payload: cbor::to_vec(message).expect("messages are plain data").into() }
 }
 
@@ -122,14 +123,6 @@ pub(crate) fn wait_in(frame: &Frame) -> Option<&str> {
 pub(crate) struct MalformedMessage(CborError);
 
 /// Decodes the message in a frame.
-///
-/// # Errors
-/// The message is malformed.
-pub fn decode<T: DeserializeOwned>(frame: &Frame) -> Result<T, String> {
-    parse(frame).map_err(|error| error.to_string())
-}
-
-/// [`decode`] with a typed error.
 pub(crate) fn parse<T: DeserializeOwned>(frame: &Frame) -> Result<T, MalformedMessage> {
     cbor::from_slice(&frame.payload, MESSAGE_BYTES_MAX).map_err(MalformedMessage)
 }
@@ -141,14 +134,14 @@ mod tests {
     #[test]
     fn retry_notice_is_carried_in_the_frame_header() {
         let frame = encode_came(3, Some("Waiting 5 s".into()));
-        assert_eq!((decode(&frame), wait_in(&frame)), (Ok(Answer::Came(3)), Some("Waiting 5 s")));
+        assert_eq!((parse(&frame).ok(), wait_in(&frame)), (Some(Answer::Came(3)), Some("Waiting 5 s")));
         assert_eq!(wait_in(&encode_came(3, None)), None);
     }
 
     #[test]
     fn disk_space_is_carried_in_the_frame_header() {
         let frame = encode_kept(vec![1], 1 << 40);
-        assert_eq!((decode(&frame), space_in(&frame)), (Ok(Answer::Kept(vec![1])), Some(1 << 40)));
+        assert_eq!((parse(&frame).ok(), space_in(&frame)), (Some(Answer::Kept(vec![1])), Some(1 << 40)));
         assert_eq!(space_in(&encode(&Answer::Kept(vec![1]))), None);
     }
 
@@ -157,10 +150,10 @@ mod tests {
         let slices = Slices::exact_only(BlobEntry::of(&[7; 3 << 20]));
         for answer in [Answer::Kept(vec![1, 2]), Answer::Came(3), Answer::Pulled(slices), Answer::Refused("no".into())]
         {
-            assert_eq!(decode::<Answer>(&encode(&answer)), Ok(answer));
+            assert_eq!(parse::<Answer>(&encode(&answer)).ok(), Some(answer));
         }
         let ask = Ask::Kept { version: VERSION, location: "hf://a/b".into() };
-        assert_eq!(decode::<Ask>(&encode(&ask)), Ok(ask));
-        assert!(decode::<Ask>(&encode(&Answer::Came(3))).is_err());
+        assert_eq!(parse::<Ask>(&encode(&ask)).ok(), Some(ask));
+        assert!(parse::<Ask>(&encode(&Answer::Came(3))).is_err());
     }
 }

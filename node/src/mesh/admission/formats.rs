@@ -4,10 +4,9 @@
 //! Others are not admitted.
 
 use coel_gossip::GOSSIP_PROTOCOL;
-use coel_model::weights::slices::FORMAT;
-use coel_store::{RPC_VERSION, manifest};
-
+use coel_store::{MANIFEST_FORMAT, RPC_VERSION};
 use coel_transfer::wire;
+use coel_weights::slices::FORMAT;
 
 /// The protocol for remote expert calls. It is bumped whenever any version in [`spoken`] changes.
 pub const EXPERT_PROTOCOL: &str = coel_calls::wire::PROTOCOL.name;
@@ -28,7 +27,7 @@ pub fn spoken() -> String {
         number(STAGE_PROTOCOL),
         number(TRAINING_PROTOCOL),
         wire::VERSION,
-        manifest::FORMAT,
+        MANIFEST_FORMAT,
     )
 }
 
@@ -42,14 +41,6 @@ pub struct VersionMismatch {
 }
 
 /// Checks that another node's version string equals this one's. `they` and `we` name the two in the error.
-///
-/// # Errors
-/// A message with both version strings.
-pub fn check(theirs: &str, they: &str, we: &str) -> Result<(), String> {
-    compare(theirs, they, we).map_err(|mismatch| mismatch.to_string())
-}
-
-/// [`check`] with a typed error.
 pub(crate) fn compare(theirs: &str, they: &str, we: &str) -> Result<(), VersionMismatch> {
     if theirs == spoken() {
         return Ok(());
@@ -87,7 +78,7 @@ mod tests {
 
     #[test]
     fn another_release_is_refused_with_both_versions() {
-        let check = |theirs: &str| check(theirs, "this node", "the mesh");
+        let check = |theirs: &str| compare(theirs, "this node", "the mesh").map_err(|error| error.to_string());
         assert_eq!(check(&spoken()), Ok(()));
         let log = format!("log {RPC_VERSION}");
         let newer = spoken().replace(&log, "log 99");

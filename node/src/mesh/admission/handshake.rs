@@ -19,8 +19,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, UNIX_EPOCH};
 
 use coel_gossip::PeerId;
-use coel_store::internal::MeshState;
-use coel_store::{Command, Invite, Log, MeshId, NodeId, Peer, Refusal, TokenHash};
+use coel_store::{Command, Invite, Log, MeshId, MeshState, NodeId, Peer, Refusal, TokenHash};
 use humantime::{Rfc3339Timestamp, format_rfc3339_seconds};
 use serde::{Deserialize, Serialize};
 
@@ -34,7 +33,7 @@ pub const VERSION: u32 = 2;
 /// Maximum message size. The largest message is the member list.
 pub const MESSAGE_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of addresses that a joining node may register.
-pub const ADDRESSES_MAX: usize = 16;
+pub(crate) const ADDRESSES_MAX: usize = 16;
 
 /// The refusal for a node that asks for a mesh which has since been recovered.
 const MESH_RECOVERED: &str = "the mesh was recovered without its other members; ask for an invite to the recovered mesh \

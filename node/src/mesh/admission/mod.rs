@@ -14,9 +14,9 @@
 //!
 //! Until the handshake succeeds, an unauthenticated peer's data reaches only this module.
 
-pub mod formats;
+pub(crate) mod formats;
 pub mod handshake;
 pub mod invite;
 pub mod protocol;
 mod slots;
-pub(crate) mod verifier;
+pub mod verifier;

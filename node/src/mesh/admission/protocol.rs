@@ -9,8 +9,8 @@ use coel_gossip::{
     DialError, Frame, FrameStream, Handle, Incoming, Multiaddr, OpenError, PeerId, Protocol, StreamError, relay_of,
 };
 use coel_os::sync::lock;
-use coel_store::internal::Removal;
-use coel_store::{CborError, Command, Log, Member, MeshId, NodeId, Outcome, cbor};
+use coel_store::cbor::CborError;
+use coel_store::{Command, Log, Member, MeshId, NodeId, Outcome, Removal, cbor};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -133,7 +133,7 @@ impl AdmitError {
 }
 
 /// Serves the handshake until the swarm stops.
-pub async fn serve(mut incoming: Incoming, view: MeshView) {
+pub(crate) async fn serve(mut incoming: Incoming, view: MeshView) {
     let host = Arc::new(Host { view, slots: Mutex::default(), warned_at: Mutex::default() });
     while let Some((peer_id, stream)) = incoming.next().await {
         let slot = lock(&host.slots).take(peer_id);
@@ -456,7 +456,7 @@ fn split_relayed(addresses: &[String]) -> (Vec<Multiaddr>, Vec<Multiaddr>) {
 }
 
 /// Creates an invite that lists this node and some other live members. Commit it to the log before handing it out.
-pub fn new_invite(view: &MeshView) -> Invite {
+pub(crate) fn new_invite(view: &MeshView) -> Invite {
     let state = view.mesh();
     let own = view.node();
     let down = view.down();

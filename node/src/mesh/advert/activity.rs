@@ -3,11 +3,12 @@
 use std::num::NonZeroU64;
 use std::time::{Duration, Instant};
 
-use coel_placement::internal::{OffloadSpeeds, RecentContexts};
+use coel_placement::OffloadSpeeds;
+use coel_placement::models::Demand;
+use coel_placement::models::contexts::RecentContexts;
 use serde::{Deserialize, Serialize};
 
 use super::measured::RecentReplies;
-use crate::placement::models::Demand;
 
 /// Delay before a model is advertised as idle, which lets a waiting model evict it. The client may be about to send
 /// another request.

@@ -7,7 +7,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::LazyLock;
 
 use coel_api::service::NodeApi;
-use coel_gossip::{Liveness, Multiaddr, Path, PeerView};
+use coel_gossip::membership::liveness::Liveness;
+use coel_gossip::{Multiaddr, Path, PeerView};
 use serde::{Deserialize, Serialize};
 
 use crate::mesh::{MeshView, advert};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coel_gossip::FACTS_BYTES_MAX;
+use coel_gossip::membership::message::FACTS_BYTES_MAX;
 use coel_store::cbor;
 
 use super::Advert;

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coel_gossip::{FACTS_BYTES_MAX, Frame, Incoming, PeerId, Protocol};
+use coel_gossip::membership::message::FACTS_BYTES_MAX;
+use coel_gossip::{Frame, Incoming, PeerId, Protocol};
 use coel_store::{NodeId, cbor};
 use tokio::task::JoinSet;
 

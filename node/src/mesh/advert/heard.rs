@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coel_gossip::PeerView;
 use coel_os::sync::lock;
+use coel_placement::models::NodeBudget;
 use coel_store::{ModelId, NodeId};
 use tokio::sync::watch;
 
@@ -15,7 +16,6 @@ use super::models::{ModelAdvert, ModelAdverts};
 use super::{Advert, decode};
 use crate::catalog::work::Step;
 use crate::mesh::weights::census::Census;
-use crate::placement::models::NodeBudget;
 
 /// The adverts received from other members. Cloning is cheap.
 #[derive(Clone, Default)]

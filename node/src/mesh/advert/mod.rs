@@ -6,7 +6,7 @@
 
 pub(super) mod activity;
 pub(crate) mod api_address;
-pub(crate) mod cadence;
+pub mod cadence;
 pub(super) mod clears;
 mod decoding;
 pub(crate) mod direct;
@@ -21,28 +21,27 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use clears::Clears;
 use coel_base::text::{abridged, single_line};
 use coel_gossip::{Multiaddr, PeerView};
 use coel_os::sync::lock;
+use coel_placement::Allowance;
+use coel_placement::budget::{Offer, StageOffer};
+use coel_placement::models::NodeBudget;
 use coel_store::{Bounds, MeshId, ModelId, NodeId, Progress, cbor};
+use decoding::DecodedAdverts;
+pub(crate) use measured::Decoded;
+use models::ModelAdverts;
+pub(crate) use models::{Basis, EncoderAdvert, ModelAdvert};
+pub(crate) use own::{ModelOffer, OwnOffer};
+pub(crate) use publisher::publish;
 use serde::{Deserialize, Serialize};
 
 use self::api_address::ApiAddress;
 use super::admission::formats;
 use super::admission::handshake::ADDRESSES_MAX;
 use super::membership::members::parse_addresses;
-use crate::budget::{Offer, StageOffer};
 use crate::catalog::work::Step;
-use crate::placement::Allowance;
-use crate::placement::models::NodeBudget;
-use clears::Clears;
-use decoding::DecodedAdverts;
-pub(crate) use measured::Decoded;
-use models::ModelAdverts;
-pub(crate) use models::{Basis, EncoderAdvert, ModelAdvert};
-pub(crate) use own::ModelOffer;
-pub use own::OwnOffer;
-pub use publisher::publish;
 
 /// A member's self-reported state.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -206,17 +205,17 @@ pub(super) fn api_of(view: &PeerView) -> Option<ApiAddress> {
 }
 
 /// The mesh, node id and progress of a peer's log; `None` until it has advertised them.
-pub fn log_of(view: &PeerView) -> Option<(MeshId, NodeId, Progress)> {
+pub(crate) fn log_of(view: &PeerView) -> Option<(MeshId, NodeId, Progress)> {
     decoded(view)?.log
 }
 
 /// Whether a peer reports that its log was lost or rolled back.
-pub fn has_lost_log(view: &PeerView) -> bool {
+pub(crate) fn has_lost_log(view: &PeerView) -> bool {
     decoded(view).is_some_and(|facts| facts.has_lost_log)
 }
 
 /// A peer's versions, as `formats::spoken` lists them; `None` without an advert. Older releases report no versions.
-pub fn spoken_by(view: &PeerView) -> Option<String> {
+pub(crate) fn spoken_by(view: &PeerView) -> Option<String> {
     decoded(view).map(|facts| facts.speaks.clone().unwrap_or_else(|| "older versions".into()))
 }
 
@@ -231,7 +230,7 @@ pub(super) fn printable_problem(said: &str) -> String {
 }
 
 /// A peer's advertised addresses, which this node's log may lack. They arrive through any member's gossip.
-pub fn addresses_of(view: &PeerView) -> Vec<Multiaddr> {
+pub(crate) fn addresses_of(view: &PeerView) -> Vec<Multiaddr> {
     let mut said = decoded(view).map(|facts| facts.addresses.clone()).unwrap_or_default();
     said.truncate(ADDRESSES_MAX);
     parse_addresses(&said)
@@ -239,7 +238,7 @@ pub fn addresses_of(view: &PeerView) -> Vec<Multiaddr> {
 
 #[cfg(test)]
 mod tests {
-    use coel_gossip::FACTS_BYTES_MAX;
+    use coel_gossip::membership::message::FACTS_BYTES_MAX;
     use coel_store::Precision;
 
     use super::*;

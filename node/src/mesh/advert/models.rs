@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coel_placement::Allowance;
+use coel_placement::budget::{Offer, StageOffer};
+use coel_placement::models::Demand;
 use coel_store::{Bounds, Holdings, ModelId};
 use serde::{Deserialize, Serialize};
 
 use super::StageLoad;
 use super::activity::Progress;
 use super::measured::DecodeAdvert;
-use crate::budget::{Offer, StageOffer};
 use crate::catalog::encoders::EncoderDisk;
-use crate::placement::Allowance;
-use crate::placement::models::Demand;
 
 /// The load number and memory share for which an offer was made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -11,8 +11,11 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
 use coel_os::sync::lock;
-use coel_placement::internal::DiskRateOffer;
-use coel_store::{Bounds, ModelId, Precision};
+use coel_placement::Allowance;
+use coel_placement::budget::disk_rate::DiskRateOffer;
+use coel_placement::budget::{Limits, Offer};
+use coel_placement::models::NodeBudget;
+use coel_store::{Bounds, Holdings, ModelId, Precision};
 use tokio::sync::watch;
 
 pub(crate) use self::model::ModelOffer;
@@ -21,11 +24,7 @@ use super::About;
 use super::api_address::ApiAddress;
 use super::clears::Clears;
 use super::models::ModelAdverts;
-use crate::budget::{Holdings, Offer};
 use crate::catalog::work::Work;
-use crate::config::Limits;
-use crate::placement::Allowance;
-use crate::placement::models::NodeBudget;
 
 pub(super) const PROBLEM_CHARS_MAX: usize = 400;
 

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coel_gossip::{FACTS_BYTES_MAX, Handle, Multiaddr};
-use coel_store::internal::MeshState;
-use coel_store::{Log, ModelId, NodeId, Standing};
+use coel_gossip::membership::message::FACTS_BYTES_MAX;
+use coel_gossip::{Handle, Multiaddr};
+use coel_placement::Allowance;
+use coel_store::{Log, MeshState, ModelId, NodeId, Standing};
 use tokio::sync::watch;
 use tokio::sync::watch::error::RecvError;
 use tokio::time::sleep_until;
@@ -19,7 +20,6 @@ use super::models::ModelAdverts;
 use super::{Advert, ModelOffer, OwnOffer, encode, work};
 use crate::catalog::work::Tasks;
 use crate::mesh::membership::members::own_addresses;
-use crate::placement::Allowance;
 
 /// After a change that the leader is waiting for, all adverts are marked urgent for this long. Gossip keeps only the
 /// latest advert, so a non-urgent one that followed immediately would replace the urgent one and delay the change.

@@ -6,11 +6,11 @@
 //! - [`updates`]: proposes updates through the view.
 //! - [`divergence`]: error messages for logs that were rolled back or diverged.
 
-pub mod divergence;
-pub mod leader_failure;
-pub mod quorum;
+pub(crate) mod divergence;
+pub(crate) mod leader_failure;
+pub(crate) mod quorum;
 pub mod raft_network;
-pub mod updates;
+pub(crate) mod updates;
 
 /// The start of the explanation of a log that was rolled back or has diverged.
 pub const OWN_LOG: &str = "this node's log";

@@ -23,7 +23,7 @@ pub const PROTOCOL: Protocol = Protocol::new("/coel/raft/1", 16 << 20);
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// [`Transport`] on gossip.
-pub struct RaftNetwork(pub Handle);
+pub(crate) struct RaftNetwork(pub Handle);
 
 impl Transport for RaftNetwork {
     fn call(&self, to: Peer, target: NodeId, rpc: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
@@ -47,7 +47,7 @@ impl Transport for RaftNetwork {
 ///
 /// Each stream has its own task; gossip bounds the streams per member. The stream's authenticated identity is passed
 /// with every call, and becomes the author of the member's proposals.
-pub async fn serve(mut incoming: Incoming, log: Log) {
+pub(crate) async fn serve(mut incoming: Incoming, log: Log) {
     while let Some((peer, mut stream)) = incoming.next().await {
         let log = log.clone();
         tokio::spawn(async move {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use coel_gossip::Liveness;
+use coel_gossip::membership::liveness::Liveness;
 use coel_store::{Update, UpdateRefusal};
 use tokio::time::timeout;
 

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_placement::internal::{Cover, Prospects};
-use coel_store::internal::MeshState;
-use coel_store::{ModelId, NodeId, Origin, Outcome, Update, UpdateRefusal};
+use coel_placement::models::local::{Cover, Prospects};
+use coel_store::{MeshState, ModelId, NodeId, Origin, Outcome, Update, UpdateRefusal};
 
 use crate::catalog::unregistered::Unregistered;
 

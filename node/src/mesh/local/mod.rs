@@ -10,9 +10,13 @@ pub(crate) mod tests;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_placement::internal::{PlanFacts, Prospects, ResidencyFacts};
-use coel_store::internal::{MeshState, Nesting};
-use coel_store::{Command, Holdings, ModelId, NodeId, Outcome, ProposeError, Slice, Update, UpdateRefusal, Wish};
+use coel_base::system::run_blocking;
+use coel_placement::PlanFacts;
+use coel_placement::models::ResidencyFacts;
+use coel_placement::models::local::Prospects;
+use coel_store::{
+    Command, Holdings, MeshState, ModelId, Nesting, NodeId, Outcome, ProposeError, Slice, Update, UpdateRefusal, Wish,
+};
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 use tracing::info;
@@ -21,7 +25,6 @@ pub(crate) use self::fork::{Fork, LOCAL_NUMBERS};
 use super::consensus::updates::UpdateError;
 use super::{MeshView, ModelView, PROPOSE_DEADLINE, ProposalError};
 use crate::catalog::unregistered::UnregisteredError;
-use crate::util::system::run_blocking;
 
 /// How long a command waits for the voters to elect a leader. Elections take up to 3 s.
 const ELECTION_WAIT: Duration = Duration::from_secs(5);

@@ -2,8 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use coel_store::internal::MeshState;
-use coel_store::{ModelId, Update};
+use coel_base::system::run_blocking;
+use coel_store::{MeshState, ModelId, Update};
 use tracing::{info, warn};
 
 use super::ChangeError;
@@ -11,7 +11,6 @@ use super::fork::{Fork, apply};
 use crate::catalog::unregistered::{self, Unregistered};
 use crate::mesh::consensus::updates::UpdateError;
 use crate::mesh::{MeshView, now_ms};
-use crate::util::system::run_blocking;
 
 /// The notice for a model that the mesh has registered as `name`, if it did not get the name or the tower that it was
 /// imported with.

@@ -3,13 +3,13 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use coel_model::kernels::kv::KvPrecision;
+use coel_kernels::kv::KvPrecision;
+use coel_placement::budget::Limits;
 use coel_store::{Blobs, Bounds, Log, MemberInfo, Model, ModelDetails, ModelId, Timing, Update, Wish};
 use coel_transfer::fetch::Fetcher;
 use coel_transfer::link::NoCloud;
 
 use crate::catalog::registry::ModelRegistry;
-use crate::config::Limits;
 use crate::mesh::consensus::raft_network::RaftNetwork;
 use crate::mesh::{MeshView, OwnOffer};
 use crate::util::ids;

@@ -20,12 +20,12 @@ fn path(data: &Path) -> PathBuf {
 ///
 /// # Errors
 /// If the file cannot be written.
-pub fn write(data: &Path, members: &[Greeted]) -> std::io::Result<()> {
+pub(crate) fn write(data: &Path, members: &[Greeted]) -> std::io::Result<()> {
     replace_file(&path(data), &serde_json::to_vec(members)?)
 }
 
 /// The saved members; empty if the file is missing or damaged.
-pub fn read(data: &Path) -> Vec<Greeted> {
+pub(crate) fn read(data: &Path) -> Vec<Greeted> {
     let read = std::fs::read(path(data)).ok();
     read.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
 }
@@ -38,6 +38,6 @@ pub fn admit(gossip: &Handle, members: &[Greeted]) {
 }
 
 /// The members' identities by node id, for the log.
-pub fn peers(members: &[Greeted]) -> BTreeMap<NodeId, Peer> {
+pub(crate) fn peers(members: &[Greeted]) -> BTreeMap<NodeId, Peer> {
     members.iter().map(|member| (member.node, member.peer.clone())).collect()
 }

@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use coel_base::internal::shell_path;
-use coel_model::weights::input::fault;
+use coel_base::shell::shell_path;
 use coel_store::Log;
+use coel_weights::input::fault;
 
 use super::former_member::FormerMember;
 

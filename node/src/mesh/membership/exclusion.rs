@@ -9,7 +9,8 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use coel_gossip::{Liveness, PeerView};
+use coel_gossip::PeerView;
+use coel_gossip::membership::liveness::Liveness;
 use coel_store::{Member, NodeId};
 use futures::future::join_all;
 use rand::seq::IteratorRandom;

@@ -5,9 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_gossip::{Handle, Liveness, Multiaddr, PeerId, Peers, is_global, is_of_one_link, rank_addresses, relay_of};
-use coel_store::internal::MeshState;
-use coel_store::{Command, Log, NodeId, Peer};
+use coel_base::system::outward_addresses;
+use coel_gossip::membership::liveness::Liveness;
+use coel_gossip::{Handle, Multiaddr, PeerId, Peers, is_global, is_of_one_link, rank_addresses, relay_of};
+use coel_store::{Command, Log, MeshState, NodeId, Peer};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
@@ -17,7 +18,6 @@ use crate::mesh::{MeshView, ProposalError, advert};
 use crate::util::ids;
 use crate::util::lifecycle::Lifecycle;
 use crate::util::removed::Removed;
-use crate::util::system::outward_addresses;
 
 /// Retry delay for a failed update of this node's entry.
 const RETRY_DELAY: Duration = Duration::from_secs(5);

@@ -14,13 +14,13 @@
 
 pub mod bootstrap;
 pub(crate) mod data_folder;
-pub mod duplicate;
-pub mod exclusion;
+pub(crate) mod duplicate;
+pub(crate) mod exclusion;
 pub(crate) mod former_member;
 pub mod identity;
-pub mod members;
+pub(crate) mod members;
 pub(crate) mod names;
 pub(crate) mod orphan;
-pub mod readmission;
+pub(crate) mod readmission;
 pub(crate) mod releases;
 pub(crate) mod removal;

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::internal::MeshState;
-use coel_store::{NodeId, NodeLabels};
+use coel_store::{MeshState, NodeId, NodeLabels};
 
 /// A name that identifies no single member, or one that cannot be forgotten.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

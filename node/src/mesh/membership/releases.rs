@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex};
 
-use coel_gossip::{GOSSIP_PROTOCOL, Handle, Liveness, PeerId, PeerView, Peers};
+use coel_base::system;
+use coel_gossip::membership::liveness::Liveness;
+use coel_gossip::{GOSSIP_PROTOCOL, Handle, PeerId, PeerView, Peers};
 use coel_os::sync::lock;
 
 use crate::mesh::admission::formats;
 use crate::mesh::advert;
-use crate::util::system;
 
 /// The release and versions that a member on another release reports, safe to print.
 #[derive(Debug, Clone, PartialEq, Eq)]

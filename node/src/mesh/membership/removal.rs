@@ -5,8 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use coel_store::internal::Removal;
-use coel_store::{Log, MeshId, NodeId, replace_file};
+use coel_store::{Log, MeshId, NodeId, Removal, replace_file};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::internal::MeshState;
-use coel_store::{ModelId, NodeId};
+use coel_base::metrics::Metrics;
+use coel_placement::Flips;
+use coel_store::{MeshState, ModelId, NodeId};
 use tokio::time::timeout;
 
 use crate::mesh::MeshView;
-use crate::placement::Flips;
-use crate::util::metrics::Metrics;
 
 /// Refresh interval, so that old flips expire.
 const PERIOD: Duration = Duration::from_secs(60);
@@ -39,8 +38,7 @@ fn count(flips: &mut BTreeMap<ModelId, Flips>, state: &MeshState, down: &BTreeSe
 
 #[cfg(test)]
 mod tests {
-    use coel_store::internal::ModelRecord;
-    use coel_store::{Epoch, ExpertId, Placement, Precision, Replica};
+    use coel_store::{Epoch, ExpertId, ModelRecord, Placement, Precision, Replica};
 
     use super::*;
 

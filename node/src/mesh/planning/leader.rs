@@ -12,21 +12,20 @@ use std::num::NonZeroU32;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use coel_model::internal::at_compute_priority;
-use coel_placement::internal::PlanFacts;
+use coel_base::system::run_blocking;
+use coel_model::system::guest::at_compute_priority;
+use coel_os::process::trim_heap;
+use coel_placement::size::Size;
+use coel_placement::{Decisions, Effect, Leader, LeaderReport, PlanFacts};
 use coel_store::{Command, Epoch, Move, NodeId, Outcome, Stages, Update};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
 use self::backoff::Backoff;
 use self::wakeups::Wakeups;
-use crate::config::Size;
 use crate::mesh::view::polling::Pace;
 use crate::mesh::{MeshView, ModelView, PROPOSE_DEADLINE, now_ms};
-pub use crate::placement::Unplaceable;
-use crate::placement::{Decisions, Effect, Leader, LeaderReport};
 use crate::util::scale::FEW_EXPERTS;
-use crate::util::system::{run_blocking, trim_heap};
 
 /// Shortens the windows over which the leader averages the load, so that a test need not keep it up for minutes.
 const TEST_WINDOW_VARIABLE: &str = "COEL_TEST_WINDOW_MS";

@@ -7,8 +7,8 @@
 //! - [`split`]: records `--split` in the log.
 //! - [`churn`]: the metric of experts that move back and forth.
 
-pub mod churn;
-pub mod leader;
+pub(crate) mod churn;
+pub(crate) mod leader;
 pub mod reports;
 pub(crate) mod residency;
 pub(crate) mod routing;

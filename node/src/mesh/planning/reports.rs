@@ -9,16 +9,15 @@ use std::future::ready;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use coel_common::rounding::WireMode;
+use coel_common::router::Route;
 use coel_gossip::{Frame, Incoming, PeerId, Protocol};
-use coel_model::nn::rounding::WireMode;
-use coel_model::nn::router::Route;
 use coel_os::sync::lock;
-use coel_placement::internal::EntryTokens;
+use coel_placement::{EntryTokens, HomeReport, RecentTraffic, RoutingWindow, SpeedReport, WayReport, Written};
 use coel_store::{Deployment, ExpertId, ModelId, NodeId, Split, cbor};
 
 use crate::mesh::rpc::fan_out;
 use crate::mesh::{MeshView, ModelView};
-use crate::placement::{HomeReport, RecentTraffic, RoutingWindow, SpeedReport, WayReport, Written};
 use crate::util::beat::sleep;
 use crate::util::ids;
 
@@ -37,7 +36,7 @@ const NEW_MEMBER_PERIOD: Duration = Duration::from_millis(250);
 
 /// The expert usage of this home's tokens. Clones are cheap and share their state.
 #[derive(Debug, Clone, Default)]
-pub struct OwnTraffic(Arc<Mutex<Own>>);
+pub(crate) struct OwnTraffic(Arc<Mutex<Own>>);
 
 #[derive(Debug)]
 struct Own {

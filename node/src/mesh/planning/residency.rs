@@ -4,9 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_gossip::{Liveness, PeerId};
-use coel_store::internal::MeshState;
-use coel_store::{ModelId, NodeId};
+use coel_base::system::run_blocking;
+use coel_gossip::PeerId;
+use coel_gossip::membership::liveness::Liveness;
+use coel_placement::models::ModelPlanner;
+use coel_store::{MeshState, ModelId, NodeId};
 use tokio::sync::watch::Receiver;
 use tokio::time::sleep;
 use tracing::info;
@@ -14,9 +16,7 @@ use tracing::info;
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::MeshView;
 use crate::mesh::advert::models::ModelAdverts;
-use crate::placement::models::ModelPlanner;
 use crate::util::beat;
-use crate::util::system::run_blocking;
 
 /// Delay after a failed update. It is skipped if the residency has changed since the update was planned.
 const RETRY: Duration = Duration::from_millis(250);

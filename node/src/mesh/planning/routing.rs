@@ -9,19 +9,18 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coel_base::system::run_blocking;
 use coel_gossip::{Frame, Incoming, Protocol};
 use coel_model::serve::engine::Engine;
-use coel_placement::internal::routing_base;
+use coel_placement::{RoutingBase, RoutingTracker, RoutingWindow, routing_base};
 use coel_store::{ModelId, NodeId, cbor};
 use tracing::{info, warn};
 
 use super::reports::{ModelMeasurements, OwnTraffic};
 use crate::mesh::ModelView;
 use crate::mesh::rpc::fan_out;
-use crate::placement::{RoutingBase, RoutingTracker, RoutingWindow};
 use crate::util::beat::sleep;
 use crate::util::ids;
-use crate::util::system::run_blocking;
 
 /// The largest window: five bytes for each of 200,000 experts.
 const BYTES_MAX: usize = 1 << 20;

@@ -5,16 +5,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use coel_gossip::{PeerId, PeerView};
-use coel_store::internal::MeshState;
-use coel_store::{ModelId, NodeId};
+use coel_placement::Liveness;
+use coel_placement::budget::Offer;
+use coel_store::{MeshState, ModelId, NodeId};
 use tokio::sync::watch;
 
 use super::rest::WatcherRest;
 use super::{MeshView, liveness};
-use crate::budget::Offer;
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::membership::releases::Releases;
-use crate::placement::Liveness;
 
 impl MeshView {
     /// Subscribes to changes of the view.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_placement::internal::PlanFacts;
+use coel_placement::PlanFacts;
 use coel_store::NodeId;
 
 use crate::mesh::ModelView;

@@ -29,13 +29,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use coel_common::rounding::WireMode;
 use coel_gossip::{Handle, PeerId, PeerView};
-use coel_model::internal::disk::PromptCache;
-use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::{KlBudget, WireCosts};
-use coel_placement::internal::MembershipFacts;
-use coel_store::internal::MeshState;
-use coel_store::{ExpertId, Log, ModelId, NodeId, Placement, Precision};
+use coel_model::serve::disk::PromptCache;
+use coel_placement::budget::Offer;
+use coel_placement::{HomeReport, Liveness, MemberFacts, MembershipFacts};
+use coel_store::{ExpertId, Log, MeshState, ModelId, NodeId, Placement, Precision};
 use tokio::sync::watch;
 
 pub use self::changes::Changes;
@@ -48,9 +48,7 @@ use super::keys::KeyUses;
 use super::local::Local;
 use super::membership::exclusion::ExclusionReason;
 use super::membership::releases::{OtherRelease, Releases};
-use crate::budget::Offer;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
-use crate::placement::{HomeReport, Liveness, MemberFacts};
 use crate::util::ids;
 
 type Reports = Arc<BTreeMap<NodeId, HomeReport>>;
@@ -432,8 +430,8 @@ fn member_facts(state: &MeshState, adverts: &Adverts) -> BTreeMap<NodeId, Member
 
 pub(super) fn liveness(view: &PeerView) -> Liveness {
     match view.liveness {
-        coel_gossip::Liveness::Up => Liveness::Up,
-        coel_gossip::Liveness::Suspect => Liveness::Suspect,
-        coel_gossip::Liveness::Down => Liveness::Down,
+        coel_gossip::membership::liveness::Liveness::Up => Liveness::Up,
+        coel_gossip::membership::liveness::Liveness::Suspect => Liveness::Suspect,
+        coel_gossip::membership::liveness::Liveness::Down => Liveness::Down,
     }
 }

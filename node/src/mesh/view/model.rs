@@ -4,23 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
 
+use coel_common::rounding::WireMode;
 use coel_gossip::PeerView;
 use coel_model::lossy::{LossyCosts, LossySettings, Reduction};
-use coel_model::nn::rounding::WireMode;
 use coel_model::nn::wire_costs::WireCosts;
 use coel_os::sync::lock;
-use coel_placement::internal::{PlanFacts, mesh_context};
-use coel_store::internal::{MeshState, ModelSnapshot};
-use coel_store::{Command, ModelId, NodeId, Outcome, Resident};
+use coel_placement::budget::Offer;
+use coel_placement::models::contexts::mesh_context;
+use coel_placement::{HomeReport, Liveness, ModelFacts, PlanFacts};
+use coel_store::{Command, MeshState, ModelId, ModelSnapshot, NodeId, Outcome, Resident};
 use tokio::sync::watch;
 
 use super::models::Adverts;
 use super::{Changes, MeshView, member_facts};
-use crate::budget::Offer;
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::advert::{Basis, ModelAdvert};
 use crate::mesh::{ModelOffer, PROPOSE_DEADLINE, ProposalError};
-use crate::placement::{HomeReport, Liveness, ModelFacts};
 use crate::util::ids;
 
 /// One model in the mesh. Cloning is cheap.

@@ -3,15 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use coel_gossip::PeerView;
-use coel_placement::internal::ResidencyFacts;
-use coel_placement::internal::encoders::EncoderNode;
+use coel_placement::Liveness;
+use coel_placement::encoders::schedule::EncoderNode;
+use coel_placement::models::{NodeBudget, NodeFacts, ResidencyFacts};
 use coel_store::{ModelId, NodeId};
 
 use super::liveness;
 use crate::mesh::MeshView;
 use crate::mesh::advert::{EncoderAdvert, ModelAdvert, activity, printable_problem};
-use crate::placement::Liveness;
-use crate::placement::models::{NodeBudget, NodeFacts};
 use crate::util::ids;
 
 /// Each member's liveness, and its advert for one model if it has sent one.
@@ -176,6 +175,6 @@ impl MeshView {
         if self.registry().is_unread(id) || self.mesh().is_embedder(id) {
             return None;
         }
-        coel_placement::internal::obstacle(&self.inputs_for(id), id)
+        coel_placement::models::outlook::obstacle(&self.inputs_for(id), id)
     }
 }

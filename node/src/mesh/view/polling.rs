@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use coel_gossip::Liveness;
+use coel_gossip::membership::liveness::Liveness;
 use tokio::sync::watch::Receiver;
 
 use crate::mesh::{MeshView, ModelView};

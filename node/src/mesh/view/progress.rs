@@ -5,16 +5,16 @@ use std::fmt;
 use std::time::Duration;
 
 use coel_base::text::single_line;
+use coel_placement::Liveness;
+use coel_placement::size::Size;
 use coel_store::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::liveness;
 use crate::catalog::progress::{Phase, Unit};
 use crate::catalog::work::{Purpose, Step, TRANSFERRING, time_left};
-use crate::config::Size;
 use crate::mesh::advert::work::shown;
 use crate::mesh::{MeshView, ModelView};
-use crate::placement::Liveness;
 
 /// Separates a reason for waiting from the steps in progress.
 const PROGRESS_SEPARATOR: &str = "; now ";

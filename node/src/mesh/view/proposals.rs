@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coel_placement::Liveness;
 use coel_store::{Command, NodeId, Outcome, ProposeError};
 use futures::future::BoxFuture;
 
@@ -10,7 +11,6 @@ use super::{MeshView, liveness};
 use crate::mesh::consensus::divergence::{explain, parted_from_voter};
 use crate::mesh::consensus::quorum::Quorum;
 use crate::mesh::{PROPOSE_DEADLINE, ProposalError, advert};
-use crate::placement::Liveness;
 use crate::util::ids;
 
 /// A commit normally takes less than this, unless the leader or the quorum is lost.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use coel_os::sync::lock;
-use coel_placement::internal::encoders::{Lane, Pace};
+use coel_placement::encoders::pace::{Lane, Pace};
 
 /// The interval at which paused work checks whether it may continue.
 const POLL: Duration = Duration::from_millis(50);

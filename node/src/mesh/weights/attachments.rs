@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use coel_store::internal::{MeshState, Ranges};
-use coel_store::{Attachment, BlobEntry, BlobId, FullDisk, ModelId, Update};
+use coel_store::{Attachment, BlobEntry, BlobId, FullDisk, MeshState, ModelId, Ranges, Update};
 use coel_transfer::fetch::FetchError;
 use tokio::time::sleep;
 use tracing::debug;

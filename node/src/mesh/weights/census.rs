@@ -8,9 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use coel_base::system::run_blocking;
 use coel_gossip::membership::overlay::FULL_MAX;
-use coel_store::internal::EncoderEntry;
-use coel_store::{BlobId, Bounds, Holdings, MeshId, ModelId, NodeId, cbor, replace_file};
+use coel_os::process::trim_heap;
+use coel_placement::Liveness;
+use coel_store::{BlobId, Bounds, EncoderEntry, Holdings, MeshId, ModelId, NodeId, cbor, replace_file};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -20,9 +22,7 @@ use crate::catalog::encoders::census_id;
 use crate::catalog::inventory::replicas::{Contents, DiskFacts, MemberDisk, ReplicationPlan, Stored, Worth, plan};
 use crate::mesh::advert::ModelAdvert;
 use crate::mesh::{MeshView, now_ms};
-use crate::placement::Liveness;
 use crate::util::scale;
-use crate::util::system::{run_blocking, trim_heap};
 
 const FILE: &str = "disks.cbor";
 /// Enough for the longest adverts of a thousand members.

@@ -8,14 +8,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_model::internal::EmbeddingTokenizer;
-use coel_model::weights::error::LoadError;
-use coel_model::weights::internal::Resident;
-use coel_model::weights::tensors::Tensors;
-use coel_store::internal::{EncoderEntry, MeshState, blob_changes, spare_room_bytes, standing};
-use coel_store::{BlobEntry, BlobId, Blobs, ModelId};
+use coel_base::system::run_blocking;
+use coel_model::text::embedding::EmbeddingTokenizer;
+use coel_os::mapping::Resident;
+use coel_placement::Liveness;
+use coel_placement::budget::Limits;
+use coel_placement::size::Size;
+use coel_store::stamps::standing;
+use coel_store::{BlobEntry, BlobId, Blobs, EncoderEntry, MeshState, ModelId, blob_changes, spare_room_bytes};
 use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Priority, Source};
+use coel_weights::error::LoadError;
+use coel_weights::tensors::Tensors;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{debug, info};
@@ -25,11 +29,8 @@ use super::quota::Disk;
 use crate::catalog::cloud::CloudModels;
 use crate::catalog::encoder_files::{EncoderError, Files, tokenizer};
 use crate::catalog::encoders::{EncoderDisk, census_id, write_note};
-use crate::config::{Limits, Size};
 use crate::mesh::MeshView;
-use crate::placement::Liveness;
 use crate::util::beat;
-use crate::util::system::run_blocking;
 
 /// The minimum interval between two scans of a disk that keeps changing.
 const SCAN_PERIOD: Duration = Duration::from_secs(1);

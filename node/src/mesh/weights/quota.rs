@@ -7,9 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use coel_base::system::run_blocking;
 use coel_gossip::PeerId;
-use coel_store::internal::MeshState;
-use coel_store::{BlobId, Blobs, Manifest, ModelId, NodeId, Precision, Update};
+use coel_placement::size::Size;
+use coel_store::{BlobId, Blobs, Manifest, MeshState, ModelId, NodeId, Precision, Update};
 use coel_transfer::fetch::Fetcher;
 use futures::future::join_all;
 use tracing::info;
@@ -22,10 +23,8 @@ use crate::catalog::inventory::parts::{ModelPart, stored_precision};
 use crate::catalog::inventory::share::DiskShare;
 use crate::catalog::inventory::spare::WeightFile;
 use crate::catalog::registry::{ModelMeta, ModelRegistry};
-use crate::config::Size;
 use crate::mesh::MeshView;
 use crate::util::ids;
-use crate::util::system::run_blocking;
 
 /// Offers and evictions move in steps of `budget / STEPS`, because each change costs a replan or a round of peer
 /// queries.

@@ -1,10 +1,10 @@
 //! Finds the weights that exist on one disk only, for `status`, `doctor` and `weights ls`.
 
+use coel_placement::size::Size;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::inventory::replicas::MemberDisk;
-use crate::config::Size;
 use crate::mesh::MeshView;
 
 /// The most parts that a message lists.

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use coel_model::budget::inventory::range_needs;
-use coel_model::weights::parts::PartKind;
-use coel_store::internal::{MeshState, Nesting};
-use coel_store::{Deployment, ExpertId, ModelId, NodeId, Slice, Slot, Stage};
+use coel_common::inventory::range_needs;
+use coel_placement::ids::to_store;
+use coel_placement::{Liveness, MemberFacts};
+use coel_store::{Deployment, ExpertId, MeshState, ModelId, Nesting, NodeId, Slice, Slot, Stage};
 use coel_transfer::sources::{BlobSource, Likelihood, Place, Source, reads_cloud};
+use coel_weights::parts::PartKind;
 
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::{MeshView, now_ms};
-use crate::placement::{Liveness, MemberFacts};
 use crate::util::ids;
 
 /// The key from which nodes derive whose turn it is to download the trunk. Each expert has its own key.
@@ -54,7 +54,7 @@ impl MeshView {
         let deployment = current.deployment(meta.id);
         let is_split_by_layers = || planned_stages(deployment).next().is_some();
         match part {
-            PartKind::Expert(expert) => self.blob_sources(state, meta.id, Some((ids::to_store(*expert), slice))),
+            PartKind::Expert(expert) => self.blob_sources(state, meta.id, Some((to_store(*expert), slice))),
             // Nodes may load different rungs of a ladder's trunk, so each reads the cloud without waiting for its turn.
             PartKind::Trunk { .. } if meta.sizes.is_ladder() => {
                 let cloud = self.cloud_turn(state, meta.id, Some(slice), TRUNK, BTreeSet::new());

@@ -7,8 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use coel_store::internal::{MeshState, ModelRecord};
-use coel_store::{ModelId, NodeId, NodeLabels, Placement, Stages};
+use coel_store::{MeshState, ModelId, ModelRecord, NodeId, NodeLabels, Placement, Stages};
 use serde::Serialize;
 
 use super::parts::{Machine, Presence};

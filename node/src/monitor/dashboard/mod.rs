@@ -19,9 +19,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
+use coel_api::service::Overview;
 use coel_os::sync::lock;
-use coel_store::internal::MeshState;
-use coel_store::{ModelId, NodeId};
+use coel_store::{MeshState, ModelId, NodeId};
+use history::{History, Snapshot};
+use parts::{Facts, Machine, Presence};
+use polls::{Polled, Weights};
+use speeds::Speeds;
+use stats::{ExpertStats, NodeStats, StatsSource};
 use tokio::sync::{Notify, watch};
 
 use crate::deployment::{LocalDeployment, LocalDeployments};
@@ -29,12 +34,6 @@ use crate::mesh::view::polling::Pace;
 use crate::mesh::{MeshView, now_ms};
 use crate::monitor::status::{PlacementDetails, Selected, StatusSource, budget_bytes, role_of};
 use crate::util::ids;
-use coel_api::service::Overview;
-use history::{History, Snapshot};
-use parts::{Facts, Machine, Presence};
-use polls::{Polled, Weights};
-use speeds::Speeds;
-use stats::{ExpertStats, NodeStats, StatsSource};
 
 /// Update interval.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -45,7 +44,7 @@ const EXPERTS_PERIOD: Duration = Duration::from_secs(10);
 
 /// Publishes the overview. Clones are cheap and share the same channels.
 #[derive(Debug, Clone, Default)]
-pub struct Dashboard(Arc<Shown>);
+pub(crate) struct Dashboard(Arc<Shown>);
 
 type Channel = watch::Sender<Arc<Overview>>;
 

@@ -18,21 +18,20 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use coel_api::service::{Audience, Overview, Readiness};
 use coel_gossip::PeerView;
-use coel_store::internal::{MeshState, ModelRecord};
-use coel_store::{Member, ModelId, NodeId, Placement, Precision, Replica};
+use coel_placement::budget::Offer;
+use coel_store::{Member, MeshState, ModelId, ModelRecord, NodeId, Placement, Precision, Replica};
 use serde::Serialize;
 use serde_json::json;
 
 use super::history::History;
 use super::stats::{ExpertStats, NodeStats, Tier};
-use crate::budget::Offer;
 use crate::catalog::imports::ImportProgress;
 use crate::deployment::ModelSummary;
 use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::role::Role;
 use crate::monitor::status::{DeploymentStatus, HopStatus, MoveStatus, NodeAllowance, PlacementDetails, record_of};
-use coel_api::service::{Audience, Overview, Readiness};
 
 /// A layer's live routing counts replace those from calibration once they average this many per expert.
 const CHOICES_PER_EXPERT: u64 = 4;
@@ -55,9 +54,9 @@ impl Presence {
     /// The presence of another machine.
     pub fn of(peer: Option<&PeerView>) -> Self {
         match peer.map(|peer| peer.liveness) {
-            Some(coel_gossip::Liveness::Up) => Self::Up,
-            Some(coel_gossip::Liveness::Suspect) => Self::Suspect,
-            Some(coel_gossip::Liveness::Down) => Self::Down,
+            Some(coel_gossip::membership::liveness::Liveness::Up) => Self::Up,
+            Some(coel_gossip::membership::liveness::Liveness::Suspect) => Self::Suspect,
+            Some(coel_gossip::membership::liveness::Liveness::Down) => Self::Down,
             None => Self::Unheard,
         }
     }
@@ -265,15 +264,14 @@ fn uses(
 mod tests {
     use std::collections::BTreeSet;
 
-    use coel_model::serve::ledger::Ledger;
+    use coel_common::ledger::Ledger;
     use coel_store::{Cause, Epoch, ExpertId, Model, Move, Peer};
     use serde_bytes::ByteBuf;
     use serde_json::Value;
 
     use super::super::history::Snapshot;
-    use crate::monitor::role::Condition;
-
     use super::*;
+    use crate::monitor::role::Condition;
 
     const A: NodeId = NodeId(1);
     const B: NodeId = NodeId(2);

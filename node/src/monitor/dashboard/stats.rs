@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coel_base::metrics::Metrics;
+use coel_common::ledger::Ledger;
 use coel_gossip::{Frame, Incoming, Protocol};
-use coel_model::serve::ledger::Ledger;
+use coel_placement::ids::to_store;
 use coel_store::{ExpertId, ModelId, NodeId, cbor};
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -21,8 +23,6 @@ use crate::mesh::planning::reports::OwnTraffic;
 use crate::mesh::rpc::fan_out;
 use crate::mesh::{MeshView, now_ms};
 use crate::monitor::status::total_ledger;
-use crate::util::ids;
-use crate::util::metrics::Metrics;
 
 /// Maximum response size: two bytes for each of 500 experts in 1000 layers.
 const BYTES_MAX: usize = 1 << 20;
@@ -166,7 +166,7 @@ impl ModelStats {
         let paged = self.loaded.paged();
         let tiers = paged.iter().map(|&expert| (expert, Tier::Disk));
         // An expert on disk may also have a copy on the GPU, which takes precedence.
-        let tiers = tiers.chain(on_gpu.map(|expert| (ids::to_store(expert), Tier::Gpu)));
+        let tiers = tiers.chain(on_gpu.map(|expert| (to_store(expert), Tier::Gpu)));
         ExpertStats::new(&self.traffic.uses(), tiers)
     }
 }
@@ -185,7 +185,7 @@ pub(crate) async fn serve_models(incoming: Incoming, deployments: LocalDeploymen
 
 /// The clock offset of each responding member in milliseconds, positive if its clock is ahead of this node's. The
 /// magnitude is a lower bound, because any difference that network delay could explain is left out.
-pub async fn clock_offsets(view: &MeshView) -> BTreeMap<NodeId, i64> {
+pub(crate) async fn clock_offsets(view: &MeshView) -> BTreeMap<NodeId, i64> {
     let asked = now_ms();
     let answers = fan_out::ask(view, PROTOCOL, |_| Bytes::new(), DEADLINE).await;
     let answered = now_ms();

@@ -2,15 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_model::internal::USER_TEMPLATE;
-use coel_store::internal::{MeshState, RetainedEntry};
+use coel_model::text::chat::sources::USER_TEMPLATE;
+use coel_placement::size::Size;
 use coel_store::{
-    Assignment, Attachment, Command, ExpertId, Layout, ModelDetails, ModelId, Move, NodeId, NodeLabels, Precision,
-    ResidencyChange, Stage, TokenHash, Update, Wish,
+    Assignment, Attachment, Command, ExpertId, Layout, MeshState, ModelDetails, ModelId, Move, NodeId, NodeLabels,
+    Precision, ResidencyChange, RetainedEntry, Stage, TokenHash, Update, Wish,
 };
 
 use super::replicas::{changes, experts};
-use crate::config::Size;
 use crate::monitor::status::MoveStatus;
 use crate::util::rung_names::RungNames;
 

@@ -4,18 +4,17 @@
 //! text of import errors are left out, because they are secrets or may quote one. Names are not escaped here.
 
 mod effect;
-pub(crate) mod replicas;
+pub mod replicas;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 
-use coel_store::internal::{Content, RetainedEntry};
-use coel_store::{Command, ModelId, NodeId, Update};
+use coel_store::{Command, Content, ModelId, NodeId, RetainedEntry, Update};
+use effect::Describer;
 use serde::{Deserialize, Serialize};
 
 use super::role::{Condition, Role};
-use effect::Describer;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HistoryEntry {

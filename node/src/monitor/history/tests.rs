@@ -1,9 +1,8 @@
-use coel_model::internal::USER_TEMPLATE;
+use coel_model::text::chat::sources::USER_TEMPLATE;
 use coel_store::Precision::{Exact, Q4, Q8};
-use coel_store::internal::{ApiKey, MeshState, Replay};
 use coel_store::{
-    Attachment, Cause, Command, Epoch, ExpertId, Member, Model, ModelDetails, ModelId, Move, Precision, TokenHash,
-    Update,
+    ApiKey, Attachment, Cause, Command, Epoch, ExpertId, Member, MeshState, Model, ModelDetails, ModelId, Move,
+    Precision, Replay, TokenHash, Update,
 };
 
 use super::*;

@@ -5,11 +5,10 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use coel_pipeline::Route;
-use coel_store::internal::MeshState;
-use coel_store::{Deployment, NodeId, Precision, Slot, Split, Stages};
+use coel_placement::budget::StageOffer;
+use coel_store::{Deployment, MeshState, NodeId, Precision, Slot, Split, Stages};
 use serde::{Deserialize, Serialize};
 
-use crate::budget::StageOffer;
 use crate::deployment::hosting::Loaded;
 use crate::deployment::stages;
 use crate::mesh::ModelView;

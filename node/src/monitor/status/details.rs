@@ -4,13 +4,11 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::internal::MeshState;
-use coel_store::internal::ModelRecord;
-use coel_store::{Cause, ModelId, NodeId, Slot};
+use coel_placement::size::Size;
+use coel_store::{Cause, MeshState, ModelId, ModelRecord, NodeId, Slot};
 use serde::{Deserialize, Serialize};
 
 use super::{MoveStatus, budget_bytes, record_of};
-use crate::config::Size;
 use crate::mesh::MeshView;
 use crate::util::ids;
 use crate::util::rung_names::{RungNames, source_type};

@@ -1,9 +1,9 @@
 //! A node's memory, summed over its devices and for each of them.
 
-use coel_model::serve::ledger::Ledger;
+use coel_common::ledger::Ledger;
+use coel_placement::budget::{Offer, StageOffer};
 use serde::{Deserialize, Serialize};
 
-use crate::budget::{Offer, StageOffer};
 use crate::deployment::hosting::Loaded;
 
 /// A device of this node that runs layers.

@@ -5,7 +5,8 @@
 use std::collections::BTreeMap;
 
 use coel_api::service::{ModelInfo, Readiness};
-use coel_model::serve::ledger::Ledger;
+use coel_base::system::ProcessLimits;
+use coel_common::ledger::Ledger;
 use coel_store::{Bounds, NodeId, Preference};
 use serde::{Deserialize, Serialize};
 
@@ -16,7 +17,6 @@ use super::{
 use crate::catalog::imports::ImportProgress;
 use crate::mesh::view::progress::{WorkKind, WorkStatus};
 use crate::mesh::weights::single_copies::SingleCopy;
-use crate::util::system::ProcessLimits;
 
 /// A node's view of itself, the mesh and one selected model, as `coel status --json` prints it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

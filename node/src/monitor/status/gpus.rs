@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use coel_model::internal::DraftModel;
+use coel_model::speculation::draft_model::DraftModel;
 use serde::{Deserialize, Serialize};
 
 use crate::deployment::LocalDeployments;

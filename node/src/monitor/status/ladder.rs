@@ -1,7 +1,6 @@
 //! The rungs at which a ladder's experts are served, and warnings about stalled upgrades.
 
-use coel_store::internal::MeshState;
-use coel_store::{NodeId, Replica};
+use coel_store::{MeshState, NodeId, Replica};
 use serde::{Deserialize, Serialize};
 
 use super::Counts;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use coel_gossip::Liveness;
+use coel_gossip::membership::liveness::Liveness;
 use coel_gossip::membership::overlay::FULL_MAX;
-use coel_store::internal::MeshState;
+use coel_store::MeshState;
 
 use crate::mesh::advert::{has_lost_log, log_of};
 use crate::mesh::{MeshView, now_ms};

@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
-use coel_gossip::{Liveness, Path, PeerView};
-use coel_placement::internal::{AUTO_DISK_BYTES, PlanFacts};
-use coel_store::internal::MeshState;
-use coel_store::{Member, ModelId, NodeId, Placement, Precision};
+use coel_gossip::membership::liveness::Liveness;
+use coel_gossip::{Path, PeerView};
+use coel_placement::PlanFacts;
+use coel_placement::budget::{AUTO_DISK_BYTES, Offer};
+use coel_store::{Member, MeshState, ModelId, NodeId, Placement, Precision};
 use serde::{Deserialize, Serialize};
 
 use super::devices::budget_bytes;
 use super::paging::StagedNode;
 use super::{Ages, Counts, DeploymentStatus, Selected, StatusSource, record_of};
-use crate::budget::Offer;
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::MeshView;
 use crate::mesh::membership::releases::OtherRelease;

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use coel_base::internal::MemoryUse;
-use coel_model::internal::DraftModel;
+use coel_base::memory::MemoryUse;
+use coel_base::metrics::Metrics;
+use coel_model::speculation::draft_model::DraftModel;
+use coel_model::system::resident_bytes;
+use coel_placement::size::Size;
 use serde::{Deserialize, Serialize};
 
-use crate::config::Size;
 use crate::deployment::LocalDeployments;
-use crate::util::metrics::Metrics;
-use crate::util::system::resident_bytes;
 
 /// No figure is clamped to the budget. All are empty for a node of an older release.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

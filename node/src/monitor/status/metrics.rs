@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use coel_base::metrics::{LoadMetrics, Metrics, ModelFigures};
 use coel_store::ModelId;
 
 use super::{GossipStatus, MemoryStatus, PlacementDetails, record_of};
@@ -9,7 +10,6 @@ use crate::deployment::generation::meter;
 use crate::deployment::hosting::Loaded;
 use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::mesh::MeshView;
-use crate::util::metrics::{LoadMetrics, Metrics, ModelFigures};
 
 /// Updates the metrics of a node with any number of models.
 pub(crate) fn update_node_metrics(deployments: &LocalDeployments, metrics: &Metrics) {

@@ -20,37 +20,34 @@ mod paging;
 mod plan;
 mod report;
 pub(crate) mod unused;
-pub(crate) mod warnings;
+pub mod warnings;
 
 use std::collections::BTreeMap;
 
-use coel_model::nn::rounding::WireMode;
-use coel_store::internal::{MeshState, ModelRecord};
-use coel_store::{ExpertId, ModelId, NodeId, Precision};
-use serde::{Deserialize, Serialize};
-
-pub use crate::catalog::progress::Unit;
-pub use crate::deployment::adapters::{AdapterStatus, VersionStatus};
-pub use crate::deployment::{ModelShare, ModelState, ModelSummary};
-pub use crate::mesh::view::progress::{WorkKind, WorkStatus};
-pub use crate::monitor::role::{Role, RoleKind};
-pub use crate::util::rung_names::RungNames;
-pub use deployment::{DeploymentStatus, HopStatus, PendingStatus, StageState, StageStatus};
-pub use details::{MeasuredSpeed, NodeAllowance, PlacementDetails};
-pub use devices::DeviceStatus;
+use coel_common::rounding::WireMode;
+use coel_store::{ExpertId, MeshState, ModelId, ModelRecord, NodeId, Precision};
+pub use deployment::{DeploymentStatus, HopStatus, StageState};
+pub(crate) use deployment::{PendingStatus, StageStatus};
+pub(crate) use details::{NodeAllowance, PlacementDetails};
+use devices::DeviceStatus;
 pub(crate) use devices::{budget_bytes, total_ledger};
 pub use document::{OwnFigures, StatusDocument};
-pub use gossip::GossipStatus;
-pub use gpus::GpuFallback;
-pub use ladder::LadderStatus;
+pub(crate) use gossip::GossipStatus;
+pub(crate) use gpus::GpuFallback;
+pub(crate) use ladder::LadderStatus;
 pub use members::MemberStatus;
 pub(crate) use members::role_of;
-pub use memory::MemoryStatus;
+use memory::MemoryStatus;
 pub(crate) use metrics::update_node_metrics;
-pub use models::RemovalStatus;
-pub use moves::{Handover, MoveStatus};
-pub use plan::PlanDocument;
+pub(crate) use models::RemovalStatus;
+pub use moves::MoveStatus;
+pub(crate) use plan::PlanDocument;
 pub(crate) use report::{Selected, StatusSource};
+use serde::{Deserialize, Serialize};
+
+use crate::deployment::adapters::AdapterStatus;
+pub(crate) use crate::deployment::{ModelState, ModelSummary};
+use crate::util::rung_names::RungNames;
 
 /// The record of `model`. Without a model, it has the settings that the first one will get.
 pub(crate) fn record_of(state: &MeshState, model: Option<ModelId>) -> &ModelRecord {

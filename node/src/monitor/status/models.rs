@@ -3,16 +3,15 @@
 use std::collections::BTreeMap;
 
 use coel_api::service::ModelInfo;
-use coel_model::serve::ledger::Ledger;
-use coel_store::NodeId;
-use coel_store::internal::MeshState;
+use coel_base::metrics::Metrics;
+use coel_common::ledger::Ledger;
+use coel_store::{MeshState, NodeId};
 use serde::{Deserialize, Serialize};
 
 use super::devices::{sum_ledgers, total_ledger};
 use super::report::model_info;
 use super::{GpuFallback, MemoryStatus, ModelSummary};
 use crate::deployment::{LocalDeployment, LocalDeployments};
-use crate::util::metrics::Metrics;
 
 /// A model that has been removed from the mesh, but not yet from every disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

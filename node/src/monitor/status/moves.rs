@@ -2,10 +2,9 @@
 
 use std::fmt;
 
+use coel_placement::size::Size;
 use coel_store::{Cause, Move, NodeId};
 use serde::{Deserialize, Serialize};
-
-use crate::config::Size;
 
 /// The effects and cause of one placement change on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,10 +1,10 @@
 //! Computes the bytes of experts that a node must page from disk when the model is split by layers. Pure.
 
-use coel_model::kernels::kv::KvPrecision;
+use coel_kernels::kv::KvPrecision;
+use coel_placement::budget::{ModelSizes, Offer, StageOffer};
 use coel_store::{NodeId, Placement, Precision};
 
 use super::DeploymentStatus;
-use crate::budget::{ModelSizes, Offer, StageOffer};
 
 /// A member of a mesh that has stages.
 pub(super) struct StagedNode<'a> {

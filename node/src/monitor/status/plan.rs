@@ -1,10 +1,10 @@
 //! The type of a running mesh's plan.
 
+use coel_placement::{PipelinePlan, Proposal};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::PlacementDetails;
-use crate::placement::{PipelinePlan, Proposal};
 
 /// The document of `coel plan --json` for a running mesh.
 #[derive(Debug, Serialize, Deserialize)]

@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use coel_api::service::{ModelInfo, Readiness};
-use coel_model::nn::rounding::WireMode;
+use coel_base::metrics::Metrics;
+use coel_base::system::ProcessLimits;
+use coel_common::rounding::WireMode;
 use coel_model::nn::wire_costs::WireCosts;
-use coel_store::internal::MeshState;
-use coel_store::{Blobs, ModelId, Placement};
+use coel_placement::budget::Limits;
+use coel_store::{Blobs, MeshState, ModelId, Placement};
 use coel_transfer::fetch::Fetcher;
 
 use super::devices::devices;
@@ -20,7 +22,6 @@ use super::{
     Counts, DeploymentStatus, GossipStatus, LadderStatus, MemberStatus, OwnFigures, PlacementDetails, ReplicaStatus,
     StatusDocument, WireStatus, expert_key, record_of,
 };
-use crate::budget::Limits;
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::ModelRegistry;
 use crate::deployment::hosting::Loaded;
@@ -30,8 +31,6 @@ use crate::mesh::consensus::divergence::explain;
 use crate::mesh::membership::readmission::lost_decisions;
 use crate::mesh::weights::single_copies::SingleCopy;
 use crate::mesh::{MeshView, ModelView, Quorum};
-use crate::util::metrics::Metrics;
-use crate::util::system::ProcessLimits;
 
 /// The node's handles from which the status document is built.
 #[derive(Clone)]

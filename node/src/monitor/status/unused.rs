@@ -1,6 +1,6 @@
 //! The lossy settings that have no effect in the present layout. Pure.
 
-use coel_model::nn::rounding::WireMode;
+use coel_common::rounding::WireMode;
 
 use crate::config::NodeConfig;
 

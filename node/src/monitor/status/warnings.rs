@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use coel_store::internal::MeshState;
-use coel_store::{FullDisk, NodeId, NodeLabels};
+use coel_store::{FullDisk, MeshState, NodeId, NodeLabels};
+use coel_transfer::watch::Distrusted;
 
 use crate::mesh::Quorum;
 use crate::mesh::consensus::divergence::A_PERSON_DECIDES;
-use coel_transfer::watch::Distrusted;
 
 /// The words after a source's name in the warning that its weights do not match the manifest.
 pub const SENT_WRONG_WEIGHTS: &str = "sent wrong weights";

@@ -9,13 +9,12 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use coel_model::tools::assembly::{Assembly, INDEX, pieces};
-use coel_model::weights::input::{self, target};
 use coel_os::durable;
 use coel_os::file::{FileExt, Stamp, folder_lock};
-use coel_store::internal::reclaim_space;
-use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, free_disk_bytes, replace_file};
+use coel_placement::size::Size;
+use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, free_disk_bytes, reclaim_space, replace_file};
+use coel_weights::input::{self, target};
 
-use crate::config::Size;
 use crate::weights::details::ExportedFile;
 
 /// Suffix of an incomplete weight file.

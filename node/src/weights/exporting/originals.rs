@@ -5,10 +5,11 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
+use coel_base::system::run_blocking;
 use coel_model::tools::assembly::{Assembly, Run, WeightFile};
 use coel_os::file::Stamp;
-use coel_store::internal::EncoderEntry;
-use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, ModelDetails, free_disk_bytes};
+use coel_placement::size::Size;
+use coel_store::{BlobEntry, BlobId, Blobs, CHUNK_BYTES, EncoderEntry, ModelDetails, free_disk_bytes};
 
 use super::folder::{PARTIAL, explain};
 use super::{Stock, fetch};
@@ -16,8 +17,6 @@ use crate::catalog::encoders::read_note;
 use crate::catalog::frame::{LENGTH_BYTES, Layout, OriginalFile};
 use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::records;
-use crate::config::Size;
-use crate::util::system::run_blocking;
 
 /// The reason that the original files cannot be written.
 #[derive(Debug, thiserror::Error)]

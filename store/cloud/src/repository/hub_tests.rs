@@ -1,6 +1,6 @@
 use super::tests::{WEIGHTS, WEIGHTS_BYTES, checkpoint, limits, weights};
 use super::*;
-use crate::internal::{damage, list_hashes};
+use crate::testing::controls::{damage, list_hashes};
 use crate::testing::{COMMIT, EXPIRED_TOKEN, Fault, Hub};
 use std::fs;
 use std::path::PathBuf;

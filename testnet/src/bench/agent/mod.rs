@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use coel_model::text::model::TextModel;
-use coel_model::weights::checkpoint::Checkpoint;
 use coel_node::cli::console::note;
 use coel_store::Precision;
+use coel_weights::checkpoint::Checkpoint;
 use serde_json::json;
 
 use self::results::{Cost, Results, Speeds};

@@ -160,7 +160,7 @@ impl Script {
     fn record_turn(&mut self, chat: &Conversation) -> Result<()> {
         // The least possible is that of the prompts which a node renders by default.
         let mut rendered = chat.clone();
-        coel_node::internal::set_history_switches(&mut rendered, true);
+        coel_api::http::thinking::set_history_switches(&mut rendered, true);
         let prompt = self.text.chat_prompt(&rendered)?;
         let needed = prompt.len() + REPLY_TOKENS;
         let context = self.context_tokens;

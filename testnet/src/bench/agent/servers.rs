@@ -4,10 +4,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use coel_model::budget::footprint::Footprint;
-use coel_model::nn::batch::CHUNK_ROWS;
+use coel_common::CHUNK_ROWS;
+use coel_common::footprint::Footprint;
+use coel_node::control::models::await_model;
 use coel_node::import::Until;
-use coel_node::internal::await_model;
 use coel_store::Split;
 
 use crate::bench::full_size::machine::evict;

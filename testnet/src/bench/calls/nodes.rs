@@ -4,10 +4,10 @@ use std::io::Write;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use coel_model::weights::checkpoint::Checkpoint;
-use coel_model::weights::packed::Encoding;
 use coel_node::import::Until;
 use coel_store::Precision;
+use coel_weights::checkpoint::Checkpoint;
+use coel_weights::packed::Encoding;
 use serde_json::json;
 
 use crate::bench::rig::{Link, Rig, two_cores};
@@ -17,9 +17,8 @@ use crate::checkpoint::synthetic;
 use crate::cluster::client::Client;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::node::{Node, NodeSpec, Start};
-use crate::cluster::requests;
 use crate::cluster::stages::{self, Goal, MODEL};
-use crate::cluster::steps;
+use crate::cluster::{requests, steps};
 use crate::laboratory::report::table;
 use crate::progress::Progress;
 use crate::system::linux;

@@ -5,8 +5,8 @@ use std::io::{self, BufReader};
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
-use coel_model::weights::input::fault;
-use coel_node::config::Size;
+use coel_placement::size::Size;
+use coel_weights::input::fault;
 
 use crate::system::linux;
 pub(super) use crate::system::linux::cpu_s;

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf, absolute};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use coel_model::weights::input::fault;
 use coel_node::cli::console::note;
+use coel_weights::input::fault;
 use serde_json::json;
 
 use self::report::Report;

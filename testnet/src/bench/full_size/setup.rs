@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Result;
-use coel_model::weights::input::fault;
-use coel_node::config::Size;
+use coel_placement::size::Size;
+use coel_weights::input::fault;
 
 use super::machine;
 use crate::bench::rig::two_cores;

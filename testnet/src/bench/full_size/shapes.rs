@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
-use coel_model::weights::input::fault;
 use coel_node::cli::console::note;
-use coel_node::config::Size;
 use coel_os::file::Stamp;
+use coel_placement::size::Size;
+use coel_weights::input::fault;
 use tokio::process::Command;
 
 use super::machine;

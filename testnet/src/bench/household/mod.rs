@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use coel_model::serve::setup::ExecutorKind;
-use coel_model::weights::input::target;
+use coel_weights::input::target;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use coel_cloud::Quantization;
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::gguf::{is_model_name, shard_names};
-use coel_model::weights::parts::{PartKind, part_kinds};
-use coel_model::weights::slices::Precision::Exact;
-use coel_model::weights::tensors::Tensors;
-use coel_node::budget::ModelSizes;
+use coel_placement::budget::ModelSizes;
 use coel_store::Precision;
+use coel_weights::folder::ModelFolder;
+use coel_weights::gguf::{is_model_name, shard_names};
+use coel_weights::parts::{PartKind, part_kinds};
+use coel_weights::slices::Precision::Exact;
+use coel_weights::tensors::Tensors;
 
 /// The index of a rung for each part.
 pub(super) type Mix = Vec<usize>;

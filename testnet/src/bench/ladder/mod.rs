@@ -16,14 +16,14 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use clap::ValueEnum;
 use coel_cloud::testing::Hub;
-use coel_model::weights::input::target;
+use coel_weights::input::target;
+use files::Files;
+use observer::{Observer, REPOSITORY};
+use quality::Reference;
 
 use super::shift;
 use crate::cluster::mesh::Mesh;
 use crate::system::process::Launcher;
-use files::Files;
-use observer::{Observer, REPOSITORY};
-use quality::Reference;
 
 /// `coel-testnet bench ladder`.
 #[derive(Debug, clap::Args)]

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
+use coel_api::service::ModelInfo;
 use coel_cloud::testing::Hub;
 use coel_model::nn::wire_costs::WireCosts;
-use coel_model::weights::parts::PartKind;
-use coel_node::ids;
-use coel_node::service::ModelInfo;
-use coel_node::status::{StageState, StatusDocument, expert_key};
+use coel_node::monitor::status::{StageState, StatusDocument, expert_key};
+use coel_placement::ids::to_store;
 use coel_store::{NodeId, Precision};
+use coel_weights::parts::PartKind;
 
 use super::files::{Files, Mix};
 use crate::bench::shift::QUIET;
@@ -157,7 +157,7 @@ impl<'a> Observer<'a> {
         // The layer that the part counts for, and another layer whose stage loads it too.
         let (layer, other_layer) = match kind {
             PartKind::Expert(id) => {
-                let replicas = status.placement.get(&expert_key(ids::to_store(*id))).into_iter().flatten();
+                let replicas = status.placement.get(&expert_key(to_store(*id))).into_iter().flatten();
                 return (id.layer, replicas.filter_map(|replica| Some((replica.node, replica.serves?))).collect());
             }
             // Tied embeddings are loaded by both the first and the last stage. They count as the output head, where

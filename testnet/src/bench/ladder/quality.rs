@@ -3,12 +3,12 @@
 use std::path::Path;
 
 use anyhow::{Result, ensure};
-use coel_model::serve::engine::block_on;
-use coel_model::tools::generate::LocalModel;
+use coel_model::serve::block_on::block_on;
+use coel_model::tools::local::LocalModel;
 use coel_model::tools::popularity::WINDOW_TOKENS;
-use coel_model::weights::input;
-use coel_model::weights::parts::PartKind;
-use coel_model::weights::tensors::Tensors;
+use coel_weights::input;
+use coel_weights::parts::PartKind;
+use coel_weights::tensors::Tensors;
 
 use super::files::{Files, Mix};
 use crate::bench::shift::quality::{divergence, logits, open};

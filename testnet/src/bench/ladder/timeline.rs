@@ -5,9 +5,10 @@ use std::io::Write;
 use std::time::Duration;
 
 use anyhow::Result;
-use coel_model::kernels::kv::KvPrecision;
-use coel_node::config::{KV_TOKENS, Size};
+use coel_kernels::kv::KvPrecision;
+use coel_node::config::KV_TOKENS;
 use coel_node::control::ControlRequest;
+use coel_placement::size::Size;
 use serde_json::{Value, json};
 
 use super::cloud::{judge, judge_rungs, repeated_bytes};

@@ -11,8 +11,8 @@ use std::fmt::Write;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, ensure};
-use coel_model::weights::input::target;
 use coel_store::{Precision, Split};
+use coel_weights::input::target;
 use serde::Serialize;
 
 use self::fleet::Fleet;

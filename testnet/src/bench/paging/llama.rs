@@ -9,9 +9,9 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use coel_model::weights::memory::Buffer;
 use coel_node::cli::console::note;
-use coel_node::config::Size;
+use coel_placement::size::Size;
+use coel_weights::memory::Buffer;
 use serde::{Deserialize, Serialize};
 
 use crate::bench::full_size::machine::evict;

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use coel_node::cli::console::note;
-use coel_node::config::Size;
+use coel_placement::size::Size;
 use coel_store::{Precision, Split};
 
 use self::llama::Llama;

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use coel_model::text::model::TextModel;
-use coel_model::weights::folder::ModelFolder;
+use coel_node::control::models::await_model;
 use coel_node::control::{ControlRequest, Plan};
 use coel_node::import::Until;
-use coel_node::internal::await_model;
 use coel_store::Precision;
+use coel_weights::folder::ModelFolder;
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use coel_node::config::Size;
+use coel_placement::size::Size;
 use serde::Serialize;
 use serde_json::{Value, json};
 

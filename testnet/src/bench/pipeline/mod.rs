@@ -15,8 +15,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use coel_model::weights::input::target;
 use coel_store::Split;
+use coel_weights::input::target;
 
 use self::llama::{Llama, Test};
 use self::machines::Machines;

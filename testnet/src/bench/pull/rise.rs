@@ -6,12 +6,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
-use coel_cloud::internal::list_hashes;
+use coel_api::service::ModelInfo;
 use coel_cloud::testing::Hub;
+use coel_cloud::testing::controls::list_hashes;
 use coel_node::catalog::inventory::parts::Selection;
 use coel_node::control::{ControlRequest, Scope};
 use coel_node::import::Until;
-use coel_node::service::ModelInfo;
 use coel_node::weights::{FetchFrom, Report, Task};
 use coel_store::{Precision, Split};
 

@@ -4,24 +4,24 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result};
-use coel_model::internal::{LocalSettings, Purpose};
+use coel_common::trace::RouteTrace;
 use coel_model::nn::batch::Want;
-use coel_model::serve::device::Device;
-use coel_model::serve::engine::block_on;
-use coel_model::tools::generate::LocalModel;
+use coel_model::serve::block_on::block_on;
+use coel_model::serve::device_name::Device;
+use coel_model::tools::local::LocalModel;
+use coel_model::tools::local::settings::{LocalSettings, Purpose};
 use coel_model::tools::popularity::{CALIBRATION_TEXT, WINDOW_TOKENS};
 use coel_model::tools::survey::{SurveySource, survey};
-use coel_model::tools::trace::RouteTrace;
-use coel_model::weights::error::LoadError;
-use coel_model::weights::folder::ModelFolder;
-use coel_model::weights::layout::ExpertId;
-use coel_model::weights::slices::Precision;
-use coel_model::weights::tensors::Tensors;
-use coel_node::budget::ModelSizes;
-use coel_node::ids;
 use coel_node::import::measurements;
-use coel_node::placement::{Candidate, Current, ExpectedLoss, Popularity, plan};
+use coel_placement::budget::ModelSizes;
+use coel_placement::ids::{to_model, to_model_precision};
+use coel_placement::{Candidate, Current, ExpectedLoss, Popularity, plan};
 use coel_store::{Assignment, NodeId};
+use coel_weights::error::LoadError;
+use coel_weights::folder::ModelFolder;
+use coel_weights::layout::ExpertId;
+use coel_weights::slices::Precision;
+use coel_weights::tensors::Tensors;
 
 /// Neighbouring tokens are correlated, so the standard error treats this many as one sample.
 const SAMPLE_TOKENS: usize = 64;
@@ -97,8 +97,8 @@ impl Evaluator {
         let model = open(&self.dir)?;
         for (&expert, nodes) in replicas {
             let precision = nodes.get(&home).or(nodes.values().max()).context("an expert has no replica")?;
-            let id = ids::to_model(expert);
-            block_on(model.engine.load_expert_tensors(id, self.tensors(id, ids::to_model_precision(*precision))?))?;
+            let id = to_model(expert);
+            block_on(model.engine.load_expert_tensors(id, self.tensors(id, to_model_precision(*precision))?))?;
         }
         Ok(model)
     }

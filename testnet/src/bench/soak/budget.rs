@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use coel_model::internal::image::test_png;
+use coel_image::test_png;
 use coel_node::cli::console::note;
-use coel_node::config::Size;
 use coel_node::control::ControlRequest;
 use coel_os::process::{data_bytes, memory};
+use coel_placement::size::Size;
 use data_encoding::BASE64;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};

@@ -11,9 +11,9 @@ use std::time::Instant;
 
 use anyhow::{Result, bail, ensure};
 use clap::ValueEnum;
-use coel_model::weights::input::target;
 use coel_node::cli::console::note;
 use coel_store::Split;
+use coel_weights::input::target;
 use serde_json::{Value, json};
 
 use self::llama::Servers;

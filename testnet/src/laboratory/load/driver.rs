@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use coel_node::config::Size;
 use coel_node::mesh::now_ms;
-use coel_node::status::{MoveStatus, StatusDocument};
+use coel_node::monitor::status::{MoveStatus, StatusDocument};
+use coel_placement::size::Size;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 

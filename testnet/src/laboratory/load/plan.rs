@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
-use coel_node::config::Size;
+use coel_placement::size::Size;
 
 use crate::laboratory::scenario::{Action, Event, Scenario};
 use crate::laboratory::values::{Share, Time, ValueError, deserialize_from_text};

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use coel_node::config::Size;
+use coel_placement::size::Size;
 use serde::Serialize;
 
 use super::plan::{Episode, Load};
@@ -154,7 +154,7 @@ impl fmt::Display for LoadReport {
 mod tests {
     use std::path::Path;
 
-    use coel_node::status::Counts;
+    use coel_node::monitor::status::Counts;
 
     use super::super::trace::{Holdings, Member};
     use super::*;

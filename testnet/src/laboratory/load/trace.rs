@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use coel_node::control::{ControlRequest, Scope};
-use coel_node::status::{Counts, StatusDocument};
+use coel_node::monitor::status::{Counts, StatusDocument};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 

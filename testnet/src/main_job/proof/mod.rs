@@ -10,12 +10,12 @@ mod stored;
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
-use coel_model::nn::rounding::WireMode;
+use coel_common::rounding::WireMode;
 use coel_model::nn::wire_costs::WireCosts;
 use coel_model::serve::setup::ExecutorKind;
 use coel_model::text::chat::Message;
 use coel_model::tools::local::LocalModel;
-use coel_node::internal::locate_model;
+use coel_node::control::models::locate_model;
 use coel_store::Precision;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -24,6 +24,7 @@ use tokio::task::block_in_place;
 use self::precisions::Precisions;
 use self::replay::{Agreement, Difference, Tolerance, replay};
 use crate::ask::scored::ScoredAnswer;
+use crate::checkpoint::budget::Budget;
 use crate::checkpoint::reference::TIE_NATS;
 use crate::cluster::mesh::Mesh;
 use crate::cluster::stages::{self, Goal};
@@ -200,6 +201,23 @@ impl Proof {
         };
         format!("All {tokens} tokens{reply} equal one local engine's on the same {} weights{detail}.", names.join("+"))
     }
+}
+
+/// Runs the main job's check of the reply, and returns the report's `reference` field. `disturb` runs between the load
+/// of the local engine and the request.
+///
+/// # Errors
+/// A request fails, or the weights cannot be read.
+pub async fn prove_reply(
+    mesh: &mut Mesh,
+    job: &Job,
+    budget: &Budget,
+    disturb: impl AsyncFnOnce(&mut Mesh),
+) -> Result<Value> {
+    let local = LocalEngine::load(mesh, job, budget.kv_tokens).await?;
+    disturb(mesh).await;
+    let reply = job.ask_scored(mesh, |_| ()).await?;
+    Ok(local.prove(mesh, job, &reply, &mut Progress::new()).await?.json())
 }
 
 #[cfg(test)]

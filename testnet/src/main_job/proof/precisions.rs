@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use anyhow::{Context, Result};
-use coel_model::budget::inventory::range_needs;
-use coel_model::weights::config::ModelSpec;
-use coel_model::weights::parts::PartKind;
-use coel_node::status::StatusDocument;
+use coel_common::inventory::range_needs;
+use coel_node::monitor::status::StatusDocument;
 use coel_store::{ExpertId, Precision};
+use coel_weights::config::ModelSpec;
+use coel_weights::parts::PartKind;
 
 use crate::cluster::layout::Route;
 

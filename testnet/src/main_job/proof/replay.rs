@@ -4,7 +4,7 @@
 
 use anyhow::Result;
 use coel_model::nn::batch::Want;
-use coel_model::serve::engine::block_on;
+use coel_model::serve::block_on::block_on;
 use coel_model::text::answer::{AnswerParser, Part};
 use coel_model::text::sampling::{Choice, Sampler, SamplingParams};
 use coel_model::text::sequence::{GenerateParams, Sequence};

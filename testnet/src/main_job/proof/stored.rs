@@ -5,19 +5,20 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, anyhow};
-use coel_model::internal::EngineSettings;
-use coel_model::kernels::kv::KvPrecision;
+use coel_kernels::kv::KvPrecision;
 use coel_model::offload::trained::PredictorMode;
-use coel_model::serve::device::Device;
-use coel_model::serve::engine::{Engine, block_on};
+use coel_model::serve::block_on::block_on;
+use coel_model::serve::device_name::Device;
+use coel_model::serve::engine::Engine;
+use coel_model::serve::options::EngineSettings;
 use coel_model::text::model::TextModel;
 use coel_model::tools::local::LocalModel;
-use coel_model::weights::config::ModelSpec;
-use coel_model::weights::memory::WeightBytes;
-use coel_model::weights::tensors::Tensors;
-use coel_node::ids;
-use coel_node::internal::{StoredModel, StoredPart};
+use coel_node::control::stored::{StoredModel, StoredPart};
+use coel_placement::ids::to_model;
 use coel_store::{Precision, Segment};
+use coel_weights::config::ModelSpec;
+use coel_weights::memory::WeightBytes;
+use coel_weights::tensors::Tensors;
 
 use super::precisions::Precisions;
 
@@ -51,7 +52,7 @@ pub(super) fn load(nodes: &[StoredModel], precisions: &Precisions, kv_tokens: us
         let name = format!("expert {id}");
         let precision = precisions.of_expert(*id).with_context(|| format!("no node serves {name}"))?;
         let copies = nodes.iter().filter_map(|node| node.experts.get(index).map(|(_, part)| part));
-        block_on(engine.load_expert_tensors(ids::to_model(*id), mappings.any_copy(&name, copies, precision)?))?;
+        block_on(engine.load_expert_tensors(to_model(*id), mappings.any_copy(&name, copies, precision)?))?;
     }
     Ok(LocalModel { engine, text })
 }

@@ -3,11 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coel_node::catalog::inventory::checks::Checks;
+use coel_node::catalog::inventory::fate::{Fate, fate, is_whole};
+use coel_node::catalog::inventory::leaving::last_copies;
+use coel_node::catalog::inventory::ledger::{DiskLedger, Judged, Tenant};
 use coel_node::catalog::inventory::parts::ModelPart;
-use coel_node::internal::inventory::{
-    Checks, DiskLedger, DiskShare, Fate, Judged, Tenant, UsedBlobs, WeightFile, Worth, fate, is_whole, plan,
-};
-use coel_node::internal::last_copies;
+use coel_node::catalog::inventory::replicas::{Worth, plan};
+use coel_node::catalog::inventory::share::DiskShare;
+use coel_node::catalog::inventory::spare::WeightFile;
+use coel_node::catalog::inventory::used::UsedBlobs;
 use coel_store::{BlobId, ModelId, Precision, Update};
 
 use crate::models::checks::machine_of;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use coel_node::internal::updates::{Origin, Stager, StagingStep, check_importable, next_step, predecessor, share_of};
-use coel_store::internal::{MeshState, Provenance};
-use coel_store::{BlobEntry, BlobId, ModelId, NodeId, Update};
+use coel_node::catalog::inventory::staging::{Stager, StagingStep, next_step, share_of};
+use coel_node::catalog::inventory::succession::{Origin, check_importable, predecessor};
+use coel_store::{BlobEntry, BlobId, MeshState, ModelId, NodeId, Provenance, Update};
 use futures::future::join_all;
 
 use super::invariants::check_predecessor;

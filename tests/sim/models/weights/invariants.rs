@@ -5,8 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::internal::MeshState;
-use coel_store::{BlobId, ModelId, Wish};
+use coel_store::{BlobId, MeshState, ModelId, Wish};
 
 use crate::models::Driver;
 use crate::models::catalog::{self, Kind, name};

@@ -12,22 +12,21 @@ mod rest;
 mod scenarios;
 mod store;
 
-pub use peers::Guards;
-pub use store::{DISK_FULL, DiskAdvert};
-
 use std::time::Duration;
 
-use coel_store::internal::FileStamp;
+use coel_store::stamps::FileStamp;
 use coel_store::{Split, Update, Wish};
+use importing::Import;
+pub use peers::Guards;
 use rand::RngExt;
 use rand::seq::IndexedRandom;
+pub use store::{DISK_FULL, DiskAdvert};
 
 use super::catalog::{Source, VERSIONS, name};
 use super::checks::{Hardware, Tally};
 use super::disk::Checkpoint;
 use super::{Bug, Run, assert_caught, assert_no_violation, play};
 use crate::history::Report;
-use importing::Import;
 
 const HISTORIES: u64 = 60;
 /// Enough histories for everything in [`EXPECTED`] to occur.

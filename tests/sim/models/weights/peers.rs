@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use coel_node::ids::peer_id;
-use coel_node::internal::inventory::{Checks, Claims, Judged};
-use coel_store::internal::Promises;
-use coel_store::{BlobId, ModelId, NodeId};
+use coel_node::catalog::inventory::checks::Checks;
+use coel_node::catalog::inventory::ledger::{Claims, Judged};
+use coel_node::util::ids::peer_id;
+use coel_store::{BlobId, ModelId, NodeId, Promises};
 use futures::FutureExt;
 
 use crate::models::checks::machine_of;

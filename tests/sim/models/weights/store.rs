@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_node::budget::Holdings;
 use coel_node::catalog::inventory::parts::ModelPart;
-use coel_node::internal::inventory::{DiskShare, plan};
-use coel_node::placement::internal::SpaceReading;
-use coel_store::internal::Standing;
-use coel_store::{BlobEntry, ModelId, Precision, Slices};
+use coel_node::catalog::inventory::replicas::plan;
+use coel_node::catalog::inventory::share::DiskShare;
+use coel_placement::budget::space::SpaceReading;
+use coel_store::stamps::Standing;
+use coel_store::{BlobEntry, Holdings, ModelId, Precision, Slices};
 
 use crate::models::hosting::loaded_parts;
 use crate::models::{Bug, Driver, catalog};

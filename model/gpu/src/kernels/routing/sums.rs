@@ -3,8 +3,10 @@
 use burn_cubecl::CubeRuntime;
 use coel_kernels::{
     DeviceRows,
-    internal::{RowWeight, Summing},
-    routing::RoutedOutputs,
+    routing::{
+        RoutedOutputs,
+        summing::{RowWeight, Summing},
+    },
 };
 use coel_weights::slices::GROUP;
 use cubecl::CubeCount;

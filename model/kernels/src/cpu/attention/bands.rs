@@ -8,10 +8,12 @@
 
 use std::ops::Range;
 
+use coel_weights::isa::Isa;
+
 use super::{Call, Seen, Unit, plan::BANDED_MAX};
 use crate::{
     cpu::{
-        isa::{Isa, fetch_far},
+        isa::fetch_far,
         kv_cache::{F16, F32, Half, Q8, Stored},
         lanes::{LANES, Lanes, Line},
     },

@@ -5,6 +5,8 @@
 
 use std::ops::Range;
 
+use coel_weights::isa::Isa;
+
 use super::{
     Call, Scratch, Unit,
     plan::{Load, cut},
@@ -12,7 +14,6 @@ use super::{
     tiles::{self, BLOCK_LINES, Input, larger, largest},
 };
 use crate::cpu::{
-    isa::Isa,
     kv_cache::Half,
     lanes::Line,
     stripe::STREAMS,

@@ -5,13 +5,15 @@
 
 use std::ops::Range;
 
+use coel_weights::isa::Isa;
+
 use super::{
     BLOCK, Call, Unit,
     runs::{Prefetch, Run, runs},
 };
 use crate::{
     cpu::{
-        isa::{Isa, fetch_far},
+        isa::fetch_far,
         kv_cache::{F16, F32, Half, Q8, Stored},
         lanes::{LANES, Lanes, Line, totals},
     },

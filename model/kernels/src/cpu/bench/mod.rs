@@ -10,6 +10,7 @@ use std::{
 };
 
 use coel_weights::{
+    isa::Isa,
     matrix::{DType, Matrix},
     memory::WeightBytes,
     slices::{Precision, Slice, Sliced, Weight},
@@ -19,7 +20,7 @@ use serde::Serialize;
 use super::{
     attention::attention,
     feed_forward::{self, experts},
-    isa::{Isa, fetch},
+    isa::fetch,
     kv_cache::{CpuCache, Half},
     stripe::STREAMS,
     threads::Pool,

@@ -3,9 +3,10 @@
 //! Each instruction set has a loop of only the multiply-add instructions that its kernels use, with no memory access
 //! and twelve accumulators to hide latency. The loops are assembly so that the compiler cannot optimize them away.
 
-use coel_weights::slices::Precision;
-
-use crate::cpu::isa::{Isa, Level};
+use coel_weights::{
+    isa::{Isa, Level},
+    slices::Precision,
+};
 
 /// Loops over `$step` for the accumulators `\i` = 0 to 11, with all registers zeroed. Returns the number of steps.
 #[cfg(any(target_arch = "x86_64", target_arch = "aarch64"))]

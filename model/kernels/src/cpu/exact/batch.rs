@@ -10,12 +10,12 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use coel_weights::{matrix::DType, slices::BLOCK_ROWS};
+use coel_weights::{isa::Isa, matrix::DType, slices::BLOCK_ROWS};
 
 use super::{BF16, Element, F16, F32};
 use crate::{
     cpu::{
-        isa::{Isa, fetch_far},
+        isa::fetch_far,
         lanes::{LANES, Lanes, Line},
         primitives::load_at,
         sliced::{Sums, tile_rows},

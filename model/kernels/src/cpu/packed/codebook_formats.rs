@@ -7,7 +7,7 @@
 // The loops index several arrays at once and unroll to registers.
 #![allow(clippy::needless_range_loop)]
 
-use coel_weights::{internal::codebooks, packed::Encoding};
+use coel_weights::packed::{Encoding, codebooks};
 
 use super::{
     formats::{

@@ -34,11 +34,16 @@
 //! ([`loops`]). On AVX2, `row_major` replaces those loops for a single input row and the most common types.
 //! `avx512bw` arranges them for batches on AVX-512 without VNNI.
 
-use coel_weights::{matrix::Matrix, packed::Encoding, slices::BLOCK_ROWS};
+use coel_weights::{
+    isa::{Isa, Level},
+    matrix::Matrix,
+    packed::Encoding,
+    slices::BLOCK_ROWS,
+};
 
 use super::{
     activations::View,
-    isa::{Isa, Level, fetch_far},
+    isa::fetch_far,
     sliced::Sums,
     stripe::{Rows, Stripe},
 };

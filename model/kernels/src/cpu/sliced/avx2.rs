@@ -11,11 +11,12 @@ use std::{
     marker::PhantomData,
 };
 
+use coel_weights::slices::{NIBBLES, constants};
+
 use super::{
     Cells, Sums, View,
     unpacked::{self, Group, Kernel, Packed, QUADS},
 };
-use coel_weights::slices::{NIBBLES, constants};
 
 /// # Safety
 /// The CPU supports the instruction set, `rows` are in bounds of `x`, and the slices and `x` have `cells.groups`
@@ -246,16 +247,14 @@ unsafe fn add<const R: usize>(
 mod tests {
     use std::mem::transmute;
 
-    use coel_weights::slices::{BASE_CELL, GROUP, REFINE_CELL};
+    use coel_weights::{
+        isa::{Isa, Level},
+        slices::{BASE_CELL, GROUP, REFINE_CELL},
+    };
     use rand::{RngExt, SeedableRng};
 
     use super::*;
-    use crate::cpu::{
-        activations::Quantized,
-        isa::{Isa, Level},
-        sliced::portable,
-        threads::Pool,
-    };
+    use crate::cpu::{activations::Quantized, sliced::portable, threads::Pool};
 
     /// `vpdpbusd` by its definition.
     struct Emulated;

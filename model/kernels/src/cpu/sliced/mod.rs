@@ -18,11 +18,12 @@
 //! The unit of work is a block of [`BLOCK_ROWS`] output rows for some rows of a batch. Rows are processed in tiles, so
 //! only the first tile reads a block's cells from memory and later tiles read them from the L1 cache.
 
-use super::{
-    activations::View,
+use coel_weights::{
     isa::{Isa, Level},
+    slices::{BASE_CELL, BLOCK_ROWS, REFINE_CELL, Sliced},
 };
-use coel_weights::slices::{BASE_CELL, BLOCK_ROWS, REFINE_CELL, Sliced};
+
+use super::activations::View;
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;

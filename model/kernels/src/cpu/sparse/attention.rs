@@ -5,6 +5,8 @@
 
 use std::{array, mem, ops::Range, slice};
 
+use coel_weights::isa::Isa;
+
 use super::{
     list::List,
     products::{Bands, Block, Scratch, TILE, Weights, transpose},
@@ -14,7 +16,6 @@ use crate::{
     attention::Attend,
     cpu::{
         attention::{Load, cut, each_with, repays_division},
-        isa::Isa,
         kv_cache::{CpuCache, Half, SessionRows},
         lanes::{LANES, Line},
         threads::{Pool, Shares},

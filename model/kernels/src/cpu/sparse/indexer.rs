@@ -2,10 +2,11 @@
 
 use std::ops::Range;
 
+use coel_weights::isa::Isa;
+
 use super::products::{Scratch, TILE};
 use crate::cpu::{
     attention::{cut, each_with},
-    isa::Isa,
     kv_cache::{Half, SessionRows},
     lanes::LANES,
     threads::{Pool, Shares},

@@ -5,10 +5,11 @@
 
 use std::{ops::Range, slice::ChunksExactMut};
 
+use coel_weights::isa::Isa;
+
 use super::softmax;
 use crate::{
     cpu::{
-        isa::Isa,
         kv_cache::widen,
         lanes::{LANES, Lanes, Line},
     },

@@ -3,11 +3,10 @@
 // Loops over lanes index several arrays at once and unroll to registers; iterators would hide both.
 #![allow(clippy::needless_range_loop)]
 
+use coel_weights::isa::Isa;
+
 use crate::{
-    cpu::{
-        isa::Isa,
-        lanes::{LANES, Lanes, Line},
-    },
+    cpu::lanes::{LANES, Lanes, Line},
     math, per_isa,
 };
 

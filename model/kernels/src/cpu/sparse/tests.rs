@@ -1,11 +1,12 @@
 //! Compares sparse attention and the indexer bit for bit with scalar definitions of their order of operations.
 
+use coel_weights::isa::Isa;
+
 use super::{attend_groups, top_groups};
 use crate::{
     attention::Attend,
     cpu::{
         attention::tests::{exponentials, filled, first_difference, pools, random, read, shape, weighted},
-        isa::Isa,
         kv_cache::{Half, SessionRows},
     },
     groups::Groups,

@@ -1,10 +1,7 @@
 //! Grouped-query attention, composed from the tuned kernels.
 
 use coel_kernels::{
-    DeviceRows, DeviceVector, DynKernels,
-    angles::Rotary,
-    attention::Attend,
-    internal::{Groups, causal_parts},
+    DeviceRows, DeviceVector, DynKernels, angles::Rotary, attention::Attend, groups::Groups, images::causal_parts,
     kv::Span,
 };
 use coel_weights::{config, layout::Role};

@@ -1,11 +1,13 @@
 //! Attention over a window and over pooled groups of positions, composed from the tuned kernels.
 
 use coel_kernels::{
-    DeviceMatrix, DeviceRows, DeviceVector, DynKernels,
-    attention::Attend,
-    internal::{Groups, Rotation, Side},
+    DeviceMatrix, DeviceRows, DeviceVector, DynKernels, attention::Attend, groups::Groups, rotation::Rotation,
+    side::Side,
 };
-use coel_weights::{config::CompressedAttention, internal::PoolRoles, layout::Role};
+use coel_weights::{
+    config::CompressedAttention,
+    layout::{PoolRoles, Role},
+};
 
 use super::{
     Sequences,

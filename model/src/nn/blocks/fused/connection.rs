@@ -5,11 +5,11 @@ use std::iter::repeat_n;
 use coel_kernels::{
     DeviceRows, DeviceVector, DynKernels,
     elementwise::Elementwise,
-    internal::{StreamGates, Streams},
+    streams::{StreamGates, Streams},
 };
 use coel_weights::{
     config::{self, Mixing},
-    internal::StreamRoles,
+    layout::StreamRoles,
 };
 
 use super::{

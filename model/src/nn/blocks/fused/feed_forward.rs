@@ -3,13 +3,12 @@
 use std::borrow::Cow;
 
 use coel_kernels::{
-    DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork, DynKernels, Gated, elementwise::Elementwise,
-    internal::RowPool, low_rank::AdaptedRows, math,
+    DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, DeviceWork, DynKernels, Gated, cpu::rows::RowPool,
+    elementwise::Elementwise, low_rank::AdaptedRows, math,
 };
 use coel_weights::{
     config::{self, Experts, Shared},
-    internal::StreamRoles,
-    layout::Role,
+    layout::{Role, StreamRoles},
 };
 
 use super::{

@@ -3,9 +3,16 @@
 use coel_kernels::{
     DeviceRows, DeviceVector, DynKernels,
     angles::Angles,
-    internal::{Paged, Pooling, Rotation, RowPool, Side, SideShape, completed, coordinates},
+    cpu::rows::RowPool,
+    groups::{Pooling, completed},
+    images::coordinates,
+    rotation::Rotation,
+    side::{Paged, Side, SideShape},
 };
-use coel_weights::{config, internal::PoolRoles, layout::Role};
+use coel_weights::{
+    config,
+    layout::{PoolRoles, Role},
+};
 
 use super::{
     Sequences,

@@ -3,7 +3,7 @@
 //! Prefill uses the absorbed form too. Expanding keys and values would take fewer operations there, but rounds
 //! differently.
 
-use coel_kernels::{DeviceMatrix, DeviceRows, DynKernels, attention::Attend, internal::Groups};
+use coel_kernels::{DeviceMatrix, DeviceRows, DynKernels, attention::Attend, groups::Groups};
 use coel_weights::{config::LatentAttention, layout::Role};
 
 use super::{

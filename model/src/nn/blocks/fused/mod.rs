@@ -7,18 +7,16 @@
 use std::{io, iter::repeat_n, ops::Range};
 
 use coel_kernels::{
-    DeviceMatrix, DeviceRows, DynKernels,
-    angles::Angles,
-    elementwise::Elementwise,
-    internal::{Coordinates, RowPool},
-    low_rank::AdaptedRows,
+    DeviceMatrix, DeviceRows, DynKernels, angles::Angles, cpu::rows::RowPool, elementwise::Elementwise,
+    images::Coordinates, low_rank::AdaptedRows,
 };
 use coel_weights::{
     config::{self, ModelSpec},
     error::LoadError,
-    internal::StreamRoles,
     layer_weights::{LayerWeights, final_norm},
-    layout::{self, Role},
+    layout::{
+        Role, StreamRoles, {self},
+    },
     tensors::Tensors,
 };
 

@@ -1,6 +1,6 @@
 //! Adds n-gram embeddings to the residual streams, composed from the tuned kernels.
 
-use coel_kernels::{DeviceRows, DeviceVector, DynKernels, internal::Side};
+use coel_kernels::{DeviceRows, DeviceVector, DynKernels, side::Side};
 use coel_weights::{config, layout::Role};
 
 use super::{

@@ -1,10 +1,9 @@
 //! Measures the differences between a device's rows and the CPU's, and tells faults from rounding.
 
+use coel_common::router::{Route, Selector};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde::{Deserialize, Serialize};
-
-use crate::nn::router::{Route, Selector};
 
 /// A difference between two values is only resolved down to this share of them.
 const RESOLUTION: f64 = 1e-2;

@@ -2,18 +2,13 @@
 
 use std::ops::Range;
 
-use coel_kernels::internal::{Side, SideShape};
+use coel_common::{CHUNK_ROWS, PAGE_TOKENS};
+use coel_kernels::side::{Side, SideShape};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::*;
-use crate::{
-    nn::batch::CHUNK_ROWS,
-    serve::{
-        pages::PAGE_TOKENS,
-        requests::{Resume, Turns},
-    },
-};
+use crate::serve::requests::{Resume, Turns};
 
 const KV_TOKENS: usize = 32_768;
 /// A later pipeline stage receives a prompt in requests of this many rows.

@@ -1,11 +1,11 @@
 //! Admission with sliding windows and recurrent layers. Each pool has simulated memory, in which a hash of the token
 //! prefix replaces keys, values and state.
 
+use coel_common::CHUNK_ROWS;
 use rand::{RngExt, SeedableRng, seq::IteratorRandom};
 use rand_chacha::ChaCha8Rng;
 
 use super::*;
-use crate::nn::batch::CHUNK_ROWS;
 
 mod recurrent;
 

@@ -2,7 +2,7 @@
 
 use std::{fs, time::Duration};
 
-use coel_kernels::cpu::isa::Isa;
+use coel_weights::isa::Isa;
 
 use super::*;
 use crate::{nn::kv_cache::CachePool, serve::lineage::kernels_name};

@@ -28,17 +28,15 @@ mod values;
 use std::collections::BTreeSet;
 
 use chrono::NaiveDateTime;
-use coel_weights::internal::{TEMPLATE_BYTES_MAX, too_long};
-use minijinja::syntax::SyntaxConfig;
-use minijinja::{AutoEscape, Environment, Error, ErrorKind, State, Value, context};
-
-use super::ChatError;
+use coel_weights::{input::bytes::too_long, model_files::limits::TEMPLATE_BYTES_MAX};
 use globals::Refusal;
-use sandbox::Limits;
-
+use minijinja::{AutoEscape, Environment, Error, ErrorKind, State, Value, context, syntax::SyntaxConfig};
 pub(super) use printing::json_text;
+use sandbox::Limits;
 pub(crate) use sandbox::as_one_request;
 pub(super) use values::from_json;
+
+use super::ChatError;
 
 /// The template's name in errors.
 const NAME: &str = "chat_template";

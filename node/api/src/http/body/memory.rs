@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::http::StatusCode;
-use coel_base::internal::{Charge, MemoryLedger, MemoryUse};
-use coel_base::system::trim_heap;
+use coel_base::memory::{Charge, MemoryLedger, MemoryUse};
+use coel_os::process::trim_heap;
 use futures::FutureExt;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

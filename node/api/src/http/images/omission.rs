@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_model::internal::image::Image;
+use coel_image::Image;
 
 use super::{Images, PLACEHOLDER};
 use crate::http::answer::{Target, prompt_tokens_max};

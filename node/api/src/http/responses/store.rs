@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
-use coel_base::internal::{Charge, MemoryLedger, MemoryUse};
+use coel_base::memory::{Charge, MemoryLedger, MemoryUse};
 use coel_os::sync::lock;
 use coel_store::TokenHash;
 use serde_json::Value;

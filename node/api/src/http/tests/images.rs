@@ -1,6 +1,6 @@
 //! Images in every dialect: where they end up, which are refused, and which are omitted.
 
-use coel_model::internal::image::{Image, test_png};
+use coel_image::{Image, test_png};
 use data_encoding::{BASE64, BASE64_MIME, BASE64URL_NOPAD};
 
 use super::*;

@@ -38,11 +38,11 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
-use coel_base::internal::MemoryLedger;
-use coel_model::internal::ChatImages;
-use coel_model::nn::rounding::{WireMode, WirePrecision};
+use coel_base::memory::MemoryLedger;
+use coel_common::rounding::{WireMode, WirePrecision};
 use coel_model::text::chat::{ChatTemplate, Conversation};
 use coel_model::text::grammar::Form;
+use coel_model::text::images::ChatImages;
 use coel_model::text::sampling::Logprobs;
 use coel_model::text::sequence::{Emitted, FinishReason};
 use coel_store::Precision;
@@ -58,7 +58,7 @@ use tower::ServiceExt;
 use super::connections::Limits;
 use super::ignored::texts;
 use super::request::ParsedRequest;
-use super::{ApiError, Auth, Options, Protection, Timeouts, serve_with};
+use super::{Auth, Options, Protection, Timeouts, error::ApiError, serve_with};
 use crate::service::{
     AdapterInfo, AnswerStream, EmbedInput, EmbedRequest, Embeddings, Event, GenerateRequest, ModelDetails, ModelInfo,
     ModelKind, ModelState, NodeApi, Overview, Prompt, Pull, PullRefusal, Readiness, RequestError, Service,

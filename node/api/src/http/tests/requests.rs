@@ -45,7 +45,7 @@ fn refused_text(more: Value, param: &str, words: &[&str]) {
 }
 
 #[track_caller]
-fn check_refused(result: Result<ParsedRequest, crate::http::ApiError>, body: &str, param: &str, words: &[&str]) {
+fn check_refused(result: Result<ParsedRequest, crate::http::error::ApiError>, body: &str, param: &str, words: &[&str]) {
     let error = result.expect_err(body);
     assert_eq!(error.status, 400, "{body}");
     assert_eq!(error.param.as_deref(), Some(param), "{body}: {}", error.message);

@@ -1,11 +1,10 @@
-use coel_store::manifest::FORMAT;
-use coel_store::{BlobEntry, ExpertId, Manifest, Member, Model, ModelId, PartEntry, Slices};
+use Precision::{Exact, Q4, Q8};
+use coel_store::{BlobEntry, ExpertId, MANIFEST_FORMAT as FORMAT, Manifest, Member, Model, ModelId, PartEntry, Slices};
 use coel_weights::config::ModelSpec;
 
 use super::*;
 use crate::tests::state::with_model;
 use crate::{Liveness, MemberFacts};
-use Precision::{Exact, Q4, Q8};
 
 const MIB: u64 = 1 << 20;
 

@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::internal::MeshState;
-use coel_store::{Cause, ModelId, NodeId, Split, Stages};
+use coel_store::{Cause, MeshState, ModelId, NodeId, Split, Stages};
 
 use crate::facts::devices::Resources;
 use crate::facts::inputs::PlanFacts;

@@ -2,8 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::internal::Rounded;
-use coel_store::{NodeId, Stages};
+use coel_store::{NodeId, Rounded, Stages};
 
 use super::Aim;
 use super::goal::LayoutGoal;

@@ -3,7 +3,7 @@
 use std::assert_matches;
 
 use Precision::{Exact, Q4};
-use coel_store::internal::Rounded;
+use coel_store::Rounded;
 
 use super::*;
 

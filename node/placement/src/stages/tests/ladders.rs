@@ -1,8 +1,7 @@
 //! Plans for Granite's shape with several GGUF files as its precisions.
 
 use coel_store::Precision::{Exact, Q4, Q8};
-use coel_store::internal::{Ladder, Nesting, Rung};
-use coel_store::{BlobId, Holdings, Loss};
+use coel_store::{BlobId, Holdings, Ladder, Loss, Nesting, Rung};
 
 use super::*;
 use crate::budget::SizeByPrecision;

@@ -3,7 +3,7 @@
 use super::*;
 use crate::Machine;
 use crate::cost::device::DeviceSpeed;
-use crate::internal::{MachineSettings, plan_machines};
+use crate::proposal::machines::{MachineSettings, plan_machines};
 
 /// The sizes of gpt-oss-120b.
 const LARGE: Shape = Shape {

@@ -1,10 +1,9 @@
 //! Tests of meshes whose memory does not hold the model at any precision.
 
 use super::*;
-use crate::internal::plan_machines;
 use crate::models::NodeBudget;
 use crate::proposal::alternatives::Change;
-use crate::proposal::machines::{Machine, MachineSettings};
+use crate::proposal::machines::{Machine, MachineSettings, plan_machines};
 
 /// A node with memory for the trunk and a quarter of the experts.
 fn pager(ping_us: u32) -> Node {
@@ -286,7 +285,7 @@ fn the_importer_pages_until_its_peer_has_fetched_a_first_stage() {
     let mut mesh = Mesh::new(LONG, [home(12 * GB), home(12 * GB)]);
     let model = mesh.facts.model.clone().unwrap();
     let offer = mesh.facts.members.get_mut(&NodeId(2)).unwrap().offer.as_mut().unwrap();
-    Arc::make_mut(offer).holds = crate::budget::Holdings::of(MODEL, &model.manifest, |_| false);
+    Arc::make_mut(offer).holds = coel_store::Holdings::of(MODEL, &model.manifest, |_| false);
     mesh.stuck.insert(NodeId(2));
     // The importer takes a while to load.
     for _ in 0..4 {

@@ -1,6 +1,6 @@
 //! Corrections of a cut from the timings of real requests.
 
-use coel_common::internal::{BatchTimes, EngineTimes};
+use coel_common::times::{BatchTimes, EngineTimes};
 use coel_store::Precision::Exact;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

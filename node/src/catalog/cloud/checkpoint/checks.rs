@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use coel_model::weights::tensors::TensorView;
+use coel_weights::tensors::TensorView;
 
 use super::headers::HEADER_BYTES;
 use super::{CloudCheckpoint, CloudError, without_local_path};

@@ -5,10 +5,9 @@ use std::path::Path;
 
 use coel_base::system::run_blocking;
 use coel_cloud::Repository;
-use coel_model::weights::gguf::{Header, HeaderError};
-use coel_model::weights::internal::check_gguf_architecture;
-use coel_model::weights::tensors::HEADER_BYTES_MAX;
 use coel_os::file::FileExt;
+use coel_weights::gguf::{Header, HeaderError, check_gguf_architecture};
+use coel_weights::tensors::HEADER_BYTES_MAX;
 
 use super::CloudError;
 

@@ -7,14 +7,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coel_base::system::run_blocking;
-use coel_cloud::internal::choose_projector;
+use coel_cloud::gguf::choose_projector;
 use coel_cloud::{File, Location, Repository};
-use coel_model::weights::checkpoint::{Checkpoint, weight_files};
-use coel_model::weights::error::LoadError;
-use coel_model::weights::internal::model_file_bytes_max;
-use coel_model::weights::internal::read_spec;
-use coel_model::weights::parts::parts;
-use coel_model::weights::slicing::quantized::ExactOnly;
+use coel_weights::checkpoint::{Checkpoint, read_spec, weight_files};
+use coel_weights::error::LoadError;
+use coel_weights::model_files::limits::model_file_bytes_max;
+use coel_weights::parts::parts;
+use coel_weights::slicing::quantized::ExactOnly;
 use tokio::sync::OnceCell;
 
 use super::headers::{HeaderRead, read_gguf_header, read_header, write_sparse};

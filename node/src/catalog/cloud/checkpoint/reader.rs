@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use coel_cloud::Reader;
-use coel_model::weights::parts::Part;
+use coel_weights::parts::Part;
 
 use super::CloudCheckpoint;
 

@@ -2,7 +2,7 @@
 
 use coel_cloud::testing::Hub;
 use coel_cloud::{Cloud, Environment, Limits};
-use coel_model::weights::parts::parts;
+use coel_weights::parts::parts;
 
 use super::headers::HEADER_BYTES;
 use super::open::CONFIG;

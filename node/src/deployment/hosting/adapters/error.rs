@@ -1,6 +1,6 @@
 //! The errors of loading, copying and managing adapters. Each message includes its cause.
 
-use coel_base::internal::shell_operand;
+use coel_base::shell::shell_operand;
 use coel_gossip::Duplicate;
 use coel_store::BlobError;
 

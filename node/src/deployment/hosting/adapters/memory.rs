@@ -11,16 +11,15 @@ use std::time::{Duration, Instant};
 
 use coel_adapters::Adapter;
 use coel_adapters::stored::Manifest;
+use coel_base::system::run_blocking;
 use coel_model::nn::adapter::LoadedAdapter;
-use coel_placement::internal::encoders::kept_bytes_max;
-use coel_store::internal::Rounded;
-use coel_store::{BlobId, Precision};
+use coel_placement::encoders::memory::kept_bytes_max;
+use coel_placement::size::Size;
+use coel_store::{BlobId, Precision, Rounded};
 use tokio::time::timeout;
 use tracing::info;
 
 use super::{AdapterError, Registry};
-use crate::config::Size;
-use crate::util::system::run_blocking;
 
 /// An adapter that was used within this time counts as still needed by a running request. The reference count is not
 /// enough, because an expert call holds the adapter only while it computes.

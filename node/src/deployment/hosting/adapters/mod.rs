@@ -29,22 +29,21 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
+use cache::Cache;
+pub(crate) use chat::Adapted;
 use coel_adapters::stored::Manifest;
 use coel_model::nn::adapter::LoadedAdapter;
 use coel_os::sync::lock;
-use coel_store::BlobId;
-use coel_store::blobs::Pinned;
+use coel_store::{BlobId, Pinned};
+pub(crate) use error::AdapterError;
+pub use registry::{AdapterStatus, VersionStatus};
+pub(crate) use registry::{Published, Registry};
+pub(crate) use storage::{AdapterBlobs, read_stored};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::ModelHosting;
 use crate::catalog::registry::ModelMeta;
-use cache::Cache;
-pub(crate) use chat::Adapted;
-pub(crate) use error::AdapterError;
-pub use registry::{AdapterStatus, VersionStatus};
-pub(crate) use registry::{Published, Registry};
-pub(crate) use storage::{AdapterBlobs, read_stored};
 
 /// The timeout of a load. Layers that were fetched before the timeout stay on disk, so the next attempt resumes.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(60);

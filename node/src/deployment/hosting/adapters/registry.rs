@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use coel_adapters::stored::Manifest;
 use coel_api::service::{AdapterInfo, ModelInfo, Selected};
-use coel_gossip::{Liveness, PeerView};
+use coel_gossip::PeerView;
+use coel_gossip::membership::liveness::Liveness;
 use coel_store::{AdapterVersion, BlobId, Update, UpdateRefusal};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout, timeout_at};

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::time::Duration;
 
+use coel_base::system::run_blocking;
 use coel_os::sync::lock;
 use coel_store::{AdapterVersion, BlobId};
 use futures::future::join_all;
@@ -19,7 +20,6 @@ use super::storage::{blobs_of, stored_manifest};
 use super::{Adapters, Registry};
 use crate::deployment::hosting::ModelHosting;
 use crate::util::beat;
-use crate::util::system::run_blocking;
 
 /// The interval between checks for removed and idle adapters, and the initial backoff after a failed copy.
 const PERIOD: Duration = Duration::from_secs(1);

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use coel_adapters::stored::{LAYER_BYTES_MAX, LayerEntry, MANIFEST_BYTES_MAX, Manifest};
+use coel_base::system::run_blocking;
 use coel_store::{BlobError, BlobId, Blobs, CHUNK_BYTES, Deployment};
 use rand::seq::SliceRandom;
 use tracing::debug;
 
 use super::error::{CommandError, CopyError};
 use super::{AdapterError, Adapters, Registry};
-use crate::util::system::run_blocking;
 
 /// The blobs that belong to adapters, which garbage collection must keep.
 #[derive(Debug, Clone, Default)]

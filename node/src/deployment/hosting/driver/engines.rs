@@ -2,14 +2,20 @@
 
 use std::time::Duration;
 
-use coel_base::internal::{Charge, MemoryUse};
-use coel_model::internal::{EngineSettings, benchmark_bytes, select_except};
-use coel_model::serve::device::{Device, DeviceError};
-use coel_model::serve::engine::{Engine, EngineError};
+use coel_base::memory::{Charge, MemoryUse};
+use coel_base::system::run_blocking;
+use coel_model::serve::device::select_except;
+use coel_model::serve::device_name::{Device, DeviceError};
+use coel_model::serve::engine::Engine;
+use coel_model::serve::error::EngineError;
+use coel_model::serve::options::EngineSettings;
+use coel_model::serve::pace::benchmark_bytes;
 use coel_model::serve::scratch::gpu_memory;
-use coel_model::weights::tensors::Tensors;
-use coel_store::internal::Preload;
-use coel_store::{Precision, RunningStage, Stage};
+use coel_os::process::trim_heap;
+use coel_placement::budget::LOADS_MAX;
+use coel_placement::size::Size;
+use coel_store::{Precision, Preload, RunningStage, Stage};
+use coel_weights::tensors::Tensors;
 use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep};
@@ -18,10 +24,7 @@ use tracing::{info, warn};
 use super::super::blobs::trunk_parts;
 use super::super::machine::{EngineStart, EngineState, LentContext, Role};
 use super::{Driver, Event, Fault, Hosted, HostingError, Stop};
-use crate::budget::LOADS_MAX;
-use crate::config::Size;
 use crate::mesh::foreground::Need;
-use crate::util::system::{run_blocking, trim_heap};
 
 /// Stop waiting for running requests once the engines have been idle this long, because that means that their clients
 /// have stopped reading.
@@ -152,7 +155,7 @@ impl Driver {
         let engine = run_blocking(launch).await.map_err(failed)?;
         self.supervise(&engine, meta.id);
         engine.set_foreground(node.view.waiters().foreground(Need::Model(meta.id)));
-        node.offer.set_kernels(index, coel_model::internal::kernels_name(engine.class()));
+        node.offer.set_kernels(index, coel_model::serve::lineage::kernels_name(engine.class()));
         engine.set_source((self.settings.source_for)(&engine));
         engine.set_prompt_cache(node.view.prompt_cache().model(meta.id.0)).await.map_err(failed)?;
         let model = Hosted { device: index, role, meta, sizes, engine, trunk };

@@ -5,11 +5,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use coel_model::serve::engine::EngineError;
-use coel_model::weights::tensors::Tensors;
-use coel_store::internal::{MeshState, Nesting};
-use coel_store::{Blobs, ExpertId, Precision};
+use coel_base::system::run_blocking;
+use coel_model::serve::error::EngineError;
+use coel_os::process::trim_heap;
+use coel_placement::Popularity;
+use coel_placement::ids::to_model;
+use coel_placement::size::Size;
+use coel_store::{Blobs, ExpertId, MeshState, Nesting, Precision};
 use coel_transfer::exact::{mapped_tensors, verify_if_modified};
+use coel_weights::tensors::Tensors;
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, stream};
 use tokio::time::timeout;
@@ -18,10 +22,6 @@ use tracing::debug;
 use super::super::machine::{ExpertBudget, ExpertLoad};
 use super::super::{ENGINE_JOBS, WantedPart, steps};
 use super::{Driver, Hosted, HostingError, Stop};
-use crate::config::Size;
-use crate::placement::Popularity;
-use crate::util::ids;
-use crate::util::system::{run_blocking, trim_heap};
 
 /// The timeout for shrinking the cache of paged experts. The batches that are using it normally finish much sooner.
 const SHRINK_DEADLINE: Duration = Duration::from_secs(10);
@@ -32,7 +32,7 @@ pub(super) async fn set_cache(model: &Hosted, bytes: u64) -> Result<(), HostingE
 }
 
 async fn engine_drop(model: &Hosted, expert: ExpertId) -> Result<(), HostingError> {
-    let dropped = model.engine.drop_expert(ids::to_model(expert)).await;
+    let dropped = model.engine.drop_expert(to_model(expert)).await;
     dropped.map(drop).map_err(|error| HostingError::load(format!("expert {expert}"), error))
 }
 
@@ -155,7 +155,7 @@ impl Driver {
         let in_transit = reservations.count_in_transit(bytes);
         let tensors = node.get(&wanted, state, meta).await?;
         drop(in_transit);
-        let loaded = engine.load_expert_tensors(ids::to_model(expert), tensors).await;
+        let loaded = engine.load_expert_tensors(to_model(expert), tensors).await;
         loaded.map_err(|error| self.expert_fault(model, &wanted.what, error))?;
         drop(reserved);
         node.loaded.add(expert, precision);
@@ -191,13 +191,13 @@ impl Driver {
     pub(super) async fn drop_missing(&self, model: &Hosted) -> Result<(), HostingError> {
         let (held, paged) = self.node.loaded.held_on(model.device);
         let unreadable = model.engine.unreadable_experts();
-        for (&expert, &precision) in held.iter().filter(|(id, _)| unreadable.failed.contains(&ids::to_model(**id))) {
+        for (&expert, &precision) in held.iter().filter(|(id, _)| unreadable.failed.contains(&to_model(**id))) {
             self.verify_unreadable(&WantedPart::expert(&model.meta, expert, precision)?).await?;
         }
         let blobs = self.node.blobs.clone();
         let manifest = model.meta.manifest.clone();
         let is_gone = move |expert: &ExpertId| {
-            if unreadable.affected.contains(&ids::to_model(*expert)) {
+            if unreadable.affected.contains(&to_model(*expert)) {
                 return true;
             }
             let (Some(slices), Some(precision)) = (manifest.experts.get(expert), held.get(expert)) else {
@@ -268,7 +268,7 @@ impl Driver {
     }
 
     async fn page(&self, model: &Hosted, expert: ExpertId, at: Precision, tensors: Tensors) -> Result<(), Stop> {
-        let paged = model.engine.load_expert_tensors_on_disk(ids::to_model(expert), tensors).await;
+        let paged = model.engine.load_expert_tensors_on_disk(to_model(expert), tensors).await;
         paged.map_err(|error| self.expert_fault(model, &format!("expert {expert}"), error))?;
         self.node.loaded.add_paged(expert, at);
         Ok(())

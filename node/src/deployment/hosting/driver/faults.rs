@@ -2,10 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use coel_model::internal::select_except;
-use coel_model::kernels::fault::DeviceFault;
-use coel_model::serve::device::{self, Device, DeviceError};
-use coel_model::serve::engine::{Engine, EngineError};
+use coel_base::system::run_blocking;
+use coel_kernels::fault::DeviceFault;
+use coel_model::serve::device::select_except;
+use coel_model::serve::device_name::{Device, DeviceError};
+use coel_model::serve::drivers::memory;
+use coel_model::serve::engine::Engine;
+use coel_model::serve::error::EngineError;
 use coel_model::serve::scratch::gpu_memory;
 use coel_store::ModelId;
 use tracing::warn;
@@ -13,7 +16,6 @@ use tracing::warn;
 use super::super::gpu_faults::{GpuFault, Rejection};
 use super::super::is_gpu;
 use super::{Action, Driver, Fault, HostingError, Stop};
-use crate::util::system::run_blocking;
 
 /// The total time that a reload may spend waiting for the leader's plans. A request waits as long for an expert.
 const PLAN_WAIT_MAX: Duration = Duration::from_secs(120);
@@ -152,7 +154,7 @@ impl Driver {
             .await
         } else {
             // The query returns the stopped engine's memory to the driver.
-            run_blocking(move || device::memory(failed)).await;
+            run_blocking(move || memory(failed)).await;
             None
         };
         broker.reject(rejection, next_limits);

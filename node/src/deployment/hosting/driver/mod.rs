@@ -13,6 +13,8 @@ use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use coel_model::serve::engine::Engine;
+use coel_placement::Allowance;
+use coel_placement::budget::LOADS_MAX;
 use coel_store::{BlobId, Command, Precision};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::sleep;
@@ -24,10 +26,8 @@ use super::broker::{Devices, Lease};
 use super::loaded::Remembered;
 use super::machine::{Action, Event, Fault, Machine, Offering, Setup, Surroundings};
 use super::{Hosted, HostingError, ModelHosting, Settings};
-use crate::budget::LOADS_MAX;
 use crate::catalog::registry::ModelMeta;
 use crate::mesh::view::polling::Pace;
-use crate::placement::Allowance;
 use crate::util::{beat, scale};
 
 /// The polling interval for inputs that change without a notification: time, liveness, adverts and stopped compute

@@ -3,17 +3,17 @@
 
 use std::sync::Arc;
 
-use coel_model::weights::internal::MTP_PART;
-use coel_model::weights::parts::PartKind;
-use coel_model::weights::tensors::Tensors;
+use coel_placement::size::Size;
 use coel_store::{BlobEntry, Precision, Slices};
 use coel_transfer::sources::Priority;
+use coel_weights::mtp::MTP_PART;
+use coel_weights::parts::PartKind;
+use coel_weights::tensors::Tensors;
 use tracing::{debug, info, warn};
 
 use super::super::WantedPart;
 use super::super::machine::Mtp;
 use super::{Driver, Hosted, HostingError, Stop};
-use crate::config::Size;
 
 const WHAT: &str = "the multi-token prediction layer";
 

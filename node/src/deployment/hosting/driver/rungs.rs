@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coel_model::weights::parts::PartKind;
-use coel_store::Precision;
-use coel_store::internal::{Ladder, MeshState};
+use coel_placement::ids::to_model;
+use coel_store::{Ladder, MeshState, Precision};
+use coel_weights::parts::PartKind;
 use tokio::time::timeout;
 
 use super::super::blobs::trunk_parts;
@@ -13,7 +13,6 @@ use super::super::machine::{ExpertBudget, ExpertLoad};
 use super::super::ranges::pending;
 use super::{Driver, Hosted, HostingError, Stop};
 use crate::catalog::progress::{Phase, Unit};
-use crate::util::ids;
 
 const DOWNLOADING: &Phase = &Phase::counting("downloading further precisions", Unit::Bytes);
 /// The time that running requests get to finish after the model's rungs have changed. Any that take longer continue on
@@ -69,7 +68,7 @@ impl Driver {
         mut loads: Vec<ExpertLoad>,
         budget: &ExpertBudget,
     ) -> Result<(), Stop> {
-        let kind = |load: &ExpertLoad| PartKind::Expert(ids::to_model(load.expert));
+        let kind = |load: &ExpertLoad| PartKind::Expert(to_model(load.expert));
         let task = self.node.imports.background(self.engine(index).meta.id);
         let mut total = 0;
         let mut loaded = Ok(());

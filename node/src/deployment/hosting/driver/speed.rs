@@ -3,15 +3,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_model::internal::benchmark_bytes;
-use coel_model::serve::engine::EngineError;
+use coel_model::serve::error::EngineError;
+use coel_model::serve::pace::benchmark_bytes;
+use coel_model::system::resident_bytes;
+use coel_os::clock::process_cpu_time as cpu_time;
+use coel_placement::budget::{DeviceOffer, StageOffer};
 use tokio::sync::Mutex;
 
 use super::super::benchmark::{self, Benchmark};
 use super::{Driver, Hosted};
-use crate::budget::{DeviceOffer, StageOffer};
 use crate::util::beat;
-use crate::util::system::{cpu_time, resident_bytes};
 
 /// An engine that reused an earlier speed measurement runs its own benchmark after this many batches. It needs that
 /// benchmark before it can track its speed under load.

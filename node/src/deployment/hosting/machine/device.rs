@@ -3,10 +3,11 @@
 use std::cell::OnceCell;
 use std::cmp::Ordering;
 
+use coel_placement::ModelFacts;
+use coel_placement::budget::Limits;
+
 use super::super::{HeldExperts, is_gpu, steps};
 use super::{Action, EngineState, Machine, Role};
-use crate::config::Limits;
-use crate::placement::ModelFacts;
 
 /// One decision about one engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

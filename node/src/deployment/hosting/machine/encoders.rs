@@ -3,11 +3,11 @@
 //! The model gives up the growth of its KV pool and its MTP layer, and then pages experts. Its precisions and its
 //! reserved context never change for an encoder.
 
-use coel_placement::internal::encoders::{Occupancy, unpaged_bytes};
+use coel_placement::budget::Limits;
+use coel_placement::encoders::memory::{Occupancy, unpaged_bytes};
 use coel_store::Precision;
 
 use super::{Action, DeviceView, EngineState, ExpertLoad, Machine, Version};
-use crate::config::Limits;
 
 impl Machine {
     /// The model's use of the memory that it shares with encoders, including what the running action will allocate.

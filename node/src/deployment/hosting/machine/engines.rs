@@ -7,7 +7,9 @@
 
 use std::sync::Arc;
 
-use coel_placement::internal::trunk_fits;
+use coel_placement::budget::{Limits, ModelSizes};
+use coel_placement::size::Size;
+use coel_placement::{ModelFacts, trunk_fits};
 use coel_store::{Precision, Stage};
 use tracing::{info, warn};
 
@@ -18,9 +20,6 @@ use super::{
     Action, DeviceStep, EngineStart, EngineState, Event, Fault, GpuFault, Machine, Rejection, Role, Step, Surroundings,
     Survey,
 };
-use crate::budget::ModelSizes;
-use crate::config::{Limits, Size};
-use crate::placement::ModelFacts;
 
 /// The fault that makes the node give up a GPU. Running out of memory is not one: the load is retried with less.
 fn gpu_fault(event: &Event, lost_engine: Option<(GpuFault, String)>) -> Option<(GpuFault, String)> {
@@ -336,7 +335,7 @@ impl Machine {
 
 #[cfg(test)]
 mod tests {
-    use coel_model::serve::device::Device;
+    use coel_model::serve::device_name::Device;
     use coel_store::ModelId;
 
     use super::*;

@@ -1,13 +1,12 @@
 //! Sizes the expert memory of a GPU with offload, which is allocated up front.
 
-use coel_model::budget::footprint::Footprint;
-use coel_model::internal::SlotCut;
+use coel_common::footprint::Footprint;
+use coel_model::budget::slots::SlotCut;
+use coel_placement::budget::{Limits, ModelSizes};
 use coel_store::Precision;
 
 use super::super::budget::Request;
 use super::Role;
-use crate::budget::ModelSizes;
-use crate::config::Limits;
 
 /// The experts' memory, and the recurrent slots that were given up for it.
 #[derive(Clone, Copy, Debug)]
@@ -48,12 +47,11 @@ impl GpuExperts {
 #[cfg(test)]
 mod tests {
     use coel_model::budget::gpu::GpuMemory;
-    use coel_model::internal::cuda_overhead_bytes;
-    use coel_model::serve::device::Device;
+    use coel_model::serve::device_name::Device;
+    use coel_model::serve::scratch::cuda_overhead_bytes;
     use coel_model::serve::setup::ExecutorKind;
-    use coel_model::weights::config::ModelSpec;
-    use coel_store::manifest::FORMAT;
-    use coel_store::{BlobEntry, Bounds, ExpertId, Manifest, PartEntry, Slices};
+    use coel_store::{BlobEntry, Bounds, ExpertId, MANIFEST_FORMAT as FORMAT, Manifest, PartEntry, Slices};
+    use coel_weights::config::ModelSpec;
 
     use super::*;
 

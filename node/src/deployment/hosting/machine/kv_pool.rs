@@ -7,18 +7,17 @@
 //! A CPU that may page experts offers a longer context than that, and *lends* it: while a conversation needs a larger
 //! pool, experts move to disk to make room.
 
-use coel_model::serve::device::Device;
-use coel_model::serve::pages::PAGE_TOKENS;
+use coel_common::PAGE_TOKENS;
+use coel_model::serve::device_name::Device;
 use coel_model::serve::setup::ExecutorKind;
-use coel_placement::internal::{kv_tokens_beside_cache, paging_kv_tokens, trunk_fits};
+use coel_placement::budget::context::{kv_tokens_beside_cache, paging_kv_tokens};
+use coel_placement::budget::{Limits, ModelSizes};
+use coel_placement::{ModelFacts, trunk_fits};
 use coel_store::Slot;
 
 use super::super::budget::Budget;
 use super::super::is_gpu;
 use super::{Action, DeviceView, EngineState, LentContext, Machine, Role, Survey, victims};
-use crate::budget::ModelSizes;
-use crate::config::Limits;
-use crate::placement::ModelFacts;
 
 impl Machine {
     /// Whether the pool is resized at run time. With burn it is sized once with the budget, because burn's working

@@ -6,12 +6,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use coel_placement::internal::PlanFacts;
+use coel_placement::budget::Offer;
+use coel_placement::{Allowance, Liveness, ModelFacts, PlanFacts};
 use coel_store::{NodeId, Precision};
 
 use super::Role;
-use crate::budget::Offer;
-use crate::placement::{Allowance, Liveness, ModelFacts};
 
 /// The time that the leader has to bring the node within a lower limit, before the node pages the excess experts.
 const GRACE: Duration = Duration::from_secs(4);

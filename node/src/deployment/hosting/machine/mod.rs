@@ -31,9 +31,8 @@ mod victims;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use coel_placement::internal::unavailable;
-use coel_store::internal::MeshState;
-use coel_store::{Epoch, NodeId, Precision};
+use coel_placement::{ModelFacts, Since, unavailable};
+use coel_store::{Epoch, MeshState, NodeId, Precision};
 use tracing::{info, warn};
 
 use self::device::{DeviceStep, DeviceView};
@@ -46,7 +45,6 @@ pub use self::roles::Role;
 use self::settled::Settled;
 use self::survey::Survey;
 use super::HeldExperts;
-use crate::placement::{ModelFacts, Since};
 use crate::util::memo::{Memo, Version};
 
 /// The pause after a pass that failed.

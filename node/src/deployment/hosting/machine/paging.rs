@@ -7,6 +7,8 @@
 
 use std::collections::BTreeSet;
 
+use coel_placement::Popularity;
+use coel_placement::size::Size;
 use coel_store::{ExpertId, Precision};
 use tracing::info;
 
@@ -14,8 +16,6 @@ use super::super::reclaim::TOLERATED_BYTES;
 use super::super::{ENGINE_JOBS, HeldExperts, steps};
 use super::victims::{Assigned, to_page};
 use super::{Action, DeviceStep, DeviceView, EngineState, ExpertBudget, ExpertLoad};
-use crate::config::Size;
-use crate::placement::Popularity;
 
 /// The cache leaves at most one part in this many to the node's other charges.
 const SPARE_PARTS: u64 = 64;

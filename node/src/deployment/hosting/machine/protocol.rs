@@ -4,20 +4,20 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coel_common::ledger::Ledger;
 use coel_model::budget::gpu::GpuMemory;
-use coel_model::internal::SlotCut;
-use coel_model::serve::device::Device;
-use coel_model::serve::engine::{Activity, Ledger};
-use coel_placement::internal::PlanFacts;
-use coel_placement::internal::encoders::Reserve;
+use coel_model::budget::slots::SlotCut;
+use coel_model::serve::device_name::Device;
+use coel_model::serve::state::Activity;
+use coel_placement::PlanFacts;
+use coel_placement::budget::{DeviceOffer, Limits, ModelSizes, StageOffer};
+use coel_placement::encoders::memory::Reserve;
 use coel_store::{ExpertId, Precision, Shares, Split};
 
 use super::super::HeldExperts;
 use super::super::budget::{Budget, Request};
 pub use super::super::gpu_faults::{GpuFault, Rejection};
 use super::Role;
-use crate::budget::{DeviceOffer, ModelSizes, StageOffer};
-use crate::config::Limits;
 
 /// The configuration that is constant while the state machine runs.
 #[derive(Debug, Clone)]

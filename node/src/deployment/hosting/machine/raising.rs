@@ -3,7 +3,7 @@
 //! Raising comes last in a pass and is optional: a failure is logged and retried later. It does not wait for the
 //! model's calibration, but leaves it enough memory.
 
-use coel_placement::internal::Sources;
+use coel_placement::Sources;
 use coel_store::{ExpertId, Precision};
 
 use super::{Action, DeviceView, Fault, Machine, Role};

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::internal::ModelSnapshot;
-use coel_store::{Command, Deployment, ExpertId, ModelId, NodeId, RunningStage, Update};
+use coel_store::{Command, Deployment, ExpertId, ModelId, ModelSnapshot, NodeId, RunningStage, Update};
 
 use super::super::HeldExperts;
 

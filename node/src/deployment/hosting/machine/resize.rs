@@ -6,14 +6,15 @@
 
 use coel_model::budget::gpu::KV_TOKENS_MIN;
 use coel_model::serve::setup::ExecutorKind;
+use coel_placement::ModelFacts;
+use coel_placement::budget::Limits;
+use coel_placement::size::Size;
 use coel_store::{NodeId, Precision, Shares};
 use tracing::info;
 
 use super::super::budget::Budget;
 use super::super::{HostingError, is_gpu};
 use super::{Action, DeviceStep, EngineState, Fault, Machine, Role, Step, Surroundings, Survey, on_each};
-use crate::config::{Limits, Size};
-use crate::placement::ModelFacts;
 
 /// The memory that the log gives a loaded model on this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

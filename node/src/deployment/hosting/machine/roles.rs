@@ -7,11 +7,10 @@
 use std::fmt;
 use std::ops::Range;
 
-use coel_model::budget::inventory::range_needs;
-use coel_model::weights::config::ModelSpec;
-use coel_model::weights::parts::PartKind;
-use coel_store::internal::MeshState;
-use coel_store::{Deployment, ModelId, NodeId, Split, Stage};
+use coel_common::inventory::range_needs;
+use coel_store::{Deployment, MeshState, ModelId, NodeId, Split, Stage};
+use coel_weights::config::ModelSpec;
+use coel_weights::parts::PartKind;
 
 /// The layers that one device runs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -125,9 +124,9 @@ impl Situation<'_> {
 pub(crate) mod tests {
     use std::collections::BTreeMap;
 
-    use coel_store::{Epoch, ExpertId, Layout, Member, Pending, Placement, Precision, Replica, Slot, Stages};
-
-    use coel_store::internal::ModelRecord;
+    use coel_store::{
+        Epoch, ExpertId, Layout, Member, ModelRecord, Pending, Placement, Precision, Replica, Slot, Stages,
+    };
 
     use super::*;
 

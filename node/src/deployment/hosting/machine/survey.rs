@@ -5,18 +5,16 @@
 use std::collections::BTreeMap;
 
 use coel_model::budget::gpu::{GpuMemory, shorter_contexts};
-use coel_model::serve::device::{Device, DeviceError};
-use coel_placement::internal::AUTO_DISK_BYTES;
-use coel_store::internal::Rounded;
-use coel_store::{Precision, Split};
+use coel_model::serve::device_name::{Device, DeviceError};
+use coel_placement::ModelFacts;
+use coel_placement::budget::{AUTO_DISK_BYTES, DeviceOffer, Limits, Offer, StageOffer};
+use coel_placement::size::Size;
+use coel_store::{Precision, Rounded, Split};
 use tracing::{info, warn};
 
 use super::super::budget::{Budget, Portion, Request};
 use super::super::is_gpu;
 use super::{Action, Allotment, EngineState, Fault, Machine, Offering, RECHECK, Role, Step, Surroundings};
-use crate::budget::{DeviceOffer, Offer, StageOffer};
-use crate::config::{Limits, Size};
-use crate::placement::ModelFacts;
 
 /// The node's selected devices, with their budgets and speeds.
 #[derive(Debug, Clone)]

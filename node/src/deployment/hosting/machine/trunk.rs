@@ -9,12 +9,13 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-use coel_placement::internal::{best_trunk, trunk_in_space};
+use coel_placement::ModelFacts;
+use coel_placement::budget::space::trunk_in_space;
+use coel_placement::budget::trunk_sources::best_trunk;
+use coel_placement::budget::{Limits, Offer};
 use coel_store::{NodeId, Precision, Slot};
 
 use super::{Action, DeviceView, EngineState, Machine, Offering, Role, Surroundings};
-use crate::budget::{Limits, Offer};
-use crate::placement::ModelFacts;
 
 impl Machine {
     /// The trunk precision that the mesh's plan assumes for a device in this `role`.

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_model::serve::engine::Activity;
+use coel_model::serve::state::Activity;
 use coel_store::ExpertId;
 
 /// An expert that is assigned to this node.

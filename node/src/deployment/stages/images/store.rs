@@ -8,7 +8,8 @@ use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
 
 use coel_api::service::ServiceError;
-use coel_model::internal::{ImageReply, ImageRows, ImageSource};
+use coel_model::nn::images::ImageRows;
+use coel_model::serve::images::{ImageReply, ImageSource};
 use coel_os::sync::lock;
 use futures::FutureExt;
 use futures::future::BoxFuture;

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use coel_model::internal::kernels_name;
+use coel_model::serve::lineage::kernels_name;
 use coel_pipeline::{Candidate, Topology};
 use coel_store::{NodeId, Slot};
 use serde::{Deserialize, Serialize};

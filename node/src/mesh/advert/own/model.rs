@@ -7,19 +7,19 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 use coel_base::text::abridged;
+use coel_common::times::EngineTimes;
 use coel_os::sync::lock;
-use coel_placement::internal::{EngineTimes, RecentTimes, SpaceOffer, SpaceReading};
-use coel_store::{Bounds, Epoch, ModelId, Precision};
+use coel_placement::budget::space::{SpaceOffer, SpaceReading};
+use coel_placement::budget::{DeviceOffer, Limits, ModelSizes, Offer, StageOffer};
+use coel_placement::{Allowance, RecentTimes, SpeedReport};
+use coel_store::{Bounds, Epoch, Holdings, ModelId, Precision};
 use tokio::sync::watch;
 
 use super::{OwnOffer, PROBLEM_CHARS_MAX};
-use crate::budget::{DeviceOffer, Holdings, ModelSizes, Offer, StageOffer};
 use crate::catalog::encoders::EncoderDisk;
-use crate::config::Limits;
 use crate::mesh::advert::activity::{Activity, Progress};
 use crate::mesh::advert::models::{Basis, DiskAdvert, EncoderAdvert, ModelAdvert};
 use crate::mesh::advert::{About, Decoded, StageLoad};
-use crate::placement::{Allowance, SpeedReport};
 
 /// A handle to this node's offer to one model. Whatever it gets from [`OwnOffer`] concerns the whole node. Clones are
 /// cheap and share their state.

@@ -1,11 +1,11 @@
 //! Tests of this node's offers.
 
-use coel_model::kernels::kv::KvPrecision;
+use coel_kernels::kv::KvPrecision;
+use coel_placement::SpeedReport;
+use coel_placement::budget::{DeviceOffer, StageOffer};
 
 use super::*;
-use crate::budget::{DeviceOffer, StageOffer};
 use crate::mesh::advert::ModelAdvert;
-use crate::placement::SpeedReport;
 
 pub const LIMITS: Limits = Limits {
     memory_bytes: 100,
@@ -68,7 +68,7 @@ fn context_lengths_and_both_bandwidths_reach_peers_and_outlast_an_unload() {
     let own = OwnOffer::new(&LIMITS).for_model(ModelId([1; 32]));
     let [gpu, host] = [300, 40].map(|bytes_s| SpeedReport { bytes_s, sliced_bytes_s: None, rows_s: 1 });
     let device = DeviceOffer {
-        offload: Some(coel_placement::internal::OffloadSpeeds { gpu, host, host_prefill_percent: [100; 2] }),
+        offload: Some(coel_placement::OffloadSpeeds { gpu, host, host_prefill_percent: [100; 2] }),
         ..DeviceOffer::default()
     };
     let mut stages = StageOffer::default();

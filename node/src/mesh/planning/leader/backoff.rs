@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_placement::internal::PlanFacts;
+use coel_placement::PlanFacts;
 
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 

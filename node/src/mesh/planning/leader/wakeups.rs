@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::internal::MeshState;
+use coel_placement::budget::Offer;
+use coel_store::MeshState;
 use tokio::sync::watch;
 use tokio::time::sleep_until;
 
-use crate::budget::Offer;
 use crate::mesh::ModelView;
 use crate::mesh::view::Changes;
 use crate::mesh::view::polling::Pace;

@@ -1,5 +1,6 @@
 //! An MoE block with routing and reduction on the device. Nothing here waits for the device.
 
+use coel_common::sums::{FINER_BITS, NORMED_MARGIN_BITS, SumStep};
 use coel_kernels::{
     DeviceExpert, DeviceRows, DynKernels,
     low_rank::AdaptedRows,
@@ -8,10 +9,7 @@ use coel_kernels::{
 use coel_weights::config;
 
 use super::{Connection, FeedForward, Join, Projection, SharedExpert, Sparse, Stream};
-use crate::nn::{
-    blocks::ADAPTS,
-    sums::{FINER_BITS, NORMED_MARGIN_BITS, SumStep},
-};
+use crate::nn::blocks::ADAPTS;
 
 const SUMS: &str = "a device that supports streams can sum expert outputs separately";
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_model::nn::rounding::WireMode;
+use coel_common::rounding::WireMode;
 use coel_store::Precision;
 use serde::Serialize;
 

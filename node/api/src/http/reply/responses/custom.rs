@@ -3,7 +3,7 @@
 //! The model calls such a tool as a function with one string parameter, so the text is a JSON string within the call's
 //! arguments. Invariant: the streamed pieces add up to [`input`] of the whole arguments.
 
-use coel_model::internal::MALFORMED_CALL;
+use coel_model::text::answer::MALFORMED_CALL;
 use serde_json::Value;
 
 use crate::http::responses::tools::CUSTOM_INPUT;

@@ -1,14 +1,10 @@
-//! Items that are public only for coel's other crates. They are unsupported, and may change in any release.
+//! The load on a node's stage, by the entry node that causes it.
 
 use std::collections::BTreeMap;
 
 use coel_store::NodeId;
 
-pub use crate::images::{Images, Span};
-pub use crate::message::Reuse;
-pub use crate::rounding::{LinkCost, coarser};
-pub use crate::route::Occupancy;
-pub use crate::wire::annex::{ANNEXES_MAX, read_annex, write_annex};
+use crate::route::Occupancy;
 use crate::{Entry, Host};
 
 /// The load that each entry node's requests put on `host`. `entry` is on the same node.
