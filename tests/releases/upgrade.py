@@ -11,6 +11,7 @@ other as incompatible, or with --same-protocols, serve and commit together.
 
 import argparse
 import itertools
+import json
 import random
 import re
 import shutil
@@ -121,8 +122,12 @@ def in_place(nodes: Sequence[Node], old_folders: Path, new: Path, kills: int, be
             node.stop()
 
 
-def has_same_entry(one: Json, other: Json) -> bool:
-    return all(one[key] == other[key] for key in ("applied", "epoch", "models", "precisions", "placement"))
+def agreed_state(node: Node) -> Json:
+    """Releases hash different parts of the state, so a mixed mesh is compared by what its nodes show."""
+    status = node.status()
+    invites = json.loads(node.run("invite", "ls", "--json"))
+    shown = {key: status[key] for key in ("applied", "epoch", "models", "precisions", "placement")}
+    return shown | identity(status) | {"invites": sorted((invite["id"], invite["uses_left"]) for invite in invites)}
 
 
 def check_mixed(nodes: Sequence[Node], linger: float, before: Json, text: str) -> None:
@@ -131,8 +136,7 @@ def check_mixed(nodes: Sequence[Node], linger: float, before: Json, text: str) -
     time.sleep(linger)
     for node in nodes:
         node.run("invite")
-        # Releases hash different parts of the state, so their hashes cannot be compared.
-        status = node.until("the same entry", lambda status: has_same_entry(status, nodes[0].status()))
+        status = node.until("the same state", lambda _: all(agreed_state(n) == agreed_state(nodes[0]) for n in nodes))
         require(identity(status) == before, f"{node.name} has {identity(status)}, not {before}")
         require(node.complete() == text, f"{node.name} generates other text in a mesh of both releases")
 

@@ -36,7 +36,7 @@ pub(super) fn undecodable(error: DecodeError) -> ApiError {
     ApiError::request(format!(
         "the request body cannot be read as text: {error}, or name its encoding, as in `Content-Type: \
          application/json; charset=windows-1252`. Windows PowerShell sends UTF-8 with `-ContentType \
-         'application/json; charset=utf-8'`"
+         'application/json; charset=utf-8'`. A compressed body needs `Content-Encoding`"
     ))
 }
 
