@@ -63,12 +63,13 @@ impl Thinking {
     }
 
     /// Reads `reasoning` as OpenAI, Ollama and OpenRouter have it, or `thinking` as Anthropic, DeepSeek, Z.ai and Kimi
-    /// do. The latter turns reasoning on unless it says otherwise.
+    /// do. The latter turns reasoning on if it has no type and does not say otherwise.
     fn read_object(&mut self, object: &mut Fields, turns_on: bool) {
+        let turns_on = turns_on && is_unset(&object.peek("type"));
         self.switch(object, "enabled", SWITCHES[0], as_switch);
         self.switch(object, "type", SWITCHES[0], |kind| match kind.as_str()? {
             "enabled" | "adaptive" => Some(true.into()),
-            "disabled" => Some(false.into()),
+            "disabled" | "between_tools" => Some(false.into()),
             _ => None,
         });
         if turns_on {

@@ -14,6 +14,8 @@ async fn every_spelling_of_the_reasoning_switch_is_applied_in_every_api() {
             (json!({"reasoning_effort": "low"}), json!({"reasoning_effort": "low"}), None),
             (json!({"reasoning": {"enabled": false}}), off.clone(), None),
             (json!({"thinking": {"type": "disabled"}}), off.clone(), None),
+            (json!({"thinking": {"type": "between_tools"}}), off.clone(), None),
+            (json!({"thinking": {"type": "perhaps"}}), json!({}), Some("thinking.type")),
             (json!({"thinking": {"type": "enabled"}}), json!({"enable_thinking": true}), None),
             (json!({"thinking": false}), off.clone(), None),
             (json!({"enable_thinking": "false"}), off.clone(), None),
