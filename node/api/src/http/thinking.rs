@@ -140,7 +140,7 @@ impl Thinking {
 }
 
 /// A boolean, also if it is written as a word or a digit.
-fn as_switch(value: &Value) -> Option<Value> {
+pub(super) fn as_switch(value: &Value) -> Option<Value> {
     let word = value.as_str().map_or_else(|| value.to_string(), str::to_ascii_lowercase);
     match word.as_str() {
         "true" | "1" | "on" | "yes" | "enabled" => Some(true.into()),

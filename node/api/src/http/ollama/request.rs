@@ -13,7 +13,7 @@ use crate::http::images::{Images, TakesImages};
 use crate::http::openai::tools::{self, Tools};
 use crate::http::openai::{CHAT_TOP_LOGPROBS_MAX, memory_only, sampling};
 use crate::http::request::ParsedRequest;
-use crate::http::thinking::Thinking;
+use crate::http::thinking::{Thinking, as_switch};
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt, SubmitOptions};
 
 /// A request in Ollama's dialect.
@@ -191,13 +191,13 @@ fn format(fields: &mut Fields) -> Result<Option<Form>, ApiError> {
 
 /// The template variables for `think`.
 fn think(fields: &mut Fields) -> Result<Map<String, Value>, ApiError> {
-    let (is_on, effort) = match fields.take("think") {
-        None => return Ok(Map::new()),
-        Some(Value::Bool(is_on)) => (is_on, None),
-        Some(effort) if matches!(effort.as_str(), Some("low" | "medium" | "high" | "max")) => (true, Some(effort)),
-        Some(other) => return Err(outside("think", quote(&other), "true, false, low, medium, high or max")),
+    let Some(given) = fields.take("think").filter(|given| given != "") else { return Ok(Map::new()) };
+    let (is_on, effort) = match as_switch(&given) {
+        Some(is_on) => (is_on, None),
+        None if given.is_string() => (Value::Bool(given != "none"), Some(given)),
+        None => return Err(mistyped("think", &given, "true, false or an effort such as \"low\"")),
     };
-    let switches = ["enable_thinking", "thinking"].map(|name| (name.to_owned(), is_on.into()));
+    let switches = ["enable_thinking", "thinking"].map(|name| (name.to_owned(), is_on.clone()));
     Ok(switches.into_iter().chain(effort.map(|effort| ("reasoning_effort".to_owned(), effort))).collect())
 }
 

@@ -110,6 +110,11 @@ async fn options_format_and_think_reach_the_service() {
     assert_eq!(form, Some(Form::Json(json!({"type": "object"}))));
     let variables = json!({"enable_thinking": true, "thinking": true, "reasoning_effort": "high"});
     assert_eq!(json!(server.asked_chat().variables), variables);
+    for (effort, is_on) in [("xhigh", true), ("minimal", true), ("none", false)] {
+        server.whole(OLLAMA_CHAT, chat_body(json!({"think": effort}))).await;
+        let variables = json!({"enable_thinking": is_on, "thinking": is_on, "reasoning_effort": effort});
+        assert_eq!(json!(server.asked_chat().variables), variables);
+    }
 
     let schema = json!({"type": "array", "items": {"type": "integer"}});
     let options = json!({"seed": -1, "num_predict": -2, "repeat_penalty": 1.5, "repeat_last_n": 0});
@@ -383,7 +388,7 @@ async fn errors_have_ollamas_shape_and_name_their_cause() {
         (OLLAMA_CHAT, chat_body(json!({"messages": picture})), 400, "`messages[0].images` is not supported"),
         (OLLAMA_CHAT, chat_body(json!({"model": "llama3"})), 404, "not found"),
         (OLLAMA_CHAT, chat_body(json!({"format": "yaml"})), 400, "`format`"),
-        (OLLAMA_CHAT, chat_body(json!({"think": "hard"})), 400, "`think`"),
+        (OLLAMA_CHAT, chat_body(json!({"think": ["high"]})), 400, "`think`"),
         (OLLAMA_CHAT, chat_body(json!({"keep_alive": "5 days"})), 400, "`keep_alive`"),
         (OLLAMA_CHAT, chat_body(json!({"options": {"top_p": "high"}})), 400, "`options.top_p`"),
         (GENERATE, text_body(json!({"images": ["aGk="]})), 400, "text only"),
