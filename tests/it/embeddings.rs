@@ -90,7 +90,7 @@ async fn two_hosts_and_a_client() -> Mesh {
 }
 
 #[tokio::test]
-async fn ids_of_another_tokenizer_are_refused_unless_the_check_is_off() {
+async fn token_ids_are_refused_unless_the_check_is_off() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
     import_embedder(&mesh.nodes()[0], "bert").await;
@@ -100,10 +100,11 @@ async fn ids_of_another_tokenizer_are_refused_unless_the_check_is_off() {
         let ids = Vec::from_iter(pieces.iter().map(|piece| &tokenizer["model"]["vocab"][piece]));
         request(node, "/v1/embeddings", json!({ "model": "bert", "input": [ids] })).await
     };
-    let foreign = ["t", "##h", "##e"];
-    assert_eq!(ask(&mesh.nodes()[0], &["##e", "the"]).await.0, 200);
-    let (code, reply) = ask(&mesh.nodes()[0], &foreign).await;
-    assert!(code == 400 && reply.to_string().contains("check_embedding_ctx_length=False"), "{code} {reply}");
+    let (own, foreign) = (["##e", "the"], ["t", "##h", "##e"]);
+    for pieces in [&own[..], &foreign] {
+        let (code, reply) = ask(&mesh.nodes()[0], pieces).await;
+        assert!(code == 400 && reply.to_string().contains("check_embedding_ctx_length=False"), "{code} {reply}");
+    }
 
     let invite = mesh.invite(1).await.unwrap();
     let lenient = NodeSpec { flags: ["--check-token-ids", "false"].map(Into::into).into(), ..spec("b") };
@@ -112,6 +113,7 @@ async fn ids_of_another_tokenizer_are_refused_unless_the_check_is_off() {
         !status.models.is_empty() && status.nodes.iter().any(|node| node.name == "a" && node.liveness == "up")
     })
     .await;
+    assert_eq!(ask(&mesh.nodes()[1], &own).await.0, 200);
     assert_eq!(ask(&mesh.nodes()[1], &foreign).await.0, 200);
 }
 

@@ -2,8 +2,6 @@
 //!
 //! Invariants: truncation keeps the special tokens around a text, and a text never produces one itself.
 
-mod foreign;
-
 use std::{
     collections::BTreeMap,
     panic::{AssertUnwindSafe, catch_unwind},
@@ -110,12 +108,6 @@ impl EmbeddingTokenizer {
         let ids = ends.next().and_then(|start| ids.strip_prefix(start)).unwrap_or(ids);
         let ids = ends.next().and_then(|end| ids.strip_suffix(end)).unwrap_or(ids);
         self.assemble(&[Prefix { tokens: ids.to_vec(), is_whole: true }], tokens_max)
-    }
-
-    /// The ids of the first word that this tokenizer would not produce. `ids` may be any window of a text's tokens.
-    pub fn foreign_word<'a>(&self, ids: &'a [u32]) -> Option<&'a [u32]> {
-        // A failure of the library says nothing about the ids.
-        guarded(|| foreign::first_word(&self.encoder, ids)).ok().flatten()
     }
 
     /// Tokenizes enough of `prompt` and `text` to exceed the model's limit.

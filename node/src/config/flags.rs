@@ -175,7 +175,7 @@ pub(crate) struct Flags {
     #[arg(default_value_t = false)]
     #[serde(deserialize_with = "keys::switch")]
     pub api_pull: bool,
-    /// Refuse to embed token ids that the model's tokenizer would not produce [default: true].
+    /// Refuse to embed token ids, which may come from another tokenizer [default: true].
     #[arg(long, env = "COEL_CHECK_TOKEN_IDS", value_name = "BOOL", help_heading = API)]
     #[serde(deserialize_with = "keys::boolean")]
     pub check_token_ids: Option<bool>,

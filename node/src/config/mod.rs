@@ -118,7 +118,7 @@ pub struct NodeConfig {
     pub tls: Option<TlsFiles>,
     /// Whether API clients may start downloads.
     pub api_pull: bool,
-    /// Whether token ids from another tokenizer are refused as input for embeddings.
+    /// Whether token ids are refused as input for embeddings.
     pub checks_token_ids: bool,
     /// Whether chats with tools keep the reasoning of earlier turns by default.
     pub keeps_reasoning: bool,

@@ -122,22 +122,6 @@ fn token_ids_get_their_special_tokens_once() {
 }
 
 #[test]
-fn every_window_of_own_ids_is_accepted_and_a_word_in_other_pieces_is_not() {
-    let text = "The nodes' mesh isn't   naïve:\n\n  x = 1234; 東京 🙂 unbelievably so.";
-    for (model, pieces) in EMBEDDERS.into_iter().zip([["t", "##h", "##e"], ["▁m", "s", "h"], ["Ġm", "e", "s"]]) {
-        for tokenizer in both(model) {
-            let own = tokenizer.encoder.encode_fast(text, true).unwrap().get_ids().to_vec();
-            for window in (1..=own.len()).flat_map(|length| own.windows(length)) {
-                assert_eq!(tokenizer.foreign_word(window), None, "{model}: {window:?}");
-            }
-            let word = pieces.map(|piece| tokenizer.encoder.token_to_id(piece).unwrap());
-            let next = tokenizer.encode("", " the mesh").unwrap().tokens;
-            assert_eq!(tokenizer.foreign_word(&[&word[..], &next].concat()), Some(&word[..]), "{model}");
-        }
-    }
-}
-
-#[test]
 fn the_default_prompt_and_lowercasing_are_applied() {
     let [plain, mut changed] = both("qwen3");
     (changed.config.prompt, changed.config.lowercase) = ("The ".into(), true);

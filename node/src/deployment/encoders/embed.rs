@@ -19,8 +19,6 @@ use crate::mesh::ModelOffer;
 
 /// Bounds the memory of token ids. A reranking repeats its query for each document, so a small body can have many.
 const TOKENS_MAX: usize = 1 << 23;
-/// The most token ids that an error message repeats.
-const QUOTED_IDS_MAX: usize = 16;
 
 /// Counts a request as running, here and in the node's advert, until it is dropped.
 struct Running {
@@ -46,7 +44,7 @@ impl Drop for Running {
 }
 
 impl Encoders {
-    /// Dropping the future cancels the request. With `checks_ids`, token ids from another tokenizer are refused.
+    /// Dropping the future cancels the request. With `checks_ids`, token ids are refused.
     pub async fn embed(
         &self,
         model: ModelId,
@@ -139,16 +137,10 @@ fn tokenize(
         };
         let invalid =
             |why: String| ServiceError::Invalid { param: Some(param), message: format!("{noun} {index}: {why}") };
-        let (tokenized, is_truncated) = tokenized.map_err(|error| invalid(error.to_string()))?;
-        if checks_ids
-            && let EmbedInput::Tokens(ids) = input
-            && let Some(word) = tokenizer.foreign_word(ids)
-        {
-            let word = &word[..word.len().min(QUOTED_IDS_MAX)];
-            return Err(invalid(format!(
-                "no text gives the ids {word:?} (a node with `--check-token-ids false` accepts them)"
-            )));
+        if checks_ids && matches!(input, EmbedInput::Tokens(_)) {
+            return Err(invalid("send text, or start the node with `--check-token-ids false` to embed ids".into()));
         }
+        let (tokenized, is_truncated) = tokenized.map_err(|error| invalid(error.to_string()))?;
         if is_truncated && !request.truncate {
             let message = format!("{noun} {index} exceeds the maximum context length of {limit} tokens");
             return Err(ServiceError::ContextExceeded(message));
