@@ -117,7 +117,7 @@ pub(super) async fn run_if_fits(turns: &Turns, turn: &mut Turn, bytes: u64, work
     .await;
 }
 
-fn too_large() -> ApiError {
+pub(super) fn too_large() -> ApiError {
     let message = format!(
         "the request body is larger than {BODY_BYTES_MAX} bytes ({} MiB), or {} GiB with its older images: shorten \
          the prompt, or leave out images and files",

@@ -2,7 +2,7 @@
 //!
 //! An image becomes a reference in its message's text, and its file travels beside the prompt. Invariants: only data in
 //! the request is read, never a URL or a path; and an unreadable image from a tool or an earlier message becomes a
-//! placeholder, because it stays in the client's history.
+//! placeholder, because it stays in the client's history. No image of the user's newest message is ever omitted.
 
 mod omission;
 
@@ -14,6 +14,7 @@ use data_encoding::{BASE64_NOPAD, DecodeError, Encoding};
 pub(super) use omission::IMAGES_MAX;
 use serde_json::Value;
 
+use super::body::too_large;
 use super::error::ApiError;
 use super::fields::{Fields, shorten};
 use super::ignored::{Entry, Ignored};
@@ -70,7 +71,7 @@ pub(super) struct Images {
     /// One for each of `files`.
     origins: Vec<Origin>,
     /// The path of the last message that the model is to reply to, or that of `/api/generate`'s images. An image under
-    /// this path must be readable, unless a tool returned it.
+    /// this path must reach the model, unless a tool returned it.
     newest: String,
     /// Entries for `coel.ignored`.
     omitted: Vec<Entry>,
@@ -83,7 +84,7 @@ pub(super) struct Images {
 struct Origin {
     /// The request field.
     path: String,
-    /// Whether the request fails if the image is damaged.
+    /// Whether the request fails if the image cannot reach the model.
     is_required: bool,
 }
 
@@ -121,7 +122,8 @@ impl Images {
     /// The text that stands for the image in `source`, which is Base64 or a data URL.
     ///
     /// # Errors
-    /// 400 past [`RECEIVED_MAX`], or for an unreadable image in the user's newest message.
+    /// 400 past [`RECEIVED_MAX`]. For the user's newest message, 400 past [`IMAGES_MAX`] or for an unreadable image,
+    /// and 413 for an image that did not fit in the body.
     pub fn read(&mut self, source: &str, path: &str, is_from_tool: bool) -> Result<String, ApiError> {
         let received = self.origins.len() + self.omitted.len();
         if received == RECEIVED_MAX {
@@ -129,15 +131,20 @@ impl Images {
             return Err(ApiError::field(path, message).code("context_length_exceeded"));
         }
         let is_required = !is_from_tool && path.starts_with(&self.newest);
+        if is_required && self.origins.iter().filter(|origin| origin.is_required).count() == IMAGES_MAX {
+            let message = format!("`{path}`: a message may have at most {IMAGES_MAX} images: send fewer at a time");
+            return Err(ApiError::field(path, message).code("invalid_value"));
+        }
         match decode(source) {
             Ok(image) => {
                 self.origins.push(Origin { path: path.to_owned(), is_required });
                 Ok(self.files.add(image))
             }
-            Err(reason) if !is_required || matches!(reason, Unreadable::Dropped) => {
+            Err(reason) if !is_required => {
                 self.omitted.push(Entry::omitted_image(path, &reason.to_string()));
                 Ok(PLACEHOLDER.into())
             }
+            Err(Unreadable::Dropped) => Err(too_large()),
             Err(reason) => Err(ApiError::field(path, format!("`{path}`: {reason}")).code("invalid_image")),
         }
     }

@@ -70,7 +70,7 @@ impl Images {
         image.verdict()?.err().map(|damage| damage.to_string())
     }
 
-    /// The image at `index`, unless damage to it fails the request.
+    /// The image at `index`, unless the request fails without it.
     fn optional(&self, index: usize) -> Option<&Image> {
         let image = self.files.get(index)?;
         if self.origins[index].is_required { None } else { Some(image) }
@@ -143,7 +143,7 @@ impl Images {
         abridge(&mut asked.ignored);
     }
 
-    /// Replaces the first `count` images and those known to be undecodable with placeholders, and returns the others.
+    /// Replaces the first `count` optional images and the undecodable ones with placeholders, and returns the others.
     fn without_oldest(&self, prompt: &mut Prompt, count: usize) -> Self {
         let texts = match prompt {
             Prompt::Chat(chat) => chat.messages.iter_mut().map(|message| &mut message.content).collect(),
@@ -154,7 +154,7 @@ impl Images {
         for text in texts {
             *text = self.files.replace(text, |index| {
                 let obstacle = self.obstacle(index);
-                let is_kept = obstacle.is_none() && kept.omitted.len() >= count;
+                let is_kept = self.optional(index).is_none() || (obstacle.is_none() && kept.omitted.len() >= count);
                 if is_kept && let Some(image) = self.files.get(index) {
                     kept.origins.push(self.origins[index].clone());
                     return kept.files.add(image.clone());

@@ -142,13 +142,26 @@ async fn the_oldest_images_are_omitted_in_steps() {
         let counted = direct.reply("/v1/messages/count_tokens", &album(MESSAGES, count)).await;
         assert_eq!(counted["input_tokens"], (count - expected) * IMAGE_TOKENS + 2 * count - 1);
     }
-    for (count, expected) in [(11, 0), (12, 1)] {
-        let at_once = json!({"role": "user", "images": Vec::from_iter((1..=count).map(png))});
+    // The service refuses a user's message that does not fit.
+    for (role, count, expected) in [("tool", 11, 0), ("tool", 12, 1), ("user", 11, 0), ("user", 12, 0)] {
+        let at_once = json!({"role": role, "images": Vec::from_iter((1..=count).map(png))});
         assert_eq!(omitted(&direct, OLLAMA, body(OLLAMA, &[at_once])).await, expected);
     }
     // Ollama's API drops a block of whole turns.
     direct.reply(OLLAMA, &album(OLLAMA, 9)).await;
     assert_eq!(texts(&direct)[0], "<6>Hi");
+}
+
+#[tokio::test]
+async fn the_newest_message_keeps_all_its_images_or_is_refused() {
+    let direct = Direct::strict(vision(None));
+    let pages = |count| json!({"role": "user", "images": vec![png(2); count]});
+    direct.reply(OLLAMA, &body(OLLAMA, &[pages(1), pages(IMAGES_MAX)])).await;
+    assert_eq!(texts(&direct), ["[image omitted]".to_owned(), "<2>".repeat(IMAGES_MAX)]);
+    let (status, refusal) = direct.post(OLLAMA, body(OLLAMA, &[pages(IMAGES_MAX + 1)])).await;
+    assert!(status == 400 && refusal.contains("at most 64 images"), "{refusal}");
+    // The placeholder stands for data that was dropped from a body past its limit.
+    assert_eq!(direct.post(OLLAMA, body(OLLAMA, &[showing(OLLAMA, "[image omitted]")])).await.0, 413);
 }
 
 #[tokio::test]
