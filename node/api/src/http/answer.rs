@@ -46,7 +46,7 @@ pub(super) const CALLS_MAX: usize = 16_384;
 /// Maximum number of distinct unknown field names that are logged. The set is bounded because clients can invent any
 /// number of names.
 const IGNORED_LOGGED_MAX: usize = 256;
-/// Maximum number of tokens reserved for the reply, which otherwise gets a quarter of the context.
+/// Maximum number of tokens reserved for the reply, whatever the context and its token limit.
 const REPLY_TOKENS_MAX: usize = 2048;
 
 /// The outcome of [`submit`].
@@ -206,8 +206,9 @@ async fn keep_reasoning(app: &App, target: &Target, asked: &mut ParsedRequest) {
 
 /// The length to which a prompt is shortened, so that the reply has space in the context.
 pub(super) fn prompt_tokens_max(context: usize, max_tokens: Option<usize>) -> usize {
-    let reply_tokens = (context / 4).min(REPLY_TOKENS_MAX).min(max_tokens.unwrap_or(usize::MAX));
-    context - reply_tokens
+    // Agents set limits that exceed the whole context.
+    let reply_tokens = max_tokens.map_or(context / 8, |tokens| tokens.min(context / 4));
+    context - reply_tokens.min(REPLY_TOKENS_MAX)
 }
 
 /// Submits a request, and sends its events through `reply`.

@@ -137,9 +137,10 @@ async fn the_oldest_images_are_omitted_in_steps() {
     // the model to learn that.
     let direct = Direct::new(vision(Some(12 * IMAGE_TOKENS)));
     direct.script.unloaded.send_replace(vec!["5eed".into()]);
+    let limited = |path: &str, count: usize| merge(album(path, count), json!({"max_tokens": 1000}));
     for (count, expected) in [(8, 0), (9, 4), (12, 4), (13, 8)] {
-        assert_eq!(omitted(&direct, CHAT, album(CHAT, count)).await, expected);
-        let counted = direct.reply("/v1/messages/count_tokens", &album(MESSAGES, count)).await;
+        assert_eq!(omitted(&direct, CHAT, limited(CHAT, count)).await, expected);
+        let counted = direct.reply("/v1/messages/count_tokens", &limited(MESSAGES, count)).await;
         assert_eq!(counted["input_tokens"], (count - expected) * IMAGE_TOKENS + 2 * count - 1);
     }
     // The service refuses a user's message that does not fit.
@@ -148,8 +149,10 @@ async fn the_oldest_images_are_omitted_in_steps() {
         assert_eq!(omitted(&direct, OLLAMA, body(OLLAMA, &[at_once])).await, expected);
     }
     // Ollama's API drops a block of whole turns.
-    direct.reply(OLLAMA, &album(OLLAMA, 9)).await;
+    direct.reply(OLLAMA, &merge(album(OLLAMA, 9), json!({"options": {"num_predict": 1000}}))).await;
     assert_eq!(texts(&direct)[0], "<6>Hi");
+    // A reply without a limit gets an eighth of the context.
+    assert_eq!(omitted(&direct, OLLAMA, album(OLLAMA, 10)).await, 0);
 }
 
 #[tokio::test]

@@ -212,7 +212,8 @@ async fn a_tool_loop_loses_its_oldest_steps_and_keeps_its_task() {
         ("u1234567", "u4567"),
         ("ssuc1C23a", "ssuC23a"),
     ] {
-        server.whole(OLLAMA_CHAT, chat_body(json!({"messages": sent.chars().map(message).collect::<Value>()}))).await;
+        let messages: Value = sent.chars().map(message).collect();
+        server.whole(OLLAMA_CHAT, chat_body(json!({"messages": messages, "options": {"num_predict": 2}}))).await;
         assert_eq!(server.asked_chat().messages.into_iter().map(|message| message.content).collect::<String>(), kept);
     }
 }
@@ -312,6 +313,7 @@ async fn the_oldest_turns_are_dropped_to_leave_room_for_the_reply() {
     };
     for (turns, more, kept) in [
         (5, json!({}), "S01234"),
+        (6, json!({}), "S012345"),
         (7, json!({}), "S23456"),
         (21, json!({}), "S1617181920"),
         (6, json!({"options": {"num_predict": 1}}), "S012345"),
