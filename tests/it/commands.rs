@@ -215,7 +215,7 @@ async fn the_interactive_chat_edits_lines_stops_replies_and_escapes_control_char
     for keys in ["is the capital of France?\x01What \r", &format!("{UP}{UP}\r")] {
         terminal.exchange(keys, "Paris␛").await;
         let rest = terminal.exchange("\x03", PROMPT).await;
-        assert!(!rest.contains("token limit"), "{rest}");
+        assert!(!rest.contains("token limit") && !rest.contains("cut off"), "{rest}");
         terminal.exchange("/clear\r", "new conversation").await;
         terminal.exchange("", PROMPT).await;
     }

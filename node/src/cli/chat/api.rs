@@ -85,6 +85,14 @@ pub struct Finished {
     pub speed: Option<Speed>,
 }
 
+impl Finished {
+    /// Fails if the reply was cut off before the `max_tokens` of its request.
+    pub fn within(self, max_tokens: Option<u64>) -> Result<Self, ReplyError> {
+        let is_short_of = |limit| self.speed.as_ref().is_some_and(|speed| speed.reply_tokens < limit);
+        if self.was_cut_off && max_tokens.is_none_or(is_short_of) { Err(ReplyError::CutOff) } else { Ok(self) }
+    }
+}
+
 /// The token counts of a reply, and its times as this client saw them.
 #[derive(Debug, Default, PartialEq)]
 pub struct Speed {
@@ -160,6 +168,8 @@ pub enum ReplyError {
     /// The conversation does not fit the context.
     #[error("{0}")]
     ContextFull(String),
+    #[error("the reply was cut off at the end of the context")]
+    CutOff,
     /// The node cannot serve the request now, but a retry may succeed.
     #[error("{0}")]
     Unavailable(String),
@@ -384,6 +394,16 @@ mod tests {
         let end = stream.bytes().position(|byte| reader.read(&[byte], &mut on_delta).unwrap());
         assert_eq!((end, reader.finished.was_cut_off), (Some(stream.len() - 1), true));
         assert_eq!(seen, ["Reasoning(\"Hm\")", "Content(\"Köln\")"]);
+    }
+
+    #[test]
+    fn a_reply_may_be_cut_off_only_by_the_requested_limit() {
+        let is_accepted = |was_cut_off, max_tokens| {
+            let speed = Some(Speed { reply_tokens: 8, ..Speed::default() });
+            Finished { was_cut_off, speed, ..Finished::default() }.within(max_tokens).is_ok()
+        };
+        assert!(is_accepted(false, None) && is_accepted(false, Some(9)) && is_accepted(true, Some(8)));
+        assert!(!is_accepted(true, None) && !is_accepted(true, Some(9)));
     }
 
     #[test]

@@ -91,7 +91,7 @@ impl Failover {
                             on_delta(delta)
                         };
                         let error = match response.read(record).await {
-                            Ok(finished) => return Ok(finished),
+                            Ok(finished) => return finished.within(body["max_tokens"].as_u64()),
                             Err(error) => error,
                         };
                         if partial.deltas > deltas_before {

@@ -27,7 +27,7 @@ pub(super) async fn run(conversation: &mut Conversation, data: &Path) -> Result<
                     note("");
                     Ok(())
                 }
-                Err(ReplyError::ContextFull(why)) => {
+                Err(why @ (ReplyError::ContextFull(_) | ReplyError::CutOff)) => {
                     Err(Failure::new(format!("{why}\n/clear starts a new conversation.")))
                 }
                 Err(ReplyError::Refused(why) | ReplyError::Unavailable(why)) => Err(Failure::new(why)),
