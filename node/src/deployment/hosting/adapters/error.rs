@@ -2,7 +2,7 @@
 
 use coel_base::shell::shell_operand;
 use coel_gossip::Duplicate;
-use coel_store::BlobError;
+use coel_store::{AdapterVersion, BlobError};
 
 use crate::mesh::local::ChangeError;
 
@@ -45,6 +45,11 @@ pub(crate) enum CommandError {
     UnknownVersion { name: String, asked: String },
     #[error("the adapter '{name}' has no version before {number}; `coel adapter rm` removes it")]
     NoEarlierVersion { name: String, number: u32 },
+    #[error(
+        "the adapter '{name}' has {} versions, which is the limit; remove one with `coel adapter rm NAME@VERSION`",
+        AdapterVersion::KEPT_MAX
+    )]
+    TooManyVersions { name: String },
     #[error("the adapter has no version")]
     NoVersion,
     #[error("the model is not registered")]

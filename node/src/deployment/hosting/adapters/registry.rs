@@ -235,7 +235,9 @@ impl Registry {
         let now_ms = now_ms();
         let manifest = Arc::new(manifest);
         let was_listed = self.listed().contains_key(&id);
-        let current = self.change(name, |versions| Ok(versions::publish(versions, id, bytes, now_ms))).await?;
+        let full = || CommandError::TooManyVersions { name: name.into() };
+        let current =
+            self.change(name, |versions| versions::publish(versions, id, bytes, now_ms).ok_or_else(full)).await?;
         // Add the manifest to `manifests` only after the commit. A version that is in `manifests` but not in the log
         // has its blobs deleted, which must not happen while a timed-out update could still be committed.
         self.adapters.manifests().insert(id, manifest.clone());

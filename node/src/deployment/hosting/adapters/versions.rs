@@ -2,20 +2,20 @@
 
 use coel_store::{AdapterVersion, BlobId};
 
-/// The list with this manifest as the current version. A manifest that is already listed keeps its number. If the list
-/// is full, the oldest version other than the previously current one is dropped.
-pub(super) fn publish(versions: &[AdapterVersion], manifest: BlobId, bytes: u64, now_ms: u64) -> Vec<AdapterVersion> {
+/// The list with this manifest as the current version. A manifest that is already listed keeps its number. `None` if
+/// the list is full.
+pub(super) fn publish(
+    versions: &[AdapterVersion],
+    manifest: BlobId,
+    bytes: u64,
+    now_ms: u64,
+) -> Option<Vec<AdapterVersion>> {
     if let Some(known) = versions.iter().find(|version| version.manifest == manifest) {
-        return make_current(versions, *known);
+        return Some(make_current(versions, *known));
     }
     let number = versions.iter().map(|version| version.number).max().unwrap_or(0).saturating_add(1);
-    let mut versions = versions.to_vec();
-    if versions.len() >= AdapterVersion::KEPT_MAX {
-        let oldest = versions[..versions.len() - 1].iter().map(|version| version.number).min();
-        versions.retain(|version| Some(version.number) != oldest);
-    }
-    versions.push(AdapterVersion::new(manifest, bytes, number, now_ms));
-    versions
+    let new = AdapterVersion::new(manifest, bytes, number, now_ms);
+    (versions.len() < AdapterVersion::KEPT_MAX).then(|| make_current(versions, new))
 }
 
 /// The list with `current` at its end. The others stay, so a rollback can be undone.
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     fn published(count: u8) -> Vec<AdapterVersion> {
-        (1..=count).fold(Vec::new(), |versions, byte| publish(&versions, BlobId([byte; 32]), 1, 0))
+        (1..=count).fold(Vec::new(), |versions, byte| publish(&versions, BlobId([byte; 32]), 1, 0).unwrap())
     }
 
     fn numbers(versions: &[AdapterVersion]) -> Vec<u32> {
@@ -53,16 +53,22 @@ mod tests {
         let back = |versions: &[AdapterVersion]| make_current(versions, previous(versions).unwrap());
         let first = back(&back(&published(3)));
         assert_eq!((numbers(&first), previous(&first)), (vec![3, 2, 1], None));
-        assert_eq!(numbers(&publish(&first, BlobId([9; 32]), 1, 0)), [3, 2, 1, 4]);
-        assert_eq!(numbers(&publish(&first, BlobId([3; 32]), 1, 0)), [2, 1, 3], "equal weights are one version");
+        assert_eq!(numbers(&publish(&first, BlobId([9; 32]), 1, 0).unwrap()), [3, 2, 1, 4]);
+        assert_eq!(
+            numbers(&publish(&first, BlobId([3; 32]), 1, 0).unwrap()),
+            [2, 1, 3],
+            "equal weights are one version"
+        );
         assert_eq!(numbers(&remove(&first, first[2])), [3, 2]);
     }
 
     #[test]
-    fn a_full_list_drops_its_oldest_version_but_not_the_one_in_use() {
-        let full = published(17);
-        assert_eq!(numbers(&full), (2..=17).collect::<Vec<_>>());
-        let next = publish(&make_current(&full, full[0]), BlobId([99; 32]), 1, 0);
-        assert_eq!(numbers(&next), (4..=17).chain([2, 18]).collect::<Vec<_>>());
+    fn a_full_list_takes_a_new_version_only_after_a_removal() {
+        let full = published(16);
+        assert_eq!(publish(&full, BlobId([99; 32]), 1, 0), None);
+        let again = publish(&full, BlobId([1; 32]), 1, 0).unwrap();
+        assert_eq!(numbers(&again), (2..=16).chain([1]).collect::<Vec<_>>());
+        let next = publish(&remove(&full, full[0]), BlobId([99; 32]), 1, 0).unwrap();
+        assert_eq!(numbers(&next), (2..=17).collect::<Vec<_>>());
     }
 }
