@@ -397,7 +397,9 @@ async fn run_once(
         prompt_cache::abandon(cache).await;
     }
     if lifecycle.has_left() {
-        forget_mesh(&data)?;
+        mark_as_left(&data);
+        let log = data.join("log");
+        std::fs::remove_dir_all(&log).map_err(io(log.display().to_string()))?;
     }
     if let Some(removed) = removed {
         return Ok(Ended::Exit(Exit::Removed(removed)));
@@ -461,15 +463,13 @@ async fn keep_ballast(data: PathBuf) {
     }
 }
 
-/// Deletes the prompt cache and the log, so that the folder belongs to no mesh. The weights are kept, since they are
-/// valid in any mesh.
-fn forget_mesh(data: &Path) -> Result<(), RunError> {
+/// Deletes the prompt cache, and records that the node has left its mesh. The weights are kept, since they are valid in
+/// any mesh.
+fn mark_as_left(data: &Path) {
     // Opening the cache with a budget of 0 deletes it.
     drop(prompt_cache::open(data.to_owned(), 0));
     // Without the marker, the user only has to create the next mesh with `coel up --new`.
     let _ = File::create(data.join(LEFT_MARKER));
-    let log = data.join("log");
-    std::fs::remove_dir_all(&log).map_err(io(log.display().to_string()))
 }
 
 /// Locks the data folder until the returned file is dropped.

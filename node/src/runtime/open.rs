@@ -1,7 +1,6 @@
 //! Opens the node's log by creating a mesh, joining one, or resuming its membership.
 //!
-//! Invariants: an interrupted join or readmission resumes; a superseded log is kept under another name, unless the node
-//! has left the mesh.
+//! Invariants: an interrupted join or readmission resumes; a superseded log is kept under another name.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,7 +21,7 @@ use crate::mesh::membership::readmission::{Readmitted, remove_note};
 use crate::mesh::membership::{bootstrap, members, orphan, removal};
 use crate::util::ids;
 
-use super::{Origin, RunError, forget_mesh, io};
+use super::{Origin, RunError, io, mark_as_left};
 
 /// Time that an existing member waits for the inviter's reply.
 const REJOIN_DEADLINE: Duration = Duration::from_secs(5);
@@ -255,9 +254,11 @@ async fn open_existing(
     // A node that another member has removed keeps its log, and stops with the reason as soon as its tasks run.
     let has_left = is_former_member && state.removal_of(node).is_none();
     if has_left && !is_voter {
-        // The node left the mesh, but stopped before it had deleted its log.
+        // The node left the mesh and stopped before it had deleted its log, or the record of its removal has expired.
         log.shutdown().await;
-        forget_mesh(data)?;
+        mark_as_left(data);
+        let kept = Log::set_aside(data).await?;
+        info!(kept = %kept.display(), "this node is no longer a member; its former log is kept");
         return Err(RunError::NoMesh(data.to_owned()));
     }
     if !is_listed {
