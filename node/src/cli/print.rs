@@ -22,7 +22,7 @@ pub use narrow::stdout;
 pub use plan::proposal;
 pub(crate) use plan::{best_alternative, helped_speeds, label_machines, relabel_plan, staged_proposal};
 use serde::Serialize;
-pub use status::{next_step_when_settled, status};
+pub use status::{lowered_precision, next_step_when_settled, status};
 
 use super::Failure;
 use super::console::{cell, note, set_has_progress_bar};

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use super::console::note;
 use super::paths;
-use super::print::Progress;
+use super::print::{Progress, lowered_precision};
 use super::{Failure, client, interruptible, models, until_interrupted};
 use crate::catalog::records;
 use crate::catalog::work::LOADING;
@@ -274,6 +274,9 @@ fn announce(model: &ModelInfo, status: &StatusDocument) {
     let context = status.context_tokens.get(&model.id);
     let context = context.map(|tokens| format!(", with a context of {tokens} tokens")).unwrap_or_default();
     note(format_args!("Serving {} at {}/v1{context}", model.name, status.api));
+    if let Some(lowered) = lowered_precision(status) {
+        note(lowered);
+    }
     for work in status.progress.iter().filter(|work| work.is_for(WorkKind::Background, &model.id)) {
         note(format_args!("Still {work}; see `coel status`."));
     }

@@ -9,7 +9,7 @@ use coel_kernels::is_batch_invariant;
 use coel_model::nn::wire_costs::WireCosts;
 use coel_model::serve::setup::ExecutorKind;
 use coel_placement::size::Size;
-use coel_store::{Bounds, NodeId, Preference};
+use coel_store::{Bounds, NodeId, Precision, Preference};
 
 use super::narrow::wrapped;
 use super::{line, models, nodes, stages};
@@ -77,6 +77,16 @@ pub fn next_step_when_settled(status: &StatusDocument) -> Option<String> {
         None => status.leader.is_some() && status.importing.is_none() && status.any_import().is_none(),
     };
     is_settled.then(|| next_step(status, model))
+}
+
+/// Names the lowest precision that this node's requests may meet, unless all weights are exact.
+pub fn lowered_precision(status: &StatusDocument) -> Option<String> {
+    let on_route =
+        status.nodes.iter().filter(|node| status.deployment.route.iter().any(|hop| hop.node == node.node_id));
+    let experts = status.placement.values().flatten().filter_map(|replica| replica.serves);
+    let lowest = on_route.filter_map(|node| node.trunk).chain(experts).min().filter(|it| *it != Precision::Exact)?;
+    let name = status.planning.rungs.name(lowest);
+    Some(format!("The precision of some or all weights is lowered to {name}; see `coel status -v`."))
 }
 
 fn served(out: &mut impl Write, status: &StatusDocument, model: Option<&ModelSummary>) -> io::Result<()> {

@@ -165,3 +165,15 @@ fn a_mesh_without_a_chat_model_shows_its_embedding_model() {
     let text = text(&document, false);
     assert!(text.starts_with("model     minilm, ready") && text.contains("/v1/embeddings"), "{text}");
 }
+
+#[test]
+fn the_lowest_precision_in_use_is_named() {
+    let said = |document: &Value| super::lowered_precision(&serde_json::from_value(document.clone()).unwrap());
+    let mut document = document("tiny", "attic");
+    document["deployment"] = json!({"route": [{"node": 1, "name": "desk", "device": 0, "layers": [0, 24]}]});
+    assert!(said(&document).unwrap().contains("lowered to q8"));
+    document["nodes"][0]["trunk"] = "exact".into();
+    assert_eq!(said(&document), None, "the other node is not on the route");
+    document["placement"] = json!({"0.0": [{"node": 2, "precision": "exact", "serves": "q4", "ready": false}]});
+    assert!(said(&document).unwrap().contains("lowered to q4"));
+}
