@@ -82,6 +82,7 @@ async fn a_file_that_was_overwritten_replaces_its_model_without_a_failed_request
     let update = async {
         let second = coel_at(&data, import).await;
         assert_ne!(second.printed(), first.printed());
+        assert!(second.stderr.contains("adapters (facts) were trained on other weights"), "{second:#?}");
         until(&mut mesh, 0, "the new version serves", |it| it.models.len() == 1 && it.readiness.ready).await;
         is_done.set(true);
     };

@@ -143,9 +143,7 @@ impl Hashed {
 
         let replaced = predecessor.filter(|_| !state.models.contains_key(&own.id));
         // The calibration is still valid for identical weights, and reusing it keeps the plan unchanged.
-        let weights = |meta: &ModelMeta| Vec::from_iter(meta.manifest.slices().map(|slices| slices.exact.id));
-        let inherited =
-            replaced.filter(|old| weights(&old.meta) == weights(&meta)).map(|old| state.record(old.meta.id));
+        let inherited = replaced.filter(|old| has_same_weights(&old.meta, &meta)).map(|old| state.record(old.meta.id));
         let is_calibrated = !inherited.unwrap_or(state.record(own.id)).details.gate_energy.is_empty();
         // Under a disk budget, slices may evict the exact weights on other nodes before a deferred calibration reads
         // them.
@@ -185,6 +183,11 @@ impl Hashed {
     }
 }
 
+fn has_same_weights(one: &ModelMeta, other: &ModelMeta) -> bool {
+    let weights = |meta: &ModelMeta| Vec::from_iter(meta.manifest.slices().map(|slices| slices.exact.id));
+    weights(one) == weights(other)
+}
+
 pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &Turn) -> Result<ModelInfo, ImportError> {
     run_blocking(trim_heap).await;
     let Assembled { meta, context, model, mut details } = assembled;
@@ -193,6 +196,7 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     context.drop_foreign_frame(&importer.view.mesh(), id, &mut details);
     let movable = context.movable_alias.clone();
     let heir = context.heir(&importer.view.mesh());
+    let changes_weights = context.predecessor().is_some_and(|old| !has_same_weights(&old.meta, &meta));
     let mut links = Vec::new();
     let mut rungs = Vec::new();
     if let Some(old) = details.replaces() {
@@ -240,6 +244,12 @@ pub(super) async fn register(importer: &Importer, assembled: Assembled, turn: &T
     }
     if let Some(old) = replaced {
         turn.note(&update_note(&name, old, heir.as_deref()));
+        let adapters = Vec::from_iter(state.deployment(old).adapters.keys().map(String::as_str)).join(", ");
+        if changes_weights && !adapters.is_empty() {
+            turn.note(&format!(
+                "its adapters ({adapters}) were trained on other weights; check them, or train them again"
+            ));
+        }
         let mut log = importer.view.watch_mesh();
         let _ = timeout(DRAIN_WAIT, log.wait_for(|log| heir.is_some() || !log.models.contains_key(&old))).await;
     }
