@@ -169,10 +169,14 @@ impl Repository {
 /// The SHA-256 that the Hub publishes for a file, in hexadecimal.
 pub async fn published_sha256(repository: &Repository, name: &str) -> Result<Option<String>, Error> {
     let Source::Hub(hub) = &repository.0.source else { return Ok(None) };
-    let hash = match (repository.cached(name).await?, hub.listed_hash(name)) {
+    let cached = repository.cached(name).await?;
+    let link = hub.cache.as_ref().map(|cache| cache.snapshot(&hub.commit).join(name));
+    let link = link.filter(|link| cached.is_some() && usable(link, None) == cached);
+    let hash = match (link, hub.listed_hash(name)) {
         (_, Some(listed)) => Some(listed),
-        // The Hub may be unreachable, and the cache names a blob after its published hash.
-        (Some(blob), None) => blob.file_name().map(|hash| hash.to_string_lossy().into_owned()),
+        // The Hub may be unreachable, and a snapshot links to a blob that is named after its published hash. That blob
+        // may itself link to a file that repositories share, which is named after another hash.
+        (Some(link), None) => link.read_link().ok().and_then(|blob| Some(blob.file_name()?.to_str()?.to_owned())),
         (None, None) => {
             let target = repository.limiter().with_retries(async |_| repository.resolve_hub(hub, name).await).await;
             target.map_err(|problem| repository.error(Some(name), problem))?.hash

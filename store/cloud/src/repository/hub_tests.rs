@@ -244,6 +244,18 @@ async fn offline_mode_makes_no_request() {
 }
 
 #[tokio::test]
+async fn a_blob_that_repositories_share_keeps_its_published_hash() {
+    let setup = Setup::new().await;
+    let blob = setup.download_all().await.join(WEIGHTS).canonicalize().unwrap();
+    let shared = setup.home.path().join("e".repeat(64));
+    fs::rename(&blob, &shared).unwrap();
+    coel_os::file::link_file(&shared, &blob).unwrap();
+    let repository = setup.open(&[("HF_HUB_OFFLINE", "1")]).await.unwrap();
+    let published = crate::published_sha256(&repository, WEIGHTS).await.unwrap();
+    assert_eq!(published.as_deref(), blob.file_name().unwrap().to_str());
+}
+
+#[tokio::test]
 async fn only_a_complete_snapshot_is_used_when_the_hub_fails() {
     let setup = Setup::new().await;
     let snapshot = setup.download_all().await;
