@@ -10,6 +10,8 @@ use url::Url;
 
 /// Maximum size of a description.
 pub(crate) const DESCRIPTION_BYTES_MAX: u64 = 32 << 20;
+/// The Hub keeps larger files in LFS, and not as Git objects.
+pub(crate) const GIT_FILE_BYTES_MAX: u64 = 10 << 20;
 
 /// The API's description of a repository at one revision; it has many more fields.
 #[derive(Debug, Deserialize)]
@@ -39,6 +41,10 @@ impl Sibling {
     /// The hash that names its blob in the cache. An LFS file uses its SHA-256, because its blob id is the pointer's.
     pub(crate) fn hash(&self) -> Option<&str> {
         self.lfs.as_ref().map_or(&self.blob_id, |lfs| &lfs.sha256).as_deref().filter(|hash| is_hash(hash))
+    }
+
+    pub(crate) fn is_lfs(&self) -> bool {
+        self.lfs.is_some()
     }
 }
 
@@ -114,6 +120,7 @@ mod tests {
             format!(r#"{{"id":"a/b","sha":"{commit}","siblings":[{{"rfilename":"x","size":3}},{{"rfilename":"y"}}]}}"#);
         let description = Description::read(json.as_bytes()).unwrap();
         assert_eq!((description.commit(), description.siblings.len()), (commit, 2));
+        assert!(Description::read(json.replace(commit, &"ab".repeat(32)).as_bytes()).is_ok());
         for json in ["", "[]", "{}", r#"{"sha":"main"}"#, r#"{"sha":"../../../../../../../../../../../etc/passwd"}"#] {
             assert!(matches!(Description::read(json.as_bytes()), Err(Problem::Malformed(_))), "{json}");
         }

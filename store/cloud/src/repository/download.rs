@@ -7,6 +7,7 @@ use super::hub::HubSource;
 use super::{Repository, Source};
 use crate::cache::{Cache, usable};
 use crate::error::{Error, Problem};
+use crate::hugging_face::GIT_FILE_BYTES_MAX;
 use coel_os::durable;
 use coel_os::sync::lock;
 use data_encoding::HEXLOWER;
@@ -24,7 +25,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter};
 const FILES_AT_ONCE: usize = 4;
 /// Number of times a file is downloaded before a hash mismatch is an error.
 pub(super) const ATTEMPTS: u32 = 2;
-/// The length of a Git object hash.
+/// The length of an object's hash in Git's SHA-1 format.
 const SHA1_HEX_DIGITS: usize = 40;
 const BUFFER_BYTES: usize = 1 << 20;
 /// Polling interval for a lock that another process holds.
@@ -116,7 +117,7 @@ impl Download<'_> {
 
     /// Completes the file at `path`, and returns whether it has the expected size and hash.
     async fn fetch(&self, path: &Path, hash: Option<&str>) -> Result<bool, Error> {
-        let mut hasher = hasher(hash.unwrap_or_default(), self.bytes);
+        let mut hasher = Hasher::new(hash.unwrap_or_default(), self.bytes);
         let (file, mut done) = resume(path, &mut hasher).await.map_err(self.io(path))?;
         let mut file = BufWriter::with_capacity(BUFFER_BYTES, file);
         let mut reader = self.repository.stream(self.name, done..self.bytes);
@@ -136,7 +137,7 @@ impl Download<'_> {
         received?;
         let file = file.into_inner().into_std().await;
         blocking(move || durable::sync(&file)).await.map_err(self.io(path))?;
-        Ok(done == self.bytes && hash.is_none_or(|hash| hex(hasher) == hash))
+        Ok(done == self.bytes && hash.is_none_or(|hash| hasher.gives(hash)))
     }
 
     fn error(&self, problem: Problem) -> Error {
@@ -181,7 +182,7 @@ async fn lock_download(path: &Path) -> io::Result<std::fs::File> {
 }
 
 /// Opens a partial file for appending, and hashes what it has. Also returns its length.
-async fn resume(path: &Path, hasher: &mut Context) -> io::Result<(File, u64)> {
+async fn resume(path: &Path, hasher: &mut Hasher) -> io::Result<(File, u64)> {
     fs::create_dir_all(path.parent().unwrap_or(path)).await?;
     let mut file = File::options().create(true).read(true).append(true).open(path).await?;
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -193,20 +194,39 @@ async fn resume(path: &Path, hasher: &mut Context) -> io::Result<(File, u64)> {
     Ok((file, length))
 }
 
-/// The Hub names large files by their SHA-256, and small ones by their Git object hash.
-fn hasher(hash: &str, bytes: u64) -> Context {
-    if hash.len() != SHA1_HEX_DIGITS {
-        return Context::new(&SHA256);
+/// Computes each hash that a file's id may be. The Hub names large files by their SHA-256, and small ones by their Git
+/// object hash, which has as many digits in a repository of Git's SHA-256 format.
+struct Hasher(Vec<Context>);
+
+impl Hasher {
+    fn new(hash: &str, bytes: u64) -> Self {
+        let git = |algorithm| {
+            let mut git = Context::new(algorithm);
+            git.update(format!("blob {bytes}\0").as_bytes());
+            git
+        };
+        Self(if hash.len() == SHA1_HEX_DIGITS {
+            vec![git(&SHA1_FOR_LEGACY_USE_ONLY)]
+        } else if bytes <= GIT_FILE_BYTES_MAX {
+            vec![Context::new(&SHA256), git(&SHA256)]
+        } else {
+            vec![Context::new(&SHA256)]
+        })
     }
-    let mut git = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
-    git.update(format!("blob {bytes}\0").as_bytes());
-    git
+
+    fn update(&mut self, bytes: &[u8]) {
+        self.0.iter_mut().for_each(|context| context.update(bytes));
+    }
+
+    fn gives(self, hash: &str) -> bool {
+        self.0.into_iter().any(|context| hex(context) == hash)
+    }
 }
 
 pub(super) fn has_hash(content: &[u8], hash: &str) -> bool {
-    let mut hasher = hasher(hash, content.len() as u64);
+    let mut hasher = Hasher::new(hash, content.len() as u64);
     hasher.update(content);
-    hex(hasher) == hash
+    hasher.gives(hash)
 }
 
 pub(super) fn mismatch(hash: &str) -> Problem {
@@ -231,12 +251,12 @@ mod tests {
 
     #[test]
     fn hashes_are_those_of_git_and_sha256sum() {
-        let digest = |length| {
-            let mut hasher = hasher(&"0".repeat(length), 6);
-            hasher.update(b"hello\n");
-            hex(hasher)
-        };
-        assert_eq!(digest(40), "ce013625030ba8dba906f756967f9e9ca394464a");
-        assert_eq!(digest(64), "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03");
+        for hash in [
+            "ce013625030ba8dba906f756967f9e9ca394464a",
+            "2cf8d83d9ee29543b34a87727421fdecb7e3f3a183d337639025de576db9ebb4",
+            "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03",
+        ] {
+            assert!(has_hash(b"hello\n", hash) && !has_hash(b"hallo\n", hash), "{hash}");
+        }
     }
 }

@@ -9,7 +9,9 @@ use crate::environment::Secret;
 use crate::error::{Error, Problem};
 use crate::gguf::Choice;
 use crate::http::{Target, below};
-use crate::hugging_face::{DESCRIPTION_BYTES_MAX, Description, Sibling, description_url, files_url};
+use crate::hugging_face::{
+    DESCRIPTION_BYTES_MAX, Description, GIT_FILE_BYTES_MAX, Sibling, description_url, files_url,
+};
 use crate::location::{is_commit, is_inside};
 use coel_os::sync::lock;
 use std::collections::{HashMap, HashSet};
@@ -28,9 +30,14 @@ pub(super) struct HubSource {
     pub cache: Option<Cache>,
     is_offline: bool,
     /// Content hashes by file name, as far as the listing has them.
-    hashes: OnceLock<HashMap<String, String>>,
+    hashes: OnceLock<HashMap<String, ListedHash>>,
     /// Files whose cached copy is not used.
     bypassed: Mutex<HashSet<String>>,
+}
+
+struct ListedHash {
+    hash: String,
+    is_lfs: bool,
 }
 
 impl HubSource {
@@ -43,12 +50,22 @@ impl HubSource {
     }
 
     pub(super) fn note_hashes(&self, files: &[Sibling]) {
-        let hashes = || files.iter().filter_map(|file| Some((file.rfilename.clone(), file.hash()?.into()))).collect();
-        self.hashes.get_or_init(hashes);
+        let entry = |file: &Sibling| {
+            Some((file.rfilename.clone(), ListedHash { hash: file.hash()?.into(), is_lfs: file.is_lfs() }))
+        };
+        self.hashes.get_or_init(|| files.iter().filter_map(entry).collect());
     }
 
     pub(super) fn listed_hash(&self, name: &str) -> Option<String> {
-        self.hashes.get()?.get(name).cloned()
+        Some(self.hashes.get()?.get(name)?.hash.clone())
+    }
+
+    /// Whether a file's hash of 64 digits may be that of a Git object, and not that of its content.
+    fn may_be_git_object(&self, name: &str, bytes: Option<u64>) -> bool {
+        match self.hashes.get().and_then(|hashes| hashes.get(name)) {
+            Some(listed) => !listed.is_lfs,
+            None => self.commit.len() == 64 && bytes.is_none_or(|bytes| bytes <= GIT_FILE_BYTES_MAX),
+        }
     }
 }
 
@@ -182,7 +199,8 @@ pub async fn published_sha256(repository: &Repository, name: &str) -> Result<Opt
             target.map_err(|problem| repository.error(Some(name), problem))?.hash
         }
     };
-    Ok(hash.filter(|hash| hash.len() == 64 && is_hash(hash)))
+    let is_of_content = !hub.may_be_git_object(name, repository.listed_bytes(name));
+    Ok(hash.filter(|hash| is_of_content && hash.len() == 64 && is_hash(hash)))
 }
 
 /// Reads this file from the Hub from now on, even if the Hugging Face cache has it.
