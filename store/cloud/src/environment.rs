@@ -145,8 +145,17 @@ impl Environment {
     /// call, so a login takes effect without a restart.
     ///
     /// # Errors
-    /// If the file is not text. One that cannot be opened means no token: a service may have no access to home folders.
+    /// If `HF_PROFILE` names no stored token, or if the file is not text. One that cannot be opened means no token: a
+    /// service may have no access to home folders.
     pub(crate) fn hugging_face_token(&self) -> Result<Option<Secret>, Problem> {
+        if let Some(profile) = self.get("HF_PROFILE") {
+            let unknown = || {
+                Problem::Environment(format!(
+                    "the profile {profile:?} (HF_PROFILE) has no stored token; run `hf auth login`"
+                ))
+            };
+            return self.token_of_profile(profile).map(Some).ok_or_else(unknown);
+        }
         if let Some(token) = self.first_of(&TOKEN_VARIABLES) {
             return Ok(Some(Secret(token.to_owned())));
         }
@@ -160,9 +169,16 @@ impl Environment {
         }
     }
 
+    /// The token of a browser login, which `huggingface_hub` stores beside its token file.
+    fn token_of_profile(&self, profile: &str) -> Option<Secret> {
+        let file = self.hugging_face_token_file()?.with_file_name("stored_tokens");
+        let stored = text::read(&file, text::SETTINGS_BYTES_MAX).ok()?;
+        text::section(&stored, &[&format!("oauth-{profile}")])?.remove("hf_token").map(Secret)
+    }
+
     /// The variable or the file that the token comes from.
     pub(crate) fn hugging_face_token_origin(&self) -> Option<String> {
-        let variable = TOKEN_VARIABLES.into_iter().find(|name| self.get(name).is_some());
+        let variable = ["HF_PROFILE"].into_iter().chain(TOKEN_VARIABLES).find(|name| self.get(name).is_some());
         variable.map(str::to_owned).or_else(|| Some(self.hugging_face_token_file()?.display().to_string()))
     }
 
@@ -208,6 +224,20 @@ mod tests {
         let both = Environment::new([("HOME", home.path().to_str().unwrap()), ("HF_TOKEN", "hf_variable")]);
         assert_eq!(both.hugging_face_token().unwrap().unwrap().reveal(), "hf_variable");
         assert_eq!(Environment::default().hugging_face_token().unwrap(), None);
+    }
+
+    #[test]
+    fn a_profile_overrides_every_other_token() {
+        let home = tempfile::tempdir().unwrap();
+        let stored = "[me]\nhf_token = hf_named\n\n[oauth-me]\nhf_token = hf_login\nexpires_at = 1\n";
+        std::fs::write(home.path().join("stored_tokens"), stored).unwrap();
+        let token = |profile| {
+            let variables =
+                [("HF_HOME", home.path().to_str().unwrap()), ("HF_TOKEN", "hf_variable"), ("HF_PROFILE", profile)];
+            Environment::new(variables).hugging_face_token()
+        };
+        assert_eq!(token("me").unwrap().unwrap().reveal(), "hf_login");
+        assert!(token("typo").unwrap_err().to_string().contains("\"typo\" (HF_PROFILE)"));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Reads the small text files that this crate reads itself: tokens, credentials and shard indexes.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
@@ -23,6 +24,38 @@ pub(crate) fn unquote(value: &str) -> &str {
     let value = value.trim();
     let unquoted = ['"', '\''].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
     unquoted.unwrap_or(value).trim()
+}
+
+/// The keys and values of a section of an INI file.
+pub(crate) type Section = BTreeMap<String, String>;
+
+/// The keys of the sections with one of these headers. Lines indented below a key are its sub-settings and are skipped.
+pub(crate) fn section(text: &str, headers: &[&str]) -> Option<Section> {
+    let mut found = None::<Section>;
+    let mut is_inside = false;
+    let mut key_indent = usize::MAX;
+    for line in text.lines() {
+        let indent = line.len() - line.trim_start().len();
+        let line = line.trim();
+        if let Some((header, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            let header = header.replace('"', "").split_whitespace().collect::<Vec<_>>().join(" ");
+            is_inside = headers.contains(&header.as_str());
+            key_indent = usize::MAX;
+            if is_inside {
+                found.get_or_insert_default();
+            }
+        } else if let Some((key, value)) = line.split_once('=')
+            && is_inside
+            && indent <= key_indent
+            && !line.starts_with(['#', ';'])
+        {
+            key_indent = indent;
+            if !value.trim().is_empty() {
+                found.get_or_insert_default().insert(key.trim().to_ascii_lowercase(), value.trim().to_owned());
+            }
+        }
+    }
+    found
 }
 
 #[cfg(test)]

@@ -62,10 +62,11 @@ impl LocalCloud {
 
     /// The variables that lead a node or a command here, past the user's proxy, cache and token.
     pub fn variables(&self) -> Vec<(OsString, OsString)> {
-        let variables: [(&str, OsString); 7] = [
+        let variables: [(&str, OsString); 8] = [
             ("HF_ENDPOINT", self.hub.endpoint().into()),
             ("HF_HOME", self.home.clone().into()),
             ("HF_HUB_CACHE", self.home.join("hub").into()),
+            ("HF_PROFILE", "".into()),
             ("HF_TOKEN", "".into()),
             ("HF_TOKEN_PATH", "".into()),
             ("no_proxy", "127.0.0.1,localhost".into()),

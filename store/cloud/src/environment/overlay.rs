@@ -12,7 +12,10 @@ pub(super) struct Service {
 }
 
 pub(super) const SERVICES: [Service; 4] = [
-    Service { endpoints: &["HF_ENDPOINT"], credentials: &["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "HF_TOKEN_PATH"] },
+    Service {
+        endpoints: &["HF_ENDPOINT"],
+        credentials: &["HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "HF_TOKEN_PATH", "HF_PROFILE"],
+    },
     Service {
         endpoints: &["AWS_ENDPOINT", "AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"],
         credentials: &[
@@ -132,6 +135,7 @@ mod tests {
         assert_eq!(token(&own).unwrap(), "command");
         assert_eq!(own.hugging_face_cache("m").unwrap().to_str(), Some("/command/hub/m"));
         assert_eq!(own.proxy("http"), Some("q"));
+        assert_eq!(token(&merged(&[("HF_PROFILE", "node")], &[("HF_TOKEN", "command")])).unwrap(), "command");
         assert!(!merged(&[("TRANSFORMERS_OFFLINE", "1")], &[("HF_HUB_OFFLINE", "0")]).is_offline());
     }
 

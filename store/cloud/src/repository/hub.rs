@@ -94,7 +94,7 @@ impl Cloud {
             revision: revision.to_owned(),
             folder: files_url(&self.hub_endpoint()?, name, &commit),
             commit,
-            token: environment.hugging_face_token()?,
+            token: if environment.is_offline() { None } else { environment.hugging_face_token()? },
             cache: Cache::of(environment, name),
             is_offline: environment.is_offline(),
             hashes: OnceLock::new(),

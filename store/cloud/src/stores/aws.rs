@@ -4,15 +4,13 @@
 
 use crate::environment::Environment;
 use crate::error::Problem;
+use crate::text::{Section, section};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
-use std::collections::BTreeMap;
 use std::io::ErrorKind;
 
 /// Profile keys for ways of logging in that need the AWS CLI.
 const UNSUPPORTED: [&str; 5] =
     ["sso_session", "sso_start_url", "credential_process", "source_profile", "credential_source"];
-
-type Section = BTreeMap<String, String>;
 
 /// A builder with the endpoint, region and credentials that the environment selects.
 pub(super) fn builder(environment: &Environment) -> Result<AmazonS3Builder, Problem> {
@@ -92,35 +90,6 @@ fn profile(environment: &Environment, name: &str) -> Result<Option<Section>, Pro
         }
     }
     Ok(profile)
-}
-
-/// The keys of the sections with one of these headers. Lines indented below a key are its sub-settings and are skipped.
-fn section(text: &str, headers: &[&str]) -> Option<Section> {
-    let mut found = None::<Section>;
-    let mut is_inside = false;
-    let mut key_indent = usize::MAX;
-    for line in text.lines() {
-        let indent = line.len() - line.trim_start().len();
-        let line = line.trim();
-        if let Some((header, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            let header = header.replace('"', "").split_whitespace().collect::<Vec<_>>().join(" ");
-            is_inside = headers.contains(&header.as_str());
-            key_indent = usize::MAX;
-            if is_inside {
-                found.get_or_insert_default();
-            }
-        } else if let Some((key, value)) = line.split_once('=')
-            && is_inside
-            && indent <= key_indent
-            && !line.starts_with(['#', ';'])
-        {
-            key_indent = indent;
-            if !value.trim().is_empty() {
-                found.get_or_insert_default().insert(key.trim().to_ascii_lowercase(), value.trim().to_owned());
-            }
-        }
-    }
-    found
 }
 
 #[cfg(test)]
