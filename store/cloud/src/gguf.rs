@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const EXTENSION: &str = ".gguf";
 /// The order of preference if no tag is given and there are several models.
 const DEFAULT_TAGS: [&str; 6] = ["Q4_K_M", "MXFP4", "MXFP4_MOE", "Q4_0", "Q8_0", "NVFP4"];
-/// Prefixes of files that are not models: draft heads, importance matrices and macOS attributes.
-const COMPANIONS: [&str; 6] = ["mtp-", "eagle3-", "dflash-", "dspark-", "imatrix", "._"];
+/// Prefixes of files that are not models: draft heads, n-gram tables, importance matrices and macOS attributes.
+const COMPANIONS: [&str; 7] = ["mtp-", "eagle3-", "dflash-", "dspark-", "ple-", "imatrix", "._"];
 /// Words that mark a draft model anywhere in its path.
 const DRAFTERS: [&str; 5] = ["dflash", "dspark", "eagle", "draft", "drafter"];
 const RUNGS_MAX: usize = 3;
@@ -135,6 +135,8 @@ fn models<'a>(names: &BTreeSet<&'a str>) -> Vec<&'a str> {
     for word in DRAFTERS {
         models = without(models, word);
     }
+    // `no-ple-NAME.gguf` lacks its n-gram table.
+    let models = without(models, "ple");
     // Beside other models, a folder called `MTP` holds their draft layers.
     let is_in_mtp_folder = |name: &&str| name.split('/').any(|folder| folder.eq_ignore_ascii_case("mtp"));
     let (drafters, others): (Vec<_>, Vec<_>) = models.into_iter().partition(is_in_mtp_folder);
@@ -436,6 +438,15 @@ mod tests {
             assert_eq!(chosen(&[drafter], Some("Q8_0")).unwrap(), drafter);
         }
         assert!(chosen(&["a-Q4_0.gguf", "MTP/a-Q8_0.gguf"], Some("Q8_0")).unwrap_err().ends_with("available: Q4_0"));
+    }
+
+    #[test]
+    fn a_separate_ngram_table_is_no_model_and_a_whole_model_is_preferred() {
+        let names = ["ple-a-Q8_0.gguf", "no-ple-a-Q8_0.gguf", "a-Q8_0.gguf"];
+        for tag in [None, Some("Q8_0")] {
+            assert_eq!(chosen(&names, tag).unwrap(), names[2]);
+            assert_eq!(chosen(&names[..2], tag).unwrap(), names[1]);
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ fn has_extension(name: &str) -> bool {
 }
 
 /// Whether a file of this name is a language model or a shard of one. Repositories also hold GGUF files with a vision
-/// projector, a draft model or an importance matrix. `name` may include folders.
+/// projector, a draft model, an n-gram table or an importance matrix. `name` may include folders.
 pub fn is_model_name(name: &str) -> bool {
     let name = name.rsplit('/').next().unwrap_or(name).to_ascii_lowercase();
     // A name with a quantization type, such as `NAME.IQ2_M.imatrix.gguf`, is a model quantized with an importance
@@ -26,7 +26,9 @@ pub fn is_model_name(name: &str) -> bool {
     };
     let is_importance_matrix = name.ends_with(".imatrix.gguf") && !name.split(['-', '.', '_']).any(is_quantization);
     let is_companion = name.contains("mmproj")
-        || ["mtp-", "eagle3-", "dflash-", "dspark-", "imatrix", "._"].iter().any(|start| name.starts_with(start))
+        || ["mtp-", "eagle3-", "dflash-", "dspark-", "ple-", "imatrix", "._"]
+            .iter()
+            .any(|start| name.starts_with(start))
         || is_importance_matrix;
     has_extension(&name) && !is_companion
 }
