@@ -233,6 +233,29 @@ fn the_middle_of_an_overlong_chat_is_never_encoded_turn_by_turn() {
     assert_eq!(truncated, [whole[0].clone().truncated(48).unwrap()], "{notes:?}");
 }
 
+#[test]
+fn a_long_chat_is_encoded_in_blocks_if_they_add_up_to_it() {
+    let turn = |at| {
+        [
+            json!({"role": "user", "content": format!("Q{at}")}),
+            json!({"role": "assistant", "content": format!("A{at}")}),
+        ]
+    };
+    let record = json!({"messages": Vec::from_iter((0..20).flat_map(turn))}).to_string();
+    let template = r"{% for m in messages %}<|im_start|>{{ m.role }}{{ '\n' }}NUMBER{{ m.content }}<|im_end|>{{ '\n' }}{% endfor %}{{ '<|im_start|>assistant\n' }}";
+
+    // This template fails if it is asked for a turn in the middle.
+    let guard = "{% if 20 < messages|length < 39 %}{{ raise_exception('the middle') }}{% endif %}";
+    let text = text_model(Some(&format!("{guard}{}", template.replace("NUMBER", ""))));
+    let expected = Vec::from_iter((0..20).map(|at| format!("user Q{at}. assistant «A{at}.»")));
+    assert_eq!(brief(&text, &record), expected.join(" "));
+
+    // This one numbers the questions, which a block cannot know.
+    let text = text_model(Some(&template.replace("NUMBER", "{{ loop.index0 if m.role == 'user' }}")));
+    let expected = Vec::from_iter((0..20).map(|at| format!("user {}Q{at}. assistant «A{at}.»", 2 * at)));
+    assert_eq!(brief(&text, &record), expected.join(" "));
+}
+
 #[cfg(unix)]
 #[test]
 fn each_folder_is_read_once_whatever_links_lead_to_it() {

@@ -27,6 +27,8 @@ const WINDOWS_MIN: usize = 10;
 const WINDOW_TOKENS_MIN: usize = 32;
 /// Finding out whether a template uses a variable takes another encoding of the chat.
 const CHECKED_VARIABLES_MAX: usize = 16;
+/// A chat with more than twice this many trained turns is encoded in blocks of this many.
+const BLOCK_TURNS: usize = 8;
 const THINK_OPEN: &str = "<think>";
 const THINK_CLOSE: &str = "</think>";
 
@@ -191,6 +193,39 @@ impl<'a> Encoder<'a> {
     /// One example for all `trained` turns, or several if the template renders earlier turns differently from how they
     /// were generated, for example by dropping their reasoning.
     pub fn chat(&self, conversation: &Conversation, trained: &[usize]) -> Result<Vec<Example>, EncodeError> {
+        match self.in_blocks(conversation, trained) {
+            Some(example) => Ok(vec![example]),
+            None => self.turn_by_turn(conversation, trained),
+        }
+    }
+
+    /// The one example of a long chat, in linear time. Each block of turns is encoded right after the chat's opening,
+    /// starting with the last turn of the block before. `None` for a short chat, and unless the blocks add up to the
+    /// tokens of the whole chat.
+    fn in_blocks(&self, conversation: &Conversation, trained: &[usize]) -> Option<Example> {
+        if trained.len() <= 2 * BLOCK_TURNS {
+            return None;
+        }
+        let Conversation { messages, tools, variables } = conversation;
+        let opening = &messages[..trained[0]];
+        let mut whole = self.turn_by_turn(conversation, &trained[..1]).ok()?.pop()?;
+        for start in (0..trained.len() - 1).step_by(BLOCK_TURNS) {
+            let block = &trained[start..trained.len().min(start + BLOCK_TURNS + 1)];
+            let messages = [opening, &messages[block[0]..=*block.last()?]].concat();
+            let short = Conversation { messages, tools: tools.clone(), variables: variables.clone() };
+            let turns = Vec::from_iter(block.iter().map(|index| index - block[0] + opening.len()));
+            let [example] = <[Example; 1]>::try_from(self.turn_by_turn(&short, &turns).ok()?).ok()?;
+            let known = example.trained[0].end;
+            let moved = |position: usize| position - known + whole.tokens.len();
+            whole.trained.extend(example.trained[1..].iter().map(|range| moved(range.start)..moved(range.end)));
+            whole.tokens.extend(&example.tokens[known..]);
+        }
+        let (prompt, reply) = self.turn(conversation, *trained.last()?).ok()?;
+        (whole.tokens == [prompt, reply].concat()).then_some(whole)
+    }
+
+    /// Renders all earlier messages for each turn, which takes quadratic time.
+    fn turn_by_turn(&self, conversation: &Conversation, trained: &[usize]) -> Result<Vec<Example>, EncodeError> {
         let mut examples: Vec<Example> = Vec::new();
         for &index in trained {
             add_turn(&mut examples, self.turn(conversation, index)?);
@@ -198,12 +233,14 @@ impl<'a> Encoder<'a> {
         Ok(examples)
     }
 
-    /// Like [`chat`](Self::chat), but of an overlong chat only as much as [`limited`](Self::limited) needs. Each turn
-    /// renders all messages before it, so encoding every turn would take quadratic time.
+    /// Like [`chat`](Self::chat), but of an overlong chat only as much as [`limited`](Self::limited) needs.
     fn chat_up_to_limit(&self, conversation: &Conversation, trained: &[usize]) -> Result<Vec<Example>, EncodeError> {
         let Some((&last_index, earlier)) = trained.split_last() else { return Ok(Vec::new()) };
         let last_turn = self.turn(conversation, last_index)?;
         let is_overlong = last_turn.0.len() + last_turn.1.len() > self.length_max;
+        if !is_overlong && let Some(example) = self.in_blocks(conversation, trained) {
+            return Ok(vec![example]);
+        }
         let needed = if is_overlong && self.overlong != Overlong::Truncate { &[] } else { earlier };
         let mut examples = Vec::new();
         let mut is_past_limit = false;
