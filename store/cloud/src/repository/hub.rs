@@ -62,10 +62,8 @@ impl HubSource {
 
     /// Whether a file's hash of 64 digits may be that of a Git object, and not that of its content.
     fn may_be_git_object(&self, name: &str, bytes: Option<u64>) -> bool {
-        match self.hashes.get().and_then(|hashes| hashes.get(name)) {
-            Some(listed) => !listed.is_lfs,
-            None => self.commit.len() == 64 && bytes.is_none_or(|bytes| bytes <= GIT_FILE_BYTES_MAX),
-        }
+        let is_lfs = self.hashes.get().and_then(|hashes| hashes.get(name)).is_some_and(|listed| listed.is_lfs);
+        self.commit.len() == 64 && !is_lfs && bytes.is_none_or(|bytes| bytes <= GIT_FILE_BYTES_MAX)
     }
 }
 
