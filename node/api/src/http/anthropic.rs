@@ -29,7 +29,7 @@ const PREDEFINED_TOOLS: [&str; 4] = ["bash_", "computer_", "memory_", "text_edit
 /// Reads the body of `POST /v1/messages`.
 pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
-    let Chat { mut messages, images, omitted, .. } = Chat::take(&mut fields, takes_images)?;
+    let Chat { mut messages, images, omitted, effort, .. } = Chat::take(&mut fields, takes_images)?;
     let mut tools = Tools::take(&mut fields, tool)?;
     (tools.choice, tools.several) = choice(&mut fields)?;
     let mut thinking = Thinking::default();
@@ -61,16 +61,23 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
     let stream = fields.boolean("stream")?.unwrap_or(false);
     let memory_only = memory_only(&mut fields)?;
     let mut form = None;
+    let is_strict = super::openai::tools::is_strict(&fields.peek("output_config")["format"]);
     if let Some(mut config) = fields.object("output_config")? {
         if let Some(format) = config.take("format") {
             form = super::openai::tools::format(&format, "output_config.format", &fields.ignored)?;
         }
         thinking.variables.extend(config.take("effort").map(|effort| ("reasoning_effort".to_owned(), effort)));
     }
+    thinking.variables.extend(effort.map(|effort| ("reasoning_effort".to_owned(), effort)));
     thinking.read(&mut fields)?;
     thinking.read_context_management(&mut fields, &mut messages)?;
     let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS).into_iter().chain(thinking.budget).min();
-    for name in ["mcp_servers", "container"] {
+    if fields.peek("thread")["type"] == "continue" {
+        let message = "`thread` cannot be continued, because this node keeps no threads: leave it out, and send the \
+                       whole conversation in `messages`";
+        return Err(ApiError::unsupported("thread", message));
+    }
+    for name in ["mcp_servers", "container", "compaction"] {
         fields.unsupported(name, |value| value.as_array().is_some_and(Vec::is_empty))?;
     }
     fields.labels(LABELS);
@@ -88,6 +95,7 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
         params,
         sampling: preferences,
         form,
+        strict_format: is_strict.then_some("output_config.format"),
         one_call,
         echo: false,
         stream,

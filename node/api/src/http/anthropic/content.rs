@@ -27,6 +27,10 @@ pub(super) struct Chat {
     pub images: Images,
     /// The path and type of the first omitted block of each type.
     pub omitted: Vec<Entry>,
+    /// The effort that the last system message with one sets.
+    pub effort: Option<Value>,
+    /// The number of messages that the last `compaction` block replaces.
+    summarized: usize,
     omitted_types: BTreeSet<String>,
     ignored: Ignored,
 }
@@ -45,20 +49,35 @@ impl Chat {
             Some(Value::Array(_)) | None => return Err(missing("messages", "give at least one message")),
             Some(other) => return Err(mistyped("messages", &other, "an array of messages")),
         };
+        let last_user = given.iter().rposition(|message| message["role"] == "user").unwrap_or(0);
         for (index, item) in given.into_iter().enumerate() {
             let mut fields = Fields::nested(item, &format!("messages[{index}]"), &chat.ignored)?;
             let role = fields.string("role")?.ok_or_else(|| missing(&fields.path("role"), "user or assistant"))?;
             if !["user", "assistant", "system"].contains(&role.as_str()) {
                 return Err(outside(&fields.path("role"), format_args!("\"{role}\""), "user or assistant"));
             }
+            let mut is_cleared = false;
+            let mut configures = false;
+            if role == "system" {
+                is_cleared = fields.take("clear_at").is_some_and(|at| at == "next_user_message") && index < last_user;
+                if let Some(mut config) = fields.object("output_config")? {
+                    chat.effort = config.take("effort").or(chat.effort);
+                    configures = true;
+                }
+            }
             let path = fields.path("content");
             let content = match fields.take("content") {
                 Some(content) => content,
-                None if role == "assistant" => "".into(),
+                None if role == "assistant" || configures => "".into(),
                 None => return Err(missing(&path, "give the message's text")),
             };
+            let count = chat.messages.len();
             chat.add(&role, content, &path)?;
+            if chat.messages.len() > count {
+                chat.messages.pop_if(|message| is_cleared || (configures && message.content.is_empty()));
+            }
         }
+        chat.messages.extract_if(..chat.summarized.min(chat.messages.len()), |it| it.role != "system").for_each(drop);
         chat.join_final_replies();
         Ok(chat)
     }
@@ -77,6 +96,7 @@ impl Chat {
         let mut turn = Message::new(role, "");
         let mut thoughts = String::new();
         let mut has_omitted = false;
+        let mut has_summary = false;
         for (index, block) in blocks.into_iter().enumerate() {
             let path = format!("{path}[{index}]");
             if let Some(image) = self.images.read_part(&block, &path, may_attach, &self.ignored)? {
@@ -107,6 +127,16 @@ impl Chat {
                 "thinking" => thoughts.push_str(&block.string("thinking")?.unwrap_or_default()),
                 // Only Anthropic can decrypt it.
                 "redacted_thinking" => {}
+                // The summary replaces all that precedes it. A failed compaction has none.
+                "compaction" => {
+                    has_summary = true;
+                    if let Some(summary) = block.string("content")? {
+                        turn = Message::new(role, "");
+                        thoughts.clear();
+                        self.summarized = self.messages.len();
+                        self.messages.push(Message::user(summary));
+                    }
+                }
                 "tool_use" => turn.calls.push(ToolCall {
                     id: block.string("id")?.unwrap_or_default(),
                     name: block.string("name")?.ok_or_else(|| missing(&block.path("name"), "name the tool"))?,
@@ -132,8 +162,8 @@ impl Chat {
         }
         turn.reasoning = (!thoughts.is_empty()).then_some(thoughts);
         let is_empty = turn.content.is_empty() && turn.calls.is_empty();
-        // Tool results became messages of their own, and a system message may have had only omitted blocks.
-        let drops_if_empty = has_results || (has_omitted && role == "system");
+        // Tool results and summaries became messages of their own, and a system message may have had no text.
+        let drops_if_empty = has_results || has_summary || (has_omitted && role == "system");
         if !(is_empty && drops_if_empty) {
             self.messages.push(turn);
         }

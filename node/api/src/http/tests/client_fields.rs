@@ -8,7 +8,8 @@ use super::*;
 
 /// Fields whose samples show no effect, because they need server state or a longer history, or request the default
 /// behaviour. Other tests cover them.
-const APPLIED: [&str; 9] = [
+const APPLIED: &[&str] = &[
+    "clear_at",
     "previous_response_id",
     "context",
     "strict",

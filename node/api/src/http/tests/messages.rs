@@ -119,3 +119,21 @@ async fn max_tokens_of_zero_asks_for_the_prompt_alone() {
         sent(&streamed).into_iter().filter_map(|event| event.name).filter(|name| name != "ping").collect();
     assert_eq!(names, ["message_start", "message_delta", "message_stop"]);
 }
+
+#[test]
+fn a_summary_replaces_the_turns_before_it() {
+    let summary = |content: Value| said("assistant", json!([{"type": "compaction", "content": content}]));
+    let messages = [said("user", "Old"), summary(json!("So far")), summary(Value::Null), said("user", "Go on")];
+    let expected = [Message::new("system", "S"), Message::user("So far"), Message::user("Go on")];
+    assert_eq!(read(json!({"system": "S", "messages": messages})).0.messages, expected);
+}
+
+#[test]
+fn a_system_message_may_expire_or_only_set_the_effort() {
+    let reminder = |text: &str| json!({"role": "system", "content": text, "clear_at": "next_user_message"});
+    let effort = json!({"role": "system", "output_config": {"effort": "low"}});
+    let messages = [said("user", "A"), reminder("Old"), effort, said("user", "B"), reminder("New")];
+    let (chat, ignored) = read(json!({"messages": messages, "output_config": {"effort": "high"}}));
+    assert_eq!(chat.messages, [Message::user("A"), Message::user("B"), Message::new("system", "New")]);
+    assert_eq!((&chat.variables["reasoning_effort"], ignored.len()), (&json!("low"), 0));
+}
