@@ -2,6 +2,7 @@
 
 mod billing;
 mod content;
+mod tool_changes;
 
 use coel_model::text::sampling::{SamplingParams, SamplingPreferences};
 use coel_model::text::sequence::GenerateParams;
@@ -29,8 +30,10 @@ const PREDEFINED_TOOLS: [&str; 4] = ["bash_", "computer_", "memory_", "text_edit
 /// Reads the body of `POST /v1/messages`.
 pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
-    let Chat { mut messages, images, omitted, effort, .. } = Chat::take(&mut fields, takes_images)?;
+    let Chat { mut messages, images, omitted, effort, mut tool_changes, .. } = Chat::take(&mut fields, takes_images)?;
+    tool_changes.define(&mut fields);
     let mut tools = Tools::take(&mut fields, tool)?;
+    tools.described.retain(|tool| tool_changes.offers(tool));
     (tools.choice, tools.several) = choice(&mut fields)?;
     let mut thinking = Thinking::default();
     if messages.last().is_some_and(|last| last.role == "assistant") {

@@ -84,6 +84,15 @@ impl Fields {
         self.left.get(name).and_then(Value::as_array).map_or(&[], Vec::as_slice)
     }
 
+    /// The items of an array field, which stays unread and is created if it is absent. `None` if it has another type.
+    pub fn items_mut(&mut self, name: &str) -> Option<&mut Vec<Value>> {
+        let value = self.left.entry(name).or_insert(Value::Null);
+        if value.is_null() {
+            *value = Value::Array(Vec::new());
+        }
+        value.as_array_mut()
+    }
+
     /// Whether the field is present, even if its value is `null`.
     pub fn contains(&self, name: &str) -> bool {
         self.left.contains_key(name)

@@ -1,6 +1,7 @@
 //! Parses requests of OpenAI's Responses API: `POST /v1/responses`.
 //!
 //! - `items`: the conversation. `tools`: the callable tools. `names`: their flat names for the model.
+//! - `updates`: the settings that items change.
 //! - `store`: stored responses. `references`: resolving references to them. `routes`: the handlers.
 
 mod items;
@@ -9,6 +10,7 @@ mod references;
 pub(super) mod routes;
 pub(super) mod store;
 pub(super) mod tools;
+mod updates;
 
 use coel_model::text::chat::Message;
 use coel_model::text::grammar::Form;
@@ -26,6 +28,7 @@ use items::History;
 use references::References;
 use store::{CONVERSATION_BYTES_MAX, IMAGE_BYTES_MAX, Item};
 use tools::Offer;
+use updates::Updates;
 
 pub(super) use names::{Names, Target};
 pub(super) use store::Keeper;
@@ -103,13 +106,21 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     if let Some(tools) = fields.take("tools") {
         offer.add(tools, "tools")?;
     }
+    let mut updates = Updates::default();
     for Input { path, value, .. } in &mut input {
         if let Some(tools) = items::take_tools(value) {
-            offer.add(tools, &format!("{path}.tools"))?;
+            offer.add(tools.clone(), &format!("{path}.tools"))?;
+            tools.as_array().into_iter().flatten().for_each(|tool| updates.switch(tool, true));
+        } else if value["type"] == "configuration_update" {
+            updates.read(Fields::nested(value.clone(), path, &fields.ignored)?, &mut offer)?;
         }
     }
     let names = Names::new(&offer.listed);
-    let tools = offer.select(&mut fields, &names)?;
+    let mut tools = offer.select(&mut fields, &names)?;
+    tools.described.retain(|tool| {
+        let target = tool["function"]["name"].as_str().and_then(|name| names.target(name));
+        target.is_none_or(|target| updates.offers(target))
+    });
     // The reply derives the same names from this list.
     repeated.insert("tools".into(), offer.listed.into());
 
@@ -122,7 +133,12 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
         history.add(item, &names, ignored)?;
     }
     let mut thinking = Thinking::default();
-    let form = take_text_settings(&mut fields, &mut thinking.variables)?;
+    let is_strict = openai::tools::is_strict(&fields.peek("text")["format"]);
+    let mut form = take_text_settings(&mut fields, &mut thinking.variables)?;
+    if let Some((format, path)) = &updates.format {
+        form = openai::tools::format(format, path, &fields.ignored)?;
+    }
+    thinking.variables.extend(updates.effort.map(|effort| ("reasoning_effort".to_owned(), effort)));
     thinking.read(&mut fields)?;
     // A response has one completion.
     fields.unsupported("n", |value| whole(value) == Some(1))?;
@@ -135,6 +151,9 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     asked.params.max_tokens = limits.into_iter().flatten().min();
     if form.is_some() && asked.form.is_some() {
         fields.ignored.no_effect("structured output settings other than text.format");
+    }
+    if form.is_some() {
+        asked.strict_format = is_strict.then_some("text.format");
     }
     // A required tool call overrides `text.format`, which overrides the other structured output settings.
     asked.form = tools.form()?.or(form).or(asked.form);

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use coel_model::text::chat::{Message, ToolCall};
 use serde_json::{Value, json};
 
+use super::tool_changes::ToolChanges;
 use super::without_billing_line;
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside, shorten};
@@ -27,6 +28,7 @@ pub(super) struct Chat {
     pub images: Images,
     /// The path and type of the first omitted block of each type.
     pub omitted: Vec<Entry>,
+    pub tool_changes: ToolChanges,
     /// The effort that the last system message with one sets.
     pub effort: Option<Value>,
     /// The number of messages that the last `compaction` block replaces.
@@ -103,6 +105,11 @@ impl Chat {
                 turn.content.push_str(&image);
                 continue;
             }
+            if self.tool_changes.read(&block) {
+                self.ignored.unread(block.as_object(), &path, &["type", "tool"]);
+                has_omitted = true;
+                continue;
+            }
             let kind = block["type"].as_str().unwrap_or_default();
             let is_text_document =
                 kind == "document" && matches!(block["source"]["type"].as_str(), Some("text" | "content"));
@@ -130,6 +137,9 @@ impl Chat {
                 // The summary replaces all that precedes it. A failed compaction has none.
                 "compaction" => {
                     has_summary = true;
+                    for change in block.take("tool_changes").iter().filter_map(Value::as_array).flatten() {
+                        self.tool_changes.read(change);
+                    }
                     if let Some(summary) = block.string("content")? {
                         turn = Message::new(role, "");
                         thoughts.clear();

@@ -105,6 +105,8 @@ impl History {
                 }
             },
             "additional_tools" => fields.consume(&["role"]),
+            // `Updates` has read it.
+            "configuration_update" => fields.discard(),
             kind if tool_result::is_content(kind) => {
                 let message = format!(
                     "`{path}` is a part of type {}, not an item: put it in the `content` of a message, as in \

@@ -137,3 +137,19 @@ fn a_system_message_may_expire_or_only_set_the_effort() {
     assert_eq!(chat.messages, [Message::user("A"), Message::user("B"), Message::new("system", "New")]);
     assert_eq!((&chat.variables["reasoning_effort"], ignored.len()), (&json!("low"), 0));
 }
+
+#[test]
+fn a_history_adds_removes_and_restores_tools() {
+    let define = |name: &str| {
+        let definition = json!({"name": name, "description": "New"});
+        json!({"type": "tool_addition", "tool": {"type": "tool_definition", "definition": definition}})
+    };
+    let refer = |kind: &str, name: &str| json!({"type": kind, "tool": {"type": "tool_reference", "name": name}});
+    let [removal, restoral] = ["tool_removal", "tool_addition"].map(|kind| refer(kind, "c"));
+    let changes = json!([define("d"), define("a"), refer("tool_removal", "b"), removal, restoral]);
+    let tools = ["a", "b", "c"].map(|name| json!({"name": name}));
+    let (chat, ignored) = read(json!({"messages": [said("user", "Hi"), said("system", changes)], "tools": tools}));
+    let offered: Value = chat.tools.iter().map(|tool| tool["function"].clone()).collect();
+    let expected = json!([{"name": "a", "description": "New"}, {"name": "c"}, {"name": "d", "description": "New"}]);
+    assert_eq!((offered, chat.messages.len(), ignored.len()), (expected, 1, 0));
+}

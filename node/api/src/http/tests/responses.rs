@@ -7,6 +7,7 @@ use coel_model::text::chat::{Conversation, Message, ToolCall};
 use super::*;
 use crate::http::openai::tools::TOOLS_MAX;
 use crate::http::responses::tools::NAMESPACE_BYTES_MAX;
+use crate::service::callable::strict_tools;
 
 fn read(more: Value) -> Result<ParsedRequest, ApiError> {
     parse_responses(merge(json!({"input": "Hi"}), more).to_string().as_bytes(), 7)
@@ -83,7 +84,9 @@ fn every_tool_gets_a_name_of_its_own() {
     assert_eq!(texts(asked.ignored), ["tools[0].tools[1].format (not enforced)", "tools[5].format (not enforced)"]);
 
     let strict = namespace("a", &[merge(function("b"), json!({"strict": true}))]);
-    assert_eq!(texts(read(json!({"tools": [strict]})).unwrap().ignored), ["tools[0].tools[0].strict (not enforced)"]);
+    let asked = read(json!({"tools": [strict, function("c")]})).unwrap();
+    assert_eq!(strict_tools(chat(&asked)), [&chat(&asked).tools[0]]);
+    assert!(asked.ignored.is_empty() && chat(&asked).tools[0]["function"].get("strict").is_none());
 
     let mut notes = namespace("notes", &[merge(function("find"), json!({"description": "Finds."}))]);
     notes["description"] = "Private notes.".into();
@@ -258,4 +261,29 @@ fn a_part_outside_a_message_is_refused() {
         let refused = parse_responses(body.to_string().as_bytes(), 7).unwrap_err();
         assert_eq!(refused.param.as_deref(), Some("input[1].type"), "{kind}");
     }
+}
+
+#[test]
+fn configuration_updates_change_the_tools_the_format_and_the_effort() {
+    let updated = |updates: &[Value]| {
+        let items = updates.iter().map(|update| merge(json!({"type": "configuration_update"}), update.clone()));
+        let input: Value = items.chain([json!({"role": "user", "content": "Hi"})]).collect();
+        read(json!({"tools": [function("a"), namespace("n", &[function("b")])], "input": input})).unwrap()
+    };
+    let add =
+        json!({"tools": {"add": [{"definition": function("c")}], "remove": [{"type": "namespace", "name": "n"}]}});
+    let replace = json!({"tools": {"replace": [{"reference": {"type": "function", "name": "b", "namespace": "n"}}]}});
+    let updates = [add, replace];
+    assert_eq!(names(&updated(&updates[..1])), ["a", "c"]);
+    assert_eq!(names(&updated(&updates)), ["n__b"]);
+
+    let format = json!({"type": "json_schema", "schema": {"type": "object"}});
+    let updates = [
+        json!({"text": {"format": format}, "reasoning": {"effort": "low"}}),
+        json!({"text": {"format": {"type": "text"}}}),
+    ];
+    assert!(updated(&updates[..1]).form.is_some());
+    let asked = updated(&updates);
+    assert!(asked.form.is_none() && asked.ignored.is_empty(), "{asked:?}");
+    assert_eq!(chat(&asked).variables["reasoning_effort"], "low");
 }
