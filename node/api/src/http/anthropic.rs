@@ -25,7 +25,7 @@ const LABELS: &[&str] =
 
 /// Type prefixes of Anthropic's predefined tools that the client runs. They are refused, because they come without a
 /// schema and the client cannot work if they are silently omitted.
-const PREDEFINED_TOOLS: [&str; 4] = ["bash_", "computer_", "memory_", "text_editor_"];
+const PREDEFINED_TOOLS: [&str; 5] = ["bash_", "browser_", "computer_", "memory_", "text_editor_"];
 
 /// Reads the body of `POST /v1/messages`.
 pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Result<Submission, ApiError> {

@@ -170,6 +170,10 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     repeated.insert("store".into(), conversation.is_some().into());
     asked.repeated = repeated;
 
+    if fields.peek("prompt_cache_options")["prewarm"] == true {
+        let message = "`prompt_cache_options.prewarm` is not supported: set `max_output_tokens` to 1 instead";
+        return Err(ApiError::unsupported("prompt_cache_options.prewarm", message));
+    }
     fields.unsupported("background", |value| *value == false)?;
     // `metadata` is applied by being echoed and stored.
     fields.consume(&["metadata"]);

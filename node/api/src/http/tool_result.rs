@@ -94,7 +94,7 @@ fn plain<'a>(part: &'a Value, path: &str) -> Result<Option<&'a str>, ApiError> {
 }
 
 /// The text that replaces a non-text part, such as `[image omitted]` or `[file omitted: a.pdf]`. If the part wraps
-/// plain text, that text follows the label.
+/// plain text, its source, its context and that text follow the label.
 pub(super) fn placeholder(part: &Value, path: &str, ignored: &Ignored) -> String {
     let kind = part["type"].as_str().filter(|kind| !kind.is_empty()).unwrap_or("unknown part");
     let kind = shorten(kind.trim_start_matches("input_").trim_end_matches("_url"));
@@ -108,18 +108,13 @@ pub(super) fn placeholder(part: &Value, path: &str, ignored: &Ignored) -> String
         return format!("[{kind} omitted{name}]");
     }
     list_unshown(part, path, ignored);
-    match text {
-        Some(text) => format!("[{kind}{name}]\n{text}"),
-        None => format!("[{kind}{name}]"),
-    }
+    let notes = ["source", "context"].into_iter().filter_map(|field| part[field].as_str());
+    notes.chain(text.as_deref()).fold(format!("[{kind}{name}]"), |shown, line| shown + "\n" + line)
 }
 
 /// Lists the fields and inner parts that the placeholder of a wrapped text or of a tool reference does not show.
 fn list_unshown(part: &Value, path: &str, ignored: &Ignored) {
-    let mut read = vec!["type", "content", "resource", "title", "tool_name"];
-    if part["source"].is_object() {
-        read.push("source");
-    }
+    let read = ["type", "content", "resource", "title", "tool_name", "source", "context"];
     ignored.unread(part.as_object(), path, &read);
     for (field, content) in [("content", &part["content"]), ("source.content", &part["source"]["content"])] {
         let Some(parts) = content.as_array() else { continue };
@@ -192,7 +187,7 @@ mod tests {
             (json!({"type": "file", "file": {"filename": "a.pdf", "file_data": "AAAA"}}), "[file omitted: a.pdf]"),
             (json!({"type": "document", "source": {"type": "base64", "data": "AAAA"}}), "[document omitted]"),
             (json!({"type": "document", "title": "T", "source": {"type": "text", "data": "a"}}), "[document: T]\na"),
-            (json!({"type": "search_result", "source": "s", "content": [{"text": "a"}]}), "[search_result]\na"),
+            (json!({"type": "search_result", "source": "s", "content": [{"text": "a"}]}), "[search_result]\ns\na"),
             (json!({"type": "resource", "resource": {"uri": "x:1", "blob": "AAAA"}}), "[resource omitted: x:1]"),
             (json!({"type": "resource", "resource": {"uri": "x:1", "text": "a"}}), "[resource: x:1]\na"),
             (json!({"type": "tool_reference", "tool_name": "Read"}), "[tool_reference: Read]"),

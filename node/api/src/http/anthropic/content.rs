@@ -155,7 +155,14 @@ impl Chat {
                 "tool_result" => {
                     let path = block.path("content");
                     let content = block.take("content").unwrap_or_else(|| "".into());
-                    let content = tool_result::text(content, &path, &self.ignored, &mut self.images)?;
+                    let mut content = tool_result::text(content, &path, &self.ignored, &mut self.images)?;
+                    // Templates have no field for the outcome of a call.
+                    let is_error = block.take("is_error").is_some_and(|is_error| is_error == true);
+                    match block.take("status").as_ref().and_then(Value::as_str) {
+                        Some("running") => content.insert_str(0, "[running]\n"),
+                        status if is_error || status == Some("failed") => content.insert_str(0, "[error]\n"),
+                        _ => {}
+                    }
                     let call_id = block.string("tool_use_id")?;
                     self.messages.push(Message { call_id, ..Message::new("tool", content) });
                 }

@@ -37,8 +37,8 @@ const RUNNER_OPTIONS: &[&str] = &[
     "vocab_only",
 ];
 
-/// Options with a value that means "not set".
-const UNSET_OPTIONS: [(&str, f64); 4] = [("seed", -1.0), ("mirostat", 0.0), ("tfs_z", 1.0), ("typical_p", 1.0)];
+/// Unsupported samplers, each with the value that turns it off. Typed clients send 0 for one that is not set.
+const SAMPLERS: [(&str, f64); 3] = [("mirostat", 0.0), ("tfs_z", 1.0), ("typical_p", 1.0)];
 
 /// Takes the known options, and leaves the others in `options`.
 pub(super) fn read(
@@ -46,10 +46,11 @@ pub(super) fn read(
     seed: u64,
 ) -> Result<(GenerateParams, SamplingPreferences, SubmitOptions), ApiError> {
     const MAX: f32 = SamplingParams::MAGNITUDE_MAX;
-    for (name, unset) in UNSET_OPTIONS {
-        if options.peek(name).as_f64() == Some(unset) {
-            options.consume(&[name]);
-        }
+    if options.peek("seed").as_f64() == Some(-1.0) {
+        options.consume(&["seed"]);
+    }
+    for (name, off) in SAMPLERS {
+        options.unsupported(name, |value| [Some(off), Some(0.0)].contains(&value.as_f64()))?;
     }
     RUNNER_OPTIONS.iter().for_each(|name| options.no_effect(name, |_| false));
     let repeat = clamped(options, "repeat_penalty", 0.0, MAX)?.filter(|penalty| *penalty > 0.0);

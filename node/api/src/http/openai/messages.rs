@@ -79,6 +79,7 @@ pub(in crate::http) fn message(
     };
     // Proxies that translate Claude Code's requests to OpenAI's format keep its billing line.
     let content = if role == "system" { without_billing_line(&content).to_owned() } else { content };
+    let content = content + &fields.string("refusal")?.unwrap_or_default();
     let reasoning = [fields.string("reasoning_content")?, fields.string("reasoning")?, inline_reasoning];
     Ok(Message {
         name: fields.string("name")?,

@@ -107,6 +107,14 @@ impl History {
             "additional_tools" => fields.consume(&["role"]),
             // `Updates` has read it.
             "configuration_update" => fields.discard(),
+            "current_time_reminder" => {
+                let time = fields.string("current_time")?.unwrap_or_default();
+                self.push(Message::new("system", format!("The current time is {time}.")));
+            }
+            "compaction_trigger" => {
+                let message = format!("`{path}` asks for a compaction, which is not supported: ask for a summary");
+                return Err(ApiError::unsupported(fields.path("type"), message));
+            }
             kind if tool_result::is_content(kind) => {
                 let message = format!(
                     "`{path}` is a part of type {}, not an item: put it in the `content` of a message, as in \

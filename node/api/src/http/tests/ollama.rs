@@ -97,10 +97,10 @@ async fn replies_stream_by_default_and_end_with_counts_and_durations() {
 async fn options_format_and_think_reach_the_service() {
     let server = Server::start(Script::default()).await;
     let options = json!({"temperature": 0.5, "top_k": 7, "top_p": 0.25, "min_p": 0.125, "repeat_penalty": 1.5, "seed": 9,
-        "presence_penalty": 1, "num_predict": 20, "stop": ["\n"], "num_ctx": 8192, "mirostat": 0, "typical_p": 0.5, "tempo": 1});
+        "presence_penalty": 1, "num_predict": 20, "stop": ["\n"], "num_ctx": 8192, "mirostat": 0, "typical_p": 1, "tempo": 1});
     let reply =
         server.whole(OLLAMA_CHAT, chat_body(json!({"options": options, "format": "json", "think": "high"}))).await;
-    assert_eq!(reply["coel"]["ignored"], json!(["options.tempo", "options.typical_p", "options.num_ctx (no effect)"]));
+    assert_eq!(reply["coel"]["ignored"], json!(["options.tempo", "options.num_ctx (no effect)"]));
     let GenerateRequest { params, sampling, form, .. } = server.asked();
     let chosen =
         json!([sampling.temperature, sampling.top_k, sampling.top_p, sampling.min_p, sampling.repetition_penalty]);
@@ -393,6 +393,7 @@ async fn errors_have_ollamas_shape_and_name_their_cause() {
         (OLLAMA_CHAT, chat_body(json!({"think": ["high"]})), 400, "`think`"),
         (OLLAMA_CHAT, chat_body(json!({"keep_alive": "5 days"})), 400, "`keep_alive`"),
         (OLLAMA_CHAT, chat_body(json!({"options": {"top_p": "high"}})), 400, "`options.top_p`"),
+        (OLLAMA_CHAT, chat_body(json!({"options": {"typical_p": 0.5}})), 400, "`options.typical_p`"),
         (GENERATE, text_body(json!({"images": ["aGk="]})), 400, "text only"),
         (GENERATE, text_body(json!({"context": [1, 2, 3]})), 400, "`context`"),
         (GENERATE, text_body(json!({"context": [-1]})), 400, "`context`"),
