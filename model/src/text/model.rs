@@ -23,9 +23,9 @@ use coel_weights::{
     checkpoint::Checkpoint,
     config::ModelSpec,
     input,
-    model_files::{TIKTOKEN, limits::read_model_file},
+    model_files::{GGUF_DEFAULTS, TIKTOKEN, limits::read_model_file},
 };
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::text::{
     chat::{ChatError, ChatTemplate, Conversation, replacement::ChatFormatError},
@@ -113,22 +113,14 @@ impl TextModel {
             }
             _ => return Err(TextError::Missing { file: "tokenizer.json" }),
         };
-        let mut eos_ids = spec.eos_token_id().to_vec();
-        let mut sampling = SamplingPreferences::default();
-        // Older checkpoints keep these settings in config.json.
-        if let Some(json) = files.get("generation_config.json").or(files.get("config.json")) {
-            let json: Value = input::json::parse(json).map_err(TextError::GenerationConfig)?;
-            // The key holds one id or a list of them.
-            let ids = json.get("eos_token_id");
-            let many = ids.and_then(Value::as_array).into_iter().flatten();
-            let all = ids.into_iter().chain(many).filter_map(Value::as_u64);
-            eos_ids.extend(all.filter_map(|id| u32::try_from(id).ok()));
-            sampling = preferences(&json);
-            warn_of_ignored(&json, sampling);
-        }
+        let settings = settings(&files)?;
+        let sampling = preferences(&settings);
+        warn_of_ignored(&settings, sampling);
+        let eos_ids = spec.eos_token_id().iter().copied().chain(token_ids(&settings["eos_token_id"]));
         let tokenizer =
             Tokenizer::load(&tokenizer_json, &tokenizer_config, spec.vocab_size())?.with_eos_tokens(eos_ids);
-        let tokenizer = tokenizer.within(spec.vocab_size())?.with_conventional_ends();
+        let mut tokenizer = tokenizer.within(spec.vocab_size())?.with_conventional_ends();
+        tokenizer.suppressed = token_ids(&settings["suppress_tokens"]).collect();
         let chat = ChatTemplate::load(&files, &tokenizer_config)?;
         Ok(Self::new(tokenizer, chat, sampling))
     }
@@ -169,10 +161,17 @@ impl TextModel {
         &self,
         form: &Form,
         calls: &Form,
+        strict: &[String],
         prompt: &[u32],
     ) -> Result<Constraint, GrammarError> {
         let chat = ChatPrompt { tokens: prompt, tokenizer: &self.tokenizer };
-        self.grammars()?.constrain_either(form, calls, self.chat.call_format(), chat)
+        self.grammars()?.constrain_either(form, calls, strict, self.chat.call_format(), chat)
+    }
+
+    /// The constraint for a chat reply that is free until it begins `calls`, of which the `strict` ones match their
+    /// schemas.
+    pub fn constrain_strict_calls(&self, calls: &Form, strict: &[String]) -> Result<Constraint, GrammarError> {
+        self.grammars()?.constrain_strict_calls(calls, strict, self.chat.call_format())
     }
 
     /// The constraint for a reply to the chat `prompt` that may call only the tools with these `names`.
@@ -218,6 +217,31 @@ impl TextModel {
     pub fn chat_prompt(&self, conversation: &Conversation) -> Result<Vec<u32>, TextError> {
         Ok(self.tokenizer.encode_prompt(&self.render(conversation)?, false, usize::MAX)?)
     }
+}
+
+/// The keys of `generation_config.json`, and of the extra files that add to it.
+fn settings(files: &Files) -> Result<Value, TextError> {
+    let mut settings = Map::new();
+    // Older checkpoints keep these settings in config.json.
+    if let Some(json) = files.get("generation_config.json").or(files.get("config.json"))
+        && let Value::Object(keys) = input::json::parse::<Value>(json).map_err(TextError::GenerationConfig)?
+    {
+        settings = keys;
+    }
+    if let Some(json) = files.get(GGUF_DEFAULTS) {
+        let keys = input::json::parse::<Map<String, Value>>(json);
+        settings.extend(keys.map_err(|error| ChatError::Malformed { file: GGUF_DEFAULTS, reason: error.to_string() })?);
+    }
+    Ok(settings.into())
+}
+
+/// The items of a key that holds one value or a list of them.
+fn one_or_many(value: &Value) -> &[Value] {
+    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
+}
+
+fn token_ids(value: &Value) -> impl Iterator<Item = u32> {
+    one_or_many(value).iter().filter_map(|id| u32::try_from(id.as_u64()?).ok())
 }
 
 /// Warns about the sampling settings of `json` that are not among the `used` ones.

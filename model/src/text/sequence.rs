@@ -222,6 +222,20 @@ impl Sequence {
         self.budget.as_ref()?.mask(allowed, self.tokenizer.vocab_size())
     }
 
+    /// `allowed` without the model's suppressed tokens. `None` if it has none, or if no token would remain.
+    fn without_suppressed(&self, allowed: Option<&Allowed>) -> Option<Allowed> {
+        if self.tokenizer.suppressed.is_empty() {
+            return None;
+        }
+        let mut mask = allowed.cloned().unwrap_or_else(|| Allowed::uniform(self.tokenizer.vocab_size(), true));
+        for token in self.tokenizer.suppressed.iter().map(|token| *token as usize) {
+            if mask.contains(token) {
+                mask.set(token, false);
+            }
+        }
+        (mask.count() > 0).then_some(mask)
+    }
+
     /// Reports log-probabilities for an end-of-text token too. Clients that score a prompt drop the last entry of the
     /// list, whichever token it is.
     #[must_use]
@@ -305,15 +319,17 @@ impl Sequence {
     pub fn accept_allowed(&mut self, logits: &[f32], allowed: Option<&Allowed>) -> Result<Emitted, SequenceError> {
         self.check_open()?;
         let closing = self.closing_mask(allowed);
+        let allowed = closing.as_ref().or(allowed);
+        let narrowed = self.without_suppressed(allowed);
         let (prompt, answer) = self.tokens.split_at(self.prompt_tokens);
-        let choice = self.sampler.pick(logits, prompt, answer, closing.as_ref().or(allowed), self.logprobs)?;
+        let choice = self.sampler.pick(logits, prompt, answer, narrowed.as_ref().or(allowed), self.logprobs)?;
         Ok(self.emit(choice))
     }
 
     /// The number of top logits that decide the next step. `None` if it needs all.
     pub fn top(&self) -> Option<usize> {
-        let is_closing = self.budget.as_ref().is_some_and(Budget::is_closing);
-        if self.logprobs.is_some() || is_closing { None } else { self.sampler.top() }
+        let is_masked = self.budget.as_ref().is_some_and(Budget::is_closing) || !self.tokenizer.suppressed.is_empty();
+        if self.logprobs.is_some() || is_masked { None } else { self.sampler.top() }
     }
 
     /// Like [`accept`](Self::accept), from the `logits` of only the tokens in `shortlist`. These must be ascending and
@@ -332,6 +348,7 @@ impl Sequence {
 
     /// The query that samples one row for each of `masks`, which must not be empty, and asks for `proposals` drafts.
     pub(crate) fn window_query(&self, masks: Vec<Option<Allowed>>, proposals: usize) -> Query {
+        let masks = masks.into_iter().map(|mask| self.without_suppressed(mask.as_ref()).or(mask)).collect();
         Query::sample_with(&self.sampler, self.prompt_tokens, masks, self.logprobs, proposals)
     }
 

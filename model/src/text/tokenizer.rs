@@ -104,6 +104,8 @@ pub struct Tokenizer {
     conventional_ends: BTreeSet<u32>,
     /// The `eos_token` of an adapter, unless it already is an end-of-text token.
     pub(super) adapter_end: Option<u32>,
+    /// The tokens that the model must not generate.
+    pub(super) suppressed: Vec<u32>,
     /// The number of leading spaces that the encoder adds to a text, which decoding drops.
     leading_spaces: usize,
 }
@@ -166,6 +168,7 @@ impl Tokenizer {
             eos,
             conventional_ends,
             adapter_end: None,
+            suppressed: Vec::new(),
             leading_spaces,
         })
     }

@@ -25,8 +25,12 @@ pub const TIKTOKEN_PATTERN: &str = concat!(
     r"|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+",
 );
 
+/// The settings of a GGUF file that its `generation_config.json` cannot gain, since that is part of the model's id.
+pub const GGUF_DEFAULTS: &str = "gguf_defaults.json";
+
 /// The extra files that have a fixed name.
-pub(crate) const EXTRA_FILES: [&str; 3] = ["special_tokens_map.json", "added_tokens.json", "chat_template.json"];
+pub(crate) const EXTRA_FILES: [&str; 4] =
+    ["special_tokens_map.json", "added_tokens.json", "chat_template.json", GGUF_DEFAULTS];
 
 /// The subfolder with named chat templates, each in `NAME.jinja`.
 pub const TEMPLATE_DIR: &str = "additional_chat_templates";

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use coel_model::text::chat::sources::USER_TEMPLATE;
 use coel_store::{BlobId, EncoderEntry, Manifest, ManifestError, ModelDetails, ModelId};
+use coel_weights::model_files::GGUF_DEFAULTS;
 
 use crate::catalog::encoders::is_same_tower;
 use crate::catalog::registry::ExtraFiles;
@@ -108,6 +109,16 @@ pub(super) fn would_overwrite(known: &ModelDetails, files: &ExtraFiles) -> bool 
     !files.is_empty() && logged.any(|(name, text)| files.get(name) != Some(text))
 }
 
+/// The extra `files` that can tell a checkpoint from a model with the `logged` ones. A model that an earlier release
+/// registered lacks [`GGUF_DEFAULTS`], and gains it under the same id.
+pub(super) fn distinguishing(files: &ExtraFiles, logged: &ExtraFiles) -> ExtraFiles {
+    let mut files = files.clone();
+    if !logged.contains_key(GGUF_DEFAULTS) {
+        files.remove(GGUF_DEFAULTS);
+    }
+    files
+}
+
 fn without_variant(manifest: &Manifest) -> Manifest {
     let architecture = manifest.architecture.split(VARIANT).next().unwrap_or_default().to_owned();
     Manifest { architecture, ..manifest.source() }
@@ -125,7 +136,9 @@ impl Content<'_> {
             (Tower::Unusable, Some(_)) => false,
             (Tower::Absent | Tower::Unusable, None) => true,
         };
-        let has_files = model.details.files.iter().filter(|(name, _)| *name != USER_TEMPLATE).eq(self.files);
+        let logged = &model.details.files;
+        let files = distinguishing(self.files, logged);
+        let has_files = logged.iter().filter(|(name, _)| *name != USER_TEMPLATE).eq(&files);
         match model.relation {
             // The log can replace a model's extra files, but cannot delete the last one.
             Relation::Predecessor => has_tower && (has_files || !self.files.is_empty()),
@@ -137,7 +150,8 @@ impl Content<'_> {
 
     fn variant_hash(&self) -> BlobId {
         let tower = self.tower.entry().map(|entry| (entry.weights.id.to_string(), &entry.config));
-        BlobId::of(serde_json::json!([tower, self.files]).to_string().as_bytes())
+        let files = distinguishing(self.files, &ExtraFiles::new());
+        BlobId::of(serde_json::json!([tower, files]).to_string().as_bytes())
     }
 }
 
@@ -222,6 +236,17 @@ mod tests {
         assert!(!would_overwrite(&known, &files(&[template, tokens])));
         assert!(would_overwrite(&known, &files(&[tokens])));
         assert!(would_overwrite(&known, &files(&[("chat_template.json", "b")])));
+    }
+
+    #[test]
+    fn a_model_gains_its_gguf_defaults_under_the_same_id() {
+        let files: ExtraFiles = [(GGUF_DEFAULTS.into(), "{}".into())].into();
+        for relation in [Predecessor, Related, Foreign] {
+            assert!(is_same(&Tower::Absent, relation, &Tower::Absent, &files), "{relation:?}");
+        }
+        let manifest = &describe("llama", &Default::default(), &[], Vec::new());
+        let hash = |files: &ExtraFiles| Content { manifest, tower: &Tower::Absent, files }.variant_hash();
+        assert_eq!(hash(&files), hash(&ExtraFiles::new()));
     }
 
     #[test]

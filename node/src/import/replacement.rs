@@ -14,7 +14,7 @@ use coel_weights::model_files::limits::read_model_file;
 use super::admission::{ImportContext, KnownModel};
 use super::error::Conflict;
 use super::files::{self, Files};
-use super::identity::{Content, Identity, Registered, Relation, Tower, identify, would_overwrite};
+use super::identity::{Content, Identity, Registered, Relation, Tower, distinguishing, identify, would_overwrite};
 use super::ladder::note::is_changed_rung;
 use super::source::{canonical, default_name};
 use super::{ImportError, Importer};
@@ -247,6 +247,7 @@ impl ImportContext {
         // Extra files are updated in place, unless an alias from another source needs the old ones.
         let outdated = self.provenance.replaces.filter(|old| {
             let logged = &state.record(*old).details.files;
+            let extra = distinguishing(&extra, logged);
             self.heir(state).is_some() && !extra.is_empty() && files::keeping_user_template(&extra, logged) != *logged
         });
         // Only a command with a model's source or name may change the extra files that it has.

@@ -3,7 +3,9 @@
 use serde_json::json;
 
 use super::*;
+use crate::serve::Advanced;
 use crate::text::chat::Message;
+use crate::text::grammar::Allowed;
 use crate::text::sequence::{GenerateParams, Sequence};
 use crate::text::tokenizer::tests::{fixture, mixtral_decoder, sentencepiece};
 
@@ -94,6 +96,33 @@ pub(crate) fn with_special_tokens(names: &[&str]) -> TextModel {
 
 fn hi() -> Conversation {
     vec![Message::user("Hi")].into()
+}
+
+#[test]
+fn suppressed_tokens_are_masked_locally_on_a_stage_and_among_drafts() {
+    for file in ["generation_config.json", GGUF_DEFAULTS] {
+        let tokenizer = load(&[(file, r#"{"suppress_tokens": [20, 4000000000, -1]}"#)], 0).unwrap().tokenizer;
+        let vocab = tokenizer.vocab_size();
+        let mut logits = vec![0.0; vocab];
+        logits[20..23].copy_from_slice(&[9.0, 8.0, 7.0]);
+        let row = || Advanced { logits: logits.clone(), ..Advanced::default() };
+        let params = GenerateParams { sampling: SamplingParams::greedy(), ..GenerateParams::default() };
+        let only = |tokens: &[usize]| {
+            let mut mask = Allowed::uniform(vocab, false);
+            tokens.iter().for_each(|token| mask.set(*token, true));
+            Some(mask)
+        };
+        for (grammar, expected) in [(None, 21_u32), (only(&[20, 22]), 22), (only(&[20]), 20)] {
+            let mut sequence = Sequence::new(vec![10], params.clone(), 99, tokenizer.clone()).unwrap();
+            assert_eq!(sequence.top(), None);
+            let remote = sequence.query(grammar.clone()).answer(&[10], &row()).unwrap();
+            let window = sequence.window_query(vec![grammar.clone(); 2], 0);
+            let drafted = window.answer_rows(&[10, expected], &[row(), row()]).unwrap();
+            let choices = [remote, drafted].into_iter().flat_map(|answer| answer.into_verdict().unwrap().choices);
+            assert_eq!(Vec::from_iter(choices.map(|choice| choice.token)), [expected; 3]);
+            assert_eq!(sequence.accept_allowed(&logits, grammar.as_ref()).unwrap().token, expected);
+        }
+    }
 }
 
 #[test]

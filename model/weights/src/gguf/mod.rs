@@ -9,6 +9,7 @@
 
 pub(crate) mod config;
 mod convert;
+pub mod defaults;
 mod find;
 mod header;
 pub mod keys;

@@ -3,7 +3,7 @@
 use super::{
     Metadata,
     config::{self, error::ArchitectureError},
-    header, mapping,
+    defaults, header, mapping,
     metadata::KeyError,
     ollama,
     table::{Shards, Table},
@@ -13,7 +13,7 @@ use crate::{
     config::{ConfigError, ModelSpec},
     error::LoadError,
     memory::WeightBytes,
-    model_files::FILES,
+    model_files::{FILES, GGUF_DEFAULTS},
     mtp::{self, MtpSpec},
     tensors::Tensors,
 };
@@ -61,6 +61,8 @@ impl Model {
         let mut files = tokenizer::files(&metadata).map_err(invalid(file))?;
         files.push(("config.json", text));
         files.extend(template.map(|template| ("chat_template.json", template)));
+        let defaults = defaults::file(&metadata).map_err(invalid(file))?;
+        files.extend(defaults.map(|defaults| (GGUF_DEFAULTS, defaults.into_bytes())));
         files.sort_by_key(|(name, _)| FILES.iter().position(|known| known == name).unwrap_or(FILES.len()));
         Ok(Self {
             stray: mtp::stray_tensor(table.tensors.keys(), spec.layers().len()).cloned(),
