@@ -4,6 +4,7 @@
 //! The log records the remaining work, so it resumes after a restart and moves to another node if the importer is down.
 //! If two nodes do the same job, the first result wins. One job runs at a time, on its own thread.
 
+mod defaults;
 mod pace;
 
 use std::collections::BTreeMap;
@@ -109,7 +110,7 @@ impl Background {
 
     /// Runs until the node stops.
     pub async fn run(self) {
-        tokio::join!(ladder::hashing::run(self.importer.clone()), self.prepare());
+        tokio::join!(ladder::hashing::run(self.importer.clone()), defaults::run(self.importer.clone()), self.prepare());
     }
 
     async fn prepare(mut self) {
