@@ -5,6 +5,7 @@
 //! tokens of all files are known; and control tokens in a chat prompt come only from the template, so special tokens in
 //! messages are plain text.
 
+pub mod defaults;
 mod guard;
 mod prefill;
 mod turns;
@@ -23,14 +24,14 @@ use coel_weights::{
     checkpoint::Checkpoint,
     config::ModelSpec,
     input,
-    model_files::{GGUF_DEFAULTS, TIKTOKEN, limits::read_model_file},
+    model_files::{TIKTOKEN, limits::read_model_file},
 };
-use serde_json::{Map, Value};
+use defaults::{Defaults, preferences, settings, token_ids};
 
 use crate::text::{
     chat::{ChatError, ChatTemplate, Conversation, replacement::ChatFormatError},
     grammar::{ChatPrompt, Constraint, Form, GrammarError, Grammars},
-    sampling::{SamplingParams, SamplingPreferences},
+    sampling::SamplingPreferences,
     tokenizer::{
         Tokenizer, TokenizerError,
         config::{CONFIG, Files, TokenizerConfig},
@@ -63,6 +64,7 @@ pub struct TextModel {
     pub chat: Arc<ChatTemplate>,
     /// From `generation_config.json`.
     pub sampling: SamplingPreferences,
+    pub defaults: Arc<Defaults>,
     /// Built at the first structured output request.
     grammars: Arc<Mutex<GrammarsByEnd>>,
 }
@@ -115,19 +117,28 @@ impl TextModel {
         };
         let settings = settings(&files)?;
         let sampling = preferences(&settings);
-        warn_of_ignored(&settings, sampling);
+        let defaults = Defaults::new(&settings, sampling);
+        for setting in &defaults.unapplied {
+            tracing::warn!("{setting}, and ignores it");
+        }
         let eos_ids = spec.eos_token_id().iter().copied().chain(token_ids(&settings["eos_token_id"]));
         let tokenizer =
             Tokenizer::load(&tokenizer_json, &tokenizer_config, spec.vocab_size())?.with_eos_tokens(eos_ids);
         let mut tokenizer = tokenizer.within(spec.vocab_size())?.with_conventional_ends();
         tokenizer.suppressed = token_ids(&settings["suppress_tokens"]).collect();
         let chat = ChatTemplate::load(&files, &tokenizer_config)?;
-        Ok(Self::new(tokenizer, chat, sampling))
+        Ok(Self { defaults: Arc::new(defaults), ..Self::new(tokenizer, chat, sampling) })
     }
 
     fn new(tokenizer: Tokenizer, chat: ChatTemplate, sampling: SamplingPreferences) -> Self {
         let chat = chat.with_markup(tokenizer.markers().map(|markers| markers.markup));
-        Self { tokenizer: Arc::new(tokenizer), chat: Arc::new(chat), sampling, grammars: Arc::default() }
+        Self {
+            tokenizer: Arc::new(tokenizer),
+            chat: Arc::new(chat),
+            sampling,
+            defaults: Arc::default(),
+            grammars: Arc::default(),
+        }
     }
 
     /// A copy with other chat templates.
@@ -217,72 +228,6 @@ impl TextModel {
     pub fn chat_prompt(&self, conversation: &Conversation) -> Result<Vec<u32>, TextError> {
         Ok(self.tokenizer.encode_prompt(&self.render(conversation)?, false, usize::MAX)?)
     }
-}
-
-/// The keys of `generation_config.json`, and of the extra files that add to it.
-fn settings(files: &Files) -> Result<Value, TextError> {
-    let mut settings = Map::new();
-    // Older checkpoints keep these settings in config.json.
-    if let Some(json) = files.get("generation_config.json").or(files.get("config.json"))
-        && let Value::Object(keys) = input::json::parse::<Value>(json).map_err(TextError::GenerationConfig)?
-    {
-        settings = keys;
-    }
-    if let Some(json) = files.get(GGUF_DEFAULTS) {
-        let keys = input::json::parse::<Map<String, Value>>(json);
-        settings.extend(keys.map_err(|error| ChatError::Malformed { file: GGUF_DEFAULTS, reason: error.to_string() })?);
-    }
-    Ok(settings.into())
-}
-
-/// The items of a key that holds one value or a list of them.
-fn one_or_many(value: &Value) -> &[Value] {
-    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
-}
-
-fn token_ids(value: &Value) -> impl Iterator<Item = u32> {
-    one_or_many(value).iter().filter_map(|id| u32::try_from(id.as_u64()?).ok())
-}
-
-/// Warns about the sampling settings of `json` that are not among the `used` ones.
-fn warn_of_ignored(json: &Value, used: SamplingPreferences) {
-    for (key, is_used) in [
-        ("temperature", used.temperature.is_some()),
-        ("top_p", used.top_p.is_some()),
-        ("top_k", used.top_k.is_some()),
-        ("min_p", used.min_p.is_some()),
-        ("repetition_penalty", used.repetition_penalty.is_some()),
-    ] {
-        let value = &json[key];
-        if !is_used && !value.is_null() {
-            let cause = if value.is_number() { "it is out of range" } else { "it must be a number, without quotes" };
-            tracing::warn!("ignoring {key} = {value} in the model's generation_config.json: {cause}");
-        }
-    }
-}
-
-/// Reads the sampling defaults of `generation_config.json`. A value outside its range is ignored, since it would fail
-/// every request. `do_sample: false` means greedy, whatever the temperature.
-fn preferences(json: &Value) -> SamplingPreferences {
-    let number = |name: &str| json.get(name).and_then(Value::as_f64).map(|number| number as f32);
-    let all = SamplingPreferences {
-        temperature: if json["do_sample"] == false { Some(0.0) } else { number("temperature") },
-        top_p: number("top_p"),
-        top_k: json.get("top_k").and_then(Value::as_u64).map(|count| count as usize),
-        min_p: number("min_p"),
-        repetition_penalty: number("repetition_penalty"),
-    };
-    // Validate each setting alone, so that a bad one does not discard the others.
-    let valid = |one: SamplingPreferences| one.over(SamplingParams::default()).validate().is_ok();
-    let none = SamplingPreferences::default();
-    let one_by_one = [
-        SamplingPreferences { temperature: all.temperature, ..none },
-        SamplingPreferences { top_p: all.top_p, ..none },
-        SamplingPreferences { top_k: all.top_k, ..none },
-        SamplingPreferences { min_p: all.min_p, ..none },
-        SamplingPreferences { repetition_penalty: all.repetition_penalty, ..none },
-    ];
-    one_by_one.into_iter().filter(|one| valid(*one)).fold(none, SamplingPreferences::or)
 }
 
 #[cfg(test)]

@@ -104,6 +104,10 @@ pub struct SamplingPreferences {
     pub top_k: Option<usize>,
     pub min_p: Option<f32>,
     pub repetition_penalty: Option<f32>,
+    pub frequency_penalty: Option<f32>,
+    pub presence_penalty: Option<f32>,
+    /// See [`Sequence::with_penalty_window`](super::sequence::Sequence::with_penalty_window).
+    pub penalty_window: Option<usize>,
 }
 
 impl SamplingPreferences {
@@ -116,6 +120,9 @@ impl SamplingPreferences {
             top_k: self.top_k.or(other.top_k),
             min_p: self.min_p.or(other.min_p),
             repetition_penalty: self.repetition_penalty.or(other.repetition_penalty),
+            frequency_penalty: self.frequency_penalty.or(other.frequency_penalty),
+            presence_penalty: self.presence_penalty.or(other.presence_penalty),
+            penalty_window: self.penalty_window.or(other.penalty_window),
         }
     }
 
@@ -128,6 +135,8 @@ impl SamplingPreferences {
             top_k: self.top_k.unwrap_or(params.top_k),
             min_p: self.min_p.unwrap_or(params.min_p),
             repetition_penalty: self.repetition_penalty.unwrap_or(params.repetition_penalty),
+            frequency_penalty: self.frequency_penalty.unwrap_or(params.frequency_penalty),
+            presence_penalty: self.presence_penalty.unwrap_or(params.presence_penalty),
             ..params
         }
     }

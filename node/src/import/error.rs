@@ -9,6 +9,7 @@ use coel_base::shell::shell_operand;
 use coel_cloud::{Kind, Location};
 use coel_model::text::chat::ChatError;
 use coel_model::text::model::TextError;
+use coel_model::text::model::defaults::Unapplied;
 use coel_model::text::tokenizer::TokenizerError;
 use coel_os::text::DecodeError;
 use coel_store::{BlobError, MODELS_MAX, ManifestError, ParseIdError, UpdateRefusal};
@@ -75,6 +76,8 @@ pub(crate) enum ImportError {
          model's folder"
     )]
     Template(ChatError),
+    #[error("{setting}; remove it from {file}")]
+    Unapplied { setting: Unapplied, file: &'static str },
     #[error(transparent)]
     Encoder(#[from] EncoderError),
     #[error("{}cannot import this embedding model: {cause}", path_prefix(.path, .cause))]

@@ -62,12 +62,21 @@ pub(super) fn keeping_user_template(imported: &ExtraFiles, logged: &ExtraFiles) 
     imported.iter().chain(template).map(|(name, text)| (name.clone(), text.clone())).collect()
 }
 
-/// Loads the tokenizer and renders a trial chat. A broken template is an error only for a new local folder, where the
-/// user can fix it. A model from another source can be given a template once it is registered.
+/// Loads the tokenizer and renders a trial chat. A broken template or an unapplied setting is an error only for a new
+/// local folder, where the user can fix it. A model from another source can be given a template once it is registered.
 pub(super) fn load_text(spec: &ModelSpec, files: &Files, is_new_folder: bool) -> Result<TextModel, ImportError> {
     let text = TextModel::load(spec, files)?;
+    if is_new_folder {
+        let file = "generation_config.json";
+        check_settings(&text, if files.contains_key(file) { file } else { "config.json" })?;
+    }
     match text.chat.trial_render() {
         Err(error) if is_new_folder => Err(ImportError::Template(error)),
         _ => Ok(text),
     }
+}
+
+/// Refuses a model with a setting that coel cannot apply. The user can remove that from `file`.
+pub(super) fn check_settings(text: &TextModel, file: &'static str) -> Result<(), ImportError> {
+    text.defaults.unapplied.first().map_or(Ok(()), |first| Err(ImportError::Unapplied { setting: first.clone(), file }))
 }

@@ -1,18 +1,26 @@
 //! Tests loading a [`TextModel`], and that text in a request never becomes a control token.
 
-use serde_json::json;
+use coel_weights::model_files::GGUF_DEFAULTS;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::serve::Advanced;
 use crate::text::chat::Message;
 use crate::text::grammar::Allowed;
+use crate::text::sampling::SamplingParams;
 use crate::text::sequence::{GenerateParams, Sequence};
 use crate::text::tokenizer::tests::{fixture, mixtral_decoder, sentencepiece};
 
 fn text_model(tokenizer: Arc<Tokenizer>, template: &str, config: &Value) -> TextModel {
     let config = config.to_string();
     let chat = ChatTemplate::from_files(Some(template.as_bytes()), Some(config.as_bytes())).unwrap();
-    TextModel { tokenizer, chat: Arc::new(chat), sampling: SamplingPreferences::default(), grammars: Arc::default() }
+    TextModel {
+        tokenizer,
+        chat: Arc::new(chat),
+        sampling: SamplingPreferences::default(),
+        defaults: Arc::default(),
+        grammars: Arc::default(),
+    }
 }
 
 /// The family's name, its tokenizer and template, and the names of its special tokens.

@@ -10,6 +10,12 @@ pub fn file(metadata: &Metadata) -> Result<Option<String>, KeyError> {
     if let Some(tokens) = metadata.get_integers("tokenizer.ggml.suppress_tokens")?.filter(|tokens| !tokens.is_empty()) {
         config.insert("suppress_tokens".into(), tokens.into());
     }
+    for (stored, name) in [("penalty_last_n", "repeat_last_n"), ("mirostat", "mirostat")] {
+        let value = metadata.get_integer(&format!("general.sampling.{stored}"))?;
+        config.extend(value.map(|value| (name.to_owned(), Value::from(value))));
+    }
+    let xtc = metadata.get_float("general.sampling.xtc_probability")?;
+    config.extend(xtc.map(|value| ("xtc_probability".to_owned(), Value::from(value))));
     Ok((!config.is_empty()).then(|| Value::Object(config).to_string()))
 }
 
@@ -23,5 +29,7 @@ mod tests {
         assert_eq!(file(&metadata).unwrap(), None);
         metadata.insert("tokenizer.ggml.suppress_tokens", vec![6_i32, 8]);
         assert_eq!(file(&metadata).unwrap().unwrap(), r#"{"suppress_tokens":[6,8]}"#);
+        metadata.insert("general.sampling.penalty_last_n", 64_i32);
+        assert!(file(&metadata).unwrap().unwrap().contains(r#""repeat_last_n":64"#));
     }
 }

@@ -12,7 +12,7 @@ use crate::http::openai::sampling;
 use crate::service::SubmitOptions;
 
 /// Ollama's default.
-const REPEAT_LAST_N: i64 = 64;
+const REPEAT_LAST_N: usize = 64;
 
 /// Options that are accepted but have no effect. They configure Ollama's runner, for which a node has its own settings,
 /// or tune a sampler that is not enabled.
@@ -60,9 +60,10 @@ pub(super) fn read(
         top_k: integer(options, "top_k")?.map(|count| count.max(0) as usize),
         min_p: clamped(options, "min_p", 0.0, 1.0)?,
         repetition_penalty: repeat.map(|penalty| penalty.max(MAX.recip())),
+        frequency_penalty: clamped(options, "frequency_penalty", -MAX, MAX)?,
+        presence_penalty: clamped(options, "presence_penalty", -MAX, MAX)?,
+        penalty_window: None,
     };
-    let frequency = clamped(options, "frequency_penalty", -MAX, MAX)?.unwrap_or_default();
-    let presence = clamped(options, "presence_penalty", -MAX, MAX)?.unwrap_or_default();
 
     // Reads `seed`, `stop`, and any options given under the names that the other APIs use.
     let (mut params, other) = sampling::read(options, seed)?;
@@ -71,16 +72,18 @@ pub(super) fn read(
         params.max_tokens = Some(limit as usize);
     }
     // A negative window means the whole context.
-    let repeat_last_n = integer(options, "repeat_last_n")?.unwrap_or(REPEAT_LAST_N);
-    let window = usize::try_from(repeat_last_n).unwrap_or(usize::MAX);
+    preferences.penalty_window =
+        integer(options, "repeat_last_n")?.map(|count| usize::try_from(count).unwrap_or(usize::MAX));
+    let window = preferences.penalty_window.unwrap_or(REPEAT_LAST_N);
     if window == 0 {
         // A window of 0 disables all penalties. The neutral value overrides the model's default, which lets the engine
         // return only the top logits.
         preferences.repetition_penalty = Some(1.0);
-    } else {
-        params.sampling.frequency_penalty = frequency;
-        params.sampling.presence_penalty = presence;
+        preferences.frequency_penalty = Some(0.0);
+        preferences.presence_penalty = Some(0.0);
     }
+    params.sampling.frequency_penalty = preferences.frequency_penalty.unwrap_or_default();
+    params.sampling.presence_penalty = preferences.presence_penalty.unwrap_or_default();
     let reasoning_budget = sampling::reasoning_budget(options, &sampling::BUDGETS);
     let submit_options = SubmitOptions { penalty_window: Some(window), reasoning_budget, ..SubmitOptions::default() };
     Ok((params, preferences, submit_options))

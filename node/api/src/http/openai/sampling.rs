@@ -34,10 +34,13 @@ pub(in crate::http) fn read(fields: &mut Fields, seed: u64) -> Result<(GenerateP
         top_k: fields.integer("top_k", -1, i64::from(u32::MAX))?.map(|k| k.max(0) as usize),
         min_p: fields.number("min_p", "from 0 to 1", is_fraction)?,
         repetition_penalty: fields.number("repetition_penalty", "above 0 and at most 10", is_factor)?.or(repeat),
+        frequency_penalty: fields.number("frequency_penalty", "from -2 to 2", is_offset)?,
+        presence_penalty: fields.number("presence_penalty", "from -2 to 2", is_offset)?,
+        penalty_window: None,
     };
     let sampling = SamplingParams {
-        frequency_penalty: fields.number("frequency_penalty", "from -2 to 2", is_offset)?.unwrap_or_default(),
-        presence_penalty: fields.number("presence_penalty", "from -2 to 2", is_offset)?.unwrap_or_default(),
+        frequency_penalty: preferences.frequency_penalty.unwrap_or_default(),
+        presence_penalty: preferences.presence_penalty.unwrap_or_default(),
         logit_bias: biases(fields)?,
         seed: read_seed(fields)?.unwrap_or(seed),
         ..SamplingParams::default()
