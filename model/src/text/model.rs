@@ -226,7 +226,7 @@ impl TextModel {
 
     /// The tokens of a conversation, ending where the assistant's answer begins.
     pub fn chat_prompt(&self, conversation: &Conversation) -> Result<Vec<u32>, TextError> {
-        Ok(self.tokenizer.encode_prompt(&self.render(conversation)?, false, usize::MAX)?)
+        Ok(self.tokenizer.encode_prompt(&self.render(&self.defaults.begin(conversation))?, false, usize::MAX)?)
     }
 }
 

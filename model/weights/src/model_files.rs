@@ -28,9 +28,12 @@ pub const TIKTOKEN_PATTERN: &str = concat!(
 /// The settings of a GGUF file that its `generation_config.json` cannot gain, since that is part of the model's id.
 pub const GGUF_DEFAULTS: &str = "gguf_defaults.json";
 
+/// The parameters of an Ollama model under the keys of `generation_config.json`, and its messages.
+pub const MODELFILE: &str = "modelfile.json";
+
 /// The extra files that have a fixed name.
-pub(crate) const EXTRA_FILES: [&str; 4] =
-    ["special_tokens_map.json", "added_tokens.json", "chat_template.json", GGUF_DEFAULTS];
+pub(crate) const EXTRA_FILES: [&str; 5] =
+    ["special_tokens_map.json", "added_tokens.json", "chat_template.json", GGUF_DEFAULTS, MODELFILE];
 
 /// The subfolder with named chat templates, each in `NAME.jinja`.
 pub const TEMPLATE_DIR: &str = "additional_chat_templates";

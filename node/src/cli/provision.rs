@@ -97,7 +97,7 @@ impl WantedModel {
     /// mesh.
     pub fn check_obtainable(&self, data: &Path) -> Result<(), Failure> {
         match self {
-            Self::Name(name) if !is_kept(data, name) => ollama_file(name).map(drop),
+            Self::Name(name) if !is_kept(data, name) => ollama_manifest(name).map(drop),
             _ => Ok(()),
         }
     }
@@ -197,7 +197,7 @@ async fn find_or_add(
     // Only local files get past this match. The mesh may have them under another name.
     let dir = match (wanted, registered) {
         (WantedModel::Name(name), _) => match named(data, name).await {
-            Err(_) if paths::in_ollama(name.as_ref())?.is_some() => ollama_file(name)?,
+            Err(_) if paths::in_ollama(name.as_ref())?.is_some() => ollama_manifest(name)?,
             Err(_) if is_kept(data, name) => return restore(data, name).await,
             found => return found,
         },
@@ -315,8 +315,11 @@ async fn restore(data: &Path, name: &str) -> Result<ModelInfo, Failure> {
     Ok(model)
 }
 
-fn ollama_file(name: &str) -> Result<PathBuf, Failure> {
-    paths::checkpoint_for_node(&ollama_model(name)?.file)
+/// The manifest of a model in Ollama's store, whose weights must be a checkpoint.
+fn ollama_manifest(name: &str) -> Result<PathBuf, Failure> {
+    let model = ollama_model(name)?;
+    paths::checkpoint_for_node(&model.file)?;
+    paths::for_node(&model.manifest)
 }
 
 fn ollama_model(name: &str) -> Result<OllamaModel, Failure> {

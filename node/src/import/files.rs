@@ -9,10 +9,11 @@ use coel_os::text;
 use coel_store::ModelDetails;
 use coel_weights::checkpoint::Checkpoint;
 use coel_weights::config::ModelSpec;
-use coel_weights::model_files::is_extra;
+use coel_weights::model_files::{MODELFILE, is_extra};
 use tracing::warn;
 
 use super::ImportError;
+use super::ollama::OllamaModel;
 use crate::catalog::registry::ExtraFiles;
 
 /// The files that describe a model, by name.
@@ -41,6 +42,14 @@ pub(super) fn read_files(checkpoint: &Checkpoint) -> Result<Files, ImportError> 
         }
         files.insert(name, bytes);
     }
+    Ok(files)
+}
+
+/// Like [`read_files`], with the Modelfile of a checkpoint from Ollama's store.
+pub(super) fn read_local_files(checkpoint: &Checkpoint, ollama: Option<&OllamaModel>) -> Result<Files, ImportError> {
+    let mut files = read_files(checkpoint)?;
+    let modelfile = ollama.map(OllamaModel::modelfile).transpose()?.flatten();
+    files.extend(modelfile.map(|json| (MODELFILE.to_owned(), json.into_bytes())));
     Ok(files)
 }
 

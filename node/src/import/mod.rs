@@ -48,9 +48,10 @@ use coel_placement::budget::Limits;
 use coel_store::{Attachment, Blobs, Model, ModelDetails, ModelId, Update};
 use coel_transfer::fetch::Fetcher;
 use coel_weights::checkpoint::Checkpoint;
+use coel_weights::model_files::MODELFILE;
 use cut::Cut;
 pub(crate) use error::{ImportError, ImportFailure};
-use files::{load_text, read_files};
+use files::{check_settings, load_text, read_local_files};
 pub(crate) use ladder::listing::ladder_sizes;
 use ollama::OllamaModel;
 use pull::part::PartPuller;
@@ -250,7 +251,7 @@ fn cut(
     until: Until,
     progress: OnStep<'_>,
 ) -> Result<(Hashed, Ahead), ImportError> {
-    let files = read_files(checkpoint)?;
+    let files = read_local_files(checkpoint, context.ollama.as_ref())?;
     let cut = Cut::new(checkpoint, &importer.blobs)?;
     // The registered models that this checkpoint may turn out to be.
     let mut candidates = Vec::new();
@@ -261,6 +262,9 @@ fn cut(
     }
     // Report tokenizer and name errors before the weights are read.
     let text = load_text(checkpoint.spec(), &files, candidates.is_empty() && !checkpoint.is_gguf())?;
+    if files.contains_key(MODELFILE) {
+        check_settings(&text, "the Modelfile")?;
+    }
     context.check_name(importer, &candidates)?;
     let mut ahead = Ahead::default();
     if candidates.is_empty() {

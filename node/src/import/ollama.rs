@@ -11,8 +11,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use coel_store::ModelDetails;
 use coel_weights::input::{bytes::read_regular, fault, json, path::clean};
 use serde::{Deserialize, de::DeserializeOwned};
+use serde_json::{Map, Value};
 
 /// The stores used if `OLLAMA_MODELS` is unset: the user's and the Linux service's.
 const STORES: [&str; 2] = ["~/.ollama/models", "/usr/share/ollama/.ollama/models"];
@@ -21,6 +23,25 @@ const REGISTRY: &str = "registry.ollama.ai";
 const TREES: [(&str, &str); 2] = [("manifests-v2", "ollama.com"), ("manifests", REGISTRY)];
 /// A manifest has about 200 bytes per layer.
 const MANIFEST_BYTES_MAX: u64 = 16 << 20;
+
+/// The parameters that change a reply, with their keys in `generation_config.json`. The others configure a runner.
+const PARAMETERS: [(&str, &str); 13] = [
+    ("temperature", "temperature"),
+    ("top_k", "top_k"),
+    ("top_p", "top_p"),
+    ("min_p", "min_p"),
+    ("repeat_penalty", "repetition_penalty"),
+    ("frequency_penalty", "frequency_penalty"),
+    ("presence_penalty", "presence_penalty"),
+    ("repeat_last_n", "repeat_last_n"),
+    ("stop", "stop_strings"),
+    ("num_predict", "max_new_tokens"),
+    ("mirostat", "mirostat"),
+    ("tfs_z", "tfs_z"),
+    ("typical_p", "typical_p"),
+];
+/// The number of tokens that Ollama's penalties count by default.
+const REPEAT_LAST_N: u32 = 64;
 
 #[derive(Deserialize)]
 struct Manifest {
@@ -31,7 +52,7 @@ struct Manifest {
     runner: Option<String>,
 }
 
-#[derive(Deserialize)]
+#[derive(Debug, Clone, Deserialize)]
 struct Layer {
     #[serde(rename = "mediaType")]
     media_type: String,
@@ -56,6 +77,8 @@ pub(crate) enum OllamaError {
     Malformed { path: PathBuf, cause: serde_json::Error },
     #[error("it has an ADAPTER, which coel would not apply; name its base model")]
     Adapter,
+    #[error("its Modelfile has a PARAMETER seed, which coel would not apply; remove it, and send it with each request")]
+    Seed,
     #[error("it is not a single GGUF file; cloud and MLX models cannot be read")]
     NotGguf,
     #[error(transparent)]
@@ -84,6 +107,7 @@ pub(crate) struct OllamaModel {
     /// The parameter `num_ctx`, at which Ollama truncates an embedding model's input.
     pub context_tokens: Option<usize>,
     store: PathBuf,
+    layers: Vec<Layer>,
 }
 
 impl OllamaModel {
@@ -111,7 +135,35 @@ impl OllamaModel {
         let path = |kind| digests(&layers, kind).first().map(|digest| blob_path(&store, digest));
         let parameters = path("params").and_then(|path| read_json::<Parameters>(&path.ok()?).ok());
         let context_tokens = parameters.map(|it| it.num_ctx.get());
-        Ok(Self { file, projector: path("projector"), context_tokens, manifest, store })
+        Ok(Self { file, projector: path("projector"), context_tokens, manifest, store, layers })
+    }
+
+    /// The content of [`MODELFILE`](coel_weights::model_files::MODELFILE), unless it would be empty.
+    pub fn modelfile(&self) -> Result<Option<String>, OllamaError> {
+        let path = |kind| digests(&self.layers, kind).last().map(|digest| blob_path(&self.store, digest)).transpose();
+        let mut settings = Map::new();
+        if let Some(path) = path("params")? {
+            let mut parameters: Map<String, Value> = read_json(&path)?;
+            if parameters.get("seed").is_some_and(|seed| *seed != -1) {
+                return Err(OllamaError::Seed);
+            }
+            settings
+                .extend(PARAMETERS.iter().filter_map(|&(name, key)| Some((key.to_owned(), parameters.remove(name)?))));
+            if settings.keys().any(|key| key.ends_with("_penalty")) {
+                settings.entry("repeat_last_n").or_insert(REPEAT_LAST_N.into());
+            }
+        }
+        if let Some(path) = path("system")? {
+            let text = read_regular(&path, ModelDetails::FILE_BYTES_MAX as u64);
+            let text = text.map_err(fault::at(&path)).map_err(OllamaError::Read)?;
+            if !text.is_empty() {
+                settings.insert("modelfile_system".into(), String::from_utf8_lossy(&text).into());
+            }
+        }
+        if let Some(path) = path("messages")? {
+            settings.insert("modelfile_messages".into(), read_json(&path)?);
+        }
+        Ok((!settings.is_empty()).then(|| Value::Object(settings).to_string()))
     }
 
     /// The model that has this name in the same store.
@@ -224,6 +276,30 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn a_modelfile_is_translated_or_refused() {
+        let store = tempfile::tempdir().unwrap();
+        fs::create_dir(store.path().join("blobs")).unwrap();
+        let modelfile = |layers: &[(&str, &str)]| {
+            let mut listed = Vec::new();
+            for (number, (kind, text)) in [("model", "GGUF")].iter().chain(layers).enumerate() {
+                fs::write(store.path().join(format!("blobs/sha256-{number:064}")), text).unwrap();
+                let media_type = format!("application/vnd.ollama.image.{kind}");
+                listed.push(json!({"mediaType": media_type, "digest": format!("sha256:{number:064}")}));
+            }
+            let manifest = store.path().join("manifest");
+            fs::write(&manifest, json!({"layers": listed}).to_string()).unwrap();
+            OllamaModel::read(store.path().into(), manifest).unwrap().modelfile()
+        };
+        assert_eq!(modelfile(&[("params", r#"{"num_ctx": 20, "seed": -1}"#), ("system", "")]).unwrap(), None);
+        let parameters = r#"{"repeat_penalty": 1.5, "stop": ["END"], "num_gpu": 1}"#;
+        let found = modelfile(&[("params", parameters), ("system", "Be brief."), ("messages", "[]")]).unwrap().unwrap();
+        let expected = json!({"repetition_penalty": 1.5, "repeat_last_n": 64, "stop_strings": ["END"],
+            "modelfile_system": "Be brief.", "modelfile_messages": []});
+        assert_eq!(serde_json::from_str::<Value>(&found).unwrap(), expected);
+        assert!(modelfile(&[("params", r#"{"seed": 42}"#)]).unwrap_err().to_string().contains("seed"));
+    }
 
     #[test]
     fn name_resolves_to_its_blob_or_a_specific_error() {

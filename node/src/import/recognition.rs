@@ -10,16 +10,19 @@ use coel_weights::checkpoint::Checkpoint;
 use super::admission::ImportContext;
 use super::cut::Cut;
 use super::encoders::find_tower;
-use super::files::read_files;
+use super::files::read_local_files;
 use super::identity::Tower;
+use super::ollama::OllamaModel;
 use super::registration::{describe, present};
 use super::{ImportError, Importer, usable_path};
 
 /// The chat model that was imported from `dir`, if its files are unchanged and it has their tower. Anything else must
 /// be imported to find out. Changes nothing.
 pub(crate) async fn registered_as(importer: &Importer, dir: &Path) -> Result<Option<ModelInfo>, ImportError> {
-    let dir = usable_path(dir)?;
-    let context = ImportContext::new(importer, None, String::new()).await;
+    let ollama = OllamaModel::at(dir)?;
+    let dir = usable_path(ollama.as_ref().map_or(dir, |model| &model.file))?;
+    let mut context = ImportContext::new(importer, None, String::new()).await;
+    context.ollama = ollama;
     let reader = importer.clone();
     let id = run_blocking(move || recognize(&reader, &context, &dir)).await;
     id.map(|id| present(importer, id)).transpose()
@@ -30,7 +33,7 @@ fn recognize(importer: &Importer, context: &ImportContext, dir: &Path) -> Option
     let checkpoint = Checkpoint::open(dir).ok()?;
     let cut = Cut::new(&checkpoint, &importer.blobs).ok()?;
     let blobs = cut.recorded()?;
-    let files = read_files(&checkpoint).ok()?;
+    let files = read_local_files(&checkpoint, context.ollama.as_ref()).ok()?;
     let manifest = describe(checkpoint.spec().family().name(), &files, cut.parts(), blobs);
     let tower = match find_tower(&checkpoint, None) {
         Ok(Some(found)) => {

@@ -9,6 +9,7 @@ use coel_placement::budget::{ModelSizes, Unmet};
 use coel_placement::models::Unloadable;
 use coel_store::{BlobId, Bounds, Manifest, MeshState, ModelId, Provenance, Segment};
 use coel_weights::hub_cache;
+use coel_weights::model_files::MODELFILE;
 use coel_weights::model_files::limits::read_model_file;
 
 use super::admission::{ImportContext, KnownModel};
@@ -254,7 +255,11 @@ impl ImportContext {
         let must_keep_files = |id: ModelId| {
             let record = state.record(id);
             let has_name_or_source = record.registration.name == self.called || self.is_source_of(state, id);
-            !has_name_or_source && would_overwrite(&record.details, &extra)
+            // A model that was registered without its Modelfile has the one that its name has in Ollama's store.
+            let in_store = || self.ollama.as_ref()?.sibling(&record.registration.name)?.modelfile().ok()?;
+            let modelfile = record.details.files.get(MODELFILE).cloned().or_else(in_store);
+            let has_other_modelfile = modelfile.as_ref() != extra.get(MODELFILE);
+            !has_name_or_source && (has_other_modelfile || would_overwrite(&record.details, &extra))
         };
         let relation_with_files = |id: ModelId| match self.relation(state, id) {
             _ if outdated == Some(id) => Relation::Mixed,

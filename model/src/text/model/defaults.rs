@@ -1,12 +1,17 @@
 //! Reads what a model's own files say about generation. Each setting that changes a reply is either applied or reported
 //! as [`Unapplied`]. Pure.
 
-use coel_weights::{input, model_files::GGUF_DEFAULTS};
+use std::borrow::Cow;
+
+use coel_weights::{
+    input,
+    model_files::{GGUF_DEFAULTS, MODELFILE},
+};
 use serde_json::{Map, Value};
 
 use super::TextError;
 use crate::text::{
-    chat::ChatError,
+    chat::{ChatError, Conversation, Message},
     sampling::{SamplingParams, SamplingPreferences},
     sequence::GenerateParams,
     tokenizer::config::Files,
@@ -56,6 +61,10 @@ pub struct Unapplied {
 pub struct Defaults {
     stop: Vec<String>,
     max_tokens: Option<usize>,
+    /// A Modelfile's `SYSTEM`.
+    system: Option<Message>,
+    /// A Modelfile's `MESSAGE` lines.
+    history: Vec<Message>,
     pub unapplied: Vec<Unapplied>,
 }
 
@@ -84,13 +93,28 @@ impl Defaults {
         let others = UNSUPPORTED.map(|key| (key, settings[key] == false || one_or_many(&settings[key]).is_empty()));
         let unapplied = applied.into_iter().chain(numbers).chain(others);
         let unapplied = unapplied.filter(|&(key, is_met)| !is_met && !settings[key].is_null());
+        let message = |json: &Value| Some(Message::new(json["role"].as_str()?, json["content"].as_str()?));
         Self {
+            system: settings["modelfile_system"].as_str().map(|text| Message::new("system", text)),
+            history: one_or_many(&settings["modelfile_messages"]).iter().filter_map(message).collect(),
             stop: stop.unwrap_or_default(),
             max_tokens: limit.map(|tokens| tokens as usize).filter(|tokens| *tokens > 0),
             unapplied: unapplied
                 .map(|(key, _)| Unapplied { key, value: format!("{:.80}", settings[key].to_string()) })
                 .collect(),
         }
+    }
+
+    /// `conversation` with the model's system message, unless it begins with its own, and then the model's history.
+    pub fn begin<'a>(&self, conversation: &'a Conversation) -> Cow<'a, Conversation> {
+        let is_system = |message: &&Message| matches!(message.role.as_str(), "system" | "developer");
+        let own = conversation.messages.iter().take_while(is_system).count();
+        let added = Vec::from_iter(self.system.iter().filter(|_| own == 0).chain(&self.history).cloned());
+        let mut conversation = Cow::Borrowed(conversation);
+        if !added.is_empty() && !conversation.messages.is_empty() {
+            conversation.to_mut().messages.splice(own..own, added);
+        }
+        conversation
     }
 
     /// Supplies the stop strings and the token limit, unless `params` has its own.
@@ -111,9 +135,10 @@ pub(super) fn settings(files: &Files) -> Result<Value, TextError> {
     {
         settings = keys;
     }
-    if let Some(json) = files.get(GGUF_DEFAULTS) {
+    for file in [GGUF_DEFAULTS, MODELFILE] {
+        let Some(json) = files.get(file) else { continue };
         let keys = input::json::parse::<Map<String, Value>>(json);
-        settings.extend(keys.map_err(|error| ChatError::Malformed { file: GGUF_DEFAULTS, reason: error.to_string() })?);
+        settings.extend(keys.map_err(|error| ChatError::Malformed { file, reason: error.to_string() })?);
     }
     Ok(settings.into())
 }
@@ -170,6 +195,18 @@ mod tests {
         let mut filled = own.clone();
         defaults.fill(&mut filled);
         assert_eq!(filled, own);
+    }
+
+    #[test]
+    fn a_chat_begins_with_the_messages_of_the_modelfile() {
+        let history = json!([{"role": "user", "content": "Q"}, {"role": "assistant", "content": "A"}]);
+        let defaults = defaults(&json!({"modelfile_system": "S", "modelfile_messages": history}));
+        let texts = |messages: Vec<Message>| {
+            let chat = Conversation::from(messages);
+            String::from_iter(defaults.begin(&chat).messages.iter().map(|message| message.content.as_str()))
+        };
+        assert_eq!(texts(vec![Message::user("u")]), "SQAu");
+        assert_eq!(texts(vec![Message::new("system", "s"), Message::user("u")]), "sQAu");
     }
 
     #[test]

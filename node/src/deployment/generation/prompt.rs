@@ -149,6 +149,7 @@ fn render(
     images: Option<&ImagePrompt>,
     limit: Option<Limit>,
 ) -> Result<String, ServiceError> {
+    let conversation = &*meta.text.defaults.begin(conversation);
     let text = images.map_or_else(|| meta.text.render(conversation), |images| images.render(&meta.text, conversation));
     match (text, limit) {
         (Ok(text), _) if text.len() <= RENDERED_BYTES_MAX => Ok(text),
