@@ -133,10 +133,11 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
         history.add(item, &names, ignored)?;
     }
     let mut thinking = Thinking::default();
-    let is_strict = openai::tools::is_strict(&fields.peek("text")["format"]);
+    let mut is_strict = openai::tools::is_strict(&fields.peek("text")["format"]);
     let mut form = take_text_settings(&mut fields, &mut thinking.variables)?;
     if let Some((format, path)) = &updates.format {
         form = openai::tools::format(format, path, &fields.ignored)?;
+        is_strict = openai::tools::is_strict(format);
     }
     thinking.variables.extend(updates.effort.map(|effort| ("reasoning_effort".to_owned(), effort)));
     thinking.read(&mut fields)?;
