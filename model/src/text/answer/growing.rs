@@ -25,6 +25,48 @@ pub(crate) fn whole_json(text: &str) -> Option<String> {
     serde_json::from_str::<serde_json::Value>(json).is_ok().then(|| json.to_owned())
 }
 
+/// An object that is held back until it ends. The time to read it is linear, however its text is divided.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Held {
+    pub object: Object,
+    /// The compact JSON so far.
+    pub json: String,
+    /// The length of the text that has been read.
+    length: usize,
+    has_ended: bool,
+    /// The length of `json` when it was last found to be the start of valid JSON.
+    checked: usize,
+}
+
+impl Held {
+    /// The rest of an object, after the compact JSON of its opening brace and its `first` fields.
+    pub fn after(first: &str) -> Self {
+        Self { object: Object { depth: 1, ..Object::default() }, json: first.to_owned(), ..Self::default() }
+    }
+
+    /// Reads on in `text`, which extends that of the last call. Returns the text after the object, once it has ended.
+    pub fn read<'a>(&mut self, text: &'a str) -> Option<&'a str> {
+        if !self.has_ended {
+            let (piece, rest) = self.object.read(&text[self.length..]);
+            self.json.push_str(&piece);
+            self.length = text.len() - rest.map_or(0, str::len);
+            self.has_ended = rest.is_some();
+        }
+        self.has_ended.then(|| &text[self.length..])
+    }
+
+    /// Whether the object may still become JSON. A fault is found at the latest once the object has grown by a 64th.
+    pub fn may_become_json(&mut self) -> bool {
+        if self.json.len() - self.checked > self.checked / 64 {
+            if !may_become_json(&self.json) {
+                return false;
+            }
+            self.checked = self.json.len();
+        }
+        true
+    }
+}
+
 /// The state of scanning a JSON object or array.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Object {
@@ -49,11 +91,6 @@ enum Backslash {
 }
 
 impl Object {
-    /// A scan that starts after the opening brace.
-    pub(super) fn inside() -> Self {
-        Self { depth: 1, ..Self::default() }
-    }
-
     /// Whether every bracket and string so far has been closed.
     pub(crate) fn is_complete(self) -> bool {
         self.depth == 0 && self.quote.is_none()

@@ -4,12 +4,14 @@ use serde_json::Value;
 
 use super::call_fields::CallFields;
 use super::checked::repaired;
-use super::growing::{Object, may_become_json, whole_json};
+use super::growing::{Held, Object, whole_json};
 use super::outbox::Outbox;
-use super::{Ending, Input, LIST_MARKERS, MALFORMED, NoCall, UNNAMED_TOOL, WRAPPER, after_tag};
+use super::{Ending, Input, LIST_MARKERS, MALFORMED, NoCall, UNNAMED_TOOL, WRAPPER, after_tag, partial_length};
 
 /// The possible prefixes of a call without a marker, apart from white space.
 const BARE: [&str; 2] = [r#"{"name":""#, r#"{"arguments":"#];
+/// Stands for a call's name and arguments, so that the fields after them form an object.
+const BEFORE_TAIL: &str = r#"{"":"""#;
 
 /// The text before a call's object, which decides how much evidence the object needs to count as a call.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -31,6 +33,8 @@ pub(super) struct JsonCall {
     inside: usize,
     phase: Phase,
     name: String,
+    /// The call's object if its arguments cannot be streamed, and otherwise its tail.
+    held: Held,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -41,12 +45,14 @@ enum Phase {
     Tail,
     /// In the rest of a call that has been voided.
     Skipping,
+    /// In a malformed call that is voided at its end, where its name may be.
+    Broken,
 }
 
 impl JsonCall {
     /// A reader for the call, or the list of calls, that begins at offset `at`.
     pub fn new(at: usize, lead: Lead) -> Self {
-        Self { lead, at, inside: at, phase: Phase::Head, name: String::new() }
+        Self { lead, at, inside: at, phase: Phase::Head, name: String::new(), held: Held::default() }
     }
 
     /// Reads on. Returns the offset at which the call ends, once it has.
@@ -69,6 +75,7 @@ impl JsonCall {
                     outbox.begin(name, input.parameters(name));
                     self.name = name.to_owned();
                     self.at = input.offset(arguments);
+                    self.held = Held::after(BEFORE_TAIL);
                     Phase::Arguments(Object::default())
                 }
                 Phase::Arguments(object) => self.read_arguments(object, input, outbox)?,
@@ -83,6 +90,7 @@ impl JsonCall {
                     outbox.void();
                     return self.end_of_malformed(input);
                 }
+                Phase::Broken => return self.void_whole(&input.text[self.inside - 1..], input, outbox),
             };
         }
     }
@@ -112,15 +120,15 @@ impl JsonCall {
     }
 
     /// The text after the call, or `None` if the tail shows that the arguments were not meant to end before it.
-    fn read_tail<'a>(&self, text: &'a str, input: Input<'_>) -> Result<Option<&'a str>, NoCall> {
-        let (json, rest) = Object::inside().read(text);
-        let is_broken = !may_become_json(&format!("{{\"\":\"\"{json}"));
-        if rest.is_none() && !is_broken && input.ending == Ending::NotYet {
+    fn read_tail<'a>(&mut self, text: &'a str, input: Input<'_>) -> Result<Option<&'a str>, NoCall> {
+        let rest = self.held.read(text);
+        if rest.is_none() && input.ending == Ending::NotYet && self.held.may_become_json() {
             return Err(NoCall::Yet);
         }
         let rest = rest.unwrap_or_default();
+        let json = &self.held.json[BEFORE_TAIL.len()..];
         let brace = if json.ends_with('}') { "" } else { "}" };
-        let object = format!("{{\"\":\"\"{json}{brace}");
+        let object = [BEFORE_TAIL, json, brace].concat();
         let Some(fields) = CallFields::parse(&object) else { return Ok(None) };
         if fields.has_stray_argument(input.parameters(&self.name)) {
             return Ok(None);
@@ -136,14 +144,15 @@ impl JsonCall {
 
     /// The offset after a malformed call. Its own quotes and brackets cannot be trusted, so it ends with its closing
     /// marker or where the remaining calls of the reply begin.
-    fn end_of_malformed(&self, input: Input<'_>) -> Result<usize, NoCall> {
+    fn end_of_malformed(&mut self, input: Input<'_>) -> Result<usize, NoCall> {
         let text = input.text;
-        let braces = text[self.inside..].match_indices('{').map(|(at, _)| self.inside + at);
+        let inside = self.inside;
+        let braces = text[inside..].match_indices('{').map(|(at, _)| inside + at);
         let mut starts = braces.filter(|at| looks_like_call(&text[*at..])).peekable();
-        if let Some((_, rest)) = text[self.at..].split_once(WRAPPER.1)
-            && starts.peek().is_none_or(|start| *start >= input.offset(rest))
-        {
-            return Ok(input.offset(rest));
+        match text[self.at..].split_once(WRAPPER.1).map(|(_, rest)| input.offset(rest)) {
+            Some(end) if starts.peek().is_none_or(|start| *start >= end) => return Ok(end),
+            Some(_) => {}
+            None => self.at = text.len() - partial_length(&text[self.at..], WRAPPER.1),
         }
         match input.ending {
             Ending::NotYet => Err(NoCall::Yet),
@@ -153,7 +162,7 @@ impl JsonCall {
     }
 
     /// Reads a call whose arguments cannot be streamed, because they do not follow its name as an object.
-    fn read_whole(&self, text: &str, input: Input<'_>, outbox: &mut Outbox) -> Result<usize, NoCall> {
+    fn read_whole(&mut self, text: &str, input: Input<'_>, outbox: &mut Outbox) -> Result<usize, NoCall> {
         let is_marked = self.lead == Lead::Marker;
         let written = || text.chars().filter(|character| !character.is_whitespace());
         let may_begin_with = |start: &&str| start.chars().zip(written()).all(|(expected, found)| expected == found);
@@ -162,15 +171,16 @@ impl JsonCall {
         if is_example || !starts.iter().any(may_begin_with) {
             return Err(NoCall::Never);
         }
-        let mut object = Object::default();
-        let (json, rest) = object.read(text);
-        let may_go_on = || (is_marked && json.starts_with("{\"")) || may_become_json(&json);
+        let rest = self.held.read(text);
+        let may_go_on = rest.is_none()
+            && input.ending != Ending::Natural
+            && ((is_marked && self.held.json.starts_with("{\"")) || self.held.may_become_json());
         let rest = match rest {
-            None if input.ending != Ending::Natural && may_go_on() => return Err(NoCall::Yet),
-            Some(rest) if object.is_complete() || (is_marked && begins_with(rest, WRAPPER.1)?) => rest,
+            None if may_go_on => return Err(NoCall::Yet),
+            Some(rest) if self.held.object.is_complete() || (is_marked && begins_with(rest, WRAPPER.1)?) => rest,
             _ => return self.void_whole(text, input, outbox),
         };
-        let json = if is_marked { repaired(&json).unwrap_or_default() } else { json };
+        let json = if is_marked { repaired(&self.held.json).unwrap_or_default() } else { self.held.json.clone() };
         let Some(mut fields) = CallFields::parse(&json) else { return self.void_whole(text, input, outbox) };
         let name = match (fields.take_name(), fields.usual_arguments()) {
             (Some(name), _) => name,
@@ -208,11 +218,12 @@ impl JsonCall {
     }
 
     /// Voids the call in `text`, which is not JSON. Without a marker, or the shape of a call, it is text instead.
-    fn void_whole(&self, text: &str, input: Input<'_>, outbox: &mut Outbox) -> Result<usize, NoCall> {
+    fn void_whole(&mut self, text: &str, input: Input<'_>, outbox: &mut Outbox) -> Result<usize, NoCall> {
         let first_name = named(text).map(|(name, _)| name);
         if self.lead != Lead::Marker || (first_name.is_none() && !looks_like_call(text)) {
             return Err(NoCall::Never);
         }
+        self.phase = Phase::Broken;
         let end = self.end_of_malformed(input)?;
         let call = &input.text[input.offset(text)..end];
         let last_name = || call.rmatch_indices("\"name\"").find_map(|(at, _)| name_field(&call[at..]));

@@ -403,6 +403,25 @@ fn a_voided_call_spares_the_calls_after_it_and_runs_none_that_it_quotes() {
 }
 
 #[test]
+fn a_held_object_is_read_only_once() {
+    let mut held = growing::Held::default();
+    assert_eq!(held.read(r#"{"a": "b"#), None);
+    assert_eq!(held.read(r#"________c"} d"#), Some(" d"));
+    assert_eq!(held.read("___________ de"), Some(" de"));
+    assert_eq!(held.json, r#"{"a":"bc"}"#);
+}
+
+#[test]
+fn a_long_call_that_is_held_back_arrives_whole() {
+    let long = "line é\n".repeat(100);
+    for call in [json!({"arguments": {"a": long}, "name": "f"}), json!({"name": "f", "a": long})] {
+        for answer in [format!("<tool_call>{call}</tool_call>"), call.to_string()] {
+            assert_eq!(uncut_calls(&json!({"a": {}}), &answer), json!([["f", {"a": long}]]));
+        }
+    }
+}
+
+#[test]
 fn a_call_that_stops_anywhere_in_its_arguments_ends_as_json() {
     let start = r#"<tool_call>{"name": "weather", "arguments": {"#;
     let rest = r#""ci\u0074y": "a\n\ud83d\ude00", "days": [1.5, {"b": null}, []]"#;
