@@ -148,7 +148,7 @@ impl JsonCall {
         let text = input.text;
         let inside = self.inside;
         let braces = text[inside..].match_indices('{').map(|(at, _)| inside + at);
-        let mut starts = braces.filter(|at| looks_like_call(&text[*at..])).peekable();
+        let mut starts = braces.filter(|at| may_resume_at(*at, input)).peekable();
         match text[self.at..].split_once(WRAPPER.1).map(|(_, rest)| input.offset(rest)) {
             Some(end) if starts.peek().is_none_or(|start| *start >= end) => return Ok(end),
             Some(_) => {}
@@ -267,8 +267,22 @@ fn looks_like_call(text: &str) -> bool {
     beginning(text).is_some() || ["{", "\"arguments\"", ":", "{"].into_iter().try_fold(text, after).is_some()
 }
 
+/// Whether the brace at offset `at` begins a call in any form. An unusual form has to name an offered tool, and must
+/// not be the value of a key.
+fn may_resume_at(at: usize, input: Input<'_>) -> bool {
+    let (before, text) = input.text.split_at(at);
+    if looks_like_call(text) {
+        return true;
+    }
+    if before.trim_end().ends_with(':') || ["{", "\""].into_iter().try_fold(text, after).is_none() {
+        return false;
+    }
+    let in_any_field = || CallFields::parse(&repaired(&Object::default().read(text).0)?)?.take_name();
+    named(text).map(|(name, _)| name.to_owned()).or_else(in_any_field).is_some_and(|name| input.offers(&name))
+}
+
 /// Whether the calls that `text` begins with are the reply's own. If they were quoted in the value of a malformed call,
-/// that call's closing quote or brace would follow them.
+/// that call's closing quote or brace would follow them, without a partner.
 fn is_outside_value(mut text: &str) -> bool {
     let separators = [WRAPPER.0, WRAPPER.1, LIST_MARKERS[0], LIST_MARKERS[1], ",", "[", "]"];
     if text.contains(MALFORMED) {
@@ -279,9 +293,19 @@ fn is_outside_value(mut text: &str) -> bool {
         text = match separators.iter().find_map(|separator| text.strip_prefix(separator)) {
             Some(rest) => rest,
             None if text.starts_with('{') => Object::default().read(text).1.unwrap_or_default(),
-            None => return !text.contains(['"', '}']),
+            None => return is_paired(text),
         };
     }
+}
+
+/// Whether each quote and each closing brace in `text` has its partner there.
+fn is_paired(text: &str) -> bool {
+    let depth = text.chars().try_fold(0_usize, |depth, character| match character {
+        '{' => Some(depth + 1),
+        '}' => depth.checked_sub(1),
+        _ => Some(depth),
+    });
+    depth.is_some() && text.matches('"').count().is_multiple_of(2)
 }
 
 /// The value of the `name` field that `text` begins with, and the text after it.

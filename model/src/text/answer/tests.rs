@@ -403,6 +403,32 @@ fn a_voided_call_spares_the_calls_after_it_and_runs_none_that_it_quotes() {
 }
 
 #[test]
+fn a_call_in_any_form_is_read_after_a_voided_one() {
+    let properties = json!({"a": {}});
+    let broken = r#"{"name": "f", "arguments": {"a": my notes, "b": [{"name": "f"}]}}"#;
+    let voided = json!(["f", {"a": {"error": MALFORMED_CALL}}]);
+    for (later, arguments) in [
+        (r#"{"name": "f"}"#, json!({})),
+        (r#"{"name": "f", "args": {"a": 1}}"#, json!({"a": 1})),
+        (r#"{"name": "f", "arguments": "{\"a\": 1}"}"#, json!({"a": 1})),
+        (r#"{"type": "function", "function": {"name": "f", "arguments": {"a": 1}}}"#, json!({"a": 1})),
+    ] {
+        for [open, between, close] in JSON_FORMATS {
+            let answer = format!("{open}{broken}{between}{later}{close}");
+            assert_eq!(uncut_calls(&properties, &answer), json!([voided, ["f", arguments]]), "{answer}");
+        }
+    }
+}
+
+#[test]
+fn prose_with_quotes_does_not_hide_the_call_after_a_voided_one() {
+    let calls = r#"[{"name": "now", "arguments": {"a": 1 2}}, {"name": "weather", "arguments": {"city": "Oslo"}}]"#;
+    let mut parser = parser(&["weather", "now"]);
+    let parts = [parser.push(&format!("[TOOL_CALLS]{calls} See \"Oslo\" {{here}}.")), parser.finish_uncut()].concat();
+    assert_eq!(parts[1..], [weather("Oslo"), text(" See \"Oslo\" {here}.")]);
+}
+
+#[test]
 fn a_held_object_is_read_only_once() {
     let mut held = growing::Held::default();
     assert_eq!(held.read(r#"{"a": "b"#), None);
