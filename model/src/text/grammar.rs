@@ -12,6 +12,7 @@ mod branch;
 mod callable;
 mod calls;
 mod constraint;
+mod gate;
 mod gbnf;
 mod limits;
 mod preamble;
@@ -29,6 +30,7 @@ pub use constraint::{Allowed, Constraint};
 use llguidance::api::{GrammarInit, TopLevelGrammar};
 use llguidance::toktrie::{ApproximateTokEnv, InferenceCapabilities, TokEnv, TokRxInfo, TokTrie};
 use llguidance::{Logger, Matcher, ParserFactory, panic_utils};
+pub use schema::is_assertion;
 use serde_json::{Value, json};
 
 use crate::text::answer::{CallFormat, opens_call};
@@ -76,6 +78,11 @@ pub enum Form {
 pub struct GrammarError(String);
 
 impl GrammarError {
+    /// The error for a compiler that has panicked or could not start.
+    pub fn compiler_failed() -> Self {
+        Self("its compiler has failed".into())
+    }
+
     /// Converts an error message of llguidance's compiler or parser.
     fn from_llguidance(error: &str) -> Self {
         let error = error.trim_end().trim_end_matches("<non-verbose/>").trim_end();
@@ -143,6 +150,15 @@ impl Form {
         };
         let tools: Vec<_> = tools.into_iter().filter_map(call).collect();
         (!tools.is_empty()).then_some(Self::Calls { tools, several })
+    }
+
+    /// These calls, with `loosen` applied to the schema of each tool that is not among the `strict` ones.
+    fn loosened(&self, strict: &[String], loosen: impl Fn(&Value) -> Value) -> Self {
+        let Self::Calls { tools, several } = self else { return self.clone() };
+        let tool = |(name, schema): &(String, Value)| {
+            (name.clone(), if strict.contains(name) { schema.clone() } else { loosen(schema) })
+        };
+        Self::Calls { tools: tools.iter().map(tool).collect(), several: *several }
     }
 
     /// The number of texts, if this is a [`choice`](Self::choice).
@@ -246,9 +262,20 @@ impl Tokens {
         matches!(marker, Some(deepseek::OPEN_CALLS | minimax::OPEN_CALLS)) || opens_call(self.text(token))
     }
 
+    /// The bytes of a token in the trie, where a special token has a prefix.
+    fn bytes(&self, token: u32) -> &[u8] {
+        if (token as usize) < self.trie().vocab_size() { self.trie().token(token) } else { &[] }
+    }
+
+    /// The [`bytes`](Self::bytes) of a sequence of texts and markers.
+    fn spell(&self, parts: &[&str]) -> Vec<u8> {
+        let id = |name: &str| self.markers.as_ref().and_then(|markers| markers.id(name));
+        parts.iter().flat_map(|part| id(part).map_or(part.as_bytes(), |id| self.bytes(id))).copied().collect()
+    }
+
     /// The bytes that a token adds to the text.
     fn text(&self, token: u32) -> &[u8] {
-        let bytes = if (token as usize) < self.trie().vocab_size() { self.trie().token(token) } else { &[] };
+        let bytes = self.bytes(token);
         let is_special = bytes.len() > 1 && bytes[0] == TokTrie::SPECIAL_TOKEN_MARKER;
         if is_special { &[] } else { bytes }
     }
@@ -322,23 +349,38 @@ impl Grammars {
     }
 
     /// The constraint for a chat reply that either matches `answer` or consists of `calls`. If the tools' schemas
-    /// cannot be compiled, only the names of their arguments are enforced.
+    /// cannot be compiled, only the names of their arguments are enforced, except for the `strict` tools.
     pub(crate) fn constrain_either(
         &self,
         answer: &Form,
         calls: &Form,
+        strict: &[String],
         format: CallFormat,
         chat: ChatPrompt<'_>,
     ) -> Result<Constraint, GrammarError> {
         let branch = |form: &Form| self.branch(form, format, Some(chat), true);
         let answer = branch(answer)?;
-        let calls = branch(calls).or_else(|error| {
-            let Form::Calls { tools, several } = calls else { return Err(error) };
-            let tools = tools.iter().map(|(name, schema)| (name.clone(), calls::outline(schema))).collect();
-            branch(&Form::Calls { tools, several: *several })
-        });
+        let calls = branch(calls).or_else(|_| branch(&calls.loosened(strict, calls::outline)));
         let calls = calls.map_err(|error| GrammarError(format!("the request's tools cannot be compiled: {error}")))?;
         Ok(Constraint::new(vec![answer, calls], self.tokens.clone()))
+    }
+
+    /// The constraint for a chat reply that is free until it begins `calls`. Only the schemas of the `strict` tools
+    /// are enforced.
+    pub(crate) fn constrain_strict_calls(
+        &self,
+        calls: &Form,
+        strict: &[String],
+        format: CallFormat,
+    ) -> Result<Constraint, GrammarError> {
+        // A family's own syntax can only express arguments whose names are known.
+        let loosen = |schema: &Value| if has_own_syntax(format) { calls::outline(schema) } else { json!({}) };
+        let names: Vec<_> = match calls {
+            Form::Calls { tools, .. } => tools.iter().map(|(name, _)| name.as_str()).collect(),
+            _ => Vec::new(),
+        };
+        let branch = self.branch(&calls.loosened(strict, loosen), format, None, true)?;
+        Ok(Constraint::new(vec![branch.with_gate(&names, format)], self.tokens.clone()))
     }
 
     /// The constraint for a free reply to `prompt` that may call only the tools with these `names`.
@@ -362,18 +404,10 @@ impl Grammars {
             let matcher = on_large_stack(|| self.compile(form, style))?;
             matcher.get_error().map_or(Ok(matcher), |error| Err(GrammarError::from_llguidance(&error)))
         };
-        let has_own_syntax = matches!(
-            format,
-            CallFormat::Tagged
-                | CallFormat::Keyed { .. }
-                | CallFormat::Gemma
-                | CallFormat::MiniMax
-                | CallFormat::Dsml(_)
-        );
         let matcher = match compile(form, style) {
             // Fall back to JSON arguments. The native syntax compiles parts of a schema separately, and a part can fail
             // alone yet compile within the whole, such as an optional property that allows no value.
-            Err(_) if has_own_syntax && matches!(form, Form::Calls { .. }) => {
+            Err(_) if has_own_syntax(format) && matches!(form, Form::Calls { .. }) => {
                 compile(form, Style { is_json_only: true, ..style })
             }
             compiled => compiled,
@@ -413,13 +447,19 @@ impl Grammars {
     }
 }
 
+/// Whether a format writes arguments in another syntax than JSON.
+fn has_own_syntax(format: CallFormat) -> bool {
+    use CallFormat::{Dsml, Gemma, Keyed, MiniMax, Tagged};
+    matches!(format, Tagged | Keyed { .. } | Gemma | MiniMax | Dsml(_))
+}
+
 /// Runs `work` on a thread with a stack of [`COMPILER_STACK_BYTES`]. Fails if that thread cannot start, or panics.
 fn on_large_stack<T: Send>(work: impl FnOnce() -> Result<T, GrammarError> + Send) -> Result<T, GrammarError> {
     let done = thread::scope(|scope| {
         let compiler = thread::Builder::new().stack_size(COMPILER_STACK_BYTES).spawn_scoped(scope, work);
         compiler.map(thread::ScopedJoinHandle::join)
     });
-    let Ok(Ok(result)) = done else { return Err(GrammarError("its compiler has failed".into())) };
+    let Ok(Ok(result)) = done else { return Err(GrammarError::compiler_failed()) };
     result
 }
 

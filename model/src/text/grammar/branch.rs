@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use llguidance::Matcher;
 
+use super::gate::Gate;
 use super::preamble::Role;
 use super::{Allowed, GrammarError, Tokens};
+use crate::text::answer::CallFormat;
 use crate::text::markup::Markers;
 use crate::text::reasoning::Reasoning;
 
@@ -34,6 +36,8 @@ pub(super) struct Branch {
     preamble: Option<(Matcher, Role)>,
     /// Whether the preamble has consumed a token.
     has_begun: bool,
+    /// Leaves the reply free until it begins a call.
+    gate: Option<Gate>,
     /// The mask of the next token, once it is computed.
     mask: Option<Allowed>,
 }
@@ -50,12 +54,19 @@ impl Branch {
             may_reason,
             preamble: None,
             has_begun: false,
+            gate: None,
             mask: None,
         }
     }
 
     pub fn with_preamble(self, matcher: Matcher, role: Role) -> Self {
         Self { preamble: Some((matcher, role)), ..self }
+    }
+
+    /// Lets any reasoning and text precede the calls of the tools with these `names`, or replace them.
+    pub fn with_gate(self, names: &[&str], format: CallFormat) -> Self {
+        let gate = Gate::new(&self.matcher, names, format, self.tokens.clone());
+        Self { gate: Some(gate), may_reason: true, ..self }
     }
 
     /// Whether the next token has to continue the preamble.
@@ -81,6 +92,7 @@ impl Branch {
             kind: Kind::CallsInReasoning,
             reasoning: Reasoning::Over,
             is_waiting: false,
+            gate: None,
             mask: None,
             ..self.clone()
         };
@@ -118,6 +130,8 @@ impl Branch {
     fn allowed_in_form(&mut self) -> Result<Allowed, GrammarError> {
         let allowed = if self.is_waiting {
             Allowed::uniform(self.tokens.trie().vocab_size(), true)
+        } else if let Some(gate) = &self.gate {
+            gate.allowed(&self.matcher)
         } else {
             let mask = self.matcher.compute_mask_or_eos();
             Allowed(mask.map_err(|error| GrammarError::from_llguidance(&error.to_string()))?)
@@ -151,6 +165,8 @@ impl Branch {
                 [ends, &closing_tokens_where(&overruns), &calls].concat()
             }
             Reasoning::Open(_) => ends.to_vec(),
+            // Without an answer, an unconstrained call at the end of the reasoning would count.
+            Reasoning::Over if self.gate.as_ref().is_some_and(Gate::is_at_start) => ends.to_vec(),
             Reasoning::Possible(_) | Reasoning::Over => Vec::new(),
         }
     }
@@ -185,9 +201,17 @@ impl Branch {
             self.is_waiting = self.is_reasoning();
             return Ok(());
         }
-        if self.matcher.is_stopped() {
-            return Ok(());
-        }
-        self.matcher.consume_token(token).map_err(|error| GrammarError::from_llguidance(&error.to_string()))
+        let tokens = match &mut self.gate {
+            Some(gate) if matches!(self.reasoning, Reasoning::Open(_)) => {
+                gate.restart();
+                self.is_waiting = true;
+                None
+            }
+            Some(gate) => gate.accept(token),
+            None => (!self.matcher.is_stopped()).then(|| vec![token]),
+        };
+        let Some(tokens) = tokens else { return Ok(()) };
+        self.gate = None;
+        self.matcher.consume_tokens(&tokens).map_err(|error| GrammarError::from_llguidance(&error.to_string()))
     }
 }

@@ -59,8 +59,7 @@ impl NameFilter {
 impl Rules {
     /// The bytes of a token, or the name of a control token.
     fn bytes(&self, token: u32) -> &[u8] {
-        let trie = self.tokens.trie();
-        let bytes = if (token as usize) < trie.vocab_size() { trie.token(token) } else { &[] };
+        let bytes = self.tokens.bytes(token);
         bytes.strip_prefix(&[TokTrie::SPECIAL_TOKEN_MARKER]).unwrap_or(bytes)
     }
 

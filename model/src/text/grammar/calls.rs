@@ -113,7 +113,7 @@ pub(super) fn grammar(
     Ok(format!("start: {open} call {more} {close}{bare_calls}\ncall: {}\n{}", calls.join(" | "), rules.text))
 }
 
-/// A tool's schema with only the names of its properties, as a fallback when the full schema cannot be compiled.
+/// A tool's schema with only the names of its properties, for a tool whose schema need not be enforced.
 pub(super) fn outline(schema: &Value) -> Value {
     let names = schema["properties"].as_object().into_iter().flat_map(|properties| properties.keys());
     let properties: Value = names.map(|name| (name.as_str(), true)).collect();

@@ -49,6 +49,14 @@ const ANNOTATIONS: [&str; 25] = [
     "errorMessage",
     "propertyOrdering",
 ];
+/// The keywords that a validator checks. It ignores all others, such as `discriminator` or a vendor's extension.
+const ASSERTIONS: &str = "type enum const format pattern multipleOf minimum maximum exclusiveMinimum exclusiveMaximum \
+    minLength maxLength items prefixItems additionalItems unevaluatedItems minItems maxItems uniqueItems contains \
+    minContains maxContains properties patternProperties additionalProperties unevaluatedProperties propertyNames \
+    minProperties maxProperties required dependencies dependentRequired dependentSchemas allOf anyOf oneOf not if then \
+    else $ref $dynamicRef $recursiveRef";
+/// The start of the entry that counts the unenforced keywords beyond [`LISTED_MAX`].
+const MORE: &str = "… and ";
 /// The keywords that llguidance intersects with their siblings.
 const COMBINATORS: [&str; 3] = ["allOf", "anyOf", "oneOf"];
 /// Expanded references, negations and translated patterns add at most this much to a schema.
@@ -63,6 +71,12 @@ pub(super) struct Rewritten {
     pub schema: Value,
     /// Paths of keywords, such as `properties.tags.uniqueItems`.
     pub unenforced: Vec<String>,
+}
+
+/// Whether output can fail validation because of this entry of [`Form::unenforced`](super::Form::unenforced).
+pub fn is_assertion(path: &str) -> bool {
+    let keyword = path.rsplit('.').next().unwrap_or(path);
+    keyword.starts_with(MORE) || ASSERTIONS.split(' ').any(|assertion| assertion == keyword)
 }
 
 /// Fallback levels of the rewrite, since keywords that compile individually may fail in combination. Each level is
@@ -230,7 +244,7 @@ impl<'a> Rewriter<'a> {
         // Definitions are numbered in order, and the root is the first.
         let root = self.definitions["0"].clone();
         if self.unlisted > 0 {
-            self.unenforced.push(format!("… and {} more", self.unlisted));
+            self.unenforced.push(format!("{MORE}{} more", self.unlisted));
         }
         // Use the fixed white space of Python's `json.dumps`. A model that may emit unlimited white space between
         // fields may never finish.

@@ -174,8 +174,7 @@ pub(super) async fn check(
 ) -> Result<Target, ApiError> {
     check_ignored(app, &asked.ignored)?;
     check_history(prompt_field, asked)?;
-    let (callable, _) = offered(&asked.prompts);
-    tools::list_unenforced(asked.form.as_ref(), &callable, &mut asked.ignored).await;
+    tools::check_schemas(asked).await?;
     abridge(&mut asked.ignored);
     let target = Target::find(app, asked.model.as_deref(), prompt_field).await?;
     // A request without a prompt loads or unloads a model of any kind.

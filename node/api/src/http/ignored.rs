@@ -27,8 +27,6 @@ pub(super) struct Entry {
 enum Kind {
     /// A field, tool, item or block that this API does not know.
     Unknown,
-    /// The `strict` flag of a tool whose arguments are not constrained.
-    UnenforcedStrict,
     /// Anything else that was understood and not applied.
     Known,
 }
@@ -52,11 +50,6 @@ impl Entry {
     /// A constraint that the reply may violate.
     pub fn not_enforced(path: &str) -> Self {
         Self::known(format!("{path} (not enforced)"))
-    }
-
-    /// The `strict` flag of the tool at `path`.
-    pub fn unenforced_strict(path: &str) -> Self {
-        Self { kind: Kind::UnenforcedStrict, ..Self::not_enforced(&format!("{path}.strict")) }
     }
 
     /// An image that a vision model sees as a placeholder.
@@ -86,10 +79,6 @@ impl Entry {
     /// Whether `--strict-api` refuses a request with this entry.
     pub fn is_unknown(&self) -> bool {
         self.kind == Kind::Unknown
-    }
-
-    pub fn is_unenforced_strict(&self) -> bool {
-        self.kind == Kind::UnenforcedStrict
     }
 
     pub fn text(&self) -> &str {

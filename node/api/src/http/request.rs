@@ -25,6 +25,8 @@ pub(super) struct ParsedRequest {
     pub sampling: SamplingPreferences,
     /// The structured output constraint.
     pub form: Option<Form>,
+    /// The field of the response format, if its schema is strict.
+    pub strict_format: Option<&'static str>,
     /// Whether a completion may have at most one tool call.
     pub one_call: bool,
     /// Whether each completion begins with its prompt.

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use coel_api::service::callable::partition_tools;
+use coel_api::service::callable::{partition_tools, strict_tools};
 use coel_api::service::{GenerateRequest, Prompt, ServiceError, SubmitOptions};
 use coel_base::system::run_blocking;
 use coel_model::generation;
@@ -43,13 +43,22 @@ fn fault(param: &'static str, error: &GrammarError) -> ServiceError {
     ServiceError::Invalid { param: Some(param), message }
 }
 
-/// The constraint for the tool calls that the model may emit instead of a reply in the request's JSON schema. `None`
-/// for a grammar, a regular expression or a choice, because those describe the whole reply, including any calls.
+/// The constraint for the tool calls that the model may emit instead of a reply in the request's JSON schema, or in a
+/// free reply if a tool is strict. `None` for a grammar, a regular expression or a choice, because those describe the
+/// whole reply, including any calls.
 pub(super) fn optional_calls(request: &GenerateRequest, options: SubmitOptions) -> Option<Form> {
-    match (&request.prompt, request.form.as_ref()?) {
-        (Prompt::Chat(chat), Form::Json(_)) => Form::calls(partition_tools(chat).0.iter().copied(), !options.one_call),
-        _ => None,
-    }
+    let Prompt::Chat(chat) = &request.prompt else { return None };
+    let are_constrained = match &request.form {
+        Some(form) => matches!(form, Form::Json(_)),
+        None => !strict_tools(chat).is_empty(),
+    };
+    if are_constrained { Form::calls(partition_tools(chat).0, !options.one_call) } else { None }
+}
+
+/// The names of the strict tools that the reply may call.
+pub(super) fn strict_names(prompt: &Prompt) -> Vec<String> {
+    let Prompt::Chat(chat) = prompt else { return Vec::new() };
+    strict_tools(chat).into_iter().filter_map(|tool| tool["function"]["name"].as_str()).map(str::to_owned).collect()
 }
 
 /// Whether the chat ends with a tool's result.
@@ -60,6 +69,7 @@ pub(super) fn follows_tool_result(prompt: &Prompt) -> bool {
 impl Guide {
     /// Compiles the constraint `form`. If `thinking`, the template has opened a reasoning block, and the constraint
     /// applies after it. For a chat, `chat` has the prompt's tokens, and the reply may match `calls` instead of `form`.
+    /// Without a `form`, the reply is free until it begins `calls`. The schemas of the `strict` tools always hold.
     ///
     /// # Errors
     /// The constraint cannot be enforced. The error names its field.
@@ -68,10 +78,16 @@ impl Guide {
         turns: &Encoding,
         form: Option<Form>,
         calls: Option<Form>,
+        strict: Vec<String>,
         chat: Option<&[u32]>,
         thinking: bool,
     ) -> Result<Self, ServiceError> {
-        let Some(form) = form else { return Ok(Self::default()) };
+        let is_free = form.is_none();
+        let (form, calls) = match (form, calls) {
+            (Some(form), calls) => (form, calls),
+            (None, Some(calls)) => (calls, None),
+            (None, None) => return Ok(Self::default()),
+        };
         let is_short = form.length() + calls.as_ref().map_or(0, Form::length) <= SHORT_BYTES;
         let turn = turns.turn(is_short).await?;
         let param = match form {
@@ -84,7 +100,8 @@ impl Guide {
         let constraint = run_blocking(move || {
             let _turn = turn;
             match (chat, calls) {
-                (Some(prompt), Some(calls)) => meta.text.constrain_reply_or_calls(&form, &calls, &prompt),
+                _ if is_free => meta.text.constrain_strict_calls(&form, &strict),
+                (Some(prompt), Some(calls)) => meta.text.constrain_reply_or_calls(&form, &calls, &strict, &prompt),
                 (Some(prompt), None) => meta.text.constrain_reply(&form, &prompt),
                 (None, _) => meta.text.constrain(&form),
             }

@@ -60,8 +60,10 @@ struct Prepared {
     /// Whether the request asked for no tokens.
     prompt_alone: bool,
     form: Option<Form>,
-    /// The tool calls that are allowed as an alternative to `form`.
+    /// The tool calls that are allowed as an alternative to `form`, or that constrain a reply without one.
     calls: Option<Form>,
+    /// The names of the strict tools among them.
+    strict: Vec<String>,
     /// Whether such calls are allowed right after a tool's result.
     may_repeat_call: bool,
     /// The names of the tools that may be called, unless all may.
@@ -168,6 +170,7 @@ impl Requests {
             is_chat && request.form.is_none() && prefill.as_ref().is_none_or(|message| message.content.is_empty());
         let messages = if let Prompt::Chat(chat) = &request.prompt { chat.messages.len() } else { 0 };
         let calls = form::optional_calls(&request, options);
+        let strict = form::strict_names(&request.prompt);
         let may_repeat_call = calls.is_some() && form::follows_tool_result(&request.prompt);
         let callable = if let Prompt::Chat(chat) = &mut request.prompt { take_callable_names(chat) } else { None };
 
@@ -180,7 +183,10 @@ impl Requests {
         if prompt_alone {
             params.max_tokens = Some(1);
         }
-        params.sampling = request.sampling.or(meta.text.sampling).over(params.sampling);
+        meta.text.defaults.fill(&mut params);
+        let sampling = request.sampling.or(meta.text.sampling);
+        params.sampling = sampling.over(params.sampling);
+        let options = SubmitOptions { penalty_window: sampling.penalty_window.or(options.penalty_window), ..options };
         check_logit_bias(&params, &meta)?;
 
         Ok(Prepared {
@@ -198,6 +204,7 @@ impl Requests {
             prompt_alone,
             form: request.form,
             calls,
+            strict,
             may_repeat_call,
             callable,
         })
@@ -207,7 +214,9 @@ impl Requests {
     async fn compile_guide(&self, prepared: &mut Prepared) -> Result<Guide, ServiceError> {
         let form = prepared.form.take();
         let calls = prepared.calls.take();
+        let strict = std::mem::take(&mut prepared.strict);
         if form.is_none()
+            && calls.is_none()
             && let Some(names) = prepared.callable.take()
         {
             return Guide::restricting_calls(prepared.meta.clone(), &self.encoding, names, prepared.tokens.clone())
@@ -218,8 +227,9 @@ impl Requests {
         let chat = prepared.is_chat.then_some(prepared.tokens.as_slice());
         // After a tool's result, a second grammar without calls lets the first token rule out another call.
         let answer_form = form.clone().filter(|_| prepared.may_repeat_call && !thinking);
-        let answer_only = Guide::new(meta.clone(), &self.encoding, answer_form, None, chat, thinking).await?;
-        let guide = Guide::new(meta.clone(), &self.encoding, form, calls, chat, thinking).await?;
+        let answer_only =
+            Guide::new(meta.clone(), &self.encoding, answer_form, None, Vec::new(), chat, thinking).await?;
+        let guide = Guide::new(meta.clone(), &self.encoding, form, calls, strict, chat, thinking).await?;
         Ok(guide.or(answer_only))
     }
 

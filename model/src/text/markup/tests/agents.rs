@@ -9,7 +9,14 @@ fn list() -> Form {
 
 impl Prompt {
     fn either(&self, tools: Vec<(String, Value)>, several: bool) -> Constraint {
-        let constraint = self.model.constrain_reply_or_calls(&list(), &Form::Calls { tools, several }, &self.tokens);
+        let calls = Form::Calls { tools, several };
+        let constraint = self.model.constrain_reply_or_calls(&list(), &calls, &[], &self.tokens);
+        if self.is_in_think { constraint.unwrap().after_reasoning() } else { constraint.unwrap() }
+    }
+
+    fn with_strict(&self, name: &str) -> Constraint {
+        let calls = Form::Calls { tools: schemas(), several: true };
+        let constraint = self.model.constrain_strict_calls(&calls, &[name.to_owned()]);
         if self.is_in_think { constraint.unwrap().after_reasoning() } else { constraint.unwrap() }
     }
 }
@@ -75,6 +82,45 @@ fn a_schema_with_tools_accepts_each_native_opening_of_a_call() {
         assert!(prompt.admits(&constraint, "[1]") && prompt.admits(&constraint, "<think>Hm</think>\n\n[1]"));
         assert!(!prompt.admits(&constraint, "\n[1]") && !prompt.admits(&constraint, "<think>Hm"));
     }
+}
+
+#[test]
+fn a_reply_is_free_until_it_begins_a_strict_call() {
+    for Family { model, format, reasoning, before_text, weather, .. } in families() {
+        let prompt = Prompt::new(model, None);
+        let constraint = prompt.with_strict("weather");
+        let admits = |rest: &str| prompt.admits(&constraint, &format!("{reasoning}{rest}"));
+        assert!(admits(&format!("{before_text}Use a <tool>.")), "{format:?}");
+        assert!(admits(&weather) && admits(&format!("Wait.{weather}")), "{format:?}");
+        for (right, wrong) in [("weather", "other"), ("city", "town"), ("1.5", "true")] {
+            assert!(!admits(&format!("Wait.{}", weather.replace(right, wrong))), "{format:?}: {wrong}");
+        }
+    }
+}
+
+#[test]
+fn only_a_strict_call_is_constrained_however_it_begins() {
+    let json = r#"{"name": "code", "arguments": {"id": "AB"}}"#;
+    let hermes = format!("<tool_call>\n{json}\n</tool_call>");
+    for (call, replies) in [
+        ("<tool_call>{{ f | tojson }}", [format!("<think>Hm</think>\n{hermes}"), hermes, format!("\n{json}")]),
+        ("<|tool_call|>[{{ f | tojson }}]", ["So.<|tool_call|>", "<tool_call>", ""].map(|it| format!("{it}[{json}]"))),
+    ] {
+        let prompt = plain_model(call);
+        let [strict, other] = ["code", "now"].map(|name| prompt.with_strict(name));
+        for reply in replies {
+            let wrong = reply.replace("AB", "ab");
+            assert!(prompt.admits(&strict, &reply) && !prompt.admits(&strict, &wrong), "{reply}");
+            assert!(prompt.admits(&other, &wrong), "{wrong}");
+        }
+        assert!(prompt.admits(&strict, r#"{"name": "Ann"}"#));
+        assert!(prompt.admits(&strict, "<think>Use <tool_call> tags.</think>No."));
+        assert!(!prompt.admits(&strict, "<think>Use <tool_call> tags.</think>\n"));
+    }
+    let prompt = Prompt::new(&QWEN, None);
+    let strict = prompt.with_strict("weather");
+    let reply = "</think><function=weather>\n<parameter=city>\nOslo\n</parameter>\n</function>\n</tool_call>";
+    assert!(prompt.admits(&strict, reply) && !prompt.admits(&strict, &reply.replace("city", "town")));
 }
 
 #[test]

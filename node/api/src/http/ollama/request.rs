@@ -158,6 +158,7 @@ fn common(mut fields: Fields, seed: u64, images: Images) -> Result<(Read, Map<St
         params,
         sampling: preferences,
         form: format(&mut fields)?,
+        strict_format: None,
         one_call: false,
         echo: false,
         stream: fields.boolean("stream")?.unwrap_or(true),

@@ -3,15 +3,16 @@
 use std::collections::HashSet;
 
 use coel_model::text::chat::{Conversation, Message};
-use coel_model::text::grammar::Form;
+use coel_model::text::grammar::{Form, GrammarError, is_assertion};
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside, quote, shorten};
 use crate::http::ignored::{Entry, Ignored};
+use crate::http::request::ParsedRequest;
 use crate::service::Prompt;
-use crate::service::callable::CALLABLE_TOOLS;
+use crate::service::callable::{CALLABLE_TOOLS, STRICT_TOOLS, strict_tools};
 
 /// A request offers at most this many tools. Agents with several MCP servers have hundreds.
 pub(in crate::http) const TOOLS_MAX: usize = 4096;
@@ -26,14 +27,14 @@ static LONG_SCHEMAS: Semaphore = Semaphore::const_new(1);
 /// A request's tools and its `tool_choice`.
 #[derive(Debug, Default)]
 pub(in crate::http) struct Tools {
-    /// In OpenAI's format, as chat templates expect them.
+    /// In OpenAI's format, as chat templates expect them. Only a strict tool has `strict`.
     pub described: Vec<Value>,
     pub choice: Choice,
     /// The names in `allowed_tools`.
     pub allowed: Option<HashSet<String>>,
     /// Whether parallel calls are allowed.
     pub several: bool,
-    /// Entries for `coel.ignored`: hosted tools, and `strict` flags that are not enforced.
+    /// Entries for `coel.ignored`: hosted tools.
     pub ignored: Vec<Entry>,
 }
 
@@ -96,14 +97,17 @@ impl Tools {
         if given.len() > TOOLS_MAX {
             return Err(outside("tools", format_args!("an array of {}", given.len()), &format!("at most {TOOLS_MAX}")));
         }
-        let choice = fields.peek("tool_choice");
         for (index, tool) in given.into_iter().enumerate() {
             let path = format!("tools[{index}]");
-            tools.ignored.extend(unenforced_strict(&tool, &path, &choice));
             let mut tool = Fields::nested(tool, &path, &fields.ignored)?;
-            tool.consume(&["strict"]);
+            let is_strict = tool.boolean("strict")? == Some(true);
             match read(&mut tool)? {
-                Offered::Function(tool) => tools.described.push(tool),
+                Offered::Function(mut tool) => {
+                    if is_strict {
+                        tool["function"]["strict"] = true.into();
+                    }
+                    tools.described.push(tool);
+                }
                 Offered::Hosted(kind) => {
                     tool.discard();
                     tools.ignored.push(Entry::left_out(&path, &kind));
@@ -138,11 +142,17 @@ impl Tools {
         })
     }
 
-    /// A chat with all tools. If only some may be called, that restricts the reply and leaves the prompt as it is.
-    pub fn into_chat(self, messages: Vec<Message>, mut variables: Map<String, Value>) -> Prompt {
+    /// A chat with all tools. `tool_choice` and `strict` restrict the reply, and leave the prompt as it is.
+    pub fn into_chat(mut self, messages: Vec<Message>, mut variables: Map<String, Value>) -> Prompt {
         let names: Vec<_> = self.callable().map(|tool| tool["function"]["name"].clone()).collect();
         if names.len() < self.described.len() {
             variables.insert(CALLABLE_TOOLS.into(), names.into());
+        }
+        let functions = self.described.iter_mut().filter_map(|tool| tool["function"].as_object_mut());
+        let take_strict = |function: &mut Map<_, _>| function.shift_remove("strict").and(function.get("name").cloned());
+        let strict: Vec<_> = functions.filter_map(take_strict).collect();
+        if !strict.is_empty() {
+            variables.insert(STRICT_TOOLS.into(), strict.into());
         }
         Prompt::Chat(Conversation { messages, tools: self.described, variables })
     }
@@ -186,41 +196,53 @@ pub(in crate::http) fn allowed_tools(mut fields: Fields) -> Result<(Choice, Vec<
     }
 }
 
-/// The `coel.ignored` entry for a `strict` tool at `path`, if the request's raw `tool_choice` does not force a call.
-/// The arguments are unconstrained in that case.
-pub(in crate::http) fn unenforced_strict(tool: &Value, path: &str, choice: &Value) -> Option<Entry> {
-    let is_auto = choice.is_null() || choice == "auto" || choice["type"] == "auto";
-    let has_required_mode = choice["mode"] == "required" || choice["allowed_tools"]["mode"] == "required";
-    let may_skip_calls = is_auto || (choice["type"] == "allowed_tools" && !has_required_mode);
-    let is_strict = tool["strict"] == true || tool["function"]["strict"] == true;
-    (may_skip_calls && is_strict).then(|| Entry::unenforced_strict(path))
+/// Whether a `response_format` promises a reply that matches its schema.
+pub(in crate::http) fn is_strict(format: &Value) -> bool {
+    format["strict"] == true || format["json_schema"]["strict"] == true
 }
 
-/// Adds the schema keywords that are not enforced to `ignored`. If the reply has a JSON schema, tool calls are
-/// constrained too, so the entries for `strict` tools are replaced by entries for their unenforced keywords.
-pub(in crate::http) async fn list_unenforced(form: Option<&Form>, tools: &[&Value], ignored: &mut Vec<Entry>) {
-    let Some(form) = form else { return };
-    if matches!(form, Form::Json(_) | Form::Calls { .. }) {
-        ignored.extend(unenforced(form.clone()).await.unwrap_or_default());
-    }
-    let has_strict_calls = matches!(form, Form::Json(_)) && ignored.iter().any(Entry::is_unenforced_strict);
-    if !has_strict_calls {
-        return;
-    }
-    let calls = Form::calls(tools.iter().copied(), true);
-    if let Some(calls) = calls
-        && let Some(keywords) = unenforced(calls).await
+/// Lists the schema keywords of the request's constraint that are not enforced.
+///
+/// # Errors
+/// 400 if a reply could violate a strict schema.
+pub(in crate::http) async fn check_schemas(asked: &mut ParsedRequest) -> Result<(), ApiError> {
+    if let Some(Prompt::Chat(chat)) = asked.prompts.first()
+        && let Some(calls) = Form::calls(strict_tools(chat), true)
     {
-        ignored.retain(|entry| !entry.is_unenforced_strict());
-        ignored.extend(keywords);
+        if matches!(asked.form, Some(Form::Regex(_) | Form::Lark(_))) {
+            let message = "`tools` has a strict tool, but a regular expression, a choice or a grammar describes the \
+                           whole reply: leave out one of them";
+            return Err(ApiError::field("tools", message));
+        }
+        require_enforced(&unenforced(calls).await, "tools")?;
     }
+    if let Some(form @ (Form::Json(_) | Form::Calls { .. })) = &asked.form {
+        let paths = unenforced(form.clone()).await;
+        if let (Form::Json(_), Some(field)) = (form, asked.strict_format) {
+            require_enforced(&paths, field)?;
+        }
+        asked.ignored.extend(paths.unwrap_or_default().iter().map(|path| Entry::not_enforced(path)));
+    }
+    Ok(())
 }
 
-/// The `coel.ignored` entries for a constraint's unenforced keywords; `None` if it cannot be compiled.
-async fn unenforced(form: Form) -> Option<Vec<Entry>> {
+/// Refuses the strict schemas in `field` if they cannot be compiled, or if an `unenforced` keyword can be violated.
+fn require_enforced(unenforced: &Result<Vec<String>, GrammarError>, field: &str) -> Result<(), ApiError> {
+    let cause = match unenforced {
+        Ok(paths) => match paths.iter().find(|path| is_assertion(path)) {
+            Some(path) => format!("the reply could violate `{path}`; remove that keyword, or set `strict` to false"),
+            None => return Ok(()),
+        },
+        Err(error) => error.to_string(),
+    };
+    Err(ApiError::field(field, format!("cannot enforce a strict schema in `{field}`: {cause}")))
+}
+
+/// The paths of a constraint's unenforced keywords.
+async fn unenforced(form: Form) -> Result<Vec<String>, GrammarError> {
     let permits = if form.length() <= SHORT_SCHEMA_BYTES { &SHORT_SCHEMAS } else { &LONG_SCHEMAS };
-    let paths = run_with_permit(permits, move || form.try_unenforced()).await?.ok()?;
-    Some(paths.iter().map(|path| Entry::not_enforced(path)).collect())
+    let paths = run_with_permit(permits, move || form.try_unenforced()).await;
+    paths.unwrap_or_else(|| Err(GrammarError::compiler_failed()))
 }
 
 /// Runs blocking work, which keeps its permit until it ends, even if the client has disconnected. `None` if it panics.
@@ -241,16 +263,17 @@ pub(in crate::http) fn function(tool: &mut Fields) -> Result<Offered, ApiError> 
     if let Some(kind) = tool.string("type")?.filter(|kind| kind != "function") {
         return Offered::other(tool, kind);
     }
-    tool.consume(&["strict"]);
+    let outer_strict = tool.boolean("strict")?;
     let mut nested = tool.object("function")?;
     let function = nested.as_mut().unwrap_or(tool);
-    function.consume(&["strict"]);
+    let is_strict = [outer_strict, function.boolean("strict")?].contains(&Some(true));
     let name = function.string("name")?.filter(|name| !name.is_empty());
     let name = name.ok_or_else(|| missing(&function.path("name"), "name the function"))?;
     let mut described = Map::from_iter([("name".to_owned(), Value::from(name))]);
     for field in ["description", "parameters"] {
         described.extend(function.take(field).map(|value| (field.to_owned(), value)));
     }
+    described.extend(is_strict.then(|| ("strict".to_owned(), Value::Bool(true))));
     Ok(Offered::Function(json!({ "type": "function", "function": described })))
 }
 
@@ -299,7 +322,6 @@ fn object_schema(given: &Value) -> Value {
 /// Reads a `response_format`, whose schema is either under `json_schema` or beside `type`.
 pub(in crate::http) fn format(value: &Value, path: &str, ignored: &Ignored) -> Result<Option<Form>, ApiError> {
     const ACCEPTED: &str = "text, json_object or json_schema";
-    // A schema is always enforced, which is what `strict` asks for.
     let read: &[&str] = match value["type"].as_str() {
         Some("text") => &["type"],
         Some("json_schema") if value.get("json_schema").is_some() => &["type", "json_schema", "strict"],

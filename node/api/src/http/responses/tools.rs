@@ -26,8 +26,6 @@ pub(super) struct Offer {
     /// The entries of `coel.ignored` for omitted tools and unenforced restrictions.
     pub ignored: Vec<Entry>,
     functions: Vec<Function>,
-    /// The request's `tool_choice`, as the client wrote it.
-    choice: Value,
     /// The list for the tools' unread fields.
     unread: Ignored,
 }
@@ -35,7 +33,7 @@ pub(super) struct Offer {
 #[derive(Debug)]
 struct Function {
     target: Target,
-    /// Name, description and parameters.
+    /// Name, description, parameters and `strict`.
     definition: Value,
     grammar: Option<Grammar>,
 }
@@ -50,7 +48,7 @@ struct Grammar {
 
 impl Offer {
     pub fn new(request: &Fields) -> Self {
-        Self { choice: request.peek("tool_choice"), unread: request.ignored.clone(), ..Self::default() }
+        Self { unread: request.ignored.clone(), ..Self::default() }
     }
 
     /// Adds the array of tools at `path`.
@@ -92,7 +90,6 @@ impl Offer {
                     format!("`{path}` is one tool too many: `tools` may have {TOOLS_MAX}, namespaces included");
                 return Err(ApiError::field("tools", message).code("invalid_value"));
             }
-            self.ignored.extend(tools::unenforced_strict(&tool, &path, &self.choice));
             self.functions.push(Function { target: Target::of(&tool, namespace), definition, grammar });
             listed.push(tool);
         }

@@ -1,7 +1,7 @@
 //! Agent requests in each dialect: tools beside an answer schema, reasoning budgets, and screenshots.
 
 use super::*;
-use crate::service::callable::partition_tools;
+use crate::service::callable::{partition_tools, strict_tools};
 
 const RESPONSES: &str = "/v1/responses";
 const MESSAGES: &str = "/v1/messages";
@@ -14,7 +14,7 @@ fn saying(text: &str) -> Script {
 /// A request in each dialect with the tool `f`, and with `schema` for the answer.
 fn with_tool(schema: Option<&Value>) -> [(&'static str, Value); 4] {
     let format = schema.map(|schema| json!({"type": "json_schema", "schema": schema}));
-    let arguments = json!({"properties": {"tags": {"type": "array", "uniqueItems": true}}});
+    let arguments = json!({"properties": {"tags": {"type": "array"}}});
     let function = json!({"name": "f", "parameters": arguments, "strict": true});
     let own = json!({"name": "f", "input_schema": arguments, "strict": true});
     let chat =
@@ -41,12 +41,13 @@ async fn tools_stay_callable_beside_a_schema_unless_tool_choice_narrows_the_repl
     let asked = || {
         let request = direct.script.asked.lock().unwrap().pop().unwrap();
         let Prompt::Chat(chat) = request.prompt else { panic!("a chat") };
+        assert_eq!(strict_tools(&chat), partition_tools(&chat).0);
         (request.form.unwrap(), partition_tools(&chat).0.len())
     };
     for (path, body) in with_tool(Some(&schema)) {
         let reply = direct.reply(path, &body).await;
         assert!(has_call(&reply), "{reply}");
-        assert_eq!(reply["coel"]["ignored"], json!(["tools.f.properties.tags.uniqueItems (not enforced)"]));
+        assert_eq!(reply["coel"]["ignored"], Value::Null);
         assert_eq!(asked(), (Form::Json(schema.clone()), 1));
         let [none, required, one] = match path {
             OLLAMA => continue,
@@ -89,9 +90,12 @@ async fn bare_json_beside_a_schema_is_a_call_only_with_arguments() {
 #[tokio::test]
 async fn guided_choice_constrains_the_whole_reply_including_its_calls() {
     let (text, [(_, chat), ..]) = (r#"{"name": "f"}"#, with_tool(None));
-    let reply = Direct::strict(saying(text)).reply(CHAT, &merge(chat, json!({"guided_choice": [text]}))).await;
+    let (direct, mut chat) = (Direct::strict(saying(text)), merge(chat, json!({"guided_choice": [text]})));
+    let (status, refusal) = direct.post(CHAT, &chat).await;
+    assert!(status == 400 && refusal.contains("has a strict tool"), "{refusal}");
+    chat["tools"][0]["function"]["strict"] = false.into();
+    let reply = direct.reply(CHAT, &chat).await;
     assert!(has_call(&reply), "{reply}");
-    assert_eq!(reply["coel"]["ignored"], json!(["tools[0].strict (not enforced)"]));
 }
 
 #[tokio::test]

@@ -111,6 +111,9 @@ fn every_sampling_field_is_parsed() {
         top_k: Some(40),
         min_p: Some(0.05),
         repetition_penalty: Some(1.25),
+        frequency_penalty: Some(0.75),
+        presence_penalty: Some(-2.0),
+        penalty_window: None,
     };
     let expected = GenerateParams {
         max_tokens: Some(7),
@@ -308,7 +311,7 @@ fn tool_choice_selects_the_tools_that_may_be_called() {
     let asked = chat(json!({"tools": [{"type": "file_search"}, weather()]}));
     let Prompt::Chat(conversation) = &asked.prompts[0] else { panic!("a chat") };
     assert_eq!(conversation.tools.len(), 1);
-    assert_eq!(texts(asked.ignored), ["tools[0] (file_search)", "tools[1].strict (not enforced)"]);
+    assert_eq!(texts(asked.ignored), ["tools[0] (file_search)"]);
     refused(json!({"tools": [{"type": "function", "function": {}}]}), "tools[0].function.name", &["required"]);
     refused(json!({"tools": [{"type": "local_shell"}]}), "tools[0].type", &["local_shell", "describe the tool"]);
 }

@@ -6,11 +6,11 @@ use super::*;
 use crate::http::openai::messages;
 
 /// A request to each endpoint that offers the tool `f`, and with `is_required` forces a call.
-fn with_tool(schema: &Value, is_required: bool) -> [(&'static str, Value); 3] {
+fn with_tool(schema: &Value, is_required: bool, is_strict: bool) -> [(&'static str, Value); 3] {
     let (openai, anthropic) = if is_required { ("required", "any") } else { ("auto", "auto") };
-    let function = json!({"name": "f", "parameters": schema, "strict": true});
+    let function = json!({"name": "f", "parameters": schema, "strict": is_strict});
     let flat = merge(function.clone(), json!({"type": "function"}));
-    let own = json!({"name": "f", "input_schema": schema, "strict": true});
+    let own = json!({"name": "f", "input_schema": schema, "strict": is_strict});
     [
         (CHAT, chat_body(json!({"tools": [{"type": "function", "function": function}], "tool_choice": openai}))),
         ("/v1/responses", json!({"model": "tiny", "input": "Hi", "tools": [flat], "tool_choice": openai})),
@@ -47,7 +47,7 @@ async fn arguments_keep_their_types_and_digits() {
     for output in [tagged.to_owned(), format!("<tool_call>{call}</tool_call>"), format!("[TOOL_CALLS][{call}]")] {
         let events = vec![step(0, &output, None), Event::Finished { reason: FinishReason::Stop, usage: usage() }];
         let server = Server::start(Script::saying(events)).await;
-        for (path, body) in with_tool(&schema, false) {
+        for (path, body) in with_tool(&schema, false, true) {
             for is_streamed in [false, true] {
                 let text = reply(&server, path, &body, is_streamed).await;
                 let text = if is_streamed { Value::from(streamed_arguments(&text)).to_string() } else { text };
@@ -63,7 +63,7 @@ async fn arguments_keep_their_types_and_digits() {
 }
 
 #[tokio::test]
-async fn unenforced_keywords_are_listed_and_never_refused() {
+async fn unenforced_keywords_of_a_schema_that_is_not_strict_are_listed() {
     let server = Server::with(Script::default(), Options { strict: true, ..Options::default() }, timeouts()).await;
     let schema = json!({"type": "object", "properties": {"tags": {"type": "array", "uniqueItems": true}}});
     let format = json!({"type": "json_schema", "schema": schema});
@@ -76,8 +76,7 @@ async fn unenforced_keywords_are_listed_and_never_refused() {
     ];
     for (requests, name) in [
         (&formats[..], "schema.properties.tags.uniqueItems"),
-        (&with_tool(&schema, true), "tools.f.properties.tags.uniqueItems"),
-        (&with_tool(&schema, false), "tools[0].strict"),
+        (&with_tool(&schema, true, false), "tools.f.properties.tags.uniqueItems"),
     ] {
         for (path, body) in requests {
             for is_streamed in [false, true] {
@@ -89,12 +88,32 @@ async fn unenforced_keywords_are_listed_and_never_refused() {
 }
 
 #[tokio::test]
+async fn a_strict_schema_is_refused_if_a_reply_could_violate_it() {
+    let direct = Direct::new(Script::default());
+    for (keyword, expected) in [("uniqueItems", 400), ("x-sorted", 200)] {
+        let schema = json!({"type": "object", "properties": {"tags": {"type": "array", keyword: true}}});
+        let format = json!({"type": "json_schema", "schema": schema, "strict": true});
+        let nested = json!({"type": "json_schema", "json_schema": {"schema": schema, "strict": true}});
+        let formats = [
+            (CHAT, chat_body(json!({ "response_format": nested }))),
+            ("/v1/responses", json!({"input": "Hi", "text": {"format": format}})),
+            ("/v1/messages", chat_body(json!({"output_config": {"format": format}}))),
+        ];
+        for (path, body) in [formats, with_tool(&schema, false, true), with_tool(&schema, true, true)].concat() {
+            let (status, reply) = direct.post(path, merge(body, json!({"model": null}))).await;
+            assert!(status == expected, "{path}: {reply}");
+            assert!(expected == 200 || reply.contains("properties.tags.uniqueItems`"), "{path}: {reply}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn an_oversized_schema_is_refused_with_its_field() {
     let server = Server::start(Script::default()).await;
     let names: Vec<_> = (0..=PROPERTIES_MAX).map(|index| index.to_string()).collect();
     let schema = json!({"items": {"required": names}});
     let format = json!({"type": "json_schema", "schema": schema});
-    let [(_, calls), ..] = with_tool(&schema, true);
+    let [(_, calls), ..] = with_tool(&schema, true, true);
     for (path, body, field, limit) in [
         (CHAT, chat_body(json!({ "guided_json": schema })), "guided_json", PROPERTIES_MAX),
         ("/v1/responses", json!({"input": "Hi", "text": {"format": format}}), "text.format", PROPERTIES_MAX),
