@@ -21,9 +21,10 @@ use crate::catalog::cloud::checkpoint::CloudCheckpoint;
 use crate::catalog::inventory::staging::with_weights;
 use crate::catalog::progress::Phase;
 use crate::import::admission::KnownModel;
+use crate::import::files::read_files;
 use crate::import::replacement::version_of;
 use crate::import::turn::Turn;
-use crate::import::{ImportError, Importer, read_files};
+use crate::import::{ImportError, Importer};
 
 /// Checks the recorded parts of a complete additional rung against its published SHA-256. If they are damaged, returns
 /// the right ones like [`pull_rung`].
