@@ -8,7 +8,7 @@ use coel_testnet::cluster::node::Start;
 use coel_weights::gguf::{Header, Writer};
 use coel_weights::matrix::DType;
 
-use crate::support::{coel_at, lone_node, run, turn, unloaded, until};
+use crate::support::{coel_at, lone_node, post, run, turn, unloaded, until};
 
 /// A file from llama.cpp's converter that announces its last block as an MTP layer, and the index of that block.
 fn announcing(name: &str, architecture: &str) -> (Writer, i64) {
@@ -53,7 +53,7 @@ async fn a_layer_that_would_be_left_out_refuses_an_import_and_a_pull() {
 }
 
 #[tokio::test]
-async fn a_model_without_its_last_layer_serves_with_a_warning_until_it_is_imported_again() {
+async fn a_model_without_its_last_layer_is_refused_until_it_is_imported_again() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
     let (data, path) = (mesh.nodes()[0].data(), mesh.folder().join("v4.gguf"));
@@ -64,7 +64,10 @@ async fn a_model_without_its_last_layer_serves_with_a_warning_until_it_is_import
     publish_v4(&path, "exp_probs_b_vl.bias");
     mesh.node(0).start(&Start::Again).await.unwrap();
     let warns = |warnings: &[String]| warnings.iter().any(|warning| warning.contains("lacks its last layer"));
-    assert!(warns(&until(&mut mesh, 0, "it serves", |status| status.readiness.ready).await.warnings));
+    assert!(warns(&until(&mut mesh, 0, "it is loaded", |status| status.readiness.ready).await.warnings));
+    let url = format!("{}/v1/completions", mesh.nodes()[0].api().unwrap());
+    let (code, reply) = post(&url, r#"{"model": "mine", "prompt": [1, 2], "max_tokens": 1}"#).await;
+    assert!(code == 400 && warns(&[reply.to_string()]), "{code} {reply}");
     let second = coel_at(&data, import).await;
     assert!(second.printed().starts_with("mine ") && second.printed() != first, "{second:?}");
     until(&mut mesh, 0, "the whole model serves", |status| status.readiness.ready && !warns(&status.warnings)).await;

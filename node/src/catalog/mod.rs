@@ -5,6 +5,7 @@ pub(crate) mod calibration;
 pub mod cloud;
 pub(crate) mod encoder_files;
 pub(crate) mod encoders;
+pub(crate) mod flaw;
 pub(crate) mod frame;
 pub(crate) mod imports;
 pub mod inventory;

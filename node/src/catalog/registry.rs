@@ -26,7 +26,7 @@ use coel_weights::config::{ConfigError, ModelSpec};
 use coel_weights::model_files::is_extra;
 use tokio::sync::{Mutex, watch};
 
-use super::truncated;
+use super::flaw::{Flaw, FlawedModel};
 
 /// The memory of one expert in the parsed manifest, the blob index, the placement and the planner's tables. Measured at
 /// its peak on the node that imports and plans for a mesh of three.
@@ -228,8 +228,8 @@ pub struct ModelRegistry {
     reading: Arc<Mutex<BTreeMap<ModelId, Arc<Mutex<()>>>>>,
     /// The models that [`Self::obtain`] has failed for.
     failed: Arc<watch::Sender<BTreeSet<ModelId>>>,
-    /// The models that were registered without their last layer.
-    truncated: Arc<watch::Sender<BTreeSet<ModelId>>>,
+    /// The models that are refused.
+    flaws: Arc<std::sync::Mutex<BTreeMap<ModelId, Flaw>>>,
     data_dir: Option<PathBuf>,
     ledger: MemoryLedger,
 }
@@ -246,7 +246,7 @@ impl ModelRegistry {
             state: Arc::default(),
             reading: Arc::default(),
             failed: Arc::default(),
-            truncated: Arc::default(),
+            flaws: Arc::default(),
             data_dir: None,
             ledger: MemoryLedger::default(),
         }
@@ -306,17 +306,19 @@ impl ModelRegistry {
     }
 
     /// The models that need importing again.
-    pub(crate) fn truncated(&self) -> Vec<ModelId> {
-        self.truncated.borrow().iter().copied().collect()
+    pub(crate) fn flawed(&self) -> Vec<ModelId> {
+        lock(&self.flaws).keys().copied().collect()
+    }
+
+    /// Why the model must not compute, if it has a flaw. The answer is final once the model is known.
+    pub(crate) fn refusal(&self, state: &MeshState, id: ModelId) -> Option<FlawedModel> {
+        let flaw = *lock(&self.flaws).get(&id)?;
+        Some(FlawedModel { name: state.registration(id)?.name.clone(), flaw })
     }
 
     /// A warning for each model in `state` that needs importing again.
     pub(crate) fn warnings(&self, state: &MeshState) -> Vec<String> {
-        self.truncated
-            .borrow()
-            .iter()
-            .filter_map(|id| Some(truncated::warning(&state.registration(*id)?.name)))
-            .collect()
+        self.flawed().into_iter().filter_map(|id| Some(self.refusal(state, id)?.to_string())).collect()
     }
 
     /// Notifies when a model becomes known, or its files on this disk turn out to be unusable.
@@ -561,23 +563,16 @@ impl ModelRegistry {
         run_blocking(move || {
             let Contents { manifest, manifest_bytes, files } = contents;
             let meta = ModelMeta::build(id, manifest, manifest_bytes, &files, text)?;
+            if let Some(flaw) = Flaw::of(&meta, &files, &registry.blobs)
+                && lock(&registry.flaws).insert(id, flaw).is_none()
+            {
+                tracing::warn!("{}", FlawedModel { name: registered.name.clone(), flaw });
+            }
             drop(files);
             trim_heap();
-            registry.note_if_truncated(&meta, &registered.name);
             Ok(meta.sized_for(&registered, &details))
         })
         .await
-    }
-
-    /// Records a model that was registered without its last layer, and warns once. Blocks.
-    fn note_if_truncated(&self, meta: &ModelMeta, name: &str) {
-        if !truncated::lacks_layers(meta.sizes.spec(), &meta.manifest, &self.blobs) {
-            return;
-        }
-        let is_new = self.truncated.send_if_modified(|models| models.insert(meta.id));
-        if is_new {
-            tracing::warn!("{}", truncated::warning(name));
-        }
     }
 }
 

@@ -29,10 +29,3 @@ pub(super) fn lacks_layers(spec: &ModelSpec, manifest: &Manifest, blobs: &Blobs)
 pub(crate) fn lacks_last_layer(spec: &ModelSpec, file: &ModelSpec) -> bool {
     spec.family() == Family::DeepseekV4 && spec.is_gguf() && spec.layers().len() + 1 == file.layers().len()
 }
-
-pub(super) fn warning(name: &str) -> String {
-    format!(
-        "model '{name}' lacks its last layer, which an earlier release left out, so its replies are degraded; import \
-         or pull it again"
-    )
-}

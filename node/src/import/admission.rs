@@ -134,7 +134,7 @@ impl ImportContext {
             origin: Origin {
                 called: called.clone(),
                 is_named: asked.is_some(),
-                misread: importer.registry.truncated(),
+                misread: importer.registry.flawed(),
                 ..Origin::default()
             },
             is_repair: false,

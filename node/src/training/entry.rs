@@ -147,6 +147,9 @@ impl ModelTraining<'_> {
         let registered = state.registration(id).ok_or_else(|| failed(&"the model has been removed"))?;
         let sources = view.blob_sources(&state, id, None);
         let meta = self.node.registry.obtain(id, registered, &sources).await.map_err(|error| failed(&error))?;
+        if let Some(why) = self.node.registry.refusal(&state, id) {
+            return Err(failed(&why));
+        }
 
         let mut files: BTreeMap<_, _> =
             text_files(&state.record(id).details.files).map(|(name, bytes)| (name, ByteBuf::from(bytes))).collect();

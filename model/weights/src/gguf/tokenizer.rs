@@ -102,11 +102,9 @@ pub(super) fn files(metadata: &Metadata) -> Result<Vec<(&'static str, Vec<u8>)>,
 }
 
 fn byte_level<'a>(metadata: &'a Metadata, vocabulary: &'a Vocabulary) -> Result<Pipeline<'a>, TokenizerError> {
-    let name = metadata.get_string(&key("pre"))?.filter(|name| !name.is_empty()).unwrap_or_else(|| {
-        tracing::warn!("the GGUF file names no pre-tokenizer, which can degrade the output; use a newer conversion");
-        "default"
-    });
-    let known = pre_tokenizers::find(name)?;
+    // A converter writes `default` for a pre-tokenizer that it does not recognize.
+    let name = metadata.get_string(&key("pre"))?.filter(|name| !["", "default"].contains(name));
+    let known = pre_tokenizers::find(name.ok_or(TokenizerError::NoPreTokenizer)?)?;
     let bytes = json!({"type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false, "use_regex": false});
     let steps: Vec<_> = known.patterns.iter().map(|pattern| split(pattern)).chain([bytes.clone()]).collect();
     Ok(Pipeline {

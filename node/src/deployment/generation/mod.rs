@@ -262,7 +262,11 @@ impl Requests {
         if !state.is_called(asked) {
             return Err(unknown_model(&state, asked).into());
         }
-        view.model_meta(view.id()).ok_or_else(|| self.not_ready())
+        let meta = view.model_meta(view.id()).ok_or_else(|| self.not_ready())?;
+        match view.registry().refusal(&view.mesh(), meta.id) {
+            Some(why) => Err(ServiceError::Invalid { param: Some("model"), message: why.to_string() }.into()),
+            None => Ok(meta),
+        }
     }
 
     /// The model that `asked` names, and the version of its adapter if it names one.

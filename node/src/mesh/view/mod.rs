@@ -144,7 +144,7 @@ impl MeshView {
         &self.heard
     }
 
-    pub(super) fn registry(&self) -> &ModelRegistry {
+    pub(crate) fn registry(&self) -> &ModelRegistry {
         &self.registry
     }
 

@@ -14,6 +14,8 @@ pub enum TokenizerError {
     UnsupportedEmbedder { model: String },
     #[error("unsupported pre-tokenizer `{name}` in tokenizer.ggml.pre; supported are {}", pre_tokenizers::supported())]
     UnsupportedPreTokenizer { name: String },
+    #[error("tokenizer.ggml.pre names no pre-tokenizer; use a newer conversion or the model's safetensors")]
+    NoPreTokenizer,
     #[error("tokenizer.ggml.tokens is missing or empty")]
     NoTokens,
     #[error("tokenizer.ggml.tokens has the same text for tokens {first} and {second}")]

@@ -47,8 +47,7 @@ const fn plain(names: &'static [&'static str], patterns: &'static [&'static str]
     PreTokenizer { names, patterns, ignore_merges: false, adds_bos: false }
 }
 
-static KNOWN: [PreTokenizer; 13] = [
-    plain(&["default"], &[r"[\p{P}$+<=>^~|]+", GPT2, r"\p{N}+", "[0-9]{3}"]),
+static KNOWN: [PreTokenizer; 12] = [
     plain(&["gpt-2", "olmo", "mpt", "phi-2", "gigachat", "mellum", "trillion"], &[GPT2]),
     plain(&["refact", "smollm", "starcoder", "command-r", "minerva-7b"], &[r"\p{N}", GPT2]),
     PreTokenizer {

@@ -6,6 +6,7 @@ use super::*;
 fn metadata(model: &str, tokens: &[(&str, i32)], merges: &[&str]) -> Metadata {
     let mut metadata = Metadata::default();
     metadata.insert(key("model"), model);
+    metadata.insert(key("pre"), "gpt-4o");
     metadata.insert(key("tokens"), tokens.iter().map(|(text, _)| text.to_string()).collect::<Vec<_>>());
     metadata.insert(key("token_type"), tokens.iter().map(|(_, kind)| *kind).collect::<Vec<_>>());
     metadata.insert(key("merges"), merges.iter().map(ToString::to_string).collect::<Vec<_>>());
@@ -26,7 +27,6 @@ fn byte_level() -> Metadata {
         ("[PAD9]", 5),
     ];
     let mut metadata = metadata("gpt2", &tokens, &["a b", "b a"]);
-    metadata.insert(key("pre"), "gpt-4o");
     metadata.insert(key("eos_token_id"), 4_u32);
     metadata.insert(key("padding_token_id"), 0_u32);
     metadata
@@ -113,6 +113,8 @@ fn bad_metadata_is_refused_with_its_cause() {
     let strings = |texts: &[&str]| crate::gguf::Value::from(texts.iter().map(ToString::to_string).collect::<Vec<_>>());
     for (name, value, expected) in [
         ("pre", "chameleon".into(), "unsupported pre-tokenizer `chameleon`"),
+        ("pre", "".into(), "names no pre-tokenizer"),
+        ("pre", "default".into(), "names no pre-tokenizer"),
         ("model", "bert".into(), "unsupported tokenizer `bert`"),
         ("tokens", strings(&[]), "tokenizer.ggml.tokens is missing or empty"),
         ("tokens", strings(&["a", "b", "a"]), "the same text for tokens 0 and 2"),
@@ -124,6 +126,9 @@ fn bad_metadata_is_refused_with_its_cause() {
         let error = files(&metadata).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
+    let mut unnamed = byte_level();
+    unnamed.remove(&key("pre"));
+    std::assert_matches!(files(&unnamed), Err(TokenizerError::NoPreTokenizer));
     assert!(files(&Metadata::default()).unwrap().is_empty());
 }
 
