@@ -4,18 +4,20 @@
 
 use std::{
     collections::BTreeMap,
-    fs,
     ops::Range,
     panic::resume_unwind,
     path::{Path, PathBuf},
     sync::Mutex,
     thread,
-    time::SystemTime,
 };
 
 use coel_kernels::{DeviceRows, DynKernels};
 use coel_weights::{
-    config::ModelSpec, error::LoadError, layout::tables::table_shards, memory::ReadError, ngram_table::NgramTable,
+    config::ModelSpec,
+    error::LoadError,
+    layout::tables::table_shards,
+    memory::{FileVersion, ReadError},
+    ngram_table::NgramTable,
     tensors::Tensors,
 };
 
@@ -31,18 +33,11 @@ pub(crate) fn history_tokens(spec: &ModelSpec) -> usize {
     spec.layers().iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.order - 1)).max().unwrap_or(0)
 }
 
-/// A file's length and modification time.
-type Stamp = (u64, Option<SystemTime>);
-
-fn stamp(file: &Path) -> Option<Stamp> {
-    fs::metadata(file).ok().map(|found| (found.len(), found.modified().ok()))
-}
-
 pub(super) struct NgramTables {
     /// By layer, each table and the width of its embeddings.
     tables: BTreeMap<usize, (NgramTable, usize)>,
     /// The tables' files as they were when opened.
-    files: BTreeMap<PathBuf, Stamp>,
+    files: BTreeMap<PathBuf, FileVersion>,
 }
 
 impl NgramTables {
@@ -53,7 +48,7 @@ impl NgramTables {
             if let Some(ngrams) = &spec.layers()[layer].ngrams {
                 for shard in table_shards(spec, layer) {
                     if let Some(place) = tensors.get(&shard.name).and_then(|view| view.bytes.place()) {
-                        files.extend(stamp(place.file).map(|opened| (place.file.to_path_buf(), opened)));
+                        files.extend(FileVersion::of(place.file).map(|opened| (place.file.to_path_buf(), opened)));
                     }
                 }
                 let table = NgramTable::read(spec, layer, tensors)?;
@@ -65,7 +60,7 @@ impl NgramTables {
 
     /// A table file that was modified. Moved or deleted files do not count, since they are still open.
     fn changed_file(&self) -> Option<&Path> {
-        let changed = self.files.iter().find(|(file, opened)| stamp(file).is_some_and(|now| now != **opened));
+        let changed = self.files.iter().find(|(file, opened)| FileVersion::of(file).is_some_and(|now| now != **opened));
         changed.map(|(file, _)| file.as_path())
     }
 

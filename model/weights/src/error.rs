@@ -111,9 +111,12 @@ impl LoadError {
             | Self::Format { file, .. }
             | Self::SlicesFile { file, .. }
             | Self::Slice { file, .. } => file.starts_with(&path),
-            Self::Read(ReadError::Io { file, .. } | ReadError::Truncated { file, .. } | ReadError::Lost { file }) => {
-                file.starts_with(&path)
-            }
+            Self::Read(
+                ReadError::Io { file, .. }
+                | ReadError::Truncated { file, .. }
+                | ReadError::Lost { file }
+                | ReadError::Corrupt { file },
+            ) => file.starts_with(&path),
             Self::Read(ReadError::NotInAFile { .. } | ReadError::Abandoned) => false,
         }
     }

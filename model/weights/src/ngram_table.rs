@@ -51,6 +51,13 @@ impl NgramTable {
                 let failed = |source| LoadError::Io { file: path.display().to_string(), source };
                 files.insert(path, Arc::new(File::open(path).map_err(failed)?));
             }
+            // The matrix copies its scales, so they are checked now.
+            if let Some(scales) = tensors.scales_name(&name).and_then(|name| tensors.get(&name))
+                && let Some((seal, place)) = scales.bytes.seal().zip(scales.bytes.place())
+            {
+                let failed = |source| LoadError::Io { file: place.file.display().to_string(), source };
+                seal.check_chunks(&place, &File::open(place.file).map_err(failed)?)?;
+            }
             shards.push(Shard { matrix: tensors.matrix(&name, &shape)?, file: path.map(|path| files[path].clone()) });
         }
         Ok(Some(Self { ngrams, shards: shards.into() }))
@@ -78,6 +85,9 @@ impl Shard {
                 io::ErrorKind::UnexpectedEof => ReadError::Lost { file: place.file.into() },
                 _ => ReadError::Io { file: place.file.into(), why: error.to_string() },
             })?;
+            if let Some(seal) = row.memory().seal() {
+                seal.check_chunks(&place, file)?;
+            }
             row = row.with_memory(bytes.into()).expect("a row's length");
         }
         row.widen_row(0, out);

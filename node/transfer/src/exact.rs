@@ -1,9 +1,11 @@
 //! Reads local blobs in place, as input for slicing or as memory-mapped tensors.
 //!
-//! Reads are not verified: the caller must verify the blob first or check the output.
+//! Reads are not verified: the caller must verify the blob first or check the output. The exception is
+//! [`sealed_tensors`].
 
 use std::cell::RefCell;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
@@ -13,6 +15,8 @@ use coel_weights::memory::WeightBytes;
 use coel_weights::parts::{Part, PartKind};
 use coel_weights::slicing::ReadAt;
 use coel_weights::tensors::Tensors;
+
+use super::seal::BlobSeal;
 
 /// An open exact blob.
 pub struct ExactBlob {
@@ -49,7 +53,12 @@ impl ReadAt for ExactBlob {
 /// # Errors
 /// A message if the files are missing or are not a weight blob.
 pub fn mapped_tensors(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, String> {
-    map_blob(blobs, entry, what).map_err(|error| error.to_string())
+    map_blob(blobs, entry, what, false).map_err(|error| error.to_string())
+}
+
+/// Like [`mapped_tensors`], for an engine that reads them from their files later, and verifies them as it does.
+pub fn sealed_tensors(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, String> {
+    map_blob(blobs, entry, what, true).map_err(|error| error.to_string())
 }
 
 /// A blob whose tensors cannot be mapped.
@@ -65,8 +74,13 @@ enum MapError {
     Tensors(#[from] LoadError),
 }
 
-fn map_blob(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, MapError> {
-    let pieces = blobs.segments(entry)?.into_iter().map(mapped).collect::<Result<Vec<_>, _>>()?;
+fn map_blob(blobs: &Blobs, entry: &BlobEntry, what: &str, is_sealed: bool) -> Result<Tensors, MapError> {
+    let segments = blobs.segments(entry)?;
+    let mut pieces = segments.iter().cloned().map(mapped).collect::<Result<Vec<_>, _>>()?;
+    if is_sealed {
+        let seal = Arc::new(BlobSeal::new(blobs, entry, segments));
+        pieces = pieces.into_iter().map(|piece| piece.sealed(seal.clone())).collect();
+    }
     Ok(Tensors::parse_pieces(&pieces, what)?)
 }
 

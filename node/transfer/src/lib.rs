@@ -20,6 +20,7 @@ pub mod fetch;
 pub mod link;
 mod pacing;
 mod schedule;
+mod seal;
 pub mod serve;
 pub mod sources;
 mod tally;

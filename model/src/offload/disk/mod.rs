@@ -318,7 +318,9 @@ impl DiskOffload {
             }
             Err(ReadError::Abandoned) => None,
             Err(why) => {
-                if let ReadError::Io { file, .. } | ReadError::Truncated { file, .. } = &why {
+                if let ReadError::Io { file, .. } | ReadError::Truncated { file, .. } | ReadError::Corrupt { file } =
+                    &why
+                {
                     self.failed_reads.entry(file.clone()).or_insert(id);
                 }
                 Some(OffloadError::Read { id, why })

@@ -5,13 +5,14 @@
 //! a run. Runs are cut into [`Piece`]s, which can be read at the same time. This module does not decide when to read.
 
 use std::{
+    ops::Range,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use super::piece::{PIECE_BYTES, Piece};
 use coel_weights::{
-    memory::{Buffer, PAGE, ReadError, WeightBytes},
+    memory::{Buffer, PAGE, ReadError, Seal, WeightBytes},
     tensors::Tensors,
 };
 
@@ -43,21 +44,37 @@ pub(super) struct ReadPlan {
     runs: Vec<Run>,
     /// The tensors, without their bytes.
     tensors: Tensors,
-    /// The start and end of each byte range in the buffer, in the order of [`Tensors::moved`].
+    /// The start and end of each byte range in the buffer, in the order of [`Tensors::moved`]. The seals' places
+    /// follow.
     ranges: Vec<(usize, usize)>,
+    /// The seals of the tensors' blobs, each with the indices of its places in `ranges`.
+    seals: Vec<(Arc<dyn Seal>, Range<usize>)>,
 }
 
 impl ReadPlan {
     /// Plans to read `tensors`, which must all be file-backed.
     pub(super) fn of(tensors: &Tensors) -> Result<Self, ReadError> {
         let mut places = Vec::new();
+        let mut seals: Vec<Arc<dyn Seal>> = Vec::new();
         let empty = WeightBytes::from(Vec::new());
         let bare = tensors.moved(|name, bytes| {
             let place = bytes.place().ok_or_else(|| ReadError::NotInAFile { tensor: name.to_owned() })?;
             places.push((place.file.to_owned(), place.offset, place.offset + place.bytes));
+            if let Some(seal) = bytes.seal()
+                && !seals.iter().any(|known| Arc::ptr_eq(known, seal))
+            {
+                seals.push(seal.clone());
+            }
             Ok(empty.clone())
         })?;
-        Ok(Self { tensors: bare, ..Self::of_places(&places) })
+        // A seal covers its blob's header too.
+        let with_places = |seal: Arc<dyn Seal>| {
+            let first = places.len();
+            places.extend(seal.places().iter().map(|it| (it.file.to_owned(), it.offset, it.offset + it.bytes)));
+            (seal, first..places.len())
+        };
+        let seals = seals.into_iter().map(with_places).collect();
+        Ok(Self { tensors: bare, seals, ..Self::of_places(&places) })
     }
 
     /// Plans to read `places`, each a file with the start and the end of a range in it. The plan has no tensors.
@@ -82,7 +99,7 @@ impl ReadPlan {
             let first = run.at + (start - run.offset) as usize;
             ranges[index] = (first, first + (end - start) as usize);
         }
-        Self { runs, tensors: Tensors::default(), ranges }
+        Self { runs, tensors: Tensors::default(), ranges, seals: Vec::new() }
     }
 
     /// The size of the buffer that the plan fills, a multiple of the page size.
@@ -107,6 +124,14 @@ impl ReadPlan {
         pieces
     }
 
+    /// Checks a buffer that was just filled against the seals. Blocks.
+    pub(super) fn check(&self, buffer: &Buffer) -> Result<(), ReadError> {
+        self.seals.iter().try_for_each(|(seal, places)| {
+            let read = self.ranges[places.clone()].iter().map(|&(start, end)| &buffer.as_slice()[start..end]);
+            seal.check_all(&Vec::from_iter(read))
+        })
+    }
+
     /// The tensors in a filled buffer.
     pub(super) fn tensors(&self, buffer: &Arc<Buffer>) -> Tensors {
         let whole = WeightBytes::from(buffer.clone());
@@ -129,7 +154,12 @@ mod tests {
         readers::{Load, Loaded, Readers},
     };
     use super::*;
-    use coel_weights::{layout::ExpertId, slices::Precision};
+    use coel_weights::{
+        layout::ExpertId,
+        memory::FileRange,
+        parts::{Entry, frame},
+        slices::Precision,
+    };
 
     fn tensors(dir: &Path, id: ExpertId) -> Tensors {
         coel_weights::folder::ModelFolder::open(dir).unwrap().expert(id, Precision::Exact).unwrap()
@@ -192,6 +222,39 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         let error = read(&plan).result.unwrap_err();
         assert!(matches!(&error, ReadError::Io { file, .. } if *file == path), "{error}");
+    }
+
+    /// Accepts only this content of a whole file.
+    #[derive(Debug)]
+    struct Content(PathBuf, Vec<u8>);
+
+    impl Seal for Content {
+        fn places(&self) -> Vec<FileRange<'_>> {
+            vec![FileRange { file: &self.0, offset: 0, bytes: self.1.len() as u64 }]
+        }
+
+        fn check_all(&self, read: &[&[u8]]) -> Result<(), ReadError> {
+            if read.concat() == self.1 { Ok(()) } else { Err(ReadError::Corrupt { file: self.0.clone() }) }
+        }
+
+        fn check_chunks(&self, _: &FileRange<'_>, _: &File) -> Result<(), ReadError> {
+            unreachable!("an expert is checked as a whole")
+        }
+    }
+
+    #[test]
+    fn a_load_fails_unless_its_seal_accepts_the_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("blob");
+        let mut bytes = frame(None, &[Entry { name: "weight", dtype: "F32", shape: vec![4], bytes: 16 }]);
+        bytes.extend([7; 16]);
+        std::fs::write(&path, &bytes).unwrap();
+        let mapped = WeightBytes::map(&path).unwrap().sealed(Arc::new(Content(path.clone(), bytes.clone())));
+        let plan = ReadPlan::of(&Tensors::parse(mapped, "blob").unwrap()).unwrap();
+        assert_eq!(read(&plan).result, Ok(bytes.len() as u64));
+        *bytes.last_mut().unwrap() = 8;
+        std::fs::write(&path, &bytes).unwrap();
+        assert_eq!(read(&plan).result, Err(ReadError::Corrupt { file: path }));
     }
 
     #[test]

@@ -2,7 +2,8 @@
 //!
 //! Each thread makes blocking reads of one piece at a time, in the order that the [`ReadQueue`] decides. A cancelled
 //! load is returned unread, or stops partway. Every load is returned exactly once with its buffer, however it ends. The
-//! queue is bounded, because each load holds a buffer. This module does not decide which experts to read.
+//! queue is bounded, because each load holds a buffer. The thread that ends a load also checks its bytes. This module
+//! does not decide which experts to read.
 
 use std::{
     collections::HashMap,
@@ -40,7 +41,7 @@ pub(super) struct Load {
 pub(super) struct Loaded {
     pub(super) id: LoadId,
     pub(super) buffer: Buffer,
-    /// Bytes read, or why the buffer is not filled.
+    /// Bytes read, or why the buffer does not hold the expert.
     pub(super) result: Result<u64, ReadError>,
 }
 
@@ -103,7 +104,12 @@ impl Pool {
         let mut state = self.state();
         let Some(result) = state.queue.finish(task, result) else { return };
         let Some((load, _)) = state.loads.remove(&task.load) else { return };
+        // The check may hash the whole buffer, so another thread takes the next piece.
+        if state.queue.can_start() {
+            self.changed.notify_one();
+        }
         drop(state);
+        let result = result.and_then(|bytes| load.plan.check(&load.buffer).map(|()| bytes));
         self.deliver(load, result);
     }
 

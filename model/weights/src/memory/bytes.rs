@@ -13,7 +13,7 @@ use std::{
 
 use coel_os::mapping::{MappedFile, Resident, is_any_lost};
 
-use super::{Buffer, ReadError};
+use super::{Buffer, ReadError, Seal};
 
 fn intact(mapped: &MappedFile) -> Result<(), ReadError> {
     if mapped.is_lost() { Err(ReadError::Lost { file: mapped.path().into() }) } else { Ok(()) }
@@ -21,7 +21,7 @@ fn intact(mapped: &MappedFile) -> Result<(), ReadError> {
 
 #[derive(Clone)]
 enum Owner {
-    Map(Arc<MappedFile>),
+    Map(Arc<MappedFile>, Option<Arc<dyn Seal>>),
     Heap(Arc<Vec<u8>>),
     Buffer(Arc<Buffer>),
     Resident(Arc<Resident>),
@@ -48,16 +48,30 @@ impl WeightBytes {
     /// Pages that become unreadable later read as zeros, and [`intact`](Self::intact) then reports the file.
     pub fn map(path: &Path) -> io::Result<Self> {
         let Some(mapped) = MappedFile::open(path)? else { return Ok(Vec::new().into()) };
-        Ok(Self { range: 0..mapped.as_slice().len(), owner: Owner::Map(Arc::new(mapped)) })
+        Ok(Self { range: 0..mapped.as_slice().len(), owner: Owner::Map(Arc::new(mapped), None) })
     }
 
     /// Like [`map`](Self::map), with readahead disabled, for a file of which little will be read.
     pub fn map_sparsely(path: &Path) -> io::Result<Self> {
         let bytes = Self::map(path)?;
-        if let Owner::Map(mapped) = &bytes.owner {
+        if let Owner::Map(mapped, _) = &bytes.owner {
             mapped.advise_random()?;
         }
         Ok(bytes)
+    }
+
+    /// Attaches the seal of the blob that mapped bytes belong to. Their slices keep it.
+    #[must_use]
+    pub fn sealed(mut self, seal: Arc<dyn Seal>) -> Self {
+        if let Owner::Map(_, attached) = &mut self.owner {
+            *attached = Some(seal);
+        }
+        self
+    }
+
+    /// What must check these bytes when they are read from their [place](Self::place).
+    pub fn seal(&self) -> Option<&Arc<dyn Seal>> {
+        if let Owner::Map(_, seal) = &self.owner { seal.as_ref() } else { None }
     }
 
     /// The sub-range `range`, or `None` if it is out of bounds.
@@ -70,7 +84,7 @@ impl WeightBytes {
     #[inline]
     pub fn as_slice(&self) -> &[u8] {
         match &self.owner {
-            Owner::Map(mapped) => &mapped.as_slice()[self.range.clone()],
+            Owner::Map(mapped, _) => &mapped.as_slice()[self.range.clone()],
             Owner::Heap(bytes) => &bytes[self.range.clone()],
             Owner::Buffer(buffer) => &buffer.as_slice()[self.range.clone()],
             Owner::Resident(memory) => &memory.as_slice()[self.range.clone()],
@@ -89,7 +103,7 @@ impl WeightBytes {
     /// Advises the OS that these bytes are not needed soon. The mapped pages that hold them, including neighbouring
     /// bytes, leave the resident set and are faulted in again on the next read.
     pub fn release(&self) {
-        if let Owner::Map(mapped) = &self.owner
+        if let Owner::Map(mapped, _) = &self.owner
             && let Err(error) = mapped.release(self.range.clone())
         {
             tracing::debug!("mapped weights stay in memory: {error}");
@@ -114,20 +128,20 @@ impl WeightBytes {
     /// [`ReadError::Lost`] names the file. Results computed from it may be wrong.
     pub fn intact(&self) -> Result<(), ReadError> {
         match &self.owner {
-            Owner::Map(mapped) => intact(mapped),
+            Owner::Map(mapped, _) => intact(mapped),
             Owner::Heap(_) | Owner::Buffer(_) | Owner::Resident(_) => Ok(()),
         }
     }
 
     /// Whether the bytes are memory-mapped, so that the OS may drop and reread them.
     pub fn is_mapped(&self) -> bool {
-        matches!(self.owner, Owner::Map(_))
+        matches!(self.owner, Owner::Map(..))
     }
 
     /// The file range of these bytes, if they are memory-mapped.
     pub fn place(&self) -> Option<FileRange<'_>> {
         match &self.owner {
-            Owner::Map(mapped) => {
+            Owner::Map(mapped, _) => {
                 Some(FileRange { file: mapped.path(), offset: self.range.start as u64, bytes: self.range.len() as u64 })
             }
             Owner::Heap(_) | Owner::Buffer(_) | Owner::Resident(_) => None,
@@ -142,7 +156,7 @@ pub struct MappedFiles(BTreeMap<usize, Weak<MappedFile>>);
 impl MappedFiles {
     /// Adds the file that holds `bytes`, if they are mapped.
     pub fn add(&mut self, bytes: &WeightBytes) {
-        if let Owner::Map(mapped) = &bytes.owner
+        if let Owner::Map(mapped, _) = &bytes.owner
             && let Some(index) = mapped.watch_index()
         {
             // An index is reused only after its mapping is dropped.

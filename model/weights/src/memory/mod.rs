@@ -1,17 +1,20 @@
 //! Memory that holds weights, regardless of their format.
 //!
 //! [`WeightBytes`] is a mapped or owned byte range. [`Buffer`] and [`Buffers`] provide page-aligned memory to read
-//! weights into. [`MappedFiles`] detects mapped files that became unreadable.
+//! weights into. [`MappedFiles`] detects mapped files that became unreadable, and a [`Seal`] files with other
+//! content.
 
 use std::path::PathBuf;
 
 pub use self::{
     buffer::{Buffer, Buffers, PAGE},
     bytes::{FileRange, MappedFiles, WeightBytes},
+    seal::{FileVersion, Seal},
 };
 
 mod buffer;
 mod bytes;
+mod seal;
 
 /// A failure to offload weights to disk or to read them from it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -24,6 +27,8 @@ pub enum ReadError {
     Truncated { file: PathBuf, expected: u64, found: u64 },
     #[error("{file} can no longer be read: it became shorter, or its disk or network share is gone. Bring it back and start again", file = file.display())]
     Lost { file: PathBuf },
+    #[error("{file} has other bytes than the model's weights: it was overwritten or is damaged", file = file.display())]
+    Corrupt { file: PathBuf },
     #[error("the read was cancelled")]
     Abandoned,
 }

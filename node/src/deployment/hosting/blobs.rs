@@ -18,7 +18,7 @@ use coel_store::{
     BlobEntry, BlobError, BlobId, Blobs, ExpertId, Manifest, MeshState, Nesting, PartEntry, Precision, Preload, Slice,
     Slices,
 };
-use coel_transfer::exact::{mapped_tensors, verify_if_changed};
+use coel_transfer::exact::{sealed_tensors, verify_if_changed};
 use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::{BlobSource, Priority, Source, SourceFault};
 use coel_weights::layout::tables::table_layer;
@@ -122,7 +122,7 @@ impl ModelHosting {
             let (_, main_entry) = wanted.blobs()?[0];
             let entry = main_entry.clone();
             let what = wanted.what.clone();
-            let tensors = run_blocking(move || mapped_tensors(&blobs, &entry, &what)).await;
+            let tensors = run_blocking(move || sealed_tensors(&blobs, &entry, &what)).await;
             return Ok(wanted.label(tensors.map_err(|why| HostingError::load(&wanted.what, why))?));
         }
         // Avoid the heap. `--memory` is a hard limit only if this memory returns to the OS, even when another thread

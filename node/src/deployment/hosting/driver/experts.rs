@@ -1,6 +1,7 @@
 //! Moves experts into and out of memory, within the budget that the hosting state machine sets.
 //!
 //! An expert's files are checked just before it is paged from disk. They are read for that only after a sign of change.
+//! The engine hashes the expert when it first reads it.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use coel_placement::Popularity;
 use coel_placement::ids::to_model;
 use coel_placement::size::Size;
 use coel_store::{Blobs, ExpertId, MeshState, Nesting, Precision};
-use coel_transfer::exact::{mapped_tensors, verify_if_modified};
+use coel_transfer::exact::{sealed_tensors, verify_if_modified};
 use coel_weights::tensors::Tensors;
 use futures::future::{join_all, try_join_all};
 use futures::{StreamExt, stream};
@@ -278,7 +279,7 @@ impl Driver {
     fn map_verified(&self, wanted: &WantedPart<'_>) -> Result<Tensors, HostingError> {
         let failed = |why: String| HostingError::load(&wanted.what, why);
         let mut mapped =
-            wanted.blobs()?.into_iter().map(|(_, entry)| mapped_tensors(&self.node.blobs, entry, &wanted.what));
+            wanted.blobs()?.into_iter().map(|(_, entry)| sealed_tensors(&self.node.blobs, entry, &wanted.what));
         let main = mapped.next().unwrap_or_else(|| Err("it has no blobs".into())).map_err(failed)?;
         let Some(refine) = mapped.next() else { return Ok(wanted.label(main)) };
         main.with_refine(refine.map_err(failed)?).map_err(|error| failed(error.to_string()))

@@ -1,0 +1,37 @@
+//! Checks of weights that are read from their files long after they were loaded.
+
+use std::{fmt::Debug, fs::File, path::Path};
+
+use coel_os::file::Stat;
+
+use super::{FileRange, ReadError};
+
+/// The hashes of a blob whose bytes stay in files. Its methods block.
+pub trait Seal: Debug + Send + Sync {
+    /// The ranges of files that hold the blob, in its order.
+    fn places(&self) -> Vec<FileRange<'_>>;
+
+    /// Checks the bytes that were just read from each of the [places](Self::places).
+    fn check_all(&self, read: &[&[u8]]) -> Result<(), ReadError>;
+
+    /// Checks the chunks that hold `place`, whose file is open as `file`. A chunk is checked only once, so the caller
+    /// must watch the file's [version](FileVersion).
+    fn check_chunks(&self, place: &FileRange<'_>, file: &File) -> Result<(), ReadError>;
+}
+
+/// Differs after any write to a file, even one that restores its modification time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FileVersion {
+    inode: u64,
+    bytes: u64,
+    modified_ns: i128,
+    changed_ns: i128,
+}
+
+impl FileVersion {
+    /// `None` if the file is missing or inaccessible.
+    pub fn of(file: &Path) -> Option<Self> {
+        let Stat { stamp, bytes, modified_ns } = Stat::of(file).ok()?;
+        Some(Self { inode: stamp.inode, bytes, modified_ns, changed_ns: stamp.changed_ns })
+    }
+}
