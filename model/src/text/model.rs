@@ -5,6 +5,7 @@
 //! tokens of all files are known; and control tokens in a chat prompt come only from the template, so special tokens in
 //! messages are plain text.
 
+pub mod defaults;
 mod guard;
 mod prefill;
 mod turns;
@@ -25,12 +26,12 @@ use coel_weights::{
     input,
     model_files::{TIKTOKEN, limits::read_model_file},
 };
-use serde_json::Value;
+use defaults::{Defaults, preferences, settings, token_ids};
 
 use crate::text::{
     chat::{ChatError, ChatTemplate, Conversation, replacement::ChatFormatError},
     grammar::{ChatPrompt, Constraint, Form, GrammarError, Grammars},
-    sampling::{SamplingParams, SamplingPreferences},
+    sampling::SamplingPreferences,
     tokenizer::{
         Tokenizer, TokenizerError,
         config::{CONFIG, Files, TokenizerConfig},
@@ -63,6 +64,7 @@ pub struct TextModel {
     pub chat: Arc<ChatTemplate>,
     /// From `generation_config.json`.
     pub sampling: SamplingPreferences,
+    pub defaults: Arc<Defaults>,
     /// Built at the first structured output request.
     grammars: Arc<Mutex<GrammarsByEnd>>,
 }
@@ -113,29 +115,30 @@ impl TextModel {
             }
             _ => return Err(TextError::Missing { file: "tokenizer.json" }),
         };
-        let mut eos_ids = spec.eos_token_id().to_vec();
-        let mut sampling = SamplingPreferences::default();
-        // Older checkpoints keep these settings in config.json.
-        if let Some(json) = files.get("generation_config.json").or(files.get("config.json")) {
-            let json: Value = input::json::parse(json).map_err(TextError::GenerationConfig)?;
-            // The key holds one id or a list of them.
-            let ids = json.get("eos_token_id");
-            let many = ids.and_then(Value::as_array).into_iter().flatten();
-            let all = ids.into_iter().chain(many).filter_map(Value::as_u64);
-            eos_ids.extend(all.filter_map(|id| u32::try_from(id).ok()));
-            sampling = preferences(&json);
-            warn_of_ignored(&json, sampling);
+        let settings = settings(&files)?;
+        let sampling = preferences(&settings);
+        let defaults = Defaults::new(&settings, sampling);
+        for setting in &defaults.unapplied {
+            tracing::warn!("{setting}, and ignores it");
         }
+        let eos_ids = spec.eos_token_id().iter().copied().chain(token_ids(&settings["eos_token_id"]));
         let tokenizer =
             Tokenizer::load(&tokenizer_json, &tokenizer_config, spec.vocab_size())?.with_eos_tokens(eos_ids);
-        let tokenizer = tokenizer.within(spec.vocab_size())?.with_conventional_ends();
+        let mut tokenizer = tokenizer.within(spec.vocab_size())?.with_conventional_ends();
+        tokenizer.suppressed = token_ids(&settings["suppress_tokens"]).collect();
         let chat = ChatTemplate::load(&files, &tokenizer_config)?;
-        Ok(Self::new(tokenizer, chat, sampling))
+        Ok(Self { defaults: Arc::new(defaults), ..Self::new(tokenizer, chat, sampling) })
     }
 
     fn new(tokenizer: Tokenizer, chat: ChatTemplate, sampling: SamplingPreferences) -> Self {
         let chat = chat.with_markup(tokenizer.markers().map(|markers| markers.markup));
-        Self { tokenizer: Arc::new(tokenizer), chat: Arc::new(chat), sampling, grammars: Arc::default() }
+        Self {
+            tokenizer: Arc::new(tokenizer),
+            chat: Arc::new(chat),
+            sampling,
+            defaults: Arc::default(),
+            grammars: Arc::default(),
+        }
     }
 
     /// A copy with other chat templates.
@@ -169,10 +172,17 @@ impl TextModel {
         &self,
         form: &Form,
         calls: &Form,
+        strict: &[String],
         prompt: &[u32],
     ) -> Result<Constraint, GrammarError> {
         let chat = ChatPrompt { tokens: prompt, tokenizer: &self.tokenizer };
-        self.grammars()?.constrain_either(form, calls, self.chat.call_format(), chat)
+        self.grammars()?.constrain_either(form, calls, strict, self.chat.call_format(), chat)
+    }
+
+    /// The constraint for a chat reply that is free until it begins `calls`, of which the `strict` ones match their
+    /// schemas.
+    pub fn constrain_strict_calls(&self, calls: &Form, strict: &[String]) -> Result<Constraint, GrammarError> {
+        self.grammars()?.constrain_strict_calls(calls, strict, self.chat.call_format())
     }
 
     /// The constraint for a reply to the chat `prompt` that may call only the tools with these `names`.
@@ -216,49 +226,8 @@ impl TextModel {
 
     /// The tokens of a conversation, ending where the assistant's answer begins.
     pub fn chat_prompt(&self, conversation: &Conversation) -> Result<Vec<u32>, TextError> {
-        Ok(self.tokenizer.encode_prompt(&self.render(conversation)?, false, usize::MAX)?)
+        Ok(self.tokenizer.encode_prompt(&self.render(&self.defaults.begin(conversation))?, false, usize::MAX)?)
     }
-}
-
-/// Warns about the sampling settings of `json` that are not among the `used` ones.
-fn warn_of_ignored(json: &Value, used: SamplingPreferences) {
-    for (key, is_used) in [
-        ("temperature", used.temperature.is_some()),
-        ("top_p", used.top_p.is_some()),
-        ("top_k", used.top_k.is_some()),
-        ("min_p", used.min_p.is_some()),
-        ("repetition_penalty", used.repetition_penalty.is_some()),
-    ] {
-        let value = &json[key];
-        if !is_used && !value.is_null() {
-            let cause = if value.is_number() { "it is out of range" } else { "it must be a number, without quotes" };
-            tracing::warn!("ignoring {key} = {value} in the model's generation_config.json: {cause}");
-        }
-    }
-}
-
-/// Reads the sampling defaults of `generation_config.json`. A value outside its range is ignored, since it would fail
-/// every request. `do_sample: false` means greedy, whatever the temperature.
-fn preferences(json: &Value) -> SamplingPreferences {
-    let number = |name: &str| json.get(name).and_then(Value::as_f64).map(|number| number as f32);
-    let all = SamplingPreferences {
-        temperature: if json["do_sample"] == false { Some(0.0) } else { number("temperature") },
-        top_p: number("top_p"),
-        top_k: json.get("top_k").and_then(Value::as_u64).map(|count| count as usize),
-        min_p: number("min_p"),
-        repetition_penalty: number("repetition_penalty"),
-    };
-    // Validate each setting alone, so that a bad one does not discard the others.
-    let valid = |one: SamplingPreferences| one.over(SamplingParams::default()).validate().is_ok();
-    let none = SamplingPreferences::default();
-    let one_by_one = [
-        SamplingPreferences { temperature: all.temperature, ..none },
-        SamplingPreferences { top_p: all.top_p, ..none },
-        SamplingPreferences { top_k: all.top_k, ..none },
-        SamplingPreferences { min_p: all.min_p, ..none },
-        SamplingPreferences { repetition_penalty: all.repetition_penalty, ..none },
-    ];
-    one_by_one.into_iter().filter(|one| valid(*one)).fold(none, SamplingPreferences::or)
 }
 
 #[cfg(test)]

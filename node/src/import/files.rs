@@ -9,10 +9,11 @@ use coel_os::text;
 use coel_store::ModelDetails;
 use coel_weights::checkpoint::Checkpoint;
 use coel_weights::config::ModelSpec;
-use coel_weights::model_files::is_extra;
+use coel_weights::model_files::{MODELFILE, is_extra};
 use tracing::warn;
 
 use super::ImportError;
+use super::ollama::OllamaModel;
 use crate::catalog::registry::ExtraFiles;
 
 /// The files that describe a model, by name.
@@ -44,6 +45,14 @@ pub(super) fn read_files(checkpoint: &Checkpoint) -> Result<Files, ImportError> 
     Ok(files)
 }
 
+/// Like [`read_files`], with the Modelfile of a checkpoint from Ollama's store.
+pub(super) fn read_local_files(checkpoint: &Checkpoint, ollama: Option<&OllamaModel>) -> Result<Files, ImportError> {
+    let mut files = read_files(checkpoint)?;
+    let modelfile = ollama.map(OllamaModel::modelfile).transpose()?.flatten();
+    files.extend(modelfile.map(|json| (MODELFILE.to_owned(), json.into_bytes())));
+    Ok(files)
+}
+
 /// The files that the manifest lists.
 pub(super) fn hashed(files: &Files) -> impl Iterator<Item = (&String, &Vec<u8>)> {
     files.iter().filter(|(name, _)| !is_extra(name))
@@ -62,12 +71,21 @@ pub(super) fn keeping_user_template(imported: &ExtraFiles, logged: &ExtraFiles) 
     imported.iter().chain(template).map(|(name, text)| (name.clone(), text.clone())).collect()
 }
 
-/// Loads the tokenizer and renders a trial chat. A broken template is an error only for a new local folder, where the
-/// user can fix it. A model from another source can be given a template once it is registered.
+/// Loads the tokenizer and renders a trial chat. A broken template or an unapplied setting is an error only for a new
+/// local folder, where the user can fix it. A model from another source can be given a template once it is registered.
 pub(super) fn load_text(spec: &ModelSpec, files: &Files, is_new_folder: bool) -> Result<TextModel, ImportError> {
     let text = TextModel::load(spec, files)?;
+    if is_new_folder {
+        let file = "generation_config.json";
+        check_settings(&text, if files.contains_key(file) { file } else { "config.json" })?;
+    }
     match text.chat.trial_render() {
         Err(error) if is_new_folder => Err(ImportError::Template(error)),
         _ => Ok(text),
     }
+}
+
+/// Refuses a model with a setting that coel cannot apply. The user can remove that from `file`.
+pub(super) fn check_settings(text: &TextModel, file: &'static str) -> Result<(), ImportError> {
+    text.defaults.unapplied.first().map_or(Ok(()), |first| Err(ImportError::Unapplied { setting: first.clone(), file }))
 }

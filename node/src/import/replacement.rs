@@ -9,12 +9,13 @@ use coel_placement::budget::{ModelSizes, Unmet};
 use coel_placement::models::Unloadable;
 use coel_store::{BlobId, Bounds, Manifest, MeshState, ModelId, Provenance, Segment};
 use coel_weights::hub_cache;
+use coel_weights::model_files::MODELFILE;
 use coel_weights::model_files::limits::read_model_file;
 
 use super::admission::{ImportContext, KnownModel};
 use super::error::Conflict;
 use super::files::{self, Files};
-use super::identity::{Content, Identity, Registered, Relation, Tower, identify, would_overwrite};
+use super::identity::{Content, Identity, Registered, Relation, Tower, distinguishing, identify, would_overwrite};
 use super::ladder::note::is_changed_rung;
 use super::source::{canonical, default_name};
 use super::{ImportError, Importer};
@@ -247,13 +248,18 @@ impl ImportContext {
         // Extra files are updated in place, unless an alias from another source needs the old ones.
         let outdated = self.provenance.replaces.filter(|old| {
             let logged = &state.record(*old).details.files;
+            let extra = distinguishing(&extra, logged);
             self.heir(state).is_some() && !extra.is_empty() && files::keeping_user_template(&extra, logged) != *logged
         });
         // Only a command with a model's source or name may change the extra files that it has.
         let must_keep_files = |id: ModelId| {
             let record = state.record(id);
             let has_name_or_source = record.registration.name == self.called || self.is_source_of(state, id);
-            !has_name_or_source && would_overwrite(&record.details, &extra)
+            // A model that was registered without its Modelfile has the one that its name has in Ollama's store.
+            let in_store = || self.ollama.as_ref()?.sibling(&record.registration.name)?.modelfile().ok()?;
+            let modelfile = record.details.files.get(MODELFILE).cloned().or_else(in_store);
+            let has_other_modelfile = modelfile.as_ref() != extra.get(MODELFILE);
+            !has_name_or_source && (has_other_modelfile || would_overwrite(&record.details, &extra))
         };
         let relation_with_files = |id: ModelId| match self.relation(state, id) {
             _ if outdated == Some(id) => Relation::Mixed,

@@ -97,10 +97,10 @@ async fn replies_stream_by_default_and_end_with_counts_and_durations() {
 async fn options_format_and_think_reach_the_service() {
     let server = Server::start(Script::default()).await;
     let options = json!({"temperature": 0.5, "top_k": 7, "top_p": 0.25, "min_p": 0.125, "repeat_penalty": 1.5, "seed": 9,
-        "presence_penalty": 1, "num_predict": 20, "stop": ["\n"], "num_ctx": 8192, "mirostat": 0, "typical_p": 0.5, "tempo": 1});
+        "presence_penalty": 1, "num_predict": 20, "stop": ["\n"], "num_ctx": 8192, "mirostat": 0, "typical_p": 1, "tempo": 1});
     let reply =
         server.whole(OLLAMA_CHAT, chat_body(json!({"options": options, "format": "json", "think": "high"}))).await;
-    assert_eq!(reply["coel"]["ignored"], json!(["options.tempo", "options.typical_p", "options.num_ctx (no effect)"]));
+    assert_eq!(reply["coel"]["ignored"], json!(["options.tempo", "options.num_ctx (no effect)"]));
     let GenerateRequest { params, sampling, form, .. } = server.asked();
     let chosen =
         json!([sampling.temperature, sampling.top_k, sampling.top_p, sampling.min_p, sampling.repetition_penalty]);
@@ -110,6 +110,11 @@ async fn options_format_and_think_reach_the_service() {
     assert_eq!(form, Some(Form::Json(json!({"type": "object"}))));
     let variables = json!({"enable_thinking": true, "thinking": true, "reasoning_effort": "high"});
     assert_eq!(json!(server.asked_chat().variables), variables);
+    for (effort, is_on) in [("xhigh", true), ("minimal", true), ("none", false)] {
+        server.whole(OLLAMA_CHAT, chat_body(json!({"think": effort}))).await;
+        let variables = json!({"enable_thinking": is_on, "thinking": is_on, "reasoning_effort": effort});
+        assert_eq!(json!(server.asked_chat().variables), variables);
+    }
 
     let schema = json!({"type": "array", "items": {"type": "integer"}});
     let options = json!({"seed": -1, "num_predict": -2, "repeat_penalty": 1.5, "repeat_last_n": 0});
@@ -207,7 +212,8 @@ async fn a_tool_loop_loses_its_oldest_steps_and_keeps_its_task() {
         ("u1234567", "u4567"),
         ("ssuc1C23a", "ssuC23a"),
     ] {
-        server.whole(OLLAMA_CHAT, chat_body(json!({"messages": sent.chars().map(message).collect::<Value>()}))).await;
+        let messages: Value = sent.chars().map(message).collect();
+        server.whole(OLLAMA_CHAT, chat_body(json!({"messages": messages, "options": {"num_predict": 2}}))).await;
         assert_eq!(server.asked_chat().messages.into_iter().map(|message| message.content).collect::<String>(), kept);
     }
 }
@@ -307,6 +313,7 @@ async fn the_oldest_turns_are_dropped_to_leave_room_for_the_reply() {
     };
     for (turns, more, kept) in [
         (5, json!({}), "S01234"),
+        (6, json!({}), "S012345"),
         (7, json!({}), "S23456"),
         (21, json!({}), "S1617181920"),
         (6, json!({"options": {"num_predict": 1}}), "S012345"),
@@ -383,9 +390,10 @@ async fn errors_have_ollamas_shape_and_name_their_cause() {
         (OLLAMA_CHAT, chat_body(json!({"messages": picture})), 400, "`messages[0].images` is not supported"),
         (OLLAMA_CHAT, chat_body(json!({"model": "llama3"})), 404, "not found"),
         (OLLAMA_CHAT, chat_body(json!({"format": "yaml"})), 400, "`format`"),
-        (OLLAMA_CHAT, chat_body(json!({"think": "hard"})), 400, "`think`"),
+        (OLLAMA_CHAT, chat_body(json!({"think": ["high"]})), 400, "`think`"),
         (OLLAMA_CHAT, chat_body(json!({"keep_alive": "5 days"})), 400, "`keep_alive`"),
         (OLLAMA_CHAT, chat_body(json!({"options": {"top_p": "high"}})), 400, "`options.top_p`"),
+        (OLLAMA_CHAT, chat_body(json!({"options": {"typical_p": 0.5}})), 400, "`options.typical_p`"),
         (GENERATE, text_body(json!({"images": ["aGk="]})), 400, "text only"),
         (GENERATE, text_body(json!({"context": [1, 2, 3]})), 400, "`context`"),
         (GENERATE, text_body(json!({"context": [-1]})), 400, "`context`"),
