@@ -55,7 +55,7 @@ def cpu_seconds(pids: list[int]) -> float:
 def share(cores: int, count: int, priority: str) -> None:
     under = ["setsid", "taskset", "-c", ",".join(map(str, sorted(os.sched_getaffinity(0))[:cores]))]
     with cleanup() as stack:
-        flags = [] if priority in ("local", "forwarded") else ["--priority", priority]
+        flags = {"local": [], "forwarded": ["--trust-proxy"]}.get(priority, ["--priority", priority])
         nodes = [serving(stack, under, *flags) for _ in range(count)]
         for node in nodes * 4:
             threading.Thread(target=keep_busy, args=[node, priority == "forwarded"], daemon=True).start()

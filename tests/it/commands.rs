@@ -134,7 +134,8 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
     let address = taken.local_addr().unwrap().to_string();
     run(command(data, &["up", "--api", &address], "--name other")).await.refused(1, &[&address]);
     run(command(data, &["up"], "--memory 1MiB")).await.refused(1, &["--memory", "--name laptop"]);
-    assert!(std::fs::read(data.join("had-api-key")).unwrap().is_empty());
+    let remembered_key = || std::fs::read_to_string(data.join("had-api-key")).unwrap();
+    assert_eq!(remembered_key(), blake3::hash(b"hunter2").to_string());
 
     // Start the node with a closed pipe as its stderr.
     let (reader, log) = std::io::pipe().unwrap();
@@ -156,11 +157,12 @@ async fn run_creates_a_mesh_that_restarts_with_its_settings() {
     let again = run(again).await;
     assert_eq!(again.printed(), PARIS);
     assert!(again.stderr.contains("ignoring --memory 1GiB") && !again.stderr.contains("Importing"), "{again:#?}");
-    for said in ["COEL_DISK", "API is still open", "`coel restart`"] {
+    for said in ["COEL_DISK", "`coel restart`"] {
         assert!(again.stderr.contains(said), "{said}: {again:#?}");
     }
     assert!(!again.stderr.contains("COEL_NAME") && !again.stderr.contains("hunter2"), "{again:#?}");
-    assert!(!data.join("had-api-key").exists());
+    assert!(!again.stderr.contains("Warning: the running node"), "it has remembered the key: {again:#?}");
+    assert_eq!(remembered_key(), blake3::hash(b"hunter2").to_string());
     assert!(proxy.accept().is_err(), "the proxy was contacted");
 
     let other = Copy::new();
@@ -439,13 +441,18 @@ async fn restart_applies_new_flags_and_leaves_the_node_running_if_it_refuses() {
     coel_at(data, ["up", "--detach", "--memory", "300MiB"]).await.refused(0, &["ignoring", "`coel restart`"]);
     coel_at(data, ["up", "--memory", "300MiB"]).await.refused(1, &["is in use", "`coel restart`"]);
     coel_at(data, ["restart", "--kv-tokens", "0", "--api-key", "hunter2"]).await.refused(2, &["--kv-tokens"]);
-    coel_at(data, ["restart", "--memory", "300MiB"]).await.refused(1, &["pass --api-key again"]);
     assert_eq!(pid(), first);
 
-    coel_at(data, ["restart", "--memory", "300MiB", "--api-key", "hunter2"]).await.printed();
+    coel_at(data, ["restart", "--memory", "300MiB"]).await.printed();
     let status: StatusDocument = Scope::from(data).ask(ControlRequest::Status).await.unwrap();
     assert_eq!((status.name.as_str(), status.own.memory_budget_bytes), ("desk", 300 << 20));
     assert_ne!(pid(), first);
+
+    let with_other_key = ["up", "--detach", "--api-key", "other"];
+    coel_at(data, with_other_key).await.refused(0, &["requires another API key"]);
+    coel_at(data, ["restart", "--reset", "api-key"]).await.printed();
+    coel_at(data, with_other_key).await.refused(0, &["API is still open"]);
+    assert!(!data.join("had-api-key").exists());
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ async fn pair(flags: &[&str]) -> Mesh {
         NodeSpec { env: env.clone(), flags, ..sized(name, 70) }
     };
     let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
-    mesh.create(spec("a", &[])).await.unwrap();
+    mesh.create(spec("a", &["--trust-proxy"])).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
     mesh.join(vec![spec("b", flags)], &invite).await.unwrap();
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();

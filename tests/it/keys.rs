@@ -63,7 +63,7 @@ async fn every_node_accepts_a_named_key_until_it_is_removed() {
     assert!(mistaken.code == Some(1) && !mistaken.stderr.contains(&editor), "{mistaken:?}");
     let removed = coel_at(&own, ["key", "rm", "editor"]).await;
     assert!(removed.stderr.contains("On open, ") && removed.stderr.contains("placeholder"), "{removed:?}");
-    until_statuses(&mesh, &editor, [401, 401, 200]).await;
+    until_statuses(&mesh, &editor, [401; 3]).await;
 
     // Only the node that saw a use knows of it, and it still does after a restart.
     guarded(async {

@@ -116,7 +116,8 @@ async fn an_agent_starts_with_the_settings_that_are_printed() {
         }
     }
 
-    run(launch(home, &data, "claude")).await.refused(1, &["the API key is missing or wrong"]);
+    run(launch(home, &data, "claude --api-key wrong")).await.refused(1, &["the API key is missing or wrong"]);
+    run(launch(home, &data, "claude")).await.refused(7, &["ANTHROPIC_AUTH_TOKEN=coel-owner-"]);
     run(with_key("claude --model other")).await.refused(1, &["other"]);
     fs::write(data.join("coel.toml"), format!("api_key = '{KEY}'")).unwrap();
     run(launch(home, &data, "claude --model coel-tiny")).await.refused(7, &["ANTHROPIC_AUTH_TOKEN=s3cret"]);

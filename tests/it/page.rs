@@ -20,7 +20,7 @@ fn picture(name: &str) -> PathBuf {
 /// Adds `fields` to the chat's next requests, and keeps the last request in `globalThis.sent`.
 async fn add_to_requests(browser: &mut Browser, fields: Value) {
     let script = format!(
-        "globalThis.plainFetch ??= fetch; globalThis.fetch = (path, options) => plainFetch(path, path !== '/v1/chat/completions' \
+        "globalThis.plainFetch ??= fetch; globalThis.fetch = (path, options) => plainFetch(path, !path.endsWith('/v1/chat/completions') \
          ? options : {{ ...options, body: JSON.stringify(globalThis.sent = {{ ...JSON.parse(options.body), ...{fields} }}) }}); 0"
     );
     browser.value(&script).await;

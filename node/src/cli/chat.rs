@@ -29,7 +29,6 @@ use super::console::note;
 use super::print::slow_replies;
 use super::wrap::{WordWrap, terminal_columns};
 use super::{Failure, interruptible, stdin, until_ctrl_c};
-use crate::config::Flags;
 use crate::control::{ControlError, Scope, adapters};
 use crate::monitor::status::StatusDocument;
 
@@ -70,7 +69,7 @@ pub struct ChatArgs {
     stdin: bool,
     /// Another node's API, to continue on if this one is lost.
     ///
-    /// The flag may be repeated. That node gets the API key. The mesh's other nodes are tried after it, if their APIs can be reached from here.
+    /// The flag may be repeated. That node gets the API key. The mesh's other nodes are tried after it, if they serve HTTPS or are on this machine's loopback.
     #[arg(long, value_name = "URL", value_parser = Node::parse)]
     fallback: Vec<Node>,
 }
@@ -119,7 +118,7 @@ pub async fn chat(scope: Scope<'_>, mut args: ChatArgs, api_key: Option<String>)
         let name = format!("node {}", status.labels().get(status.node_id).unwrap_or(&status.name));
         Node::local(name, &status.api)
     });
-    let api = ChatApi::new(api_key.or_else(|| Flags::in_file(data).ok()?.api_key))?;
+    let api = ChatApi::new(super::key::for_requests(data, api_key).await)?;
     // Refuse an embedding model before the user types a message. Other errors are left to the first request.
     if let (Some(node), Some(id)) = (&local, session.model.id.as_deref())
         && let Ok(Ok(listed)) = tokio::time::timeout(api::LISTING_TIMEOUT, api.model(node, id)).await

@@ -1,8 +1,10 @@
-//! `coel key`.
+//! `coel key`, and the key that other commands send to the API.
 
 use std::io::{self, Write};
+use std::path::Path;
 
 use clap::Subcommand;
+use coel_api::http::keys::KEY_PREFIX;
 use coel_base::text::single_line;
 use coel_store::TokenHash;
 use data_encoding::HEXLOWER;
@@ -10,7 +12,8 @@ use serde_json::json;
 
 use super::console::note;
 use super::{ClientArgs, Failure, print};
-use crate::control::keys::{KEY_PREFIX, KeyInfo, KeyListing, KeyRemoval};
+use crate::config::Flags;
+use crate::control::keys::{KeyInfo, KeyListing, KeyRemoval};
 use crate::control::{ControlRequest, Scope};
 use crate::mesh::now_ms;
 
@@ -53,6 +56,16 @@ impl Key {
             Self::Ls { client } => list(client).await,
             Self::Rm { name, client } => remove(name, client).await,
         }
+    }
+}
+
+/// The key for a request to the node on `data`: the given one, that in `coel.toml`, or else the owner's. Unlike the
+/// owner's, the first two outlast a restart.
+pub(super) async fn for_requests(data: &Path, given: Option<String>) -> Option<String> {
+    let configured = given.or_else(|| Flags::in_file(data).ok()?.api_key);
+    match configured.map(|key| key.trim().to_owned()).filter(|key| !key.is_empty()) {
+        None => Scope::from(data).ask::<Option<String>>(ControlRequest::OwnerKey).await.ok().flatten(),
+        key => key,
     }
 }
 
@@ -102,8 +115,8 @@ async fn remove(name: String, client: ClientArgs) -> Result<(), Failure> {
     }
     if !removal.open.is_empty() {
         note(format_args!(
-            "On {}, the API listens on loopback and requires no key, so it still accepts this one like any \
-             placeholder. To lock the app out there too, restart the node with --require-key.",
+            "On {}, the API refuses this key, but still serves programs on that machine with a placeholder or no key. \
+             To lock the app out there too, restart the node with --require-key.",
             names(&removal.open)
         ));
     }
@@ -121,7 +134,7 @@ fn names(members: &[String]) -> String {
 }
 
 /// No finer than the minute to which a node saves a use.
-fn roughly_ago(seconds: u64) -> String {
+pub(super) fn roughly_ago(seconds: u64) -> String {
     match seconds {
         ..60 => "just now".into(),
         60..7_200 => format!("{} min ago", seconds / 60),

@@ -149,16 +149,18 @@ enum Command {
         #[command(flatten)]
         data: DataArgs,
     },
-    /// Remove a member that is permanently down, and revoke the invites that it issued.
+    /// Remove a member that is permanently down, and revoke its invites and API keys.
+    ///
+    /// Revokes the invites that it issued or joined with, and the keys that it added. On a terminal, asks first for each key.
     Forget {
         /// Node id, name or NAME#ID, as shown by `coel status`.
         node: String,
         #[command(flatten)]
         data: DataArgs,
     },
-    /// Remove a member immediately, even if it is up, and revoke all invites.
+    /// Remove a member immediately, even if it is up, and revoke all invites and the API keys that it added.
     ///
-    /// On a terminal, asks first if that loses the last copy of some weights.
+    /// On a terminal, asks first for each key, and if that loses the last copy of some weights.
     Kick(kick::Kick),
     /// Add, list and remove the API keys that every node of the mesh accepts.
     #[command(subcommand)]
@@ -208,7 +210,7 @@ enum Command {
         chat: chat::ChatArgs,
         #[command(flatten)]
         data: DataArgs,
-        /// API key of the node, if it requires one [default: `api_key` in coel.toml].
+        /// API key to send. The node's owner needs none on its machine [default: `api_key` in coel.toml].
         #[arg(long, env = "COEL_API_KEY", value_name = "KEY", hide_env_values = true)]
         api_key: Option<String>,
     },
@@ -487,7 +489,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         }
         Command::Invite { client, uses, expires, qr, .. } => block_on(client::invite(client, uses, expires, qr)),
         Command::Leave { data } => block_on(client::leave(data)),
-        Command::Forget { node, data } => block_on(client::forget(node, data)),
+        Command::Forget { node, data } => block_on(kick::forget(node, data)),
         Command::Kick(kick) => block_on(kick.run()),
         Command::Key(key) => block_on(key.run()),
         Command::Recover { data, yes } => block_on(recover::recover(&data.dir, yes)),

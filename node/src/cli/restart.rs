@@ -47,7 +47,7 @@ impl Restart {
     }
 }
 
-/// Refuses a restart that cannot work, or that would lose something that the running node has.
+/// Refuses a restart that cannot work, or that would take the node from its service.
 fn check(startup: &Startup) -> Result<(), Failure> {
     let data = &startup.config.data;
     if !runtime::has_mesh(data) {
@@ -65,12 +65,6 @@ fn check(startup: &Startup) -> Result<(), Failure> {
              outside the service, use `coel stop` and `coel up`",
             definition.display()
         )));
-    }
-    if startup.had_api_key && !startup.has_api_key {
-        return Err(Failure::new(
-            "the node requires an API key, and would restart without one; pass --api-key again, since keys are not \
-             remembered. To open the API, use `coel stop` and `coel up`",
-        ));
     }
     Ok(())
 }

@@ -22,7 +22,7 @@ use super::detach::{self, DetachArgs, Role};
 use super::on_demand::{self, Found};
 use super::provision::{self, Goal, WantedModel};
 use super::{Failure, draft, events, interruptible, joined, telemetry};
-use crate::config::{DataArgs, FILE_NAME, Flags, NodeConfig, Settings, StartArgs, Startup, remember_has_api_key};
+use crate::config::{DataArgs, FILE_NAME, Flags, KeyRecord, NodeConfig, Settings, StartArgs, Startup};
 use crate::control::NodeFile;
 use crate::mesh::admission::invite::Invite;
 use crate::runtime::{self, Exit, Origin, RunError, Shutdown};
@@ -245,10 +245,11 @@ pub async fn with_node(
         note(format_args!("Remembered settings: {} (undo with --reset NAME or --reset all)", startup.restored));
     }
     startup.notes.iter().for_each(note);
-    for exposed in &startup.exposed_secrets {
+    for exposed in startup.exposed_secrets.iter().filter(|exposed| !exposed.close()) {
         note(format_args!("Warning: {exposed}."));
     }
-    let config = draft::load(startup.config.clone()).await?;
+    let mut config = draft::load(startup.config.clone()).await?;
+    config.is_closed_while_alone = lifetime == Lifetime::Command && startup.listen_is_default;
     let shutdown = Shutdown { on_interrupt: lifetime == Lifetime::UntilStopped, ..Shutdown::default() };
     let stop = shutdown.requested.clone();
     let (listening, on_listening) = oneshot::channel();
@@ -285,8 +286,8 @@ async fn run_node(
     listening: oneshot::Sender<()>,
 ) -> Result<(), Failure> {
     let data = &startup.config.data;
-    let remember = |settings: &Settings, has_api_key: bool| {
-        if let Err(error) = settings.write(data).and(remember_has_api_key(data, has_api_key)) {
+    let remember = |settings: &Settings, key: KeyRecord| {
+        if let Err(error) = settings.write(data).and(key.write(data)) {
             warn!(%error, "cannot save the settings; pass them again at the next start");
         }
     };
@@ -294,7 +295,7 @@ async fn run_node(
     let creates = matches!(origin, Origin::New);
     let mut started = None;
     let outcome = runtime::run_until(config, origin, shutdown, |file, limits| {
-        remember(&startup.next, startup.has_api_key);
+        remember(&startup.next, startup.next_key);
         started = Some(Instant::now());
         if creates {
             note(format_args!("Created a mesh in {}; `coel invite` lets other machines join it.", data.display()));
@@ -305,7 +306,9 @@ async fn run_node(
     .await;
     // Do not roll back a first start: that would restore the defaults, which may exceed the requested budgets.
     if outcome.is_err() && is_restart && started.is_some_and(|at| at.elapsed() < STARTUP_PERIOD) {
-        remember(&startup.previous, startup.had_api_key);
+        // A failure must not open the API.
+        let key = if startup.previous_key == KeyRecord::Open { startup.next_key } else { startup.previous_key };
+        remember(&startup.previous, key);
     }
     match outcome? {
         Exit::Stopped => {

@@ -136,7 +136,7 @@ pub(crate) struct Flags {
     #[arg(value_parser = keys::socket_address)]
     #[serde(deserialize_with = "keys::api")]
     pub api: Option<SocketAddr>,
-    /// Key that clients must send as `Authorization: Bearer KEY`. It is not remembered; set `api_key` in coel.toml to keep it.
+    /// Key that clients must send as `Authorization: Bearer KEY`. It applies to later starts too, until `--reset api-key`.
     #[arg(long, env = "COEL_API_KEY", value_name = "KEY", hide_env_values = true, help_heading = API)]
     pub api_key: Option<String>,
     /// Refuse requests without a valid key, even if the node has no --api-key. Clients then need one from `coel key add`.
@@ -145,6 +145,12 @@ pub(crate) struct Flags {
     #[arg(default_value_t = false)]
     #[serde(deserialize_with = "keys::switch")]
     pub require_key: bool,
+    /// Serve requests that a reverse proxy forwards like those of this machine, because the proxy has its own login.
+    #[arg(long, env = "COEL_TRUST_PROXY", value_name = "BOOL", help_heading = API, hide_possible_values = true)]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(default_value_t = false)]
+    #[serde(deserialize_with = "keys::switch")]
+    pub trust_proxy: bool,
     /// Serve HTTPS with this certificate chain in PEM format. Plain HTTP is then served only to this machine.
     #[arg(long, env = "COEL_TLS_CERT", value_name = "FILE", help_heading = API)]
     #[arg(aliases = ["ssl-cert-file", "ssl-certfile"])]
@@ -299,7 +305,7 @@ pub(super) const EVERY_FLAG: &str = "--name laptop --listen /ip4/127.0.0.1/tcp/0
      --disk 101MiB --store-only=false --kv-tokens 99 --kv q8 --precision q8.. --trunk ..q8 --device cuda:1,cuda:0 \
      --priority normal --gate-bias 0.5,1 --quality int8 --shed false --executor burn --standby false \
      --predictor off --api-pull --threads 3 --cache-disk 0 --auto-paging false --check-token-ids false \
-     --fuse 0.98 --prune auto --gate-kl 0 --train-memory 0 --speculate false --draft org/name \
+     --fuse 0.98 --prune auto --gate-kl 0 --train-memory 0 --speculate false --draft org/name --trust-proxy \
      --require-key --tls-cert /a/cert.pem --tls-key /a/key.pem --keep-reasoning false --share-matmuls false";
 
 impl Flags {
@@ -331,6 +337,7 @@ impl Flags {
             api: self.api.or(below.api),
             api_key: self.api_key.or(below.api_key),
             require_key: self.require_key || below.require_key,
+            trust_proxy: self.trust_proxy || below.trust_proxy,
             tls_cert: self.tls_cert.or(below.tls_cert),
             tls_key: self.tls_key.or(below.tls_key),
             api_name: or(self.api_name, below.api_name),

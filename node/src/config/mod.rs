@@ -2,6 +2,7 @@
 //!
 //! Later layers override earlier ones: defaults, remembered settings, `coel.toml` in the data folder, `COEL_*`, flags.
 
+mod api_key;
 pub(crate) mod devices;
 pub(crate) mod flags;
 mod folder;
@@ -18,6 +19,7 @@ pub mod toml_file;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+pub(crate) use api_key::{KeyRecord, OWNER_KEY};
 use clap::Args;
 use clap::builder::{OsStr, Resettable};
 use coel_api::http::{self, Auth, Cors};
@@ -39,7 +41,7 @@ use coel_weights::input::{fault, text};
 pub(crate) use devices::{check_vram, parse_devices};
 pub(crate) use flags::Flags;
 use invalid::InvalidSetting;
-pub(crate) use remembered::{Settings, remember_has_api_key};
+pub(crate) use remembered::Settings;
 use serde::Deserialize;
 pub(crate) use startup::{StartArgs, Startup};
 pub(crate) use tls::TlsFiles;
@@ -112,7 +114,7 @@ pub struct NodeConfig {
     pub api: SocketAddr,
     /// Authentication, CORS and strictness of the HTTP API.
     pub http: http::Options,
-    /// Whether the API refuses requests without a valid key: the node has its own, or `--require-key`.
+    /// Whether the API refuses requests without a valid key, even from this machine.
     pub requires_key: bool,
     /// The certificate for HTTPS.
     pub tls: Option<TlsFiles>,
@@ -147,6 +149,8 @@ pub struct NodeConfig {
     pub name: String,
     /// Whether to look for peers on the LAN.
     pub mdns: bool,
+    /// Whether the sole member of a mesh stays off the network until it has an invite.
+    pub is_closed_while_alone: bool,
     /// Whether the node relays traffic for members that cannot reach one another.
     pub relay: bool,
     /// The smallest change in load that is gossiped, on a scale of 1 to 255.
@@ -220,6 +224,7 @@ impl Flags {
         }
         args.check_api(api)?;
         let requires_key = args.requires_key();
+        let auth = Auth::new(args.api_key.as_deref(), &args.api_name).trusting_proxy(args.trust_proxy);
         let engine = args.engine();
         let speculates = args.speculate.unwrap_or(true);
         let config = NodeConfig {
@@ -227,7 +232,7 @@ impl Flags {
             announce: args.announce,
             api,
             http: http::Options {
-                auth: Auth::new(args.api_key.as_deref(), &args.api_name),
+                auth: auth.with_owner_key(&OWNER_KEY),
                 strict: args.strict_api,
                 cors: Cors::new(&args.cors)?,
             },
@@ -276,6 +281,7 @@ impl Flags {
             quality: args.quality.unwrap_or_default(),
             name: args.name.unwrap_or_else(system::host_name),
             mdns: args.mdns.unwrap_or(true),
+            is_closed_while_alone: false,
             relay: args.relay.unwrap_or(true),
             load_threshold: args.load_threshold.unwrap_or(Policy::default().threshold),
             data,

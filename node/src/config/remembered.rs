@@ -19,8 +19,6 @@ use serde::{Deserialize, Serialize};
 use super::{ConfigError, Flags};
 
 const FILE_NAME: &str = "settings.json";
-/// An empty file that exists if the last start had an API key. It is separate because `settings.json` holds only flags.
-const KEY_MARKER: &str = "had-api-key";
 const SECRETS: [&str; 1] = ["api_key"];
 
 /// Values of flags, by their key in `coel.toml`.
@@ -43,20 +41,6 @@ pub(super) fn keys() -> Vec<String> {
 /// The flag for a key, such as `--kv-tokens` for `kv_tokens`.
 pub(super) fn flag(key: &str) -> String {
     format!("--{}", key.replace('_', "-"))
-}
-
-/// Whether the last start on `data` had an API key.
-pub(super) fn had_api_key(data: &Path) -> bool {
-    data.join(KEY_MARKER).exists()
-}
-
-/// Records whether a start has an API key, but nothing about the key.
-pub(crate) fn remember_has_api_key(data: &Path, has_api_key: bool) -> io::Result<()> {
-    match (had_api_key(data), has_api_key) {
-        (false, true) => replace_file(&data.join(KEY_MARKER), b""),
-        (true, false) => std::fs::remove_file(data.join(KEY_MARKER)),
-        _ => Ok(()),
-    }
 }
 
 impl Settings {

@@ -1,8 +1,9 @@
 //! Combines the layers of a node's configuration. Highest first: flags, `COEL_*`, `coel.toml`, remembered settings,
 //! defaults.
 //!
-//! Invariants: only flags and variables are remembered, so a key deleted from `coel.toml` stays deleted; and a
-//! remembered value is dropped if it conflicts with a higher layer. Nothing is written here.
+//! Invariants: only flags and variables are remembered, so a key deleted from `coel.toml` stays deleted; a remembered
+//! value is dropped if it conflicts with a higher layer; and a node that required an API key does so until the user
+//! resets that. Nothing is written here.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
@@ -10,21 +11,24 @@ use std::path::Path;
 use anyhow::anyhow;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use coel_api::http::keys::is_named;
 use coel_model::nn::wire_costs::WireSetting;
 use coel_model::serve::device_name::Device;
 use coel_placement::size::Rate;
 use coel_placement::size::number::unquote;
 
 use super::invalid::InvalidSetting;
-use super::remembered::{Settings, flag, had_api_key, keys};
+use super::remembered::{Settings, flag, keys};
 use super::secrets::ExposedSecret;
 use super::toml_file::Document;
-use super::{ConfigError, FILE_NAME, File, Flags, NodeConfig, PEER_PORT, data_folder, default_listen};
+use super::{ConfigError, FILE_NAME, File, Flags, KeyRecord, NodeConfig, PEER_PORT, data_folder, default_listen};
 
 /// The value of `--reset` that stands for every setting.
 const ALL: &str = "all";
-/// These settings widen access to the API. They are not remembered if the key that guards it is not remembered.
-const GUARDED: [&str; 3] = ["cors", "api_name", "api_pull"];
+/// The value of `--reset` that forgets the [`KeyRecord`].
+const API_KEY: &str = "api_key";
+/// These settings widen access to the API. They are forgotten with the key that guards it.
+const GUARDED: [&str; 4] = ["cors", "api_name", "api_pull", "trust_proxy"];
 
 /// A command's [`Flags`] and its `--reset`.
 #[derive(Debug, Clone)]
@@ -50,18 +54,18 @@ pub(crate) struct Startup {
     /// Messages for the user about this start, such as remembered settings that were dropped.
     pub notes: Vec<String>,
     pub exposed_secrets: Vec<ExposedSecret>,
-    /// Whether the last start required an API key.
-    pub had_api_key: bool,
-    /// Whether this start requires an API key.
-    pub has_api_key: bool,
+    /// What the last start remembered of its key.
+    pub previous_key: KeyRecord,
+    /// What this start remembers of its key.
+    pub next_key: KeyRecord,
     api_is_default: bool,
-    listen_is_default: bool,
+    pub listen_is_default: bool,
 }
 
 impl Args for StartArgs {
     fn augment_args(command: Command) -> Command {
         let help = "Forget remembered settings: flag names such as `memory,store-only`, or `all`";
-        let details = "A node remembers the flags and COEL_* variables of its last successful starts, except the API key. \
+        let details = "A node remembers the flags and COEL_* variables of its last successful starts, the API key as a hash. \
                        Flags, variables and coel.toml override remembered values.";
         let reset = Arg::new("reset").long("reset").env("COEL_RESET").value_name("NAME").value_delimiter(',');
         let reset = reset.action(ArgAction::Append).value_parser(reset_key).help_heading(super::flags::NODE);
@@ -91,7 +95,8 @@ impl FromArgMatches for StartArgs {
 
 fn reset_key(name: &str) -> anyhow::Result<String> {
     let key = name.trim_start_matches('-').replace('-', "_");
-    let keys = keys();
+    let mut keys = keys();
+    keys.push(API_KEY.into());
     if key == ALL || keys.contains(&key) {
         Ok(key)
     } else {
@@ -108,9 +113,8 @@ impl StartArgs {
             ignored.push(self.flags.to_string());
         }
         let Ok(running) = Settings::read(data) else { return ignored };
-        // The node may run with these settings although it has not remembered them.
-        let is_unknown = |key: &str| key == "split" || (GUARDED.contains(&key) && had_api_key(data));
-        let variables = self.given.clone().without(|key| self.flags.has(key) || is_unknown(key));
+        // The node may run with `split` although it has not remembered it.
+        let variables = self.given.clone().without(|key| self.flags.has(key) || key == "split");
         for key in variables.keys_differing_from(&running) {
             ignored.push(format!("COEL_{}", key.to_ascii_uppercase()));
         }
@@ -123,7 +127,10 @@ impl StartArgs {
         let data = data_folder(data)?;
         let path = data.join(FILE_NAME);
         let File { args: file, keys: file_keys, document } = File::read(&path)?;
-        let api_key_is_forgotten = args.api_key.is_some() && file.api_key.is_none();
+        // A named key in a flag or a variable is a client's, so it does not displace the node's own.
+        let is_own = |key: &String| !is_named(key.as_bytes());
+        let given_key = args.api_key.clone().filter(is_own);
+        let is_key_in_file = given_key.is_none() && file.api_key.as_ref().is_some_and(is_own);
         let secret_in_file = file.api_key.as_ref().map(|_| "an API key").or(file.invite.as_ref().map(|_| "an invite"));
         let explicit = Flags {
             // Merge the switches here, because `over` cannot distinguish an explicit `false` from an unset flag.
@@ -131,6 +138,8 @@ impl StartArgs {
             strict_api: if given.has("strict_api") { args.strict_api } else { file.strict_api },
             require_key: if given.has("require_key") { args.require_key } else { file.require_key },
             api_pull: if given.has("api_pull") { args.api_pull } else { file.api_pull },
+            trust_proxy: if given.has("trust_proxy") { args.trust_proxy } else { file.trust_proxy },
+            api_key: given_key.or_else(|| file.api_key.clone()).or_else(|| args.api_key.clone()),
             ..args.over(file)
         };
 
@@ -150,27 +159,38 @@ impl StartArgs {
         };
         let mut notes: Vec<_> = conflicts.iter().map(dropped).collect();
 
+        let previous_key = KeyRecord::read(&data);
+        let sets_require_key = given.has("require_key") || is_in_file("require_key");
+        let waives_key = is_reset("require_key") || (sets_require_key && !explicit.require_key);
+        let kept_key = match previous_key {
+            _ if is_reset(API_KEY) => KeyRecord::Open,
+            KeyRecord::Required(None) if waives_key => KeyRecord::Open,
+            kept => kept,
+        };
+        let asks_for_key = explicit.requires_key() || restored.parse(&data)?.require_key;
+        let requires_key = asks_for_key || kept_key != KeyRecord::Open;
+        let opens = previous_key != KeyRecord::Open && !requires_key;
+        let restored = restored.without(|key| opens && GUARDED.contains(&key));
+
         let mut args = explicit.over(restored.parse(&data)?);
+        args.require_key = requires_key;
         if let Some(api) = args.api
             && restored.has("api")
             && args.check_api(api).is_err()
         {
             args.api = Some(SocketAddr::from((Ipv4Addr::LOCALHOST, api.port())));
             notes.push(format!(
-                "The remembered --api {api} needs an API key, and keys are not remembered: serving on 127.0.0.1 only. \
-                 Pass --api-key or --require-key, or set `api_key` in {}.",
-                data.join(FILE_NAME).display()
+                "The remembered --api {api} needs an API key: serving on 127.0.0.1 only. Pass --api-key or --require-key."
             ));
         }
-        let had_api_key = had_api_key(&data);
-        let has_api_key = args.requires_key();
-        if had_api_key && !has_api_key {
-            notes.push(format!(
-                "Warning: the last start had an API key and this one has none, so any program on this machine can \
-                 use the API. Keys are not remembered; to keep one, set `api_key` in {} and restart the node.",
-                path.display()
-            ));
-        }
+        let key_note = if opens {
+            Some("Warning: the node no longer requires an API key, so any program on this machine can use the API.")
+        } else if args.api_key.as_ref().is_some_and(|key| !is_own(key)) {
+            Some("The API key is a named one, so it is not the node's own. The node requires a key from now on.")
+        } else {
+            (requires_key && !asks_for_key).then_some("The node still requires an API key (undo with --reset api-key).")
+        };
+        notes.extend(key_note.map(str::to_owned));
         let kl_budget = wire_setting(&given, &document, &restored).and_then(WireSetting::budget);
         // Show the limit in both megabytes and megabits, because users write `mb/s` for either.
         if let Some(Rate(bytes)) = args.upload_limit {
@@ -185,23 +205,27 @@ impl StartArgs {
             let message = document.at_key(key, &invalid.to_string()).to_string();
             ConfigError::File { path: path.clone(), message }
         };
-        let is_guard_forgotten = api_key_is_forgotten && !args.require_key;
-        let loses_its_guard = |key: &str| is_guard_forgotten && GUARDED.contains(&key);
         let in_file = secret_in_file.and_then(|secret| ExposedSecret::find(&path, secret));
         let tls_key = args.tls_key.as_deref().and_then(|key| ExposedSecret::find(key, "the private key for HTTPS"));
+        let (api_is_default, listen_is_default) = (args.api.is_none(), args.listen.is_empty());
+        let mut config = NodeConfig { kl_budget, ..args.check(data).map_err(locate)? };
+        if let (KeyRecord::Required(Some(hash)), None) = (kept_key, config.http.auth.key_hash()) {
+            config.http.auth = config.http.auth.with_key_hash(hash);
+        }
+        let remembered_hash = config.http.auth.key_hash().filter(|_| !is_key_in_file);
         Ok(Startup {
-            api_is_default: args.api.is_none(),
-            listen_is_default: args.listen.is_empty(),
-            config: NodeConfig { kl_budget, ..args.check(data).map_err(locate)? },
+            api_is_default,
+            listen_is_default,
+            config,
             // Do not remember `split`: the mesh's log stores it, and restoring an old value would undo a later change
             // made on another node.
-            next: given.without(|key| loses_its_guard(key) || key == "split").over(restored.clone()),
+            next: given.without(|key| key == "split").over(restored.clone()),
             previous,
             restored,
             notes,
             exposed_secrets: in_file.into_iter().chain(tls_key).collect(),
-            had_api_key,
-            has_api_key,
+            previous_key,
+            next_key: if requires_key { KeyRecord::Required(remembered_hash) } else { KeyRecord::Open },
         })
     }
 }
@@ -280,7 +304,14 @@ mod tests {
         fn start(&self, flags: &str) -> Startup {
             let startup = self.resolve(flags).unwrap();
             startup.next.write(self.0.path()).unwrap();
+            startup.next_key.write(self.0.path()).unwrap();
             startup
+        }
+
+        /// Whether a start requires a key, and the hash of the node's own.
+        fn key_after(&self, flags: &str) -> (bool, Option<blake3::Hash>) {
+            let config = self.start(flags).config;
+            (config.requires_key, config.http.auth.key_hash())
         }
     }
 
@@ -427,12 +458,50 @@ mod tests {
     fn a_public_address_falls_back_to_loopback_without_its_key() {
         let folder = Folder::new();
         folder.start("--api 0.0.0.0:8000 --api-key hunter2");
-        assert!(!std::fs::read_to_string(folder.0.path().join("settings.json")).unwrap().contains("hunter2"));
-        let startup = folder.start("");
+        for file in ["settings.json", "had-api-key"] {
+            assert!(!std::fs::read_to_string(folder.0.path().join(file)).unwrap().contains("hunter2"));
+        }
+        assert_eq!(folder.start("").config.api.to_string(), "0.0.0.0:8000");
+        let startup = folder.start("--reset api-key");
         assert_eq!(startup.config.api.to_string(), "127.0.0.1:8000");
         assert!(startup.notes[0].contains("--api-key"), "{:?}", startup.notes);
         assert_eq!(folder.start("--api-key hunter2").config.api.to_string(), "0.0.0.0:8000");
-        assert!(folder.resolve("--api 0.0.0.0:8000").unwrap_err().contains("--api-key"));
+        assert!(folder.resolve("--api 0.0.0.0:8000 --reset api-key").unwrap_err().contains("--api-key"));
+    }
+
+    #[test]
+    fn a_key_is_required_until_that_is_reset() {
+        let own = |key: &str| (true, Some(blake3::hash(key.as_bytes())));
+        let (open, only_named) = ((false, None), (true, None));
+        let folder = Folder::new();
+        for (flags, expected) in [
+            ("", open),
+            ("--api-key first", own("first")),
+            ("", own("first")),
+            ("--api-key second", own("second")),
+            ("--api-key sk-coel-app", own("second")),
+            ("--require-key=false", own("second")),
+            ("--reset api-key", open),
+            ("", open),
+            ("--api-key sk-coel-app", only_named),
+            ("", only_named),
+            ("--reset all", open),
+            ("--require-key", only_named),
+            ("--reset api-key", only_named),
+            ("--reset require-key", open),
+            ("--require-key", only_named),
+            ("--require-key=false", open),
+        ] {
+            assert_eq!(folder.key_after(flags), expected, "{flags}");
+        }
+        folder.write(FILE_NAME, "api_key = 'filed'");
+        assert_eq!(folder.key_after("--api-key sk-coel-app"), own("filed"));
+        folder.write(FILE_NAME, "");
+        assert_eq!(folder.key_after(""), only_named, "a deleted key stays deleted");
+        for record in ["", "damaged"] {
+            folder.write("had-api-key", record);
+            assert_eq!(folder.key_after(""), only_named, "{record}");
+        }
     }
 
     #[test]
@@ -444,7 +513,7 @@ mod tests {
             (config.api.to_string().as_str(), config.requires_key, config.api_pull),
             ("0.0.0.0:8000", true, true)
         );
-        let config = folder.start("--require-key=false").config;
+        let config = folder.start("--require-key=false --reset api-key").config;
         assert_eq!((config.api.to_string().as_str(), config.requires_key), ("127.0.0.1:8000", false));
     }
 
@@ -481,16 +550,20 @@ mod tests {
             let said: String = folder.start("").exposed_secrets.iter().map(ToString::to_string).collect();
             assert!(said.contains(expected) && said.is_empty() == expected.is_empty(), "{text}: {said}");
             assert!(!said.contains("hunter2"));
+            assert!(folder.start("").exposed_secrets.iter().all(ExposedSecret::close));
+            assert!(folder.start("").exposed_secrets.is_empty(), "{text}");
         }
     }
 
     #[test]
-    fn api_access_settings_are_not_remembered_without_the_key() {
+    fn api_access_settings_are_forgotten_with_the_key() {
         let folder = Folder::new();
-        let flags = "--api-key hunter2 --cors http://a.test --api-name a.test --api-pull";
-        assert!(folder.start(flags).next.is_empty());
-        folder.write(FILE_NAME, "api_key = 'hunter2'");
-        assert!(folder.start(flags).next.has("cors"));
+        let flags = "--api-name a.test --api-pull --cors http://a.test --trust-proxy";
+        let given = folder.start(&format!("--api-key hunter2 {flags}")).next;
+        assert!(GUARDED.iter().all(|key| given.has(key)) && folder.start("").next == given);
+        assert!(folder.start("--reset api-key").next.is_empty());
+        folder.start(flags);
+        assert_eq!(folder.start("").next, given);
     }
 
     #[test]

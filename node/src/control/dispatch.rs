@@ -4,7 +4,6 @@
 
 use anyhow::{Context, bail};
 use coel_cloud::Environment;
-use futures::TryFutureExt;
 use serde_json::Value;
 
 use super::adapters::AdapterCommands;
@@ -16,6 +15,7 @@ use super::request::{ControlRequest, RequestLine};
 use super::{Conversation, Reply, adapters, adding, cache, history, invites, keys, losses, plan, settings};
 use crate::import::recognition::registered_as;
 use crate::import::restore::brought;
+use crate::mesh::keys::MeshKeys;
 use crate::mesh::prompt_cache::Caches;
 use crate::mesh::{ModelView, now_ms};
 use crate::monitor::dashboard::stats::clock_offsets;
@@ -40,8 +40,8 @@ impl Precondition {
     fn of(request: &ControlRequest) -> Self {
         use ControlRequest::*;
         match request {
-            Status | Clocks | Stop => Self::None,
-            History { .. } | Invites | KickPreview { .. } | Plan(_) | Train => Self::Synced,
+            Status | Clocks | Stop | OwnerKey => Self::None,
+            History { .. } | Invites | KickPreview { .. } | ForgetPreview { .. } | Plan(_) | Train => Self::Synced,
             KeyAdd { .. } | KeyList | KeyRemove { .. } | CacheList | CacheClear => Self::Synced,
             Settings | Replicas { .. } | AutoReplicas | Freeze { .. } | Context { .. } => Self::Synced,
             AdapterList { .. } | AdapterModel | AdapterResolve { .. } | AdapterDownload { .. } => Self::Synced,
@@ -137,15 +137,19 @@ impl Target {
             Invite { uses, ttl_s } => json(&invites::issue(view, uses, ttl_s).await?),
             Invites => json(&invites::list(&view.mesh(), now_ms())),
             Revoke { invite } => json(&invites::revoke(view, &invite).await?),
-            Forget { node: name } => with_losses(client, node, &name, commands::forget(view, &name)).await,
-            Kick { node: name } => {
-                with_losses(client, node, &name, commands::kick(view, &name).map_ok(|()| Vec::new())).await
+            Forget { node: name, keep_keys } => {
+                with_losses(client, node, &name, commands::forget(view, &name, &keep_keys)).await
             }
+            Kick { node: name, keep_keys } => {
+                with_losses(client, node, &name, commands::kick(view, &name, &keep_keys)).await
+            }
+            ForgetPreview { node: name } => json(&losses::preview_forget(view, &name)?),
             KickPreview { node: name } => json(&losses::preview(&node.importer, &name).await?),
 
             KeyAdd { name, hash, inference_only } => json(&keys::add(view, name, hash, inference_only).await?),
             KeyList => json(&keys::list(view).await),
             KeyRemove { name } => json(&keys::remove(view, &name).await?),
+            OwnerKey => json(&MeshKeys::new(view.clone()).owner_key()),
 
             CacheList => json(&cache::list(self.caches()).await),
             CacheClear => json(&cache::clear(self.caches()).await),

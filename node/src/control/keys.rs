@@ -2,16 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{anyhow, bail};
-use coel_store::{Access, ApiKey, NodeId, TokenHash, Update};
+use anyhow::{Context, anyhow, bail};
+use coel_api::http::keys::KEY_PREFIX;
+use coel_store::{Access, ApiKey, NodeId, Peer, TokenHash, Update};
 use serde::{Deserialize, Serialize};
 
 use super::commands::check_quorum;
 use crate::mesh::keys::{KeyReport, MeshKeys};
 use crate::mesh::{MeshView, now_ms};
-
-/// The start of every key, by which people and secret scanners recognize one.
-pub(crate) const KEY_PREFIX: &str = "sk-coel-";
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct KeyListing {
@@ -90,6 +88,31 @@ pub(super) async fn remove(view: &MeshView, name: &str) -> anyhow::Result<KeyRem
     let is_open = |node: &NodeId| reports.get(node).is_some_and(|report| !report.requires_key);
     let is_pending = |node: &NodeId| reports.get(node).is_none_or(|report| report.last_used_ms.contains_key(&key.hash));
     Ok(KeyRemoval { open: members(view, is_open), pending: members(view, is_pending) })
+}
+
+/// The names of the keys with this recorded issuer, or with none.
+pub(super) fn issued_by(access: &Access, issuer: Option<&Peer>) -> Vec<String> {
+    let keys = access.keys.iter().filter(|(_, key)| access.key_issuers.get(&key.hash) == issuer);
+    keys.map(|(name, _)| name.clone()).collect()
+}
+
+/// Removes the keys that a removed machine has added, except those named in `keep`. Returns notes.
+pub(super) async fn revoke_issued(view: &MeshView, issuer: &Peer, keep: &[String]) -> anyhow::Result<Vec<String>> {
+    let access = view.mesh().access.clone();
+    let (kept, revoked): (Vec<_>, Vec<_>) =
+        issued_by(&access, Some(issuer)).into_iter().partition(|name| keep.contains(name));
+    for (done, name) in revoked.iter().enumerate() {
+        commit(view, Update::RemoveKey(access.keys[name].hash)).await.with_context(|| {
+            format!("the node was removed, but still needs `coel key rm NAME` for {}", revoked[done..].join(", "))
+        })?;
+    }
+    let notes = [
+        ("revoked the API keys that it added", revoked),
+        ("kept these API keys that it added", kept),
+        ("API keys without a recorded issuer stay valid until `coel key rm NAME`", issued_by(&access, None)),
+    ];
+    let notes = notes.into_iter().filter(|(_, names)| !names.is_empty());
+    Ok(notes.map(|(what, names)| format!("{what}: {}.", names.join(", "))).collect())
 }
 
 /// The labels of the members that are `chosen`.

@@ -54,12 +54,22 @@ pub enum ControlRequest {
     Invites,
     /// Revokes an invite, given its id or its text.
     Revoke { invite: String },
-    /// Removes a member that is down, and revokes the invites that it issued.
-    Forget { node: String },
-    /// Removes a member even if it is up, and revokes all invites.
-    Kick { node: String },
-    /// Returns a [`KickPreview`](super::losses::KickPreview), and changes nothing.
+    /// Removes a member that is down. Revokes the invites that it issued or joined with, and the API keys that it added.
+    Forget {
+        node: String,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        keep_keys: Vec<String>,
+    },
+    /// Removes a member even if it is up. Revokes all invites, and the API keys that it added.
+    Kick {
+        node: String,
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        keep_keys: Vec<String>,
+    },
+    /// Returns a [`RemovalPreview`](super::losses::RemovalPreview), and changes nothing.
     KickPreview { node: String },
+    /// Likewise, without the losses of weights.
+    ForgetPreview { node: String },
 
     /// Adds an API key. Its text never reaches the node.
     KeyAdd { name: String, hash: TokenHash, inference_only: bool },
@@ -67,6 +77,8 @@ pub enum ControlRequest {
     KeyList,
     /// Returns a [`KeyRemoval`](super::keys::KeyRemoval).
     KeyRemove { name: String },
+    /// Returns a key that the API accepts from this machine, if it requires one.
+    OwnerKey,
 
     /// Returns a [`CacheListing`](super::cache::CacheListing).
     CacheList,

@@ -1,7 +1,8 @@
 //! The mesh's named API keys as one node sees them: looks them up in the log, and keeps the time of their last use.
 //!
-//! Invariant: a use never enters the log, so a request needs no quorum and causes no traffic. Each node keeps the times
-//! of its own requests, and a command asks all members for theirs.
+//! Invariant: a use never enters the log, so a request needs no quorum and causes no traffic, except that the first one
+//! after a start brings the log up to date. Each node keeps the times of its own requests, and a command asks all members
+//! for theirs.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,13 +14,15 @@ use coel_api::http::keys::{KeyScope, NamedKeys};
 use coel_base::system::run_blocking;
 use coel_gossip::{Incoming, Protocol};
 use coel_os::sync::lock;
-use coel_store::{Access, KEYS_MAX, MeshState, NodeId, TokenHash, cbor, replace_file};
+use coel_store::{Access, KEYS_MAX, MeshState, NodeId, TokenHash, Update, cbor, replace_file};
+use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, OnceCell, watch};
 use tracing::warn;
 
 use super::rpc::fan_out;
 use super::{MeshView, now_ms};
+use crate::config::OWNER_KEY;
 use crate::util::beat;
 
 /// A request is empty, and the reply is a [`KeyReport`].
@@ -40,6 +43,8 @@ pub(crate) struct KeyUses {
     requires_key: bool,
     last_ms: Mutex<LastUses>,
     unsaved: Notify,
+    /// Set once the log has caught up since the start, or has failed to.
+    caught_up: OnceCell<()>,
 }
 
 impl KeyUses {
@@ -47,7 +52,7 @@ impl KeyUses {
     pub fn load(data: &Path, requires_key: bool) -> Self {
         let bytes = std::fs::read(data.join(USES_FILE)).unwrap_or_default();
         let last_ms = Mutex::new(serde_json::from_slice(&bytes).unwrap_or_default());
-        Self { requires_key, last_ms, unsaved: Notify::new() }
+        Self { requires_key, last_ms, ..Self::default() }
     }
 }
 
@@ -74,6 +79,11 @@ impl MeshKeys {
 
     pub fn access(&self) -> Arc<Access> {
         self.state.borrow().access.clone()
+    }
+
+    /// The key for the owner's commands, if they need one.
+    pub fn owner_key(&self) -> Option<String> {
+        self.view.key_uses().requires_key.then(|| OWNER_KEY.clone())
     }
 
     /// The reports of this node and of the members that reply.
@@ -130,5 +140,18 @@ impl NamedKeys for MeshKeys {
         let uses = self.view.key_uses();
         lock(&uses.last_ms).insert(*hash, now_ms());
         uses.unsaved.notify_one();
+    }
+
+    fn until_current(&self) -> BoxFuture<'_, ()> {
+        // A node that is cut off keeps serving, with the keys that it knows.
+        let catch_up = move || async move {
+            tokio::select! {
+                _ = self.view.commit(Update::Sync) => {}
+                () = self.view.until_fork(|fork| fork.lost_at.is_some()) => {}
+            }
+        };
+        Box::pin(async move {
+            self.view.key_uses().caught_up.get_or_init(catch_up).await;
+        })
     }
 }

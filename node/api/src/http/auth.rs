@@ -1,42 +1,77 @@
-//! API authentication: checks the API key, requires one on non-loopback addresses, and checks `Host` against an
-//! allowlist if no key is set.
+//! Decides who a caller is and what it may do ([`Auth::decide`]), and which addresses may be served ([`check_bind`]).
+//! Pure.
 //!
 //! Invariants:
 //!
 //! - An address that other machines can reach is never served without a key. A client without the key sees only health
 //!   and aggregate numbers ([`Audience`]).
+//! - Removing a named key, or forwarding a request through a proxy that shows itself, never adds to a request's rights.
 //! - Keys are compared in constant time.
 //! - A blank key counts as no key everywhere, so an empty environment variable cannot expose a node.
 //! - DNS rebinding cannot reach a node that has no key, because the browser sends the attacker's name in `Host`.
 //!
-//! Only the key's hash is kept. The module does not know where the key came from, and leaves named keys to
-//! [`keys`](super::keys).
+//! Only the hashes of keys are kept.
+
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use axum::http::header::{AUTHORIZATION, HOST};
 use axum::http::{HeaderMap, StatusCode};
+use coel_store::TokenHash;
+use data_encoding::BASE64;
 
 use super::error::ApiError;
+use super::keys::{Caller, KeyScope, beyond_inference, is_named};
+use super::origin::Origin;
+use super::page;
 use crate::service::Audience;
 
-/// The access rule for requests: the API key if one is set, and otherwise an allowed name in `Host`.
+/// The routes that a key which is limited to inference cannot use. The dashboard's routes show it only numbers.
+const NOT_INFERENCE: [&str; 2] = ["/metrics", "/api/pull"];
+
+/// A node's settings for access to its API.
 #[derive(Clone, Default)]
 pub struct Auth {
     key: Option<blake3::Hash>,
-    /// Whether a request needs a key. Without `key`, only named keys are then left.
+    owner_key: Option<blake3::Hash>,
+    /// Whether a request needs a key. Without `key`, only named keys and the owner's are then left.
     requires_key: bool,
+    trusts_proxy: bool,
     /// Allowed host names besides `localhost` and IP addresses.
     names: Vec<String>,
 }
 
 impl Auth {
-    /// Requires `key`, unless it is absent or blank. Surrounding white space is trimmed, as in a header. Without a key,
-    /// requests may be addressed to `names`, `localhost` or an IP address.
+    /// Requires a key, unless `key` is absent or blank. It becomes the node's own, unless it is a named key.
+    /// Surrounding white space is trimmed, as in a header. Without a key, requests may be addressed to `names`,
+    /// `localhost` or an IP address.
     pub fn new(key: Option<&str>, names: &[String]) -> Self {
-        let key = effective(key).map(|key| blake3::hash(key.as_bytes()));
-        Self { key, requires_key: key.is_some(), names: names.to_vec() }
+        let given = effective(key).map(str::as_bytes);
+        let key = given.filter(|key| !is_named(key)).map(blake3::hash);
+        Self { key, requires_key: given.is_some(), names: names.to_vec(), ..Self::default() }
+    }
+
+    /// The hash of the node's own key.
+    pub fn key_hash(&self) -> Option<blake3::Hash> {
+        self.key
+    }
+
+    /// Makes the key with this hash the node's own, and requires a key.
+    pub fn with_key_hash(self, hash: blake3::Hash) -> Self {
+        Self { key: Some(hash), ..self.requiring_key() }
+    }
+
+    /// Also accepts `key`, but only from this machine.
+    pub fn with_owner_key(self, key: &str) -> Self {
+        Self { owner_key: Some(blake3::hash(key.as_bytes())), ..self }
+    }
+
+    /// Sets whether a forwarded request needs a key only if every request does.
+    pub fn trusting_proxy(self, trusts_proxy: bool) -> Self {
+        Self { trusts_proxy, ..self }
     }
 
     /// The same rule, but no request is served without a key, even if the node has none of its own.
@@ -44,40 +79,83 @@ impl Auth {
         Self { requires_key: true, ..self }
     }
 
-    /// Authenticates a request by its headers.
+    /// The caller of a request for `path`, and what the public routes show it. `scope_of` looks up a named key.
     ///
     /// # Errors
-    /// 401, saying whether the key was missing, malformed or wrong; 403 for a host name that is not allowed.
-    pub fn check(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        if !self.requires_key {
-            return self.check_host(headers);
+    /// 401, saying whether the key was missing, malformed or wrong; 403 for a host name that is not allowed, and for a
+    /// route outside the key's scope.
+    pub(super) fn decide(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        origin: Origin,
+        scope_of: impl Fn(&TokenHash) -> Option<KeyScope>,
+    ) -> Result<(Caller, Audience), ApiError> {
+        let stranger = (Caller::default(), Audience::Anyone);
+        if is_health(path) {
+            return Ok(stranger);
+        }
+        match self.identify(headers, origin, scope_of) {
+            Ok(caller) => match caller.scope {
+                KeyScope::Full => Ok((caller, Audience::KeyHolders)),
+                KeyScope::Inference if NOT_INFERENCE.contains(&path) => Err(beyond_inference(&format!("use {path}"))),
+                KeyScope::Inference => Ok((caller, Audience::Anyone)),
+            },
+            Err(_) if path == "/readyz" => Ok(stranger),
+            Err(_) if page::is_file(path) && self.requires_key => Ok(stranger),
+            Err(_) if page::is_file(path) => self.check_host(headers).map(|()| stranger),
+            // On a 401, a browser forgets the password of the proxy's login, and asks for it again.
+            Err(refused) if path == page::MESH && origin == Origin::Forwarded => {
+                Err(ApiError { status: StatusCode::FORBIDDEN, ..refused })
+            }
+            Err(_) if path == page::MESH && self.requires_key && !claims_key(headers) => Ok(stranger),
+            Err(refused) => Err(refused),
+        }
+    }
+
+    /// The caller, unless it may use only the public routes.
+    fn identify(
+        &self,
+        headers: &HeaderMap,
+        origin: Origin,
+        scope_of: impl Fn(&TokenHash) -> Option<KeyScope>,
+    ) -> Result<Caller, ApiError> {
+        let given = given_keys(headers);
+        let mut named = None;
+        for key in &given {
+            let hash = TokenHash::of(key);
+            match scope_of(&hash) {
+                Some(scope) => named = named.or(Some(Caller { key: Some(hash), scope })),
+                None if is_named(key) => {
+                    return Err(ApiError::unauthorized(
+                        "the API key is wrong or was removed: `coel key add` creates another",
+                    ));
+                }
+                None => {}
+            }
+        }
+        if let Some(caller) = named {
+            return Ok(caller);
         }
         // Hashes have equal length and are compared in constant time, so nothing reveals the length of the key.
-        if given_keys(headers).any(|key| Some(blake3::hash(key)) == self.key) {
-            return Ok(());
+        let has = |hash: Option<blake3::Hash>| given.iter().any(|key| Some(blake3::hash(key)) == hash);
+        if has(self.key) || (origin == Origin::Local && has(self.owner_key)) {
+            return Ok(Caller::default());
         }
-        let fault = if headers.contains_key(AUTHORIZATION) && bearer_token(headers).is_none() {
-            "the Authorization header is not of the form `Bearer KEY`: send the API key in that form"
-        } else if given_keys(headers).next().is_none() {
-            "an API key is required and none was given: send the header `Authorization: Bearer KEY`"
-        } else {
+        let fault = if !self.requires_key {
+            if origin != Origin::Forwarded || self.trusts_proxy {
+                return self.check_host(headers).map(|()| Caller::default());
+            }
+            "an API key is required, because a proxy has forwarded this request: send one from `coel key add`, or start \
+             the node with --trust-proxy if the proxy has its own login"
+        } else if !given.is_empty() {
             "the API key is wrong or was removed: send this node's own key, or one from `coel key add`"
+        } else if headers.contains_key(AUTHORIZATION) {
+            "the Authorization header is not of the form `Bearer KEY`: send the API key in that form"
+        } else {
+            "an API key is required and none was given: send the header `Authorization: Bearer KEY`"
         };
         Err(ApiError::unauthorized(fault))
-    }
-}
-
-impl Auth {
-    /// The audience of a request for a public route: [`Audience::Anyone`] if a key is required and none was given.
-    ///
-    /// # Errors
-    /// Those of [`Self::check`].
-    pub fn audience(&self, headers: &HeaderMap) -> Result<Audience, ApiError> {
-        let is_key_given = headers.contains_key(AUTHORIZATION) || headers.contains_key("x-api-key");
-        if self.requires_key && !is_key_given {
-            return Ok(Audience::Anyone);
-        }
-        self.check(headers).map(|()| Audience::KeyHolders)
     }
 
     fn check_host(&self, headers: &HeaderMap) -> Result<(), ApiError> {
@@ -98,15 +176,39 @@ impl Auth {
     }
 }
 
-/// The keys that a request carries. Anthropic's clients use `x-api-key`.
-pub(super) fn given_keys(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
-    let anthropic = headers.get("x-api-key").map(|key| key.as_bytes().trim_ascii());
-    anthropic.into_iter().chain(bearer_token(headers).map(str::as_bytes))
+fn is_health(path: &str) -> bool {
+    ["/healthz", "/health"].contains(&path)
 }
 
-fn bearer_token(headers: &HeaderMap) -> Option<&str> {
-    let (scheme, key) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
-    scheme.eq_ignore_ascii_case("bearer").then_some(key.trim())
+/// Whether the decision about a request depends on which named keys exist.
+pub(super) fn depends_on_named_keys(path: &str, headers: &HeaderMap) -> bool {
+    !is_health(path) && given_keys(headers).iter().any(|key| is_named(key))
+}
+
+/// The keys that a request carries. Anthropic's clients use `x-api-key`.
+fn given_keys(headers: &HeaderMap) -> Vec<Vec<u8>> {
+    let anthropic = headers.get("x-api-key").map(|key| key.as_bytes().trim_ascii().to_vec());
+    let bearer = credentials(headers, "bearer").map(|key| key.as_bytes().to_vec());
+    [anthropic, bearer, basic_password(headers)].into_iter().flatten().collect()
+}
+
+/// Whether the client means to send a key. A password may be meant for a proxy.
+fn claims_key(headers: &HeaderMap) -> bool {
+    match basic_password(headers) {
+        Some(password) if !is_named(&password) => headers.contains_key("x-api-key"),
+        _ => headers.contains_key("x-api-key") || headers.contains_key(AUTHORIZATION),
+    }
+}
+
+fn credentials<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
+    let (given, credentials) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    given.eq_ignore_ascii_case(scheme).then_some(credentials.trim())
+}
+
+fn basic_password(headers: &HeaderMap) -> Option<Vec<u8>> {
+    let login = BASE64.decode(credentials(headers, "basic")?.as_bytes()).ok()?;
+    let colon = login.iter().position(|byte| *byte == b':')?;
+    Some(login[colon + 1..].trim_ascii().to_vec())
 }
 
 /// The `Host` header in lower case, without its port.

@@ -1,4 +1,4 @@
-//! Named API keys: identifies the [`Caller`] of a request, and decides what it may do.
+//! Named API keys, the [`Caller`] of a request, and the [`Gate`] that admits it.
 //!
 //! Invariants: a key is looked up for every request, so its removal takes effect at once; and a named key keeps its
 //! limits and its stored responses on a node that would also serve the request without it.
@@ -8,15 +8,21 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode};
 use coel_store::TokenHash;
+use futures::future::BoxFuture;
 
-use super::auth::{Auth, given_keys};
+use super::auth::{Auth, depends_on_named_keys};
 use super::error::ApiError;
 use super::ignored::Entry;
-use super::page;
+use super::origin::Origin;
 use crate::service::Audience;
 
-/// The routes that a key which is limited to inference cannot use. The dashboard's routes show it only numbers.
-const NOT_INFERENCE: [&str; 2] = ["/metrics", "/api/pull"];
+/// The start of every named key, by which nodes, people and secret scanners recognize one.
+pub const KEY_PREFIX: &str = "sk-coel-";
+
+/// Whether `key` has the form of a named key. Such a key is valid only while the mesh has it.
+pub fn is_named(key: &[u8]) -> bool {
+    key.trim_ascii().starts_with(KEY_PREFIX.as_bytes())
+}
 
 /// The permissions of a key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -34,14 +40,19 @@ pub trait NamedKeys: Send + Sync {
 
     /// Records that a request has come with the key.
     fn note_use(&self, hash: &TokenHash);
+
+    /// Waits until [`Self::scope`] knows of the changes that were made while this node was off.
+    fn until_current(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
 }
 
 /// The client of an admitted request, which has this as an extension.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Caller {
-    /// The hash of its named key. `None` for the node's own key, and for any placeholder on a node that needs no key.
+    /// The hash of its named key. `None` for the node's own key, the owner's, and a request that needs no key.
     pub key: Option<TokenHash>,
-    scope: KeyScope,
+    pub scope: KeyScope,
 }
 
 impl Caller {
@@ -71,46 +82,26 @@ pub(super) struct Gate {
 }
 
 impl Gate {
-    /// The caller of a request for `path`, and what the public routes show it.
-    ///
-    /// # Errors
-    /// Those of [`Auth::check`], and 403 for a route outside the key's scope.
-    pub fn admit(&self, path: &str, headers: &HeaderMap) -> Result<(Caller, Audience), ApiError> {
-        if ["/healthz", "/health"].contains(&path) {
-            return Ok((Caller::default(), Audience::Anyone));
+    /// Applies [`Auth::decide`] with the present keys, and records the use of a named one.
+    pub async fn admit(&self, path: &str, headers: &HeaderMap, origin: Origin) -> Result<(Caller, Audience), ApiError> {
+        if let Some(keys) = &self.keys
+            && depends_on_named_keys(path, headers)
+        {
+            keys.until_current().await;
         }
-        let Some(caller) = self.named_caller(headers) else {
-            return Ok((Caller::default(), self.audience_without_name(path, headers)?));
-        };
-        match caller.scope {
-            KeyScope::Full => Ok((caller, Audience::KeyHolders)),
-            KeyScope::Inference if NOT_INFERENCE.contains(&path) => Err(beyond_inference(&format!("use {path}"))),
-            KeyScope::Inference => Ok((caller, Audience::Anyone)),
-        }
+        self.auth.decide(path, headers, origin, |hash| {
+            let keys = self.keys.as_ref()?;
+            keys.scope(hash).inspect(|_| keys.note_use(hash))
+        })
     }
 
     /// Whether the key of a caller that was admitted earlier still exists.
     pub fn still_admits(&self, caller: Caller) -> bool {
         caller.key.is_none_or(|hash| self.keys.as_ref().is_some_and(|keys| keys.scope(&hash).is_some()))
     }
-
-    fn named_caller(&self, headers: &HeaderMap) -> Option<Caller> {
-        let keys = self.keys.as_ref()?;
-        let (hash, scope) = given_keys(headers).map(TokenHash::of).find_map(|hash| Some((hash, keys.scope(&hash)?)))?;
-        keys.note_use(&hash);
-        Some(Caller { key: Some(hash), scope })
-    }
-
-    fn audience_without_name(&self, path: &str, headers: &HeaderMap) -> Result<Audience, ApiError> {
-        match path {
-            "/readyz" => Ok(self.auth.audience(headers).unwrap_or(Audience::Anyone)),
-            path if page::is_open(path) => self.auth.audience(headers),
-            _ => self.auth.check(headers).map(|()| Audience::KeyHolders),
-        }
-    }
 }
 
-fn beyond_inference(action: &str) -> ApiError {
+pub(super) fn beyond_inference(action: &str) -> ApiError {
     let message = format!("this API key is limited to inference, so it cannot {action}: use another key");
     ApiError::refused(StatusCode::FORBIDDEN, message).code("insufficient_permissions")
 }

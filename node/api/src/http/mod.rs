@@ -17,8 +17,8 @@
 //! | `connections`, `routes`, `body` | Connection limits, routing, and reading bodies |
 //! | `media_type`, `json`, `fields` | Decode a body, and read it field by field |
 //! | `error`, `ignored`, `tool_result` | Errors, `coel.ignored`, and tool results as text |
-//! | `auth`, `keys`, `tls`, `protection` | The node's own API key, named keys and HTTPS |
-//! | `cors`, `origin` | Cross-origin requests, and detecting local clients |
+//! | `auth`, `keys`, `tls`, `protection` | Who a caller is and what it may do, named keys, and HTTPS |
+//! | `cors`, `origin` | Cross-origin requests, and detecting local clients and proxies |
 //! | `page` | The dashboard |
 //! | `fuzzing` | Entry points for the fuzzer |
 //!

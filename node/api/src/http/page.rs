@@ -29,7 +29,7 @@ use crate::service::{Audience, Overview};
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; \
                       connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
-const MESH: &str = "/v1/coel/mesh";
+pub(super) const MESH: &str = "/v1/coel/mesh";
 /// The longest reply that is shown as Markdown.
 const MARKDOWN_BYTES_MAX: usize = 256 << 10;
 
@@ -63,13 +63,15 @@ const FILES: [(&str, &str); 23] = [
 pub(super) fn routes() -> Router<App> {
     let page = Router::new().route("/", get(async || file("index.html", FILES[0].1))).route(MESH, get(mesh));
     let page = page.route("/v1/coel/markdown", post(parse_markdown));
-    FILES.iter().fold(page, |page, (name, text)| page.route(&format!("/page/{name}"), get(async || file(name, text))))
+    // The page's links are relative, so it is served only at the root.
+    let linked = FILES.iter().skip(1);
+    linked.fold(page, |page, (name, text)| page.route(&format!("/page/{name}"), get(async || file(name, text))))
 }
 
-/// Whether a path is served without the API key. The content then depends on the [`Audience`].
-pub(super) fn is_open(path: &str) -> bool {
-    let is_file = |name: &str| FILES.iter().any(|(file, _)| *file == name);
-    path == "/" || path == MESH || path.strip_prefix("/page/").is_some_and(is_file)
+/// Whether a path is that of a file, which is the same for everyone.
+pub(super) fn is_file(path: &str) -> bool {
+    let is_listed = |name: &str| FILES.iter().any(|(file, _)| *file == name);
+    path == "/" || path.strip_prefix("/page/").is_some_and(is_listed)
 }
 
 fn file(name: &str, text: &'static str) -> Response {

@@ -12,8 +12,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use axum::extract::{Request, State};
+use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
-use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -27,7 +27,8 @@ use super::answer::{Dialect, answer, count};
 use super::auth::is_addressed_locally;
 use super::body::{self, Turns};
 use super::error::{ApiError, RETRY_NOT_READY_S};
-use super::keys::{Gate, NamedKeys};
+use super::keys::{Caller, Gate, NamedKeys};
+use super::origin::Origin;
 use super::responses::store::Store;
 use super::{Cors, Options, anthropic, embeddings, models, ollama, openai, page, responses, tls};
 use crate::service::{Audience, Service};
@@ -111,8 +112,13 @@ async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Resp
     let path = request.uri().path();
     let span = tracing::info_span!("http", method = %request.method(), path);
     let refuse = refuser(path);
-    let allowed = tls::check_encrypted(&request).and_then(|()| app.gate.admit(path, request.headers()));
+    let encrypted = tls::check_encrypted(&request);
+    let origin = Origin::of(&request);
     async move {
+        let allowed = match encrypted {
+            Ok(()) => app.gate.admit(request.uri().path(), request.headers(), origin).await,
+            Err(refused) => Err(refused),
+        };
         let response = match allowed {
             Ok(_) if ollama::is_probe(&request) => ollama::probe(),
             Ok((caller, audience)) => {
@@ -175,34 +181,37 @@ async fn metrics(State(app): State<App>) -> Response {
     ([(CONTENT_TYPE, OPENMETRICS)], app.service.metrics()).into_response()
 }
 
-async fn other_nodes(State(app): State<App>, headers: HeaderMap) -> Response {
+async fn other_nodes(State(app): State<App>, request: Request) -> Response {
     // Hide loopback addresses from remote clients, which would send their requests and their key to some other program
     // on their own machine.
-    let is_local = is_addressed_locally(&headers);
+    let is_local = is_addressed_locally(request.headers()) && Origin::of(&request) != Origin::Forwarded;
     let nodes = app.service.other_nodes().into_iter().filter(|node| is_local || !node.address.ip().is_loopback());
     let nodes: Vec<_> = nodes.map(|node| json!({ "name": node.name, "api": node.url() })).collect();
     Json(json!({ "nodes": nodes })).into_response()
 }
 
 async fn chat(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
+    let caller = Caller::of(&request);
     let takes_images = models::takes_images(&app);
     let (submission, turn) =
         body::read(request, &app.turns, move |body| openai::read_chat(body, rand::random(), &takes_images)).await?;
-    answer(&app, Dialect::Chat, submission, turn).await
+    answer(&app, caller, Dialect::Chat, submission, turn).await
 }
 
 async fn completion(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
+    let caller = Caller::of(&request);
     let (submission, turn) =
         body::read(request, &app.turns, |body| openai::read_completion(body, rand::random())).await?;
-    answer(&app, Dialect::Completion, submission, turn).await
+    answer(&app, caller, Dialect::Completion, submission, turn).await
 }
 
 async fn message(State(app): State<App>, request: Request) -> Response {
+    let caller = Caller::of(&request);
     let answered = async {
         let takes_images = models::takes_images(&app);
         let (submission, turn) =
             body::read(request, &app.turns, move |body| anthropic::read(body, rand::random(), &takes_images)).await?;
-        answer(&app, Dialect::Message, submission, turn).await
+        answer(&app, caller, Dialect::Message, submission, turn).await
     };
     answered.await.unwrap_or_else(ApiError::into_anthropic)
 }

@@ -24,7 +24,7 @@ use recipe::{Agent, Recipe, Target};
 use super::chat::api::{ChatApi, Node, local_address};
 use super::console::note;
 use super::{Failure, chat, print};
-use crate::config::{DataArgs, Flags};
+use crate::config::DataArgs;
 use crate::control::Scope;
 
 /// The placeholder for the API key in the output of `--print`.
@@ -49,7 +49,7 @@ pub(super) struct Launch {
     json: bool,
     #[command(flatten)]
     data: DataArgs,
-    /// API key of the node, if it requires one [default: `api_key` in coel.toml].
+    /// API key to send. The node's owner needs none on its machine [default: `api_key` in coel.toml].
     #[arg(long, env = "COEL_API_KEY", value_name = "KEY", hide_env_values = true)]
     api_key: Option<String>,
 }
@@ -84,8 +84,7 @@ impl Launch {
         let model = chat::selected_model(&status)?;
         let address = local_address(&status.api);
         let address = address.ok_or_else(|| Failure::new(format!("the node reports its API as '{}'", status.api)))?;
-        let api_key = self.api_key.clone().or_else(|| Flags::in_file(data).ok()?.api_key);
-        let api_key = api_key.map(|key| key.trim().to_owned()).filter(|key| !key.is_empty());
+        let api_key = super::key::for_requests(data, self.api_key.clone()).await;
         let node = Node { name: status.name.clone(), url: format!("http://{address}") };
         let listed = ChatApi::new(api_key.clone())?.model(&node, &model.id).await?;
         listed.check_chats(&single_line(&model.name))?;

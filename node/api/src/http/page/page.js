@@ -119,9 +119,10 @@ async function follow() {
     heard();
     const response = await ask(`/v1/coel/mesh${model ? `?model=${model}` : ""}`, { signal: connection.signal });
     if (!response.ok) {
-      find("#key").hidden = response.status !== 401;
       admit(false);
-      return say("bad", "Refused.", inline((await response.json()).error.message));
+      const { error } = await response.json();
+      find("#key").hidden = error.code !== "invalid_api_key";
+      return say("bad", "Refused.", inline(error.message));
     }
     for await (const data of events(response)) {
       heard();

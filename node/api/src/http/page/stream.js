@@ -2,6 +2,9 @@
 
 const KEY = "coel-api-key";
 
+/** The node's address without a final slash. A proxy may serve it below a path. */
+export const base = location.origin + new URL("..", import.meta.url).pathname.slice(0, -1);
+
 /** Kept for as long as the tab is open. What no header can carry is no key. */
 export const setKey = (key) => sessionStorage.setItem(KEY, /^[\x20-\x7e]*$/.test(key) ? key : "?");
 
@@ -18,8 +21,9 @@ export const hasKey = () => Boolean(storedKey());
 
 export function ask(path, options = {}) {
   const key = storedKey();
-  const headers = { ...options.headers, ...(key && { authorization: `Bearer ${key}` }) };
-  return fetch(path, { ...options, headers });
+  // Authorization is left to a proxy's login.
+  const headers = { ...options.headers, ...(key && { "x-api-key": key }) };
+  return fetch(base + path, { ...options, headers });
 }
 
 export const post = (path, body, signal) => ask(path, { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body), signal });

@@ -9,8 +9,8 @@ use crate::http::tls::Unencrypted;
 use crate::service::Audience;
 
 const OWN: &str = "own-key";
-const FULL: &str = "full-key";
-const LIMITED: &str = "limited-key";
+const FULL: &str = "sk-coel-full";
+const LIMITED: &str = "sk-coel-limited";
 
 #[derive(Default)]
 struct Ring {
@@ -55,7 +55,7 @@ async fn status(server: &Server, key: &str, path: &str) -> u16 {
 }
 
 #[tokio::test]
-async fn a_removed_key_is_refused_unless_the_node_needs_no_key() {
+async fn a_removed_key_is_refused_even_if_the_node_needs_no_key() {
     for (own, requires_key, own_status, stranger_status) in
         [(Some(OWN), false, 200, 401), (None, true, 401, 401), (None, false, 200, 200)]
     {
@@ -68,8 +68,60 @@ async fn a_removed_key_is_refused_unless_the_node_needs_no_key() {
         assert_eq!(as_anthropic.send().await.unwrap().status(), 200);
         assert_eq!(*ring.uses.lock().unwrap(), [TokenHash::of(FULL.as_bytes()); 2]);
         ring.remove(FULL);
-        assert_eq!(status(&server, FULL, "/v1/models").await, stranger_status);
+        assert_eq!(status(&server, FULL, "/v1/models").await, 401);
         assert_eq!(status(&server, LIMITED, "/v1/models").await, 200);
+    }
+}
+
+/// The keys of a node that was off while [`FULL`] was removed.
+struct Stale(Arc<Ring>);
+
+impl NamedKeys for Stale {
+    fn scope(&self, hash: &TokenHash) -> Option<KeyScope> {
+        self.0.scope(hash)
+    }
+
+    fn note_use(&self, _: &TokenHash) {}
+
+    fn until_current(&self) -> BoxFuture<'_, ()> {
+        async { self.0.remove(FULL) }.boxed()
+    }
+}
+
+#[tokio::test]
+async fn a_named_key_is_looked_up_only_once_the_keys_are_current() {
+    let (_, ring) = start(None, true).await;
+    let protection = Protection { keys: Some(Arc::new(Stale(ring))), ..Protection::default() };
+    let server = Server::protected(Script::default(), Options::default(), protection, timeouts()).await;
+    assert_eq!(status(&server, FULL, "/v1/models").await, 401);
+    assert_eq!(status(&server, LIMITED, "/v1/models").await, 200);
+}
+
+#[tokio::test]
+async fn a_forwarded_request_needs_a_key_except_for_the_public_routes() {
+    let (server, _) = start(None, false).await;
+    let forwarded = |path| server.request(Method::GET, path).header("x-forwarded-for", "192.0.2.7");
+    for (path, expected) in [("/v1/models", 401), ("/healthz", 200), ("/readyz", 200), ("/page/page.js", 200)] {
+        assert_eq!(forwarded(path).send().await.unwrap().status(), expected, "{path}");
+        assert_eq!(forwarded(path).basic_auth("ada", Some(FULL)).send().await.unwrap().status(), 200, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn a_named_key_owns_its_cached_prompts_in_every_dialect() {
+    let (server, _) = start(Some(OWN), false).await;
+    for route in
+        ["/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate"]
+    {
+        for (key, is_named) in [(FULL, true), (LIMITED, true), (OWN, false)] {
+            assert_eq!(
+                send(&server, key, Method::POST, route, super::client_fields::base(route)).await.0,
+                200,
+                "{route}"
+            );
+            let owner = server.script.options.lock().unwrap().owner;
+            assert_eq!(owner, is_named.then(|| TokenHash::of(key.as_bytes()).0), "{route}");
+        }
     }
 }
 

@@ -36,8 +36,7 @@ async fn the_page_is_self_contained() {
         assert!(response.headers()[CONTENT_SECURITY_POLICY].to_str().unwrap().starts_with("default-src 'none'"));
         let kind = response.headers()[CONTENT_TYPE].to_str().unwrap().to_owned();
         let text = response.text().await.unwrap();
-        for named in text.split(['"', '\'']).filter_map(|word| word.strip_prefix("/page/").or(word.strip_prefix("./")))
-        {
+        for named in text.split(['"', '\'']).filter_map(|word| word.strip_prefix("page/").or(word.strip_prefix("./"))) {
             let named = format!("/page/{named}");
             if !files.contains(&named) {
                 files.push(named);
@@ -45,6 +44,8 @@ async fn the_page_is_self_contained() {
         }
         let is_foreign = |word: &str| word.contains("://") && !word.starts_with("http://www.w3.org/");
         assert!(kind == "image/svg+xml" || !text.split(['"', '\'', '(']).any(is_foreign), "{path}");
+        let is_above_a_prefix = ["src=\"/", "href=\"/", "from \"/", "url(/"].iter().any(|link| text.contains(link));
+        assert!(!is_above_a_prefix, "{path}");
         assert!(!text.contains("innerHTML") && !text.contains("eval("), "{path}");
     }
     assert_eq!(files.len(), 23, "{files:?}");
