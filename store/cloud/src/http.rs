@@ -4,10 +4,12 @@
 //! and exactly that range. `object_store` uses this client too, so buckets follow the same rules. Retries are left to
 //! the caller.
 
+mod certificate;
 mod connector;
 mod login;
 mod resolve;
 
+pub use certificate::RefusedCertificate;
 pub(crate) use connector::Connector;
 pub(crate) use resolve::Target;
 
@@ -81,18 +83,17 @@ impl fmt::Debug for Http {
 
 impl Http {
     pub(crate) fn new(environment: &Environment, limits: &Limits) -> Result<Self, Problem> {
-        let unusable =
-            |name: &str| Problem::Environment(format!("the environment's {name} is not an HTTP proxy address"));
+        let unusable = |scheme: &str| {
+            let name = format!("{}_PROXY", scheme.to_uppercase());
+            Problem::Environment(format!("the environment's {name} is not the address of an HTTP or SOCKS proxy"))
+        };
         let mut proxies = Vec::new();
         let excluded = format!("{METADATA_HOSTS},{}", environment.proxy("no").unwrap_or_default());
-        let constructors = [("http", Proxy::http as fn(String) -> _), ("https", Proxy::https), ("all", Proxy::all)];
+        let constructors = [("http", Proxy::http as fn(Url) -> _), ("https", Proxy::https), ("all", Proxy::all)];
         for (scheme, new_proxy) in constructors {
             if let Some(address) = environment.proxy(scheme) {
-                let proxy =
-                    new_proxy(address.to_owned()).map_err(|_| unusable(&format!("{}_PROXY", scheme.to_uppercase())))?;
-                if has_proxy_scheme(address) {
-                    proxies.push(proxy.no_proxy(NoProxy::from_string(&excluded)));
-                }
+                let proxy = proxy_url(address).and_then(|url| new_proxy(url).ok()).ok_or_else(|| unusable(scheme))?;
+                proxies.push(proxy.no_proxy(NoProxy::from_string(&excluded)));
             }
         }
         let settings = Settings { tls: tls()?, proxies };
@@ -182,12 +183,14 @@ pub fn tls() -> Result<ClientConfig, Problem> {
     Ok(config.with_root_certificates(roots).with_no_client_auth())
 }
 
-/// Whether the client accepts the scheme of a proxy's address. Desktops set `ALL_PROXY=socks://...` beside the other
-/// variables, which must still work.
-fn has_proxy_scheme(address: &str) -> bool {
+/// The URL of a proxy variable. `None` for one that the client cannot use, since it would then connect directly.
+fn proxy_url(address: &str) -> Option<Url> {
     const SCHEMES: [&str; 6] = ["http", "https", "socks4", "socks4a", "socks5", "socks5h"];
-    let Some((scheme, _)) = address.split_once("://") else { return true };
-    SCHEMES.iter().any(|known| scheme.eq_ignore_ascii_case(known))
+    let (scheme, rest) = address.split_once("://").unwrap_or(("http", address));
+    // Desktops write `socks://`, without a version.
+    let scheme = if scheme.eq_ignore_ascii_case("socks") { "socks5h" } else { scheme };
+    let url = Url::parse(&format!("{scheme}://{rest}")).ok()?;
+    (SCHEMES.contains(&url.scheme()) && url.has_host() && url.as_str().parse::<http::Uri>().is_ok()).then_some(url)
 }
 
 /// The redirect target, if any. A downgrade from HTTPS to HTTP is an error.
@@ -272,6 +275,9 @@ fn version(headers: &HeaderMap) -> Option<String> {
 fn unanswered(error: reqwest::Error, has_proxy: bool) -> Problem {
     let server = error.url().filter(|_| error.is_connect()).and_then(host_and_port);
     let Some(server) = server else { return unreachable(error) };
+    if let Some(refused) = RefusedCertificate::behind(&error) {
+        return Problem::Unreachable(format!("no connection to {server}: {refused}"));
+    }
     // The error does not tell whether the request went through the proxy.
     let or_proxy = if has_proxy { " or to the proxy" } else { "" };
     Problem::Unreachable(format!("no connection to {server}{or_proxy}: {}", innermost(&error.without_url())))
@@ -323,6 +329,22 @@ mod tests {
         assert_eq!(of(&[(LAST_MODIFIED, now), (DATE, now)]), None, "it may change within this second");
         assert_eq!(of(&[(LAST_MODIFIED, then)]), None);
         assert_eq!(of(&[(ETAG, "W/\"a\"")]), None);
+    }
+
+    #[test]
+    fn a_proxy_address_is_used_or_refused() {
+        for (address, expected) in [
+            ("proxy:3128", "http://proxy:3128/"),
+            ("ftp:3128", "http://ftp:3128/"),
+            ("me:pw@proxy:3128", "http://me:pw@proxy:3128/"),
+            ("SOCKS5://proxy:1080", "socks5://proxy:1080"),
+            ("socks://proxy:1080/", "socks5h://proxy:1080/"),
+        ] {
+            assert_eq!(proxy_url(address).unwrap().as_str(), expected);
+        }
+        for address in ["htp://proxy:3128", "ftp://proxy", "socks5://", "not a proxy"] {
+            assert_eq!(proxy_url(address), None, "{address}");
+        }
     }
 
     #[test]

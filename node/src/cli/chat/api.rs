@@ -8,6 +8,7 @@ use std::{fmt, io};
 
 use anyhow::Context;
 use coel_api::service::{PrefillProgress, RouteUsage, api_url};
+use coel_cloud::http::RefusedCertificate;
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -36,10 +37,11 @@ impl Node {
         Self { name, url }
     }
 
-    /// An entry of `/v1/coel/nodes`. A node that serves HTTPS is asked in plain HTTP only over loopback.
+    /// An entry of `/v1/coel/nodes`. It is asked in plain HTTP over loopback, and otherwise only in HTTPS.
     fn listed(entry: &Value) -> Option<Self> {
         let (address, is_https) = split_api_url(entry["api"].as_str()?)?;
-        let url = api_url(address, is_https && !address.ip().is_loopback());
+        let crosses_network = !address.ip().is_loopback();
+        let url = (is_https || !crosses_network).then(|| api_url(address, crosses_network))?;
         Some(Self { name: format!("node {}", entry["name"].as_str()?), url })
     }
 
@@ -178,6 +180,8 @@ pub enum ReplyError {
     Refused(String),
     #[error("lost the connection to the node ({0}); is it still running?")]
     Connection(String),
+    #[error("refused the node: {0}")]
+    Certificate(RefusedCertificate),
     #[error("{0}")]
     Input(io::Error),
     #[error("cannot write to stdout: {0}")]
@@ -307,8 +311,11 @@ impl ReplyStream {
 
 async fn unless_silent<T>(limit: Duration, read: impl Future<Output = reqwest::Result<T>>) -> Result<T, ReplyError> {
     let result = timeout(limit, read).await.map_err(|_| lost(format!("silent for {} s", limit.as_secs())))?;
-    // The error names only the step that failed. Its cause may be a certificate that is not trusted.
-    result.map_err(|error| lost(anyhow::Error::from(error).root_cause()))
+    result.map_err(|error| match RefusedCertificate::behind(&error) {
+        Some(refused) => ReplyError::Certificate(refused),
+        // The error itself names only the step that failed.
+        None => lost(anyhow::Error::from(error).root_cause()),
+    })
 }
 
 fn lost(why: impl ToString) -> ReplyError {
@@ -448,10 +455,12 @@ mod tests {
     }
 
     #[test]
-    fn a_listed_node_keeps_https_unless_it_is_on_loopback() {
+    fn a_listed_node_needs_https_unless_it_is_on_loopback() {
         let url = |api: &str| Node::listed(&serde_json::json!({ "name": "desk", "api": api })).map(|node| node.url);
         assert_eq!(url("https://10.0.0.2:4680").as_deref(), Some("https://10.0.0.2:4680"));
         assert_eq!(url("https://127.0.0.1:4680").as_deref(), Some("http://127.0.0.1:4680"));
+        assert_eq!(url("http://[::1]:4680").as_deref(), Some("http://[::1]:4680"));
+        assert_eq!(url("http://10.0.0.2:4680"), None);
         assert_eq!([url("ftp://10.0.0.2:4680"), url("https://example.org:4680")], [None, None]);
     }
 }

@@ -1,7 +1,8 @@
 //! Continues a reply on another node when the one that was serving it is lost.
 //!
 //! Invariant: requests, and with them the API key, go only to the local node, to addresses that the user listed, and to
-//! those that the local node reports for its mesh. No other node can add an address.
+//! those that the local node reports for its mesh, if they have HTTPS or are on loopback. No other node can add an
+//! address.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -108,6 +109,7 @@ impl Failover {
                     // A fallback node may refuse because it has a different API key or an older release, so try the
                     // next one.
                     ReplyError::Refused(_) if *node != self.current => refused = Some(report),
+                    ReplyError::Certificate(_) => refused = Some(report),
                     _ => return Err(error),
                 }
                 cause.get_or_insert(error);

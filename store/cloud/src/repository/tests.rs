@@ -365,4 +365,23 @@ async fn proxy_variables_and_no_proxy_are_honoured() {
     let variables = Environment::new([("HTTPS_PROXY", "not a proxy:hunter2")]);
     let error = Cloud::new(variables, limits()).unwrap_err().to_string();
     assert!(error.contains("HTTPS_PROXY") && !error.contains("hunter2"), "{error}");
+    let error = Cloud::new(Environment::new([("ALL_PROXY", "sock5://proxy")]), limits()).unwrap_err().to_string();
+    assert!(error.contains("ALL_PROXY"), "{error}");
+}
+
+#[tokio::test]
+async fn a_socks_proxy_is_greeted_in_socks5() {
+    for scheme in ["socks", "socks5"] {
+        let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = proxy.local_addr().unwrap();
+        let variables = [("HF_ENDPOINT", format!("http://{address}")), ("ALL_PROXY", format!("{scheme}://{address}"))];
+        let cloud = Cloud::new(Environment::new(variables), limits()).unwrap();
+        let location = "org/name".parse().unwrap();
+        let first_byte = async { tokio::io::AsyncReadExt::read_u8(&mut proxy.accept().await.unwrap().0).await };
+        tokio::select! {
+            biased;
+            version = first_byte => assert_eq!(version.unwrap(), 5),
+            opened = cloud.open(&location) => panic!("{scheme}: {}", opened.unwrap_err()),
+        }
+    }
 }
