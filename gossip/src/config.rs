@@ -24,6 +24,9 @@ pub struct Config {
     pub relay: bool,
     /// Announce this node and discover members on the local network. Default: on.
     pub mdns: bool,
+    /// Listen only on loopback, and put off `listen` and `mdns` until
+    /// [`Handle::open_to_network`](crate::Handle::open_to_network). Default: off.
+    pub starts_closed: bool,
     /// Thresholds and rate limit for publishing this node's status.
     pub status: Policy,
     /// Failure detector thresholds.
@@ -49,11 +52,21 @@ impl Config {
             announced: Vec::new(),
             relay: true,
             mdns: true,
+            starts_closed: false,
             status: Policy::default(),
             liveness: Thresholds::default(),
             ping_interval: Duration::from_secs(15),
             idle_timeout: Duration::from_secs(60),
             strangers_max: 64,
         }
+    }
+
+    /// The settings that apply at the start.
+    pub(crate) fn at_start(&self) -> Config {
+        if !self.starts_closed {
+            return self.clone();
+        }
+        let loopback = "/ip4/127.0.0.1/tcp/0".parse().expect("a well-formed multiaddress");
+        Config { listen: vec![loopback], mdns: false, ..self.clone() }
     }
 }

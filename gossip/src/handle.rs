@@ -37,6 +37,8 @@ const EVENTS_CAPACITY: usize = 256;
 const UNAUTHORIZED_CAPACITY: usize = 16;
 /// Capacity of the queue of members that callers are waiting to reach.
 const WANTED_CAPACITY: usize = 64;
+/// Time for a new wildcard listener to report its other interfaces, after the first.
+const INTERFACES_DELAY: Duration = Duration::from_millis(250);
 
 /// A handle to a running node. Clones are cheap and refer to the same node.
 #[derive(Clone)]
@@ -74,10 +76,11 @@ fn start_boxed(config: Config, agent: String) -> BoxFuture<'static, Result<Handl
 
 async fn listen_and_spawn(config: Config, agent: String) -> Result<Handle, StartError> {
     let members = watch::Sender::default();
-    let mut swarm = swarm::build(&config, &printable(&agent), &members.subscribe())?;
+    let at_start = config.at_start();
+    let mut swarm = swarm::build(&at_start, &printable(&agent), &members.subscribe())?;
     let tls =
         Tls::new(config.identity.keypair()).map_err(|cause| StartError::Transport { cause: cause.to_string() })?;
-    let listening = swarm::listen(&mut swarm, &config).await?;
+    let listening = swarm::listen(&mut swarm, &at_start).await?;
     let me = *swarm.local_peer_id();
     let streams = swarm.behaviour().streams.clone();
     let (wanted, wanted_rx) = mpsc::channel(WANTED_CAPACITY);
@@ -108,6 +111,20 @@ impl Handle {
     /// Subscribes to [`Self::listen_addresses`].
     pub fn listen_address_changes(&self) -> watch::Receiver<Vec<Multiaddr>> {
         self.endpoint.listening.subscribe()
+    }
+
+    /// Ends [`Config::starts_closed`]. Does nothing for a node that is open or has stopped.
+    ///
+    /// # Errors
+    /// As for [`start`].
+    pub async fn open_to_network(&self) -> Result<(), StartError> {
+        let (reply, has_opened) = oneshot::channel();
+        // If the driver has stopped, the reply's sender is dropped with the command.
+        let _ = self.commands.send(Command::Open { reply }).await;
+        if has_opened.await.unwrap_or(Ok(false))? {
+            tokio::time::sleep(INTERFACES_DELAY).await;
+        }
+        Ok(())
     }
 
     /// Replaces the members and their last known addresses. The map may include this node.

@@ -5,6 +5,7 @@
 //! reach the node.
 
 mod api_pull;
+mod certificate;
 mod open;
 mod service;
 mod tasks;
@@ -34,7 +35,7 @@ use coel_os::process::{limit_free_heap, open_files_max, raise_open_files};
 use coel_os::signals::{Stop, StopSignals};
 use coel_placement::budget::Limits;
 use coel_placement::size::Size;
-use coel_store::{Blobs, Log, LogError, drop_ballast, make_logs_private, take_ballast};
+use coel_store::{Blobs, Log, LogError, drop_ballast, make_data_private, take_ballast};
 use coel_weights::input::fault;
 use futures::future::join_all;
 use open::{open, open_log};
@@ -204,7 +205,7 @@ pub(crate) async fn run_until(
         config.tls.as_ref().map(TlsFiles::load).transpose().map_err(|error| RunError::Fatal(error.to_string()))?;
     create_private_folder(&data).map_err(data_fault(&data))?;
     let lock_file = lock_after_readers(&data).await?;
-    make_logs_private(&data);
+    make_data_private(&data);
     // Tells `coel logs` when a node last started. The node itself does not need it.
     let _ = lock_file.set_modified(SystemTime::now());
     // Remove a stale file, left by a node that was killed or copied with the folder.
@@ -341,8 +342,9 @@ async fn run_once(
     let newcomer = matches!(origin, Origin::Join(_)) && !Log::exists(&data);
     let api = http::bind(config.api).await.map_err(|source| RunError::Api { address: config.api, source })?;
     let address = api[0].local_addr().map_err(io("HTTP"))?;
+    let is_new = matches!(origin, Origin::New);
     let gossip = tokio::select! {
-        started = start_network(&config, identity, port_timeout) => started?,
+        started = start_network(&config, identity, is_new, port_timeout) => started?,
         () = signals.received() => return Ok(Ended::Exit(Exit::Stopped)),
     };
     duplicate::wait_longer_if_copied(&data, &gossip);
@@ -413,15 +415,22 @@ async fn run_once(
 }
 
 /// Starts the network, once its ports are free. If only a UDP port stays in use, it starts without QUIC.
-async fn start_network(config: &NodeConfig, identity: Identity, port_timeout: Duration) -> Result<Handle, RunError> {
+async fn start_network(
+    config: &NodeConfig,
+    identity: Identity,
+    is_new: bool,
+    port_timeout: Duration,
+) -> Result<Handle, RunError> {
     let deadline = tokio::time::Instant::now() + port_timeout;
     let mut listen = config.listen.clone();
+    let starts_closed = config.is_closed_while_alone && (is_new || Log::is_alone(&config.data).await.unwrap_or(false));
     let is_tcp = |address: &Multiaddr| address.protocol_stack().any(|name| name == "tcp");
     loop {
         let mut swarm = coel_gossip::Config::new(identity.clone());
         swarm.listen = listen.clone();
         swarm.peers = config.peers.clone();
         swarm.mdns = config.mdns;
+        swarm.starts_closed = starts_closed;
         swarm.strangers_max = strangers_max();
         swarm.announced = config.announce.clone();
         swarm.relay = config.relay;
@@ -520,6 +529,9 @@ async fn serve(
     }
     let (socket, mut control) = bind_control(&node.config.data)?;
     let (mut running, service) = tasks::start(&node, wire_up(&node, address));
+    if let Some((files, tls)) = node.config.tls.clone().zip(tls.clone()) {
+        running.tasks.spawn("certificate", certificate::follow(files, tls));
+    }
     let file = write_node_file(&node, address, socket)?;
     // Start HTTP only now: a client that sees /healthz respond may run a command, which needs `node.json`.
     let stopping = node.lifecycle.stopping().clone().cancelled_owned();

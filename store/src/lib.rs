@@ -51,6 +51,7 @@ pub use blobs::{
     BlobError, BlobReader, Blobs, Draft, INDEX_FORMAT, NewPart, NewSlices, PartKey, Partial, Pinned, Segment, Tracker,
     stamps,
 };
+pub use disk::privacy::make_data_private;
 pub use disk::reclaim::{Reclaimable, cache_room_bytes, reclaim_space, register_cache};
 pub use disk::space::{TEST_DISK_READING, TEST_DISK_VARIABLE};
 pub use disk::{FullDisk, OpenError, drop_ballast, free_disk_bytes, replace_file, replace_secret_file, take_ballast};
@@ -58,7 +59,6 @@ pub use holdings::Holdings;
 pub use ids::{BlobId, Epoch, ExpertId, MeshId, ModelId, NodeId, ParseIdError, Peer, TokenHash};
 pub use ladder::{Ladder, LadderError, REFERENCE_ERROR, Ranges, Rung, RungSummary, Rungs};
 pub use log::calls::admission::stranded_by_leaving;
-pub use log::folder::make_logs_private;
 pub use log::reader::{Content, LogItem, LogReader, Replay, RetainedEntry};
 pub use log::{
     ENTRY_FORMAT, Log, LogEnd, LogError, Presence, Progress, ProposeError, RPC_VERSION, Recovery, SNAPSHOT_FORMAT,

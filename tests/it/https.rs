@@ -1,7 +1,10 @@
 //! HTTPS on real nodes: from a certificate and a key file, with clear errors for files that do not work.
 
+use std::assert_matches;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
 
+use coel_api::http::tls::{OutOfDate, Tls};
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
 use coel_testnet::cluster::steps::import;
@@ -21,10 +24,16 @@ struct Certificate {
 
 impl Certificate {
     fn write(folder: &Path, name: &str) -> Self {
-        let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        Self::write_with(folder, name, |_| {})
+    }
+
+    fn write_with(folder: &Path, name: &str, change: fn(&mut rcgen::CertificateParams)) -> Self {
+        let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        change(&mut params);
+        let key = rcgen::KeyPair::generate().unwrap();
         let files = Self { cert: folder.join(format!("{name}.crt")), key: folder.join(format!("{name}.key")) };
-        std::fs::write(&files.cert, generated.cert.pem()).unwrap();
-        std::fs::write(&files.key, generated.signing_key.serialize_pem()).unwrap();
+        std::fs::write(&files.cert, params.self_signed(&key).unwrap().pem()).unwrap();
+        std::fs::write(&files.key, key.serialize_pem()).unwrap();
         files
     }
 
@@ -59,7 +68,7 @@ async fn a_node_serves_https_and_its_own_commands_keep_working() {
     assert!(coel_at(&data, ["chat", QUESTION]).await.printed().contains("Paris"));
     let mut elsewhere = unloaded(["chat", QUESTION, "--fallback", &api, "--data"]);
     elsewhere.arg(mesh.folder().join("elsewhere"));
-    run(elsewhere).await.refused(1, &["certificate"]);
+    run(elsewhere).await.refused(1, &["refused the node: its certificate is not trusted"]);
     let plain = api.replace("https", "http");
     assert!(coel_at(&data, ["launch", "claude", "--print"]).await.printed().contains(&plain));
 
@@ -76,6 +85,30 @@ async fn a_node_serves_https_and_its_own_commands_keep_working() {
         }
     });
     assert_eq!(listed.await, api);
+
+    let renewed = Certificate::write(mesh.folder(), "a").client();
+    guarded(async {
+        while renewed.get(format!("{api}/healthz")).send().await.is_err() {
+            tokio::time::sleep(POLL).await;
+        }
+    })
+    .await;
+}
+
+#[test]
+fn a_certificate_outside_its_dates_is_recognized() {
+    let folder = tempfile::tempdir().unwrap();
+    let out_of_date = |change: fn(&mut rcgen::CertificateParams)| {
+        let Certificate { cert, key } = Certificate::write_with(folder.path(), "a", change);
+        let [cert, key] = [cert, key].map(|path| std::fs::read_to_string(path).unwrap());
+        Tls::from_pem(&cert, &key).unwrap().out_of_date()
+    };
+    let at = SystemTime::UNIX_EPOCH + Duration::from_secs(1_704_067_200);
+    assert_eq!(out_of_date(|_| {}), None);
+    let expired = out_of_date(|params| params.not_after = rcgen::date_time_ymd(2024, 1, 1));
+    assert_eq!(expired, Some(OutOfDate::Expired { at }));
+    let early = out_of_date(|params| params.not_before = rcgen::date_time_ymd(3000, 1, 1));
+    assert_matches!(early, Some(OutOfDate::NotValidYet { .. }));
 }
 
 #[tokio::test]

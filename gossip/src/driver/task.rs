@@ -21,6 +21,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use coel_os::sync::lock;
 use futures::StreamExt;
+use libp2p::core::transport::ListenerId;
 use libp2p::swarm::ConnectionId;
 use libp2p::{Multiaddr, PeerId, Swarm};
 use rand::RngExt;
@@ -33,7 +34,7 @@ use super::neighbours::{self, NeighbourWriter};
 use super::paths::Paths;
 use crate::beat;
 use crate::config::Config;
-use crate::error::DialError;
+use crate::error::{DialError, StartError};
 use crate::membership::addresses::{AddressBook, split_peer};
 use crate::membership::liveness::{self, Detector};
 use crate::membership::measure::RttFilter;
@@ -45,7 +46,7 @@ use crate::membership::view::{PeerView, Peers, is_uneventful};
 use crate::transport::endpoint::Endpoint;
 use crate::transport::pool::StreamPool;
 use crate::transport::slots::Slots;
-use crate::transport::swarm::{Behaviour, Listening, connection_limits};
+use crate::transport::swarm::{Behaviour, Listening, connection_limits, discovery, listen};
 
 /// Timer resolution of the state machines. While nothing is due, ticks follow the [`beat`] instead.
 const TICK: Duration = Duration::from_millis(100);
@@ -68,11 +69,14 @@ pub(crate) struct DesiredState {
 pub(crate) enum Command {
     Dial { addresses: Vec<Multiaddr>, peer: Option<PeerId>, reply: oneshot::Sender<Result<PeerId, DialError>> },
     Doubt(PeerId),
+    Open { reply: oneshot::Sender<Result<bool, StartError>> },
     Shutdown { done: oneshot::Sender<()> },
 }
 
 pub(crate) struct Driver {
     swarm: Swarm<Behaviour>,
+    /// The settings to apply when the node opens to the network. `None` once it is open.
+    deferred: Option<Config>,
     endpoint: Arc<Endpoint>,
     pool: Arc<StreamPool>,
     state: State,
@@ -153,6 +157,7 @@ impl Driver {
         }
         let announced = config.announced.clone();
         let mut driver = Driver {
+            deferred: config.starts_closed.then(|| config.clone()),
             state: State::new(config.identity.clone(), process, config.status, now),
             detector: Detector::new(config.liveness, now),
             book,
@@ -203,6 +208,7 @@ impl Driver {
         // Also fires if the runtime drops this future, so nothing waits on a dead driver.
         let _stopped = self.endpoint.stopped.clone().drop_guard();
         let mut beats = beat::subscribe();
+        let mut listeners = listening.listeners;
         listening.early.into_iter().for_each(|event| self.on_swarm(event));
         let done = loop {
             // `None` means that the next tick can wait for the beat.
@@ -211,6 +217,7 @@ impl Driver {
                 command = commands.recv() => match command {
                     Some(Command::Dial { addresses, peer, reply }) => self.dial_requested(&addresses, peer, reply),
                     Some(Command::Doubt(peer)) => self.on_doubt(peer),
+                    Some(Command::Open { reply }) => drop(reply.send(self.open(&mut listeners).await)),
                     Some(Command::Shutdown { done }) => break Some(done),
                     None => break None,
                 },
@@ -239,10 +246,23 @@ impl Driver {
             }
         };
         let last_facts = desired.borrow().facts.clone();
-        self.stop(last_facts, listening.listeners, &mut neighbours).await;
+        self.stop(last_facts, listeners, &mut neighbours).await;
         if let Some(done) = done {
             let _ = done.send(()); // the caller may have gone
         }
+    }
+
+    /// Starts the deferred listeners and mDNS. Returns whether the node was closed.
+    async fn open(&mut self, listeners: &mut Vec<ListenerId>) -> Result<bool, StartError> {
+        let Some(config) = self.deferred.clone() else { return Ok(false) };
+        // mDNS announces only the listeners that start after it.
+        self.swarm.behaviour_mut().mdns = discovery(&config);
+        let listening = listen(&mut self.swarm, &config).await?;
+        self.deferred = None;
+        listeners.extend(listening.listeners);
+        listening.addresses.into_iter().for_each(|address| self.listens_on(address));
+        listening.early.into_iter().for_each(|event| self.on_swarm(event));
+        Ok(true)
     }
 
     fn on_doubt(&mut self, peer: PeerId) {

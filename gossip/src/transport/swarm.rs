@@ -67,11 +67,6 @@ impl Behaviour {
         streams: Substreams,
     ) -> Behaviour {
         let local = keypair.public().to_peer_id();
-        let mdns = config.mdns.then(|| mdns::tokio::Behaviour::new(mdns::Config::default(), local));
-        let mdns = mdns.and_then(|started| {
-            let warn = |error: &io::Error| tracing::warn!(%error, "mDNS is off: the local network is not searched");
-            started.inspect_err(warn).ok()
-        });
         // Addresses go to the address book, which knows which to trust; identify's own cache does not.
         let identify = identify::Config::new(IDENTIFY_PROTOCOL.to_owned(), keypair.public())
             .with_agent_version(agent.to_owned())
@@ -84,11 +79,18 @@ impl Behaviour {
                 ping::Config::new().with_interval(config.ping_interval).with_timeout(PING_TIMEOUT),
             ),
             probe: probe::Behaviour::default(),
-            mdns: mdns.into(),
+            mdns: discovery(config),
             streams,
             traversal: Traversal::new(local, relayed, members),
         }
     }
+}
+
+/// mDNS, if it is wanted and can start.
+pub(crate) fn discovery(config: &Config) -> Toggle<mdns::tokio::Behaviour> {
+    let mdns = config.mdns.then(|| mdns::tokio::Behaviour::new(mdns::Config::default(), config.identity.peer_id()));
+    let warn = |error: &io::Error| tracing::warn!(%error, "mDNS is off: the local network is not searched");
+    mdns.and_then(|started| started.inspect_err(warn).ok()).into()
 }
 
 /// Connection limits for non-members. Members bypass them but count towards the total, which therefore grows with the

@@ -52,6 +52,22 @@ async fn a_port_is_free_again_after_shutdown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_closed_node_takes_its_ports_only_when_it_opens() {
+    let holder = node(TCP).await;
+    let address = holder.listen_addresses()[0].clone();
+    let closed = Config { starts_closed: true, ..config(&Identity::generate(), &address.to_string()) };
+    let node = coel_gossip::start(closed).await.expect("it does not need the port yet");
+    assert_matches!(&node.listen_addresses()[..], [only] if only.to_string().starts_with("/ip4/127.0.0.1/tcp/"));
+    assert_matches!(node.open_to_network().await, Err(StartError::PortInUse { .. }));
+    holder.shutdown().await;
+    for _ in 0..2 {
+        node.open_to_network().await.expect("the port is free");
+        assert_eq!(node.listen_addresses()[1..], *std::slice::from_ref(&address));
+    }
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn by_default_a_node_listens_on_every_interface_and_names_them() {
     let defaults = Config { mdns: false, ..Config::new(Identity::generate()) };
     let node = coel_gossip::start(defaults).await.expect("starts");

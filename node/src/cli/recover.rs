@@ -4,7 +4,7 @@ use std::io::Write;
 use std::path::Path;
 
 use coel_base::text::stdout;
-use coel_store::{LogEnd, MeshState, NodeId, Recovery, drop_ballast, make_logs_private};
+use coel_store::{LogEnd, MeshState, NodeId, Recovery, drop_ballast, make_data_private};
 
 use super::Failure;
 use crate::config::stored_formats;
@@ -28,7 +28,7 @@ pub async fn recover(data: &Path, yes: bool) -> Result<(), Failure> {
         return Ok(());
     }
     stored_formats::record(data)?;
-    make_logs_private(data);
+    make_data_private(data);
     let identity = identity::load_or_create(&data.join("identity.key"))?;
     // Clear any pending readmission, or the node would resume with the id that the former mesh gave it.
     Readmitted::done(data)?;

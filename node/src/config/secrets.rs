@@ -4,7 +4,9 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use coel_base::shell::shell_path;
-use coel_os::access::is_private;
+use coel_os::access::{is_private, make_private};
+
+use super::FILE_NAME;
 
 /// A file with a secret that is not private. Its message has the remedy.
 #[derive(Debug)]
@@ -21,6 +23,12 @@ impl ExposedSecret {
         // The file may be a link out of a private folder.
         let file = coel_os::path::canonicalize(path).ok()?;
         (is_open(&file) && file.parent().is_some_and(is_open)).then(|| Self { path: path.to_owned(), secret })
+    }
+
+    /// Makes a `coel.toml` private, and returns whether that worked. Any other file stays as it is, since other
+    /// programs may read it too.
+    pub(crate) fn close(&self) -> bool {
+        self.path.ends_with(FILE_NAME) && make_private(&self.path).is_ok() && is_private(&self.path).unwrap_or(false)
     }
 }
 

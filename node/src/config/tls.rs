@@ -2,9 +2,11 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
-use coel_api::http::tls::{BadTls, Tls};
+use coel_api::http::tls::{BadTls, OutOfDate, Tls};
 use coel_weights::input::text;
+use humantime::format_rfc3339_seconds;
 
 use super::invalid::InvalidSetting;
 use super::toml_file::PRIVATE_KEY_MARK;
@@ -27,6 +29,10 @@ pub enum TlsFileError {
     Unreadable { flag: &'static str, cause: io::Error },
     #[error("{flag} {}: {cause}", .path.display())]
     Invalid { flag: &'static str, path: PathBuf, cause: BadTls },
+    #[error("{CERT_FLAG} {}: the certificate expired at {}, so clients refuse it", .path.display(), format_rfc3339_seconds(*.at))]
+    Expired { path: PathBuf, at: SystemTime },
+    #[error("{CERT_FLAG} {}: the certificate is not valid until {}, so clients refuse it", .path.display(), format_rfc3339_seconds(*.until))]
+    NotValidYet { path: PathBuf, until: SystemTime },
 }
 
 impl TlsFiles {
@@ -51,6 +57,16 @@ impl TlsFiles {
             let (flag, path) = if cause.is_of_certificate() { (CERT_FLAG, &self.cert) } else { (KEY_FLAG, &self.key) };
             TlsFileError::Invalid { flag, path: path.clone(), cause }
         })
+    }
+
+    /// Fails if `tls`, which was loaded from these files, is outside its period of validity.
+    pub fn check_dates(&self, tls: &Tls) -> Result<(), TlsFileError> {
+        let path = self.cert.clone();
+        match tls.out_of_date() {
+            Some(OutOfDate::Expired { at }) => Err(TlsFileError::Expired { path, at }),
+            Some(OutOfDate::NotValidYet { until }) => Err(TlsFileError::NotValidYet { path, until }),
+            None => Ok(()),
+        }
     }
 }
 

@@ -51,7 +51,7 @@ pub(super) struct Running {
 pub(super) struct Tasks(JoinSet<&'static str>);
 
 impl Tasks {
-    fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    pub fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_boxed(name, Box::pin(task));
     }
 
@@ -185,6 +185,9 @@ impl Starter<'_> {
         let view = self.view.clone();
         let joins = self.calls.serve(protocol::PROTOCOL, Access::Anyone, move |calls| protocol::serve(calls, view));
         self.tasks.spawn_boxed("admission", joins);
+        if self.node.config.is_closed_while_alone {
+            self.tasks.spawn("opening", members::open_for_invites(self.view.clone()));
+        }
     }
 
     /// Saves when this node last saw each API key, and tells the members that ask.

@@ -15,6 +15,7 @@ use crate::disk::{
 };
 use crate::ids::{BlobId, hex};
 use crate::manifest::{BlobEntry, CHUNK_BYTES};
+use coel_os::access::create_private_folder;
 use coel_os::sync::lock;
 use coel_os::{durable, removal};
 use serde::Serialize;
@@ -116,7 +117,7 @@ fn sweep(partial: &Path) -> Result<(), BlobError> {
 /// Creates a folder so that it survives a power cut.
 fn make_folder(path: &Path) -> Result<(), BlobError> {
     if !path.is_dir() {
-        fs::create_dir_all(path).map_err(io(path))?;
+        create_private_folder(path).map_err(io(path))?;
         if let Some(parent) = path.parent() {
             sync_folder(parent).map_err(io(parent))?;
         }

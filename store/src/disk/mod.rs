@@ -10,6 +10,7 @@ mod ballast;
 mod damage;
 mod files;
 mod mark;
+pub(crate) mod privacy;
 pub(crate) mod reclaim;
 mod room;
 pub(crate) mod simulated;

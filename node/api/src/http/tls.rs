@@ -4,13 +4,17 @@
 //! is served only to this machine, where nothing crosses a network and a certificate rarely names the address.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
 
 use axum::extract::Request;
 use axum::http::StatusCode;
+use coel_os::sync::lock;
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{InconsistentKeys, ServerConfig};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, InconsistentKeys, RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -21,9 +25,23 @@ use super::origin::Endpoints;
 /// The type of the record with which a TLS client begins. No HTTP method starts with this byte.
 pub(super) const HANDSHAKE_RECORD: u8 = 0x16;
 
-/// A certificate chain with its private key.
+/// A certificate chain with its private key. Clones share a renewal.
 #[derive(Clone)]
-pub struct Tls(TlsAcceptor);
+pub struct Tls(Arc<Mutex<Served>>);
+
+#[derive(Clone)]
+struct Served {
+    /// Never empty.
+    chain: Vec<CertificateDer<'static>>,
+    acceptor: TlsAcceptor,
+}
+
+/// Why clients refuse a certificate at the present time.
+#[derive(Debug, PartialEq, Eq)]
+pub enum OutOfDate {
+    Expired { at: SystemTime },
+    NotValidYet { until: SystemTime },
+}
 
 /// Why a certificate and a key cannot serve HTTPS. No message quotes the key's file.
 #[derive(Debug, thiserror::Error)]
@@ -66,17 +84,47 @@ impl Tls {
         })?;
         let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
         let builder = builder.with_safe_default_protocol_versions().expect("aws-lc supports the default versions");
-        let mut config = builder.with_no_client_auth().with_single_cert(chain, key).map_err(|error| match error {
+        let config = builder.with_no_client_auth().with_single_cert(chain.clone(), key);
+        let mut config = config.map_err(|error| match error {
             rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => BadTls::OtherKey,
             rustls::Error::InvalidCertificate(_) => BadTls::InvalidCertificate,
             _ => BadTls::InvalidKey,
         })?;
         config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
-        Ok(Self(Arc::new(config).into()))
+        Ok(Self(Arc::new(Mutex::new(Served { chain, acceptor: Arc::new(config).into() }))))
+    }
+
+    /// Serves new connections with the chain of `renewed`. Returns whether it differs from the present one.
+    pub fn renew(&self, renewed: &Self) -> bool {
+        let renewed = lock(&renewed.0).clone();
+        let mut served = lock(&self.0);
+        let differs = served.chain != renewed.chain;
+        if differs {
+            *served = renewed;
+        }
+        differs
+    }
+
+    /// `Some` if the server's own certificate is outside its period of validity.
+    pub fn out_of_date(&self) -> Option<OutOfDate> {
+        let own = lock(&self.0).chain[0].clone();
+        let own = ParsedCertificate::try_from(&own).ok()?;
+        let time = |time: UnixTime| SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs());
+        // A client checks the dates before it looks for an issuer, so this needs no roots.
+        match verify_server_cert_signed_by_trust_anchor(&own, &RootCertStore::empty(), &[], UnixTime::now(), &[]) {
+            Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
+                Some(OutOfDate::Expired { at: time(not_after) })
+            }
+            Err(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext { not_before, .. })) => {
+                Some(OutOfDate::NotValidYet { until: time(not_before) })
+            }
+            _ => None,
+        }
     }
 
     pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(&self, socket: S) -> io::Result<TlsStream<S>> {
-        self.0.accept(socket).await
+        let acceptor = lock(&self.0).acceptor.clone();
+        acceptor.accept(socket).await
     }
 }
 

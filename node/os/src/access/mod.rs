@@ -8,7 +8,9 @@ use std::path::Path;
 #[cfg_attr(windows, path = "windows.rs")]
 mod system;
 
-pub use system::{check_writable, create_private_folder, home_of, is_private, make_private, owner_id, ownership};
+pub use system::{
+    check_writable, create_private_folder, home_of, is_common, is_private, make_private, owner_id, ownership,
+};
 
 /// How to open a file that already exists. Its permissions are not changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

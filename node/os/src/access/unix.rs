@@ -30,6 +30,12 @@ pub fn is_private(path: &Path) -> io::Result<bool> {
     Ok(fs::metadata(path)?.mode() & 0o077 == 0)
 }
 
+/// Whether a folder is meant for the files of all users, as `/tmp` is.
+pub fn is_common(path: &Path) -> bool {
+    const STICKY: u32 = 0o1000;
+    fs::metadata(path).is_ok_and(|found| found.mode() & STICKY != 0)
+}
+
 pub fn owner_id(path: &Path) -> Option<u32> {
     fs::metadata(path).ok().map(|found| found.uid())
 }

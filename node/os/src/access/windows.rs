@@ -111,6 +111,10 @@ pub fn is_private(path: &Path) -> io::Result<bool> {
     }
 }
 
+pub fn is_common(_: &Path) -> bool {
+    false
+}
+
 pub fn owner_id(_: &Path) -> Option<u32> {
     None
 }

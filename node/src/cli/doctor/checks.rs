@@ -163,8 +163,8 @@ pub fn idle_gpu(device: Device) -> Finding {
 
 /// Checks that a node could serve HTTPS from these files.
 pub fn certificate(files: &TlsFiles) -> Finding {
-    match files.load() {
-        Ok(_) => passed("https", format!("{} matches its key", files.cert.display())),
+    match files.load().and_then(|tls| files.check_dates(&tls)) {
+        Ok(()) => passed("https", format!("{} matches its key", files.cert.display())),
         Err(error) => {
             failed("https", error.to_string(), "Replace the file, or choose others with --tls-cert and --tls-key")
         }

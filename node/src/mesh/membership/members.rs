@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use tracing::warn;
 
 use crate::mesh::admission::handshake::ADDRESSES_MAX;
-use crate::mesh::{MeshView, ProposalError, advert};
+use crate::mesh::{MeshView, ProposalError, advert, now_ms};
 use crate::util::ids;
 use crate::util::lifecycle::Lifecycle;
 use crate::util::removed::Removed;
@@ -237,6 +237,21 @@ pub async fn stop_if_removed(log: Log, peer: Peer, lifecycle: Lifecycle) {
         log.vote_passed_on().await;
         let removal = state.borrow().removal_of(node).cloned();
         lifecycle.fail_as_removed(Removed(removal));
+    }
+    std::future::pending().await
+}
+
+/// Opens a node that started closed to the network, once the log has an invite that can be used or another member.
+pub async fn open_for_invites(view: MeshView) {
+    let mut state = view.watch_mesh();
+    let expects_peers = state.wait_for(|state| {
+        let mut invites = state.invites.values();
+        state.members.len() > 1
+            || invites.any(|invite| !invite.revoked && invite.uses_left > 0 && invite.expires_at_ms > now_ms())
+    });
+    let expects_peers = expects_peers.await.is_ok();
+    if expects_peers && let Err(error) = view.gossip().open_to_network().await {
+        warn!(%error, "other machines cannot join this node");
     }
     std::future::pending().await
 }

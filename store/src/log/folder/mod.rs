@@ -16,7 +16,7 @@ use crate::ids::MeshId;
 use crate::log::error::{DamagedLog, LogError};
 use crate::log::raft::sled_log::{Identity, SledLog, StoreError, has_entries};
 use crate::log::raft::state_machine::snapshot;
-use coel_os::{access, durable};
+use coel_os::durable;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -124,25 +124,6 @@ fn damaged(dir: &Path, damage: OpenError) -> LogError {
         kept: free_name(dir, "damaged-log"),
     };
     Box::new(damaged).into()
-}
-
-/// Takes away other users' access to the log in the data folder `dir` and to its archived logs, which earlier releases
-/// left readable. A failure is only a warning, because some file systems have no permissions.
-pub fn make_logs_private(dir: &Path) {
-    const ARCHIVES: [&str; 3] = ["log-of-", "former-log", "damaged-log"];
-    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
-        let path = entry.path();
-        // The user may have chosen a data folder with an unrelated `log` folder, which has no database.
-        let is_log =
-            (name == "log" || ARCHIVES.iter().any(|start| name.starts_with(start))) && path.join("db").exists();
-        if is_log
-            && !access::is_private(&path).unwrap_or(false)
-            && let Err(error) = access::make_private(&path)
-        {
-            tracing::warn!(log = %path.display(), %error, "other users can read this log, and that cannot be changed");
-        }
-    }
 }
 
 /// Closes a database. Its files are released when this returns.
