@@ -197,6 +197,7 @@ impl Admission {
         sequence.capacity = capacity;
         sequence.priority = terms.priority;
         sequence.is_memory_only |= !terms.is_stored;
+        sequence.owner = terms.owner;
         let input = Some((past, tokens));
         sequence.request = Some(Pending {
             id,
@@ -247,8 +248,8 @@ impl Admission {
             let capacity = sequence.capacity;
             let tokens = mem::take(&mut sequence.tokens);
             let images = mem::take(&mut sequence.images);
-            let is_memory_only = sequence.is_memory_only;
-            *sequence = Sequence { capacity, tokens, images, is_memory_only, ..Sequence::default() };
+            let Sequence { owner, is_memory_only, .. } = *sequence;
+            *sequence = Sequence { capacity, tokens, images, owner, is_memory_only, ..Sequence::default() };
         }
     }
 

@@ -173,7 +173,7 @@ impl Batches {
             return;
         }
         if past == 0 {
-            self.note_prompt(&tokens, &options.images);
+            self.note_prompt(&tokens, &options.images, terms.owner);
         }
         let id = self.new_id();
         // The scheduler must stop waiting for this session, which may now block on pages.

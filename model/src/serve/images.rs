@@ -1,4 +1,4 @@
-//! A session's images: the source of their rows, and their part in the keys of the prefix cache.
+//! A session's images: the source of their rows, and their part, with its owner's, in the keys of the prefix cache.
 
 use std::{borrow::Cow, fmt, ops::Range, panic::AssertUnwindSafe, sync::Arc};
 
@@ -10,8 +10,11 @@ use crate::nn::images::ImageRows;
 
 /// The most tokens of a bidirectional span. It is computed as one chunk, which must fit a frame between stages.
 pub(crate) const BIDIRECTIONAL_TOKENS_MAX: usize = 280;
-/// Set in every word that stands for a page with an image. No token id is this large.
-const IMAGE_BIT: u32 = 1 << 31;
+/// Set in every word of a page that is replaced by a hash. No token id is this large.
+const HASH_BIT: u32 = 1 << 31;
+
+/// Identifies a client. Sessions share cached pages only if they have the same owner, or both have none.
+pub type CacheOwner = [u8; 32];
 
 /// Takes an image's rows, or the reason why there are none. It closes when they are no longer needed.
 pub type ImageReply = oneshot::Sender<Result<ImageRows, String>>;
@@ -34,20 +37,31 @@ impl fmt::Debug for SharedSource {
 /// The form of `tokens` that keys the prefix cache, in memory and on disk.
 ///
 /// Each full page that overlaps an image becomes a hash of its tokens and its spans. The hash fills the page, so it has
-/// its full strength even where only one position belongs to the image. Other pages are unchanged.
-pub fn cache_tokens<'a>(tokens: &'a [u32], images: &ImageLayout, page_tokens: usize) -> Cow<'a, [u32]> {
-    if images.spans().is_empty() {
+/// its full strength even where only one position belongs to the image. The first page is also hashed with the `owner`,
+/// which sets all later pages apart too, since a page is found only through those before it. Other pages are unchanged.
+pub fn cache_tokens<'a>(
+    tokens: &'a [u32],
+    images: &ImageLayout,
+    owner: Option<CacheOwner>,
+    page_tokens: usize,
+) -> Cow<'a, [u32]> {
+    if images.spans().is_empty() && owner.is_none() {
         return tokens.into();
     }
     let mut keyed = tokens.to_vec();
     for (index, page) in keyed.chunks_exact_mut(page_tokens).enumerate() {
-        key_page(page, index, images);
+        key_page(page, index, images, owner);
     }
     keyed.into()
 }
 
 /// Applies [`cache_tokens`] to a sequence's page `index`.
-pub(super) fn key_page(page: &mut [u32], index: usize, images: &ImageLayout) {
+pub(super) fn key_page(page: &mut [u32], index: usize, images: &ImageLayout, owner: Option<CacheOwner>) {
+    if let (0, Some(owner)) = (index, owner) {
+        let mut hasher = blake3::Hasher::new_derive_key("coel prefix cache first page of an owner");
+        hasher.update(&owner).update(&Vec::from_iter(page.iter().flat_map(|token| token.to_le_bytes())));
+        fill_with_hash(page, &hasher);
+    }
     let spans = images.overlapping(index * page.len()..(index + 1) * page.len());
     if spans.is_empty() {
         return;
@@ -59,9 +73,13 @@ pub(super) fn key_page(page: &mut [u32], index: usize, images: &ImageLayout) {
         numbers.extend([start, height, width, first_row]);
     }
     hasher.update(&Vec::from_iter(numbers.into_iter().flat_map(|number| (number as u64).to_le_bytes())));
+    fill_with_hash(page, &hasher);
+}
+
+fn fill_with_hash(page: &mut [u32], hasher: &blake3::Hasher) {
     let mut hash = vec![[0; 4]; page.len()];
     hasher.finalize_xof().fill(hash.as_flattened_mut());
-    page.iter_mut().zip(hash).for_each(|(word, bytes)| *word = u32::from_le_bytes(bytes) | IMAGE_BIT);
+    page.iter_mut().zip(hash).for_each(|(word, bytes)| *word = u32::from_le_bytes(bytes) | HASH_BIT);
 }
 
 /// The reason that a model cannot compute a request's images.

@@ -56,7 +56,7 @@ pub(crate) enum Job {
     },
     /// The reply is `None` if the session was evicted.
     Advance {
-        advance: Advance,
+        advance: Box<Advance>,
         reply: JobReply<Option<Verified>>,
     },
     Resume {

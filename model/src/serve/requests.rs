@@ -10,7 +10,7 @@ use coel_kernels::{
 
 use super::{
     ids::SessionId,
-    images::{ImageSource, SharedSource},
+    images::{CacheOwner, ImageSource, SharedSource},
     lineage::Input,
     prompt_watch::PromptWatch,
     verify::Verify,
@@ -44,6 +44,7 @@ pub struct SessionOptions {
     /// The prompt's fusion and pruning, which the session sets on its first advance.
     pub(super) prompt: Option<ReducedPrompt>,
     is_uncached: bool,
+    owner: Option<CacheOwner>,
     /// See [`skipping`](Self::skipping).
     pub(super) skipped: usize,
     /// Keeps the session's pages off the disk.
@@ -117,6 +118,13 @@ impl SessionOptions {
         Ok(self)
     }
 
+    /// Makes the session share cached pages only with sessions of the same `owner`.
+    #[must_use]
+    pub fn owned_by(mut self, owner: Option<CacheOwner>) -> Self {
+        self.owner = owner;
+        self
+    }
+
     /// Keeps the pages that the session computes off the disk.
     #[must_use]
     pub fn memory_only(mut self) -> Self {
@@ -151,7 +159,14 @@ impl SessionOptions {
             upstream = upstream.under("adapter", &adapter.version());
         }
         let cache_end = self.prompt.map(|prompt| prompt.end);
-        Terms { upstream, cache_end, is_stored: !self.is_memory_only, turns: self.turns, ..Terms::LOCAL }
+        Terms {
+            upstream,
+            owner: self.owner,
+            cache_end,
+            is_stored: !self.is_memory_only,
+            turns: self.turns,
+            ..Terms::LOCAL
+        }
     }
 }
 
@@ -162,6 +177,8 @@ pub(crate) struct Terms {
     pub(crate) priority: u64,
     /// The origin of the input, and the options that key the session's pages.
     pub(crate) upstream: Input,
+    /// The same in all requests of a session.
+    pub(crate) owner: Option<CacheOwner>,
     /// Whether the session's pages may be written to disk.
     pub(crate) is_stored: bool,
     /// Pages that reach past this position are neither cached nor looked up. Fusion and pruning end there, so a longer
@@ -180,6 +197,7 @@ impl Terms {
     pub(crate) const LOCAL: Self = Self {
         priority: 0,
         upstream: Input::TOKENS,
+        owner: None,
         is_stored: true,
         cache_end: None,
         floor: None,

@@ -137,7 +137,7 @@ impl Session {
         let past = self.used;
         let terms = options.terms(Input::TOKENS);
         let advance = Advance { session, capacity, terms, options, past, tokens: tokens.into(), rows: None, kind };
-        let step = self.queue.ask(|reply| Job::Advance { advance, reply }).await?;
+        let step = self.queue.ask(|reply| Job::Advance { advance: Box::new(advance), reply }).await?;
         let step = step.expect("an engine that takes tokens recomputes what was evicted");
         self.used = end;
         self.reduced = step.ran.reduced;

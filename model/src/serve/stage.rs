@@ -202,6 +202,7 @@ impl StageSession {
             rows,
             kind,
         };
+        let advance = Box::new(advance);
         let mut step = self.queue.ask(|reply| Job::Advance { advance, reply }).await?.ok_or(StageError::Evicted)?;
         self.tokens.extend(tokens);
         if position > 0 {

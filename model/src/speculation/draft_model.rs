@@ -29,9 +29,10 @@ use crate::{
     serve::{
         device::{self, Device},
         engine::{Engine, EngineError, block_on},
+        images::CacheOwner,
         options::EngineSettings,
         scratch::gpu_memory,
-        session::Session,
+        session::{Session, SessionOptions},
         setup::ExecutorKind,
         verify::{Verify, unverified_rows_max},
     },
@@ -305,14 +306,15 @@ impl DraftModel {
     }
 
     /// A drafter for one completion of the `target` model. `None` if [`check`](Self::check) fails.
-    pub fn drafter(&self, target: &Tokenizer) -> Option<Box<dyn Drafter>> {
+    pub fn drafter(&self, target: &Tokenizer, owner: Option<CacheOwner>) -> Option<Box<dyn Drafter>> {
         self.check(target).ok()?;
-        Some(Box::new(ModelDrafter { model: self.clone(), session: None, start: 0, held: Vec::new() }))
+        Some(Box::new(ModelDrafter { model: self.clone(), owner, session: None, start: 0, held: Vec::new() }))
     }
 }
 
 struct ModelDrafter {
     model: DraftModel,
+    owner: Option<CacheOwner>,
     /// Set once this completion has exclusive use of the model.
     session: Option<Session>,
     /// The position in the completion at which the session begins.
@@ -338,8 +340,9 @@ impl ModelDrafter {
         let unverified_max = unverified_rows_max(engine.spec()).min(capacity / 2);
         let unverified = request.tokens.len() - request.verified;
         let count = request.count.min(unverified_max.saturating_sub(unverified));
+        let options = SessionOptions::default().owned_by(self.owner);
         if self.session.is_none() {
-            let session = engine.open_session(capacity)?;
+            let session = engine.open_session_with(capacity, options.clone())?;
             let was_taken = is_taken.swap(true, Ordering::AcqRel);
             if !was_taken {
                 self.session = Some(session);
@@ -350,7 +353,7 @@ impl ModelDrafter {
             return Ok(Vec::new());
         }
         if request.tokens.len() + count > self.start + capacity {
-            *session = engine.open_session(capacity)?;
+            *session = engine.open_session_with(capacity, options)?;
             self.start = request.verified.saturating_sub(capacity / 2);
             self.held = Vec::new();
         }
@@ -434,7 +437,7 @@ mod tests {
     #[test]
     fn drafts_are_greedy_after_a_rejection_and_beyond_the_context() {
         let (model, tokenizer) = (open(u64::MAX).unwrap(), fixture());
-        let mut drafter = model.drafter(&tokenizer).unwrap();
+        let mut drafter = model.drafter(&tokenizer, None).unwrap();
         let prompt = tokenizer.encode("The story of the", false).unwrap();
         let first = greedy(&model, &prompt)[0].0;
         for (more, verified) in [(&[][..], 0), (&[first, 70, 71], 0), (&[first, 90], 2), (&[first, 90], 2)] {
@@ -450,7 +453,7 @@ mod tests {
     #[test]
     fn one_completion_drafts_at_a_time() {
         let model = open(u64::MAX).unwrap();
-        let [mut first, mut second] = [(); 2].map(|()| model.drafter(&fixture()).unwrap());
+        let [mut first, mut second] = [(); 2].map(|()| model.drafter(&fixture(), None).unwrap());
         let count = |drafter: &mut _| draft(drafter, &[7, u32::MAX], 2, 0.0).len();
         assert_eq!((count(&mut first), count(&mut second)), (4, 0));
         drop(first);
@@ -460,7 +463,7 @@ mod tests {
     #[test]
     fn a_stopped_engine_is_replaced_only_if_it_has_a_fallback() {
         let model = open(u64::MAX).unwrap();
-        let (mut drafter, first) = (model.drafter(&fixture()).unwrap(), model.engine().unwrap());
+        let (mut drafter, first) = (model.drafter(&fixture(), None).unwrap(), model.engine().unwrap());
         let expected = greedy(&model, &[7, 8]);
         assert_eq!(draft(&mut drafter, &[7, 8], 2, 0.0), expected);
         block_on(first.shut_down());

@@ -57,6 +57,8 @@ pub struct Vision {
     pub placeholder: u32,
     /// The cap on the placeholder tokens of one image.
     pub tokens_max: usize,
+    /// The client that sends the images. It is part of their keys, so that clients share no encoded rows.
+    pub owner: Option<[u8; 32]>,
 }
 
 /// The language model's tokenizer lacks the token that stands for a tower's rows.
@@ -70,7 +72,7 @@ impl Vision {
     pub fn new(tower: TowerConfig, weights: [u8; 32], tokenizer: &Tokenizer) -> Result<Self, MissingPlaceholder> {
         let name = tower.placeholder();
         let placeholder = tokenizer.token_named(name).ok_or(MissingPlaceholder { name })?;
-        Ok(Self { weights, placeholder, tokens_max: tower.tokens_default(), tower })
+        Ok(Self { weights, placeholder, tokens_max: tower.tokens_default(), tower, owner: None })
     }
 
     fn style(&self) -> ImageStyle {
@@ -80,7 +82,9 @@ impl Vision {
 
     fn layout(&self, image: &Image) -> Layout {
         let layout = self.tower.layout(image, self.tokens_max);
-        Layout { key: blake3::keyed_hash(&self.weights, &layout.key).into(), ..layout }
+        let key = blake3::keyed_hash(&self.weights, &layout.key);
+        let key = self.owner.map_or(key, |owner| blake3::keyed_hash(&owner, key.as_bytes()));
+        Layout { key: key.into(), ..layout }
     }
 
     /// Makes the placeholder's name plain text, even if the tokenizer does not declare it special.

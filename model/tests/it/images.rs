@@ -303,7 +303,7 @@ fn the_cache_in_memory_and_on_disk_tells_images_apart() {
         assert!(fetched == [0, 1] && expected != of_other, "{name}");
         block_on(first.flush_prompt_cache());
         let stored = |case: &Case| {
-            let tokens = cache_tokens(&prompt, &ImageLayout::new(case.style, case.spans.clone()).unwrap(), 32);
+            let tokens = cache_tokens(&prompt, &ImageLayout::new(case.style, case.spans.clone()).unwrap(), None, 32);
             store.entries_of(&store.tags(&tokens)).iter().map(|entry| entry.tokens.end).max()
         };
         assert!(stored(&case) > stored(&other), "{name}");

@@ -248,8 +248,8 @@ fn a_draft_model_moves_when_its_gpu_fails() {
     });
     let (notify, freed) = mpsc::channel();
     model.on_leave(move |_, bytes| _ = notify.send(bytes));
-    let mut on_cpu = reference.drafter(&text.tokenizer).unwrap();
-    let mut moving = model.drafter(&text.tokenizer).unwrap();
+    let mut on_cpu = reference.drafter(&text.tokenizer, None).unwrap();
+    let mut moving = model.drafter(&text.tokenizer, None).unwrap();
     let draft = |drafter: &mut Box<dyn Drafter>| {
         block_on(drafter.draft(DraftRequest { tokens: &[7, 8], verified: 2, count: 2, floor: 0.0 }))
     };

@@ -18,7 +18,7 @@ use coel_common::rounding::WireMode;
 use coel_store::{NodeId, Slot};
 
 use crate::images::Images;
-use crate::message::{AdapterVersion, Message, RequestId, Tally};
+use crate::message::{AdapterVersion, CacheOwner, Message, RequestId, Tally};
 use crate::route::{NoRoute, Occupancy, Route, Topology};
 use crate::settings::Settings;
 use client::Client;
@@ -219,6 +219,13 @@ impl Entry {
     pub fn keep_off_disk(&mut self, request: RequestId) {
         if let Some(client) = self.clients.get_mut(&request) {
             client.keep_off_disk();
+        }
+    }
+
+    /// Makes the stages and standbys of a new request share its prefix only with requests of the same `owner`.
+    pub fn set_owner(&mut self, request: RequestId, owner: Option<CacheOwner>) {
+        if let Some(client) = self.clients.get_mut(&request) {
+            client.set_owner(owner);
         }
     }
 

@@ -81,6 +81,7 @@ pub(crate) fn messages() -> [Vec<Message>; 2] {
         provenance: Vec::new(),
         may_store: false,
         is_open_ended: false,
+        owner: None,
         quality: WireMode::Auto(WirePrecision::BALANCED),
         tally: tally.clone(),
     };

@@ -27,7 +27,7 @@ pub use entry::{Advance, Entry, EntryEffect, Failure, Reply};
 pub use host::{Host, HostEffect, Job, Outcome, Resume, Run, Serving, SessionKey};
 pub use images::{Images, Span};
 pub use load::occupancy;
-pub use message::{AdapterVersion, Body, Fault, Message, RequestId, Reuse};
+pub use message::{AdapterVersion, Body, CacheOwner, Fault, Message, RequestId, Reuse};
 use message::{Done, Forward, Open, Profile, Tally};
 pub use rounding::{LinkCost, coarser};
 pub use route::{Candidate, Hop, NoRoute, Route, Topology};

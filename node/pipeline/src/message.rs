@@ -18,6 +18,9 @@ pub(crate) const CLASSES_MAX: usize = 64;
 /// Identifies one version of an adapter: the hash of its manifest.
 pub type AdapterVersion = [u8; 32];
 
+/// Identifies the client whose cached prefixes a request may share.
+pub type CacheOwner = [u8; 32];
+
 /// Identifies a request in the whole mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId {
@@ -145,6 +148,8 @@ pub struct Open {
     pub(crate) may_store: bool,
     /// Whether a stage's KV pool may shrink below `capacity` while the request runs. It travels in the annex too.
     pub(crate) is_open_ended: bool,
+    /// It is the same in all attempts, and travels in the annex too.
+    pub(crate) owner: Option<CacheOwner>,
     /// The entry's limit on the rounding of rows between stages.
     pub(crate) quality: WireMode,
     /// The kernel classes that computed the positions that earlier stages hold.

@@ -314,6 +314,22 @@ fn a_restarted_stage_is_primed_again_to_within_one_page() {
 }
 
 #[test]
+fn stages_standbys_and_replacements_get_the_requests_owner() {
+    let (mut world, tokens, owner) = (replicated(), prompt(1001), Some([7; 32]));
+    world.annexed = (1..=5).collect();
+    let id = world.open();
+    world.entry.set_owner(id, owner);
+    world.advance(id, 0, &tokens[..1000]).unwrap();
+    world.pass(SECOND);
+    world.kill(3);
+    world.advance(id, 1000, &tokens[1000..]).unwrap();
+    for node in [2, 5] {
+        let seen = &world.engine(node).owners;
+        assert!(!seen.is_empty() && seen.iter().all(|seen| *seen == owner), "{node}: {seen:?}");
+    }
+}
+
+#[test]
 fn standbys_and_replacements_get_the_requests_adapter() {
     let (mut world, tokens, adapter) = (replicated(), prompt(1001), Some([7; 32]));
     let id = world.entry.open_adapted(9, 0, adapter, 4096, world.now);

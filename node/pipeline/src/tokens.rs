@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::images::Images;
+use crate::message::CacheOwner;
 
 #[derive(Debug, Default)]
 pub(crate) struct Tokens {
@@ -11,6 +12,8 @@ pub(crate) struct Tokens {
     /// `digests[i]` covers `tokens[..=i]`, and the images that start among them.
     digests: Vec<u64>,
     images: Arc<Images>,
+    /// Set only on the entry. It is not part of the digests.
+    pub owner: Option<CacheOwner>,
 }
 
 impl Tokens {

@@ -398,6 +398,7 @@ impl<'a> Reader<'a> {
                 provenance: Vec::new(),
                 may_store: false,
                 is_open_ended: false,
+                owner: None,
                 quality: self.quality()?,
                 tally: self.tally()?,
             }),

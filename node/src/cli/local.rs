@@ -252,7 +252,7 @@ impl LocalArgs {
         let model =
             self.with_predictor(opened.map_err(|error| draft::add_to_refusal(error, draft.bytes(), vram.is_some()))?)?;
         draft.check(&model.text.tokenizer).map_err(Failure::usage)?;
-        let drafter = draft.drafter(&model.text.tokenizer).expect("the vocabulary was checked");
+        let drafter = draft.drafter(&model.text.tokenizer, None).expect("the vocabulary was checked");
         Ok((model, Speculation::on().with_drafter(drafter)))
     }
 

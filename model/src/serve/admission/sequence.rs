@@ -7,7 +7,7 @@ use coel_kernels::images::ImageLayout;
 
 use crate::serve::{
     ids::RequestId,
-    images::{cache_tokens, key_page},
+    images::{CacheOwner, cache_tokens, key_page},
     lineage::Input,
     pools::{Pools, Shortage, Tables},
     requests::{Terms, Turns},
@@ -71,6 +71,7 @@ pub(super) struct Sequence {
     pub(super) only_cached: bool,
     pub(super) tokens: Vec<u32>,
     pub(super) images: ImageLayout,
+    pub(super) owner: Option<CacheOwner>,
     /// The number of tokens whose keys and values are in the KV cache.
     pub(super) stored: usize,
     pub(super) table: Tables,
@@ -110,7 +111,7 @@ impl Sequence {
 
     /// See [`cache_tokens`].
     pub(super) fn cache_tokens(&self, page_tokens: usize) -> Cow<'_, [u32]> {
-        cache_tokens(&self.tokens, &self.images, page_tokens)
+        cache_tokens(&self.tokens, &self.images, self.owner, page_tokens)
     }
 
     /// The cacheable length of its first `tokens` positions.
@@ -136,7 +137,7 @@ impl Sequence {
         let page_tokens = pages.page_tokens();
         for index in self.arrangements.len()..self.cacheable(self.stored) / page_tokens {
             let mut tokens = self.tokens[index * page_tokens..][..page_tokens].to_vec();
-            key_page(&mut tokens, index, &self.images);
+            key_page(&mut tokens, index, &self.images, self.owner);
             pages.cache(&mut self.table, index, *key, &tokens, origin.clone());
             self.arrangements.push(*key);
         }

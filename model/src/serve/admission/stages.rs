@@ -57,14 +57,16 @@ impl Admission {
         sequence.expected = tokens.len() + 1;
         sequence.is_memory_only |= !terms.is_stored;
         sequence.images = images.clone();
+        sequence.owner = terms.owner;
         let common = sequence.tokens.iter().zip(tokens).take_while(|(old, new)| old == new).count();
         self.truncate(&mut sequence, common);
         sequence.floor = None;
         sequence.cache_pages(&mut self.pages);
 
         sequence.usable = self.keys.usable(terms.upstream, arrangement);
+        let keyed = cache_tokens(tokens, images, terms.owner, page_tokens);
         let Found { tables: mut table, arrangements, matched, .. } =
-            self.pages.find(&cache_tokens(tokens, images, page_tokens), &sequence.arrangements, &sequence.usable);
+            self.pages.find(&keyed, &sequence.arrangements, &sequence.usable);
         sequence.matched = matched;
         let found = table.pages().len();
         let cached = (found * page_tokens).saturating_sub(sequence.stored);

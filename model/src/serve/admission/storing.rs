@@ -71,10 +71,10 @@ impl Admission {
 
     /// Removes a session's page `index` from the prefix cache, and returns the [`cache_tokens`] up to its end.
     pub(in crate::serve) fn hide_page(&mut self, session: SessionId, index: usize) -> Cow<'_, [u32]> {
-        let Sequence { table, tokens, images, .. } = &self.sequences[&session];
+        let Sequence { table, tokens, images, owner, .. } = &self.sequences[&session];
         let page_tokens = self.pages.page_tokens();
         self.pages.hide(|page| page == table.pages()[index]);
-        cache_tokens(&tokens[..tokens.len().min((index + 1) * page_tokens)], images, page_tokens)
+        cache_tokens(&tokens[..tokens.len().min((index + 1) * page_tokens)], images, *owner, page_tokens)
     }
 
     /// While `holds` is set, no session is admitted. Admitted ones continue.
@@ -115,7 +115,7 @@ impl Admission {
         let sequence = self.sequences.get(&resume.session)?;
         let page_tokens = self.pages.page_tokens();
         let pages = sequence.stored / page_tokens..resume.tokens.len() / page_tokens;
-        let tokens = cache_tokens(&resume.tokens, &resume.images, page_tokens);
+        let tokens = cache_tokens(&resume.tokens, &resume.images, resume.terms.owner, page_tokens);
         let query = Query { tokens, pages, keys: &sequence.usable };
         (resume.terms.is_stored && resume.tokens.len() < self.kv_tokens()).then_some(query)
     }
@@ -146,7 +146,7 @@ impl Admission {
         {
             let start = sequence.arrangements.len();
             sequence.arrangements.extend(restored.iter().map(|(key, _)| *key));
-            let tokens = cache_tokens(&sequence.tokens, &sequence.images, self.pages.page_tokens());
+            let tokens = cache_tokens(&sequence.tokens, &sequence.images, sequence.owner, self.pages.page_tokens());
             self.pages.end_restore(&mut sequence.table, &tokens, start, restored);
         }
         self.requeue(session);

@@ -11,7 +11,7 @@ use crate::serve::{
     error::EngineError,
     executor::Executor,
     ids::{RequestId, SessionId},
-    images::cache_tokens,
+    images::{CacheOwner, cache_tokens},
     jobs::JobReply,
     lineage::Lineage,
     prompt_watch::{Lookup, Obstacle},
@@ -114,17 +114,17 @@ impl Batches {
         }
     }
 
-    pub(super) fn note_prompt(&mut self, tokens: &[u32], images: &ImageLayout) {
+    pub(super) fn note_prompt(&mut self, tokens: &[u32], images: &ImageLayout, owner: Option<CacheOwner>) {
         self.follow_clears();
         let page_tokens = self.state.settings.page_tokens;
         if let Some(tier) = &mut self.tier {
-            tier.note_prompt(&cache_tokens(tokens, images, page_tokens));
+            tier.note_prompt(&cache_tokens(tokens, images, owner, page_tokens));
         }
     }
 
     /// Queues a request to resume a session.
     pub(in crate::serve) fn resume(&mut self, resume: Resume, reply: JobReply<Resumed>) {
-        self.note_prompt(&resume.tokens, &resume.images);
+        self.note_prompt(&resume.tokens, &resume.images, resume.terms.owner);
         self.resumes.push(OpenResume { resume, reply, request: None, own_tokens: None, attempts: Attempts::NONE });
     }
 

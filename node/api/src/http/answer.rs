@@ -21,6 +21,7 @@ use super::body::Turn;
 use super::error::ApiError;
 use super::ignored::{self, Entry, abridge};
 use super::images::Images;
+use super::keys::Caller;
 use super::models::{Catalog, check_kind};
 use super::openai::tools;
 use super::reply::{self, Accepted, Callable, Choices, Completion, Reply, ReplyOptions, Shape, TokenBytes};
@@ -146,6 +147,7 @@ pub(super) struct Prepared {
 /// Any error before the first token.
 pub(super) async fn answer(
     app: &App,
+    caller: Caller,
     dialect: Dialect,
     submission: Submission,
     mut turn: Turn,
@@ -160,7 +162,7 @@ pub(super) async fn answer(
     let fitted = until_closing(app, images.fit(&*app.service, &target, &mut asked, &mut turn)).await;
     fitted.map_err(|error| target.refusal(app, &error))?;
     let reply = reply(app, dialect, &target, &mut asked, include_progress, keeper);
-    respond(app, &target, Prepared { asked, images, options, turn }, reply, Framing::ServerSent).await
+    respond(app, caller, &target, Prepared { asked, images, options, turn }, reply, Framing::ServerSent).await
 }
 
 /// Runs the checks that do not need the service, and resolves the model.
@@ -216,12 +218,14 @@ pub(super) fn prompt_tokens_max(context: usize, max_tokens: Option<usize>) -> us
 /// Any error before the first token.
 pub(super) async fn respond(
     app: &App,
+    caller: Caller,
     target: &Target,
     request: Prepared,
     mut reply: Box<dyn Reply>,
     framing: Framing,
 ) -> Result<Response, ApiError> {
     let Prepared { asked, images, options, mut turn } = request;
+    let options = SubmitOptions { owner: caller.key.map(|hash| hash.0), ..options };
     let refused = |error: ServiceError| target.refusal(app, &error);
     let is_streamed = asked.stream;
     let silent_until = is_streamed.then(|| Instant::now() + LOAD_SILENCE.min(app.keepalive));

@@ -90,6 +90,8 @@ pub struct SubmitOptions {
     pub one_call: bool,
     /// Whether the request has opted out of the prompt cache on disk, on every node.
     pub memory_only: bool,
+    /// The hash of the caller's named key. Requests share cached prompts only if this is equal.
+    pub owner: Option<[u8; 32]>,
 }
 
 /// The token counts of a generation, and the nodes, precisions and kernels that computed it.

@@ -15,7 +15,7 @@ use super::router::{Needs, Review, Router};
 use super::standby::Standby;
 use super::{Advance, Context, EntryEffect, Failure, Reply};
 use crate::images::Images;
-use crate::message::{AdapterVersion, Body, Fault, Message, Open, RequestId, Tally};
+use crate::message::{AdapterVersion, Body, CacheOwner, Fault, Message, Open, RequestId, Tally};
 use crate::route::{Candidate, Route};
 use crate::settings::{CHUNK_ROWS_MAX, TOKENS_MAX};
 use crate::tokens::Tokens;
@@ -178,7 +178,14 @@ impl Client {
     }
 
     pub fn set_images(&mut self, images: Arc<Images>) {
+        let owner = self.tokens.owner;
         self.tokens = Tokens::new(images);
+        self.tokens.owner = owner;
+    }
+
+    pub fn set_owner(&mut self, owner: Option<CacheOwner>) {
+        self.tokens.owner = owner;
+        self.standby.owner = owner;
     }
 
     pub fn position(&self) -> Option<usize> {
@@ -419,6 +426,7 @@ impl Client {
             provenance: Vec::new(),
             may_store: self.may_store,
             is_open_ended: self.is_open_ended,
+            owner: self.tokens.owner,
             quality: self.quality,
             tally: Tally::default(),
         };

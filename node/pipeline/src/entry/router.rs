@@ -352,7 +352,8 @@ impl Router {
     }
 
     fn digests(&self, tokens: &Tokens) -> Vec<u64> {
-        self.lengths().map_while(|len| tokens.digest(len)).collect()
+        let salt = tokens.owner.and_then(|owner| owner.first_chunk().copied()).map_or(0, u64::from_le_bytes);
+        self.lengths().map_while(|len| Some(tokens.digest(len)? ^ salt)).collect()
     }
 
     /// The length of the request's cached prefix on each slot: as reported by the stage, or else estimated from the

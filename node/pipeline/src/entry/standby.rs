@@ -14,7 +14,7 @@ use coel_store::{NodeId, Slot};
 use super::Context;
 use super::attempt::{Attempt, Goal, Progress};
 use crate::images::Images;
-use crate::message::{AdapterVersion, Message, Open, RequestId, Tally};
+use crate::message::{AdapterVersion, CacheOwner, Message, Open, RequestId, Tally};
 use crate::route::Candidate;
 use crate::tokens::Tokens;
 
@@ -56,6 +56,7 @@ pub(super) struct Standby {
     model: u64,
     adapter: Option<AdapterVersion>,
     pub may_store: bool,
+    pub owner: Option<CacheOwner>,
     pub quality: WireMode,
     attempts: u32,
     priming: Option<Priming>,
@@ -69,6 +70,7 @@ impl Standby {
             model,
             adapter,
             may_store: true,
+            owner: None,
             quality: WireMode::EXACT,
             attempts: 0,
             priming: None,
@@ -147,6 +149,7 @@ impl Standby {
             provenance: Vec::new(),
             may_store: self.may_store,
             is_open_ended: false,
+            owner: self.owner,
             quality: self.quality,
             tally: Tally::default(),
         };

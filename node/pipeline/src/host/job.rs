@@ -7,7 +7,7 @@ use coel_common::rounding::{WireMode, WirePrecision};
 use coel_store::NodeId;
 
 use crate::images::Images;
-use crate::message::{AdapterVersion, Profile, Reuse};
+use crate::message::{AdapterVersion, CacheOwner, Profile, Reuse};
 
 /// Identifies an engine session. A host never uses one twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -42,6 +42,8 @@ pub struct Resume {
     pub provenance: Vec<u8>,
     /// Whether the session's pages may be written to disk.
     pub may_store: bool,
+    /// The client whose cached pages the session may share.
+    pub owner: Option<CacheOwner>,
     /// Whether only the context limits the length of the reply.
     pub(crate) is_open_ended: bool,
     /// The session's images, which are the same in all of its jobs.

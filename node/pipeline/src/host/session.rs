@@ -319,6 +319,7 @@ impl Session {
             upstream,
             provenance,
             may_store,
+            owner: open.owner,
             is_open_ended,
             images,
             entry,

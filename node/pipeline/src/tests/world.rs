@@ -9,8 +9,8 @@ use coel_store::{NodeId, Slot};
 
 use crate::wire::annex::{read_annex, write_annex};
 use crate::{
-    AdapterVersion, Advance, Candidate, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Job, Message, Outcome,
-    Profile, Reply, RequestId, Route, Serving, SessionKey, Settings, Topology,
+    AdapterVersion, Advance, CacheOwner, Candidate, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Job, Message,
+    Outcome, Profile, Reply, RequestId, Route, Serving, SessionKey, Settings, Topology,
 };
 
 pub const ENTRY: NodeId = NodeId(1);
@@ -57,6 +57,8 @@ pub struct Engine {
     pub caches: bool,
     /// The adapter of each `Resume`.
     pub adapters: Vec<Option<AdapterVersion>>,
+    /// The owner of each `Resume`.
+    pub owners: Vec<Option<CacheOwner>>,
     pub is_stalled: bool,
     pub paged_rows: usize,
     /// The rows of each `Run`.
@@ -75,6 +77,7 @@ impl Engine {
             Job::Run(job) => job,
             Job::Resume(job) => {
                 self.adapters.push(job.adapter);
+                self.owners.push(job.owner);
                 let common = |held: &[Position]| held.iter().zip(&*job.tokens).take_while(|(a, b)| a.0 == **b).count();
                 let cached = self.cache.iter().map(|pages| &pages[..common(pages) / PAGE * PAGE]);
                 let longest = cached.chain([&held[..common(held)]]).max_by_key(|prefix| prefix.len());

@@ -6,7 +6,8 @@
 //! annex  := length u8, then nothing or:
 //!           may store u8, disk tokens u32, earlier tokens u32, miss u8, provenance list, then nothing or:
 //!           joining stages u8, rows u16, then nothing or:
-//!           open-ended u8, ignored bytes
+//!           open-ended u8, then nothing or:
+//!           owner 32 bytes, ignored bytes
 //! ```
 
 use super::{Reader, WireError, Writer};
@@ -38,8 +39,13 @@ pub fn write_annex(message: &Message, header: &mut Vec<u8>) {
     };
     out.put([stages]);
     out.put(rows.to_le_bytes());
-    if matches!(&message.body, Body::Open(open) if open.is_open_ended) {
-        out.put([1]);
+    if let Body::Open(open) = &message.body
+        && (open.is_open_ended || open.owner.is_some())
+    {
+        out.put([u8::from(open.is_open_ended)]);
+        if let Some(owner) = open.owner {
+            out.put(owner);
+        }
     }
     header.push(annex.len() as u8);
     header.extend(annex);
@@ -79,6 +85,7 @@ pub fn read_annex(message: &mut Message, header: &mut &[u8]) -> Result<(), WireE
     }
     if let Body::Open(open) = &mut message.body {
         open.is_open_ended = input.0.first() == Some(&1);
+        open.owner = input.0.get(1..).and_then(|rest| rest.first_chunk().copied());
     }
     Ok(())
 }
@@ -95,7 +102,10 @@ mod tests {
         let (mut sent, mut header, mut payload) = (plain.clone(), Vec::new(), Vec::new());
         for message in &mut sent {
             match &mut message.body {
-                Body::Open(open) => (open.may_store, open.is_open_ended, open.provenance) = (true, true, vec![7; 81]),
+                Body::Open(open) => {
+                    (open.may_store, open.is_open_ended, open.owner) = (true, true, Some([9; 32]));
+                    open.provenance = vec![7; PROVENANCE_BYTES_MAX];
+                }
                 Body::Forward(chunk) => chunk.provenance = vec![8; PROVENANCE_BYTES_MAX],
                 Body::Done(done) => done.tally.reuse = Reuse { disk_tokens: 64, earlier_tokens: 32, miss: 2 },
                 _ => {}

@@ -102,7 +102,7 @@ impl Completion {
         let id = self.meta.id;
         let adapter = self.adapter.as_ref().map(|it| it.id.0);
         let images = self.images.clone();
-        let prompt = Prompt { tokens, images: &images.layout, adapter };
+        let prompt = Prompt { tokens, images: &images.layout, adapter, owner: self.owner };
         let may_store = self.may_store;
         let stays_home = self.stays_home(tokens.len());
         let seeks_prefix = self.seeks_prefix(stays_home);
@@ -170,6 +170,7 @@ impl Completion {
             Some(adapter) => SessionOptions::default().with_adapter(Some(adapter.load(model).await?)),
             None => SessionOptions::default().with_gate(self.gate.clone()),
         };
+        let options = options.owned_by(self.owner);
         self.meta.detect_turns().await;
         let options = self.images.add_to(options)?.with_turns(self.meta.text.turns(tokens)).continuing(self.treatment);
         Ok(self.prefill.watch_session(if self.may_store { options } else { options.memory_only() }))
@@ -341,7 +342,7 @@ impl Completion {
         local.computed.extend(tokens);
         if let (Some(stages), Some((slot, _))) = (&self.node.stages, self.hops.first()) {
             let adapter = self.adapter.as_ref().map(|adapter| adapter.id.0);
-            let prompt = Prompt { tokens: &local.computed, images: &self.images.layout, adapter };
+            let prompt = Prompt { tokens: &local.computed, images: &self.images.layout, adapter, owner: self.owner };
             stages.note_pages(slot.device, prompt, position);
         }
         self.count_local(&local.model, advanced);

@@ -12,6 +12,7 @@ use coel_model::generation::rounds::generate_speculating;
 use coel_model::lossy::ReducedRows;
 use coel_model::nn::cost_gate::CostGate;
 use coel_model::serve::Advanced;
+use coel_model::serve::images::CacheOwner;
 use coel_model::serve::prompt_watch::{Lookup, Obstacle};
 use coel_model::serve::requests::PromptTreatment;
 use coel_model::speculation::DraftCounts;
@@ -51,6 +52,8 @@ pub(super) struct Completion {
     pub images: Arc<RequestImages>,
     /// Whether its prefix may be written to the prompt cache on disk.
     pub may_store: bool,
+    /// The client whose cached prefixes it may share.
+    pub owner: Option<CacheOwner>,
     /// The `--gate-kl` gate that every local session of this completion is opened with.
     pub gate: Option<Arc<CostGate>>,
     pub events: mpsc::Sender<Event>,

@@ -10,6 +10,7 @@ use std::ops::Range;
 use coel_base::metrics::prompts::{MissReason, PromptMetrics};
 use coel_common::PAGE_TOKENS;
 use coel_kernels::images::ImageSpan;
+use coel_model::serve::images::CacheOwner;
 use coel_model::serve::prompt_watch::{LONG_MISS_TOKENS, Lookup, Obstacle};
 use coel_store::{BlobId, Precision, Slot};
 use serde::{Deserialize, Serialize};
@@ -44,7 +45,7 @@ pub struct Miss {
 #[derive(Debug)]
 pub(super) struct Fingerprint {
     tokens: usize,
-    /// For each full page, a hash of the adapter and of all tokens and images up to its end.
+    /// For each full page, a hash of the adapter, the owner, and all tokens and images up to its end.
     pages: Vec<u64>,
     /// The number of prompts that had been recorded when this one arrived.
     arrival: u64,
@@ -79,9 +80,15 @@ impl HitLog {
     }
 
     /// The fingerprint of a prompt that arrives now.
-    pub fn fingerprint(&self, tokens: &[u32], images: &[ImageSpan], adapter: Option<BlobId>) -> Fingerprint {
+    pub fn fingerprint(
+        &self,
+        tokens: &[u32],
+        images: &[ImageSpan],
+        adapter: Option<BlobId>,
+        owner: Option<CacheOwner>,
+    ) -> Fingerprint {
         let mut hasher = DefaultHasher::new();
-        adapter.map(|version| version.0).hash(&mut hasher);
+        (adapter.map(|version| version.0), owner).hash(&mut hasher);
         let pages = tokens.as_chunks::<PAGE_TOKENS>().0.iter().enumerate().map(|(index, page)| {
             page.hash(&mut hasher);
             images.iter().filter(|span| span.start / PAGE_TOKENS == index).for_each(|span| span.key.hash(&mut hasher));
@@ -180,7 +187,7 @@ mod tests {
     use super::*;
 
     fn prefilled(log: &HitLog, tokens: impl Iterator<Item = u32>, cached_tokens: usize) -> Prefilled {
-        let prompt = log.fingerprint(&tokens.collect::<Vec<_>>(), &[], None);
+        let prompt = log.fingerprint(&tokens.collect::<Vec<_>>(), &[], None, None);
         Prefilled { prompt, cached_tokens, lookup: Lookup::default(), hops: Vec::new(), precisions: BTreeSet::new() }
     }
 

@@ -7,6 +7,7 @@ use coel_api::service::ServiceError;
 use coel_encoder::vision::TowerConfig;
 use coel_image::Image;
 use coel_kernels::images::ImageLayout;
+use coel_model::serve::images::CacheOwner;
 use coel_model::serve::requests::SessionOptions;
 use coel_model::text::images::{ChatImages, ImagePrompt, Vision};
 use coel_store::{EncoderEntry, ModelId};
@@ -40,13 +41,15 @@ impl RequestHandles {
         &self,
         meta: &ModelMeta,
         images: ChatImages,
+        owner: Option<CacheOwner>,
     ) -> Result<Option<ImagePrompt>, ServiceError> {
         if images.is_empty() {
             return Ok(None);
         }
         let tower = self.tower(meta.id).ok_or_else(|| refusal("it has no vision tower"))?;
         let config = TowerConfig::from_json(&tower.config).map_err(refusal)?;
-        let vision = Vision::new(config, tower.weights.id.0, &meta.text.tokenizer).map_err(refusal)?;
+        let mut vision = Vision::new(config, tower.weights.id.0, &meta.text.tokenizer).map_err(refusal)?;
+        vision.owner = owner;
         Ok(Some(ImagePrompt::new(vision, images)))
     }
 

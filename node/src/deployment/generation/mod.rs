@@ -210,7 +210,7 @@ impl Requests {
             (meta, Some(adapter)) => adapter.adapt(meta).await?.meta,
             (meta, None) => meta,
         };
-        let images = self.node.image_prompt(&meta, images)?;
+        let images = self.node.image_prompt(&meta, images, None)?;
         Ok(self.encoding.encode(meta, prompt, images, prefill, None).await?.tokens.len())
     }
 

@@ -174,7 +174,7 @@ impl Requests {
         let may_repeat_call = calls.is_some() && form::follows_tool_result(&request.prompt);
         let callable = if let Prompt::Chat(chat) = &mut request.prompt { take_callable_names(chat) } else { None };
 
-        let images = self.node.image_prompt(&meta, images)?;
+        let images = self.node.image_prompt(&meta, images, options.owner)?;
         let Encoded { tokens, thinking, images } =
             self.encoding.encode(meta.clone(), request.prompt, images, prefill, Some(limit)).await?;
 
@@ -255,7 +255,8 @@ impl Requests {
         let version = adapter.as_ref().map(|adapter| adapter.id);
         // Scoring needs every row, so it cannot hit the cache.
         let uncounted = scores.is_none().then(|| {
-            let fingerprint = self.hits.lock().fingerprint(&prepared.tokens, images.layout.spans(), version);
+            let fingerprint =
+                self.hits.lock().fingerprint(&prepared.tokens, images.layout.spans(), version, prepared.options.owner);
             (self.hits.clone(), fingerprint)
         });
         Common { adapter, images, gate, scores, uncounted, resubmit }
@@ -284,6 +285,7 @@ impl Requests {
             adapter: common.adapter.clone(),
             images: common.images.clone(),
             may_store: !prepared.options.memory_only,
+            owner: prepared.options.owner,
             gate: common.gate.clone(),
             events,
             prompt: answer.prompt.clone(),

@@ -48,7 +48,7 @@ impl Completion {
         if !self.node.speculates {
             return Speculation::off();
         }
-        let drafter = self.node.draft.as_ref().and_then(|draft| draft.drafter(&self.meta.text.tokenizer));
+        let drafter = self.node.draft.as_ref().and_then(|draft| draft.drafter(&self.meta.text.tokenizer, self.owner));
         let on = || Speculation::on().without(self.images.placeholder);
         drafter.map_or_else(on, |drafter| on().with_drafter(drafter))
     }

@@ -102,6 +102,7 @@ impl Stages {
         let nonce = started_ns << 64 | u128::from(rand::random::<u64>());
         let id = self.switchboard().open(nonce, model_tag(model), prompt.adapter, capacity);
         self.switchboard().set_images(id, images::describe(prompt.images));
+        self.switchboard().set_owner(id, prompt.owner);
         let node = &self.0.node;
         self.switchboard().set_quality(id, node.view.resolve_wire(node.loaded.wire()));
         if !may_store {

@@ -20,7 +20,7 @@ use coel_kernels::images::ImageLayout;
 use coel_model::serve::disk::{ModelCache, Refusal};
 use coel_model::serve::images::cache_tokens;
 use coel_os::sync::lock;
-use coel_pipeline::{AdapterVersion, Candidate, TOKENS_MAX};
+use coel_pipeline::{AdapterVersion, CacheOwner, Candidate, TOKENS_MAX};
 use coel_store::cbor::CborError;
 use coel_store::{ModelId, NodeId, Slot, cbor};
 use futures::StreamExt;
@@ -115,13 +115,14 @@ impl Default for Prefixes {
     }
 }
 
-/// A request's tokens and images, and the adapter that they are computed with.
+/// A request's tokens and images, the adapter that they are computed with, and the client that they belong to.
 #[derive(Clone, Copy)]
 pub(crate) struct Prompt<'a> {
     pub tokens: &'a [u32],
     /// Spans beyond the tokens have no effect.
     pub images: &'a ImageLayout,
     pub adapter: Option<AdapterVersion>,
+    pub owner: Option<CacheOwner>,
 }
 
 /// Mixes the adapter into the tags, so that the same tokens have different tags under different adapters.
@@ -157,7 +158,7 @@ impl Stages {
     }
 
     fn tags(&self, prompt: Prompt<'_>) -> Vec<u64> {
-        self.cache().tags(&cache_tokens(prompt.tokens, prompt.images, PAGE_TOKENS))
+        self.cache().tags(&cache_tokens(prompt.tokens, prompt.images, prompt.owner, PAGE_TOKENS))
     }
 
     /// Records that the engine of `device` has extended a session from `position` to the end of `prompt`.

@@ -11,8 +11,8 @@ use coel_common::rounding::WireMode;
 use coel_model::serve::prompt_watch::PromptWatch;
 use coel_os::sync::lock;
 use coel_pipeline::{
-    AdapterVersion, Advance, Body, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Images, Message, Outcome,
-    Reply, RequestId, Route, Serving, SessionKey, Settings, Topology, occupancy,
+    AdapterVersion, Advance, Body, CacheOwner, Entry, EntryEffect, Failure, Fault, Host, HostEffect, Images, Message,
+    Outcome, Reply, RequestId, Route, Serving, SessionKey, Settings, Topology, occupancy,
 };
 use coel_store::{NodeId, Slot};
 use tokio::sync::oneshot;
@@ -103,6 +103,10 @@ impl Locked<'_> {
 
     pub fn keep_off_disk(&mut self, id: RequestId) {
         self.board.entry.keep_off_disk(id);
+    }
+
+    pub fn set_owner(&mut self, id: RequestId, owner: Option<CacheOwner>) {
+        self.board.entry.set_owner(id, owner);
     }
 
     pub fn set_quality(&mut self, id: RequestId, quality: WireMode) {

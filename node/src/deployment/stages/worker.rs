@@ -24,7 +24,9 @@ use coel_model::serve::stage::{StageError, StageSession};
 use coel_model::serve::verify::Verified;
 use coel_model::serve::{Advanced, Ran};
 use coel_model::text::query::{Answer, Query};
-use coel_pipeline::{AdapterVersion, Fault, Job, Outcome, Resume, Reuse, Run, Serving, SessionKey, coarser};
+use coel_pipeline::{
+    AdapterVersion, CacheOwner, Fault, Job, Outcome, Resume, Reuse, Run, Serving, SessionKey, coarser,
+};
 use coel_placement::SLOWED_BELOW;
 use coel_placement::budget::disk_rate::DISK_BYTES_S;
 use coel_placement::ids::to_store_precision;
@@ -65,6 +67,7 @@ struct Work {
     serving: Serving,
     session: Option<StageSession>,
     adapter: Option<AdapterVersion>,
+    owner: Option<CacheOwner>,
     images: ImageLayout,
     watch: PromptWatch,
     /// Keeps the pool large enough for the session.
@@ -110,6 +113,7 @@ impl Worker {
             serving,
             session: None,
             adapter: None,
+            owner: None,
             images: ImageLayout::default(),
             watch: watch.clone(),
             kv: None,
@@ -247,10 +251,11 @@ impl Work {
         let engine = &model.engine;
         self.images = images::layout(&job.images)?;
         self.adapter = job.adapter;
+        self.owner = job.owner;
         self.ahead = None;
         let growth = self.stages.0.node.loaded.kv_growth();
         self.need.get_or_insert_with(|| growth.begin()).make_room(engine, job.tokens.len()).await;
-        let prompt = Prompt { tokens: &job.tokens, images: &self.images, adapter: job.adapter };
+        let prompt = Prompt { tokens: &job.tokens, images: &self.images, adapter: job.adapter, owner: job.owner };
         let input = self.stages.input_precision(job.sender, self.device, model, job.quality);
         // Peers' files are found by their tokens alone, and rounded rows cannot use exact ones.
         if job.may_store && job.stages.is_some() && self.session.is_none() && input == WirePrecision::Exact {
@@ -272,7 +277,7 @@ impl Work {
             Some(session) => session,
             None => {
                 let options = SessionOptions::default().with_turns(model.meta.text.turns(&job.tokens));
-                let options = options.with_watch(self.watch.clone());
+                let options = options.with_watch(self.watch.clone()).owned_by(job.owner);
                 let mut options = self.stages.with_images(options, &job)?;
                 if !job.may_store {
                     options = options.memory_only();
@@ -382,7 +387,12 @@ impl Work {
             }
         };
         positions_computed.inc_by(tokens.len() as u64);
-        let prompt = Prompt { tokens: &job.tokens[..compute.end], images: &self.images, adapter: self.adapter };
+        let prompt = Prompt {
+            tokens: &job.tokens[..compute.end],
+            images: &self.images,
+            adapter: self.adapter,
+            owner: self.owner,
+        };
         self.stages.note_pages(self.device, prompt, compute.start);
         if !job.is_standby {
             self.stages.0.node.traffic.note_routes(&session.take_decoded_routes());

@@ -191,7 +191,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
     }
     let is_streamed = asked.stream;
     let prepared = Prepared { asked, images, options, turn };
-    let response = answer::respond(app, &target, prepared, Box::new(reply), Framing::Lines).await?;
+    let response = answer::respond(app, caller, &target, prepared, Box::new(reply), Framing::Lines).await?;
     if !unloads {
         return Ok(response);
     }

@@ -31,10 +31,11 @@ pub(in crate::http) fn routes() -> Router<App> {
 }
 
 async fn create(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
-    let store = app.responses.of(Caller::of(&request));
+    let caller = Caller::of(&request);
+    let store = app.responses.of(caller);
     let (Read { mut submission, conversation, held_bytes }, turn) = read(&app, request).await?;
     submission.keeper = Keeper::new(&store, conversation, app.turns.hold(held_bytes)?);
-    answer(&app, Dialect::Response, submission, turn).await
+    answer(&app, caller, Dialect::Response, submission, turn).await
 }
 
 async fn input_tokens(State(app): State<App>, request: Request) -> Result<Response, ApiError> {

@@ -33,7 +33,7 @@ struct Outcome {
 }
 
 /// The smallest request to a route, with the tools that the samples name.
-fn base(route: &str) -> Value {
+pub(super) fn base(route: &str) -> Value {
     let (messages, tools) = (json!([{"role": "user", "content": "Hi"}]), json!([{"name": "x"}, {"name": "y"}]));
     match route {
         TEXT | "/api/generate" => json!({"prompt": "Hi", "stream": true}),

@@ -241,6 +241,27 @@ fn an_adapter_has_its_own_entries() {
 }
 
 #[test]
+fn an_owner_finds_only_its_own_pages_in_memory_and_on_disk() {
+    for splits in [&[][..], &[1]] {
+        let mut host = Host::of("qwen3-moe", splits);
+        let ask = |host: &mut Host, owner: Option<u8>, length| {
+            for engine in &mut host.engines {
+                *engine = engine.with_sessions(SessionOptions::default().owned_by(owner.map(|byte| [byte; 32])));
+            }
+            host.flush();
+            host.ask(&text(length, 1))
+        };
+        let in_memory = [(Some(1), 88), (Some(1), 96), (None, 96), (Some(2), 96)];
+        assert_eq!(in_memory.map(|(owner, length)| ask(&mut host, owner, length)), [88, 8, 96, 96]);
+        let on_disk = [Some(1), None, Some(3)].map(|owner| {
+            host.restart(splits);
+            ask(&mut host, owner, 104)
+        });
+        assert_eq!(on_disk, [8, 8, 104]);
+    }
+}
+
+#[test]
 fn drafts_of_the_mtp_layer_are_the_same_after_a_restart() {
     let mut host = Host::new(&fixtures("mtp/qwen3_5-moe"), &[]);
     let [(cold, expected), (restored, drafts)] = [(); 2].map(|()| {
