@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use coel_node::mesh::admission::invite::{Invite, token_hash};
+use coel_node::mesh::admission::invite::Invite;
 use coel_node::mesh::admission::verifier::invite_verifier;
 use coel_os::access::is_private;
-use coel_store::{Command, Log, NodeId, Outcome, Peer, Timing, Transport, Unreachable};
+use coel_store::{Command, Log, NodeId, Outcome, Peer, Timing, TokenHash, Transport, Unreachable};
 use coel_testnet::cluster::node::Start;
 use futures::future::BoxFuture;
 
@@ -31,23 +31,24 @@ impl Transport for Alone {
 /// Opens an invite in a stopped node's log, as earlier releases did.
 async fn open_earlier_invite(data: &Path, invite: &Invite) {
     let log = Log::open(data, Arc::new(Alone), Timing::default()).await.unwrap();
-    let command = Command::Invite { token: token_hash(&invite.token), uses: 8, expires_at_ms: u64::MAX };
+    let command = Command::Invite { token: TokenHash::of(&invite.token), uses: 8, expires_at_ms: u64::MAX };
     assert_eq!(log.propose(command, STATE_LIMIT).await.unwrap(), Outcome::Done);
     log.shutdown().await;
 }
 
 #[tokio::test]
-async fn the_log_has_only_verifiers_and_forget_revokes_a_members_invites() {
+async fn the_log_has_only_verifiers_and_forget_revokes_a_members_invites_and_keys() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
     let data = mesh.nodes()[0].data();
     let log = data.join("log");
     let line = mesh.invite(1).await.unwrap();
+    let for_b = mesh.invite(2).await.unwrap();
     let invite: Invite = line.parse().unwrap();
     assert!(mesh.node(0).stop().await);
     assert!(is_private(&log).unwrap());
     assert!(holds(&log, &invite_verifier(&invite.token).0));
-    assert!(!holds(&log, &token_hash(&invite.token).0) && !holds(&log, &invite.token));
+    assert!(!holds(&log, &TokenHash::of(&invite.token).0) && !holds(&log, &invite.token));
 
     // What an earlier release has left: an invite by its hash, and logs that everyone can read.
     let earlier = Invite { token: [7; 16], ..invite };
@@ -55,22 +56,30 @@ async fn the_log_has_only_verifiers_and_forget_revokes_a_members_invites() {
     let archived = data.join("log-of-0123");
     coel_testnet::faults::disk::copy_folder(&log, &archived).unwrap();
     #[cfg(unix)]
-    for folder in [&log, &archived] {
+    for folder in [&data, &log, &archived] {
         std::fs::set_permissions(folder, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     }
     mesh.node(0).start(&Start::Again).await.unwrap();
-    assert!(is_private(&log).unwrap() && is_private(&archived).unwrap());
-    mesh.join(vec![spec("b")], &earlier.to_string()).await.unwrap();
+    assert!([&data, &log, &archived].iter().all(|folder| is_private(folder).unwrap()));
+    join(&earlier.to_string()).await.refused(1, &["no such invite"]);
+    mesh.join(vec![spec("b")], &for_b).await.unwrap();
 
     until(&mut mesh, 1, "the new member has the log", |status| status.nodes.len() == 2 && status.leader.is_some())
         .await;
     let of_b = coel_at(&mesh.nodes()[1].data(), ["invite"]).await.printed().to_owned();
+    for (index, name) in [(0, "of-a"), (1, "of-b")] {
+        coel_at(&mesh.nodes()[index].data(), ["key", "add", name]).await.printed();
+    }
     mesh.node(1).kill();
     until(&mut mesh, 0, "its death is noticed", |status| is_down(status, "b")).await;
     let forgotten = coel_at(&data, ["forget", "b"]).await;
-    let notes = ["revoked the invites that it issued", "of an earlier release"];
+    let notes = ["revoked the invites that it issued", "that it joined with", "keys that it added: of-b."];
     assert!(notes.iter().all(|note| forgotten.stderr.contains(note)), "{forgotten:?}");
-    join(&of_b).await.refused(1, &["revoked"]);
+    for revoked in [&of_b, &for_b] {
+        join(revoked).await.refused(1, &["revoked"]);
+    }
+    let keys = coel_at(&data, ["key", "ls"]).await;
+    assert!(keys.printed().contains("of-a") && !keys.printed().contains("of-b"), "{keys:?}");
     mesh.join(vec![spec("c")], &line).await.unwrap();
 }
 

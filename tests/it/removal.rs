@@ -18,16 +18,25 @@ async fn kick_asks_before_it_loses_a_last_copy_and_the_kicked_node_can_recover()
     mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("guest") }], &invite).await.unwrap();
     until(&mut mesh, 1, "the guest serves", |status| status.readiness.ready).await;
     let [owner, guest] = [0, 1].map(|index| mesh.nodes()[index].data());
+    for name in ["app", "spare"] {
+        coel_at(&owner, ["key", "add", name]).await.printed();
+    }
 
-    for (answer, outcome, code) in [("\n", "a was not removed", 1), ("y\n", "Removed node a", 0)] {
+    let declining = [("\n", "a was not removed")];
+    let keeping_app = [("y\n", "Keep 'app'"), ("y\n", "Keep 'spare'"), ("\n", "Removed node a")];
+    for (exchanges, code) in [(&declining[..], 1), (&keeping_app[..], 0)] {
         let mut kick = unloaded(["kick", "a", "--data"]);
         kick.arg(&guest);
         let mut terminal = crate::commands::Terminal::start(kick);
         let question = terminal.exchange("", "[y/N]").await;
         assert!(question.contains("last copy") && question.contains(MODEL), "{question}");
-        terminal.exchange(answer, outcome).await;
+        for &(answer, outcome) in exchanges {
+            terminal.exchange(answer, outcome).await;
+        }
         assert_eq!(guarded(terminal.child.wait()).await.unwrap().code(), Some(code));
     }
+    let keys = coel_at(&guest, ["key", "ls"]).await;
+    assert!(keys.printed().contains("app") && !keys.printed().contains("spare"), "{keys:?}");
 
     // Exit code 2 keeps a service from retrying. Without its record, the node finds the removal in its log.
     assert_eq!(mesh.node(0).wait_end().await.unwrap().code(), Some(2), "{}", mesh.nodes()[0].tail());

@@ -320,15 +320,15 @@ async fn admission(
     let handshake = Handshake { mesh, joiner: setup.identity.peer_id(), host: via, nonce };
     // The joiner has no log of this mesh, so it joins as a new member, even if an earlier admission never reached it.
     let me = Newcomer { name: setup.machine.0.to_string(), addresses: vec![], former: None, anew: true };
-    let answer = handshake.prove(&token, me);
+    let answer = handshake::Message::proof(me);
     setup.network.ask(&node.port, via, move |there| admit(there, handshake, answer, token).boxed()).await
 }
 
-/// The member's side of the join handshake.
+/// The member's side of the join handshake, for a joiner that has proved the invite `token`.
 async fn admit(there: Port, handshake: Handshake, answer: handshake::Message, token: TokenHash) -> Option<Admitted> {
     let log = there.log.lock().unwrap().clone()?;
     let now_ms = there.clock.now_ms();
-    let join = handshake.admission(answer, None, &log.state().borrow(), now_ms);
+    let join = handshake.admission(answer, Some(token), &log.state().borrow(), now_ms);
     let outcome = match join {
         Ok(join) => log.propose(join, PROPOSE_DEADLINE).await,
         Err(_) => Ok(Outcome::Refused(Refusal::UsedUpInvite)),

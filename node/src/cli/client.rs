@@ -81,14 +81,6 @@ pub async fn leave(data: DataArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// `coel forget`.
-pub async fn forget(node: String, data: DataArgs) -> Result<(), Failure> {
-    let request = ControlRequest::Forget { node: node.clone() };
-    Scope::from(&*data.dir).follow::<()>(request, print::note_report).await?;
-    note(format_args!("Removed node {node}."));
-    Ok(())
-}
-
 /// `coel status`. With `watch`, refreshes until Ctrl-C or until the node stops.
 pub async fn status(client: ScopedArgs, watch: bool, verbose: bool) -> Result<(), Failure> {
     let mut period = tokio::time::interval(WATCH_PERIOD);

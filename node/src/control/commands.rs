@@ -6,17 +6,18 @@ use anyhow::{anyhow, bail};
 use coel_cloud::Waits;
 use coel_placement::Unplaceable;
 use coel_placement::models::Unloadable;
-use coel_store::{Bounds, Command, ExpertId, NodeId, Outcome, Precision, Preference, Refusal};
+use coel_store::{Bounds, Command, ExpertId, MeshState, NodeId, Outcome, Peer, Precision, Preference, Refusal};
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::error::Disconnected;
 use super::handles::{ModelHandles, NodeHandles};
+use super::invites::OpenInvites;
 use super::leave::leave;
 use super::paging_notice::paging_notice;
 use super::progress::{self, Reporter};
-use super::{Conversation, Reply, invites, losses, settings};
+use super::{Conversation, Reply, keys, losses, settings};
 use crate::catalog::progress::Report;
 use crate::mesh::membership::members::FAREWELL;
 use crate::mesh::membership::names::{find_member, to_forget};
@@ -146,17 +147,30 @@ pub(super) async fn with_losses(
     Ok(Value::Null)
 }
 
-/// Removes a member that is permanently down. Returns notes on the invites that it may know.
-pub(super) async fn forget(view: &MeshView, name: &str) -> anyhow::Result<Vec<String>> {
+/// The identity of a member of this mesh or of a former one.
+pub(super) fn peer_of(state: &MeshState, node: NodeId) -> Result<Peer, Refusal> {
+    let former = || state.former.iter().find_map(|former| Some(&former.members.get(&node)?.peer));
+    state.members.get(&node).map(|member| &member.peer).or_else(former).cloned().ok_or(Refusal::NotAMember(node))
+}
+
+/// Removes a member that is permanently down, and revokes its invites and, except for `keep_keys`, its API keys.
+/// Returns notes on those.
+pub(super) async fn forget(view: &MeshView, name: &str, keep_keys: &[String]) -> anyhow::Result<Vec<String>> {
     check_quorum(view)?;
     let before = view.mesh();
     let node = to_forget(&before, view.node(), &view.unreachable(), name)?;
+    let peer = peer_of(&before, node)?;
     // The leader samples who is up periodically, so it may learn of the failure later than this node.
     let proposal = || view.propose_for_person(Command::Forget { node });
     retry_refused(PROPOSE_DEADLINE, &Refusal::StillUp(node), proposal)
         .await
         .map_err(|error| anyhow!(error.describe(view)))?;
-    Ok(invites::on_forgetting(&before, node, now_ms()))
+    let invites = OpenInvites::of(&before, node, &peer, now_ms()).revoke(view).await;
+    view.catch_up().await;
+    match (invites, keys::revoke_issued(view, &peer, keep_keys).await) {
+        (Err(invites), Err(keys)) => bail!("{invites:#}; {keys:#}"),
+        (invites, keys) => Ok([invites?, keys?].concat()),
+    }
 }
 
 /// Repeats `proposal` for up to `timeout` while it is refused with `transient`.
@@ -175,10 +189,12 @@ async fn retry_refused<F: Future<Output = Result<Outcome, ProposalError>>>(
     }
 }
 
-/// Removes a member, whether it is up or not.
-pub(super) async fn kick(view: &MeshView, name: &str) -> anyhow::Result<()> {
+/// Removes a member, whether it is up or not, and revokes its API keys except for `keep_keys`. Returns notes on those.
+pub(super) async fn kick(view: &MeshView, name: &str, keep_keys: &[String]) -> anyhow::Result<Vec<String>> {
     check_quorum(view)?;
-    let node = find_member(&view.mesh(), name)?;
+    let before = view.mesh();
+    let node = find_member(&before, name)?;
+    let peer = peer_of(&before, node)?;
     if node == view.node() {
         bail!("this node cannot kick itself; `coel leave` leaves the mesh");
     }
@@ -187,16 +203,20 @@ pub(super) async fn kick(view: &MeshView, name: &str) -> anyhow::Result<()> {
     // including the next invite.
     let deadline = Instant::now() + PROPOSE_DEADLINE;
     sleep(2 * FAREWELL).await;
-    while view.log().peers().contains_key(&node) {
-        if Instant::now() > deadline {
-            bail!(
-                "node {name} was removed, but its vote still counts; wait until the vote has been handed over before \
-                 you invite another node"
-            );
-        }
+    let still_votes = || view.log().peers().contains_key(&node);
+    while still_votes() && Instant::now() <= deadline {
         sleep(RETRY_INTERVAL).await;
     }
-    Ok(())
+    // The member could add keys until it was removed.
+    view.catch_up().await;
+    let notes = keys::revoke_issued(view, &peer, keep_keys).await?;
+    if still_votes() {
+        bail!(
+            "node {name} was removed, but its vote still counts; wait until the vote has been handed over before you \
+             invite another node"
+        );
+    }
+    Ok(notes)
 }
 
 /// Runs the check `asked`. If the check lacks information about the mesh, it is repeated whenever `changes` fires, for

@@ -1,12 +1,12 @@
 //! Issues, lists and revokes invites.
 
-use anyhow::anyhow;
-use coel_store::{Command, Invite, MeshState, NodeId, TokenHash, Update};
+use anyhow::{Context, anyhow};
+use coel_store::{Command, Invite, MeshState, NodeId, Peer, TokenHash, Update};
 use data_encoding::HEXLOWER;
 
 use super::InviteInfo;
 use super::commands::{check_quorum, propose};
-use crate::mesh::admission::invite::{BadInvite, Invite as InviteLine, token_hash};
+use crate::mesh::admission::invite::{BadInvite, Invite as InviteLine};
 use crate::mesh::admission::protocol::new_invite;
 use crate::mesh::admission::verifier::invite_verifier;
 use crate::mesh::{MeshView, now_ms};
@@ -23,13 +23,14 @@ enum InviteError {
     Unknown { id: String },
 }
 
-/// The unexpired invites with uses left, ordered by remaining validity. Revoked ones come last.
+/// The unexpired invites with uses left, ordered by remaining validity. Revoked ones come last, and include
+/// those without a verifier.
 pub(super) fn list(state: &MeshState, now_ms: u64) -> Vec<InviteInfo> {
     let info = |(token, invite): (&TokenHash, &Invite)| InviteInfo {
         id: invite_id(token),
         uses_left: invite.uses_left,
         valid_s: invite.expires_at_ms.saturating_sub(now_ms) / 1000,
-        revoked: invite.revoked,
+        revoked: invite.revoked || !state.is_verifier(token),
     };
     let mut invites: Vec<_> = state.invites.iter().map(info).collect();
     invites.retain(|invite| invite.uses_left > 0 && invite.valid_s > 0);
@@ -51,11 +52,12 @@ fn invite_named(state: &MeshState, text: &str) -> Result<TokenHash, InviteError>
         let found = state.invites.keys().find(|token| invite_id(token) == id).copied();
         return found.ok_or(InviteError::Unknown { id });
     }
-    let token = line?.token;
-    let verifier = invite_verifier(&token);
-    // An earlier release has stored the hash instead.
-    let found = [verifier, token_hash(&token)].into_iter().find(|key| state.invites.contains_key(key));
-    found.ok_or_else(|| InviteError::Unknown { id: invite_id(&verifier) })
+    let verifier = invite_verifier(&line?.token);
+    if state.invites.contains_key(&verifier) {
+        Ok(verifier)
+    } else {
+        Err(InviteError::Unknown { id: invite_id(&verifier) })
+    }
 }
 
 pub(super) async fn revoke(view: &MeshView, text: &str) -> anyhow::Result<()> {
@@ -66,6 +68,7 @@ pub(super) async fn revoke(view: &MeshView, text: &str) -> anyhow::Result<()> {
 
 pub(super) async fn issue(view: &MeshView, uses: u32, ttl_s: u64) -> anyhow::Result<String> {
     check_quorum(view)?;
+    view.gossip().open_to_network().await?;
     let invite = new_invite(view);
     let verifier = invite_verifier(&invite.token);
     let expires_at_ms = now_ms().saturating_add(ttl_s.saturating_mul(1000));
@@ -74,28 +77,55 @@ pub(super) async fn issue(view: &MeshView, uses: u32, ttl_s: u64) -> anyhow::Res
     Ok(invite.to_string())
 }
 
-/// Sentences on what forgetting `node` does to the invites that can still be used in `state`.
-pub(super) fn on_forgetting(state: &MeshState, node: NodeId, now_ms: u64) -> Vec<String> {
-    let is_open = |invite: &Invite| !invite.revoked && invite.uses_left > 0 && invite.expires_at_ms > now_ms;
-    let open_of = |issuer: Option<&NodeId>| {
-        let open =
-            state.invites.iter().filter(|(token, invite)| is_open(invite) && state.access.issuers.get(token) == issuer);
-        let ids: Vec<_> = open.map(|(token, _)| invite_id(token)).collect();
-        (!ids.is_empty()).then(|| ids.join(", "))
-    };
-    let revoked = open_of(Some(&node)).map(|ids| format!("revoked the invites that it issued: {ids}."));
-    let earlier = open_of(None).map(|ids| {
-        format!(
-            "it may know these invites of an earlier release, which stay valid until `coel invite revoke ID`: {ids}."
-        )
-    });
-    revoked.into_iter().chain(earlier).collect()
+/// The invites that could still be used, by their relation to a machine.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct OpenInvites {
+    issued: Vec<TokenHash>,
+    joined_with: Vec<TokenHash>,
+    others: Vec<TokenHash>,
+}
+
+impl OpenInvites {
+    pub fn of(state: &MeshState, node: NodeId, peer: &Peer, now_ms: u64) -> Self {
+        let mut open = Self::default();
+        for (verifier, issuer) in &state.access.issuers {
+            let is_open = |invite: &Invite| !invite.revoked && invite.uses_left > 0 && invite.expires_at_ms > now_ms;
+            if !state.invites.get(verifier).is_some_and(is_open) {
+                continue;
+            }
+            if *issuer == node {
+                open.issued.push(*verifier);
+            } else if state.access.joiners.get(verifier).is_some_and(|joiners| joiners.contains(peer)) {
+                open.joined_with.push(*verifier);
+            } else {
+                open.others.push(*verifier);
+            }
+        }
+        open
+    }
+
+    /// Revokes those that a forgotten machine joined with; the log has revoked those that it issued. Returns notes.
+    pub async fn revoke(self, view: &MeshView) -> anyhow::Result<Vec<String>> {
+        let ids = |invites: &[TokenHash]| Vec::from_iter(invites.iter().map(invite_id)).join(", ");
+        for &token in &self.joined_with {
+            propose(view, Command::Revoke { token }).await.with_context(|| {
+                format!("the node was removed, but still needs `coel invite revoke ID` for {}", ids(&self.joined_with))
+            })?;
+        }
+        let notes = [
+            ("revoked the invites that it issued", self.issued),
+            ("revoked the invites that it joined with", self.joined_with),
+            ("other invites stay valid until `coel invite revoke ID`", self.others),
+        ];
+        let notes = notes.into_iter().filter(|(_, invites)| !invites.is_empty());
+        Ok(notes.map(|(what, invites)| format!("{what}: {}.", ids(&invites))).collect())
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use coel_gossip::PeerId;
-    use coel_store::MeshId;
+    use coel_store::{Access, MeshId};
 
     use super::*;
 
@@ -104,19 +134,22 @@ mod tests {
         let line = InviteLine { mesh: MeshId([1; 16]), token: [7; 16], peer: PeerId::random(), addresses: vec![] };
         let invite = |uses_left, expires_at_ms, revoked| Invite { uses_left, expires_at_ms, revoked };
         let invites = [
-            (token_hash(&line.token), invite(2, 90_000, false)),
+            (invite_verifier(&line.token), invite(2, 90_000, false)),
             (TokenHash([0xab; 32]), invite(1, 60_000, false)),
             (TokenHash([2; 32]), invite(0, 60_000, false)),
             (TokenHash([3; 32]), invite(1, 9_000, false)),
             (TokenHash([4; 32]), invite(1, 50_000, true)),
         ];
-        let state = MeshState { invites: invites.into(), ..MeshState::default() };
+        let issuers = invites.iter().map(|(verifier, _)| (*verifier, NodeId(1))).collect();
+        let access = Access { issuers, ..Access::default() }.into();
+        let mut state = MeshState { invites: invites.into(), access, ..MeshState::default() };
+        state.invites.insert(TokenHash([5; 32]), invite(1, 55_000, false));
         let listed = list(&state, 10_000);
-        assert_eq!(listed.iter().map(|invite| invite.valid_s).collect::<Vec<_>>(), [50, 80, 40]);
+        assert_eq!(listed.iter().map(|invite| invite.valid_s).collect::<Vec<_>>(), [50, 80, 40, 45]);
         assert_eq!(listed[0].id, "abababab");
         assert_eq!(invite_named(&state, "abababab"), Ok(TokenHash([0xab; 32])));
-        assert_eq!(invite_named(&state, &line.to_string()), Ok(token_hash(&line.token)));
-        assert_eq!(invite_named(&state, &listed[1].id), Ok(token_hash(&line.token)));
+        assert_eq!(invite_named(&state, &line.to_string()), Ok(invite_verifier(&line.token)));
+        assert_eq!(invite_named(&state, &listed[1].id), Ok(invite_verifier(&line.token)));
         assert!(invite_named(&state, "abab").unwrap_err().to_string().contains("coel invite ls"));
         let foreign = InviteLine { token: [0x77; 16], ..line.clone() }.to_string();
         let line = line.to_string();
@@ -127,17 +160,27 @@ mod tests {
     }
 
     #[test]
-    fn forgetting_names_the_revoked_invites_and_those_without_an_issuer() {
-        let line = InviteLine { mesh: MeshId([1; 16]), token: [7; 16], peer: PeerId::random(), addresses: vec![] };
-        let verifier = invite_verifier(&line.token);
-        let mut state = MeshState::default();
-        state.apply_update(&Update::Invite { verifier, issuer: NodeId(2), uses: 1, expires_at_ms: 9 }, None).unwrap();
-        assert_eq!(invite_named(&state, &line.to_string()), Ok(verifier));
-        assert!(on_forgetting(&state, NodeId(3), 0).is_empty() && on_forgetting(&state, NodeId(2), 9).is_empty());
-        state
-            .apply_command(&Command::Invite { token: TokenHash([0xab; 32]), uses: 1, expires_at_ms: 9 }, None)
-            .unwrap();
-        let said = on_forgetting(&state, NodeId(2), 0);
-        assert!(said[0].contains(&invite_id(&verifier)) && said[1].contains("abababab"), "{said:?}");
+    fn open_invites_are_sorted_by_what_a_machine_has_to_do_with_them() {
+        let peer = Peer(vec![4]);
+        let mut state = MeshState { next_node_id: 4, ..MeshState::default() };
+        let [issued, joined_with, other, earlier] = [1, 2, 3, 4].map(|byte| TokenHash([byte; 32]));
+        for (verifier, issuer) in [(issued, NodeId(4)), (joined_with, NodeId(1)), (other, NodeId(1))] {
+            state.apply_update(&Update::Invite { verifier, issuer, uses: 2, expires_at_ms: 9 }, None).unwrap();
+        }
+        state.apply_command(&Command::Invite { token: earlier, uses: 1, expires_at_ms: 9 }, None).unwrap();
+        let (name, addresses) = ("attic".into(), Vec::new());
+        let join = Command::Join {
+            peer: peer.clone(),
+            name,
+            addresses,
+            token: joined_with,
+            now_ms: 0,
+            anew: true,
+            speaks: true,
+        };
+        state.apply_command(&join, None).unwrap();
+        let expected = OpenInvites { issued: vec![issued], joined_with: vec![joined_with], others: vec![other] };
+        assert_eq!(OpenInvites::of(&state, NodeId(4), &peer, 0), expected);
+        assert_eq!(OpenInvites::of(&state, NodeId(4), &peer, 9), OpenInvites::default());
     }
 }

@@ -1,38 +1,57 @@
-//! Names the weights that the mesh loses with a member that is forgotten or kicked.
+//! Names the weights and API keys that the mesh loses with a member that is forgotten or kicked.
 
 use std::collections::BTreeSet;
 
 use coel_base::system::run_blocking;
-use coel_store::{BlobId, Blobs, MeshState, NodeId};
+use coel_store::{BlobId, Blobs, MeshState, NodeId, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::commands::check_quorum;
+use super::commands::{check_quorum, peer_of};
+use super::keys::issued_by;
 use crate::catalog::blob_users::adapter_layers;
 use crate::catalog::encoders::owner;
 use crate::catalog::inventory::leaving::Loss;
 use crate::catalog::inventory::replicas::DiskFacts;
 use crate::import::Importer;
-use crate::mesh::membership::names::find_member;
+use crate::mesh::MeshView;
+use crate::mesh::membership::names::{find_member, to_forget};
 use crate::mesh::weights::quota::Disk;
 
 /// What the mesh would lose with a member.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct KickPreview {
+pub(crate) struct RemovalPreview {
     pub node: NodeId,
     /// One sentence for each loss.
     pub losses: Vec<String>,
+    /// The names of the API keys that it added.
+    #[serde(default)]
+    pub keys: Vec<String>,
 }
 
-pub(super) async fn preview(importer: &Importer, name: &str) -> anyhow::Result<KickPreview> {
+impl RemovalPreview {
+    fn of_keys(state: &MeshState, node: NodeId) -> Result<Self, Refusal> {
+        Ok(Self { node, losses: Vec::new(), keys: issued_by(&state.access, Some(&peer_of(state, node)?)) })
+    }
+}
+
+pub(super) async fn preview(importer: &Importer, name: &str) -> anyhow::Result<RemovalPreview> {
     let view = &importer.view;
     check_quorum(view)?;
-    let node = find_member(&view.mesh(), name)?;
+    let state = view.mesh();
+    let node = find_member(&state, name)?;
     // The kick itself refuses this node.
     if node == view.node() {
-        return Ok(KickPreview { node, losses: Vec::new() });
+        return Ok(RemovalPreview { node, losses: Vec::new(), keys: Vec::new() });
     }
     let census = view.take_census().await;
-    Ok(KickPreview { node, losses: find(importer, &census.facts, node).await })
+    let losses = find(importer, &census.facts, node).await;
+    Ok(RemovalPreview { losses, ..RemovalPreview::of_keys(&state, node)? })
+}
+
+pub(super) fn preview_forget(view: &MeshView, name: &str) -> anyhow::Result<RemovalPreview> {
+    check_quorum(view)?;
+    let state = view.mesh();
+    Ok(RemovalPreview::of_keys(&state, to_forget(&state, view.node(), &view.unreachable(), name)?)?)
 }
 
 /// One sentence for each loss, and then the remedy. `before` describes the disks while `gone` was still a member.

@@ -5,7 +5,7 @@
 use super::mesh::MeshState;
 use crate::ids::{NodeId, Peer, TokenHash};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of named API keys.
 pub const KEYS_MAX: usize = 256;
@@ -17,13 +17,20 @@ pub(super) const REMOVALS_KEPT: usize = 64;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
     /// The issuer of each invite whose key in [`MeshState::invites`] is a verifier. The keys of all other invites are
-    /// hashes of tokens, which are secrets.
+    /// hashes of tokens, and admit nobody.
     pub issuers: BTreeMap<TokenHash, NodeId>,
     /// The API keys that every node accepts, by name.
     pub keys: BTreeMap<String, ApiKey>,
     /// The latest removals, oldest first. No refusal may depend on them: a snapshot of format 8 lacks those that a
     /// replay of its entries records.
     pub removals: VecDeque<Removal>,
+    /// The machines that have joined with each invite that has a verifier. No transition may depend on them, because
+    /// a snapshot of an earlier release lacks them.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub joiners: BTreeMap<TokenHash, BTreeSet<Peer>>,
+    /// The machine that added each API key, by the key's hash. A snapshot may lack these too.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub key_issuers: BTreeMap<TokenHash, Peer>,
 }
 
 impl Access {

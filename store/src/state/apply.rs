@@ -138,7 +138,7 @@ fn dispatch(state: &mut MeshState, change: Change, origin: Option<Origin>) -> St
         Change::Invite { verifier, issuer, uses, expires_at_ms } => {
             members::issue_invite(state, verifier, issuer, uses, expires_at_ms);
         }
-        Change::AddKey(name, key) => keys::add(state, name, key)?,
+        Change::AddKey(name, key) => keys::add(state, name, key, origin)?,
         Change::RemoveKey(hash) => keys::remove(state, hash),
         Change::Replicas(count @ (None | Some(1..=REPLICAS_MAX))) => state.settings.replicas = count,
         Change::Replicas(Some(count)) => return Err(UpdateRefusal::Replicas(count)),

@@ -64,8 +64,8 @@ pub enum Command {
         /// Its addresses.
         addresses: Vec<String>,
     },
-    /// Opens an invite, or renews one with the same token. Anyone who can read the hash can join with it, so nodes no
-    /// longer propose this.
+    /// Opens an invite, or renews one with the same token. It has no verifier, so nodes neither propose this nor
+    /// admit anyone with it.
     Invite {
         /// The hash of its token.
         token: TokenHash,

@@ -24,7 +24,11 @@ impl MeshState {
         let mut state = self.clone();
         // Snapshots have tombstones only from format 8 on, and removals only from format 9 on.
         state.tombstones = Arc::default();
-        Arc::make_mut(&mut state.access).removals.clear();
+        let access = Arc::make_mut(&mut state.access);
+        access.removals.clear();
+        // A build may ignore who joined with an invite, and who added a key.
+        access.joiners.clear();
+        access.key_issuers.clear();
         // A build may ignore a model's frame, and whether its files were checked.
         for record in state.models.values_mut() {
             let is_checked = record.details.provenance.as_ref().is_some_and(|provenance| provenance.is_checked);

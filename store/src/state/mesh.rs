@@ -165,7 +165,9 @@ impl MeshState {
         self.former.push(FormerMesh { mesh: former_mesh, members });
         self.former.drain(..self.former.len().saturating_sub(FORMER_MAX));
         self.invites.clear();
-        Arc::make_mut(&mut self.access).issuers.clear();
+        let access = Arc::make_mut(&mut self.access);
+        access.issuers.clear();
+        access.joiners.clear();
         for record in self.records_mut() {
             record.placement = record.placement.as_ref().map(|placement| placement.recovered(node));
             // Drop the reports and offers of every node, including the survivor.

@@ -4,13 +4,11 @@
 //! joiner                                  host (any member)
 //!   Hello { version, mesh }          ─►
 //!                                    ◄─   Challenge { nonce }
-//!   Proof { proof, name, ... }       ─►   finds the matching invite; commits the join, which spends one use
+//!   Proof { name, ... }              ─►   finds the matching invite; commits the join, which spends one use
 //!                                    ◄─   Welcome { node, members }  or  Refused { reason }
 //! ```
 //!
-//! The frame of `Proof` has a signature as its header, which proves an invite that the log has a verifier of. The
-//! message's own `proof` is a MAC, which counts only for the invites of earlier releases. A joiner cannot tell which
-//! kind it has, so it sends both.
+//! The frame of `Proof` has a signature as its header, which proves an invite that the log has a verifier of.
 //!
 //! A former member whose connections are rejected uses the same protocol to ask why. It sends `Missed`, and the host
 //! replies with `Excluded`. The header of that frame has the log's record of the removal, if there is one.
@@ -56,8 +54,9 @@ pub enum Message {
         #[serde(with = "serde_bytes")]
         nonce: [u8; 32],
     },
-    /// Joiner: the proof, and the details for its member entry.
+    /// Joiner: the details for its member entry.
     Proof {
+        /// Unused, but hosts of earlier releases require the field.
         #[serde(with = "serde_bytes")]
         proof: [u8; 32],
         name: String,
@@ -163,6 +162,11 @@ impl Message {
     pub fn hello(mesh: MeshId) -> Self {
         Self::Hello { version: VERSION, mesh, speaks: formats::spoken() }
     }
+
+    /// Joiner: the answer to the challenge, which is sent with a signature.
+    pub fn proof(Newcomer { name, addresses, former, anew }: Newcomer) -> Self {
+        Self::Proof { proof: [0; 32], name, addresses, former, anew }
+    }
 }
 
 /// The details that a joining node provides.
@@ -241,57 +245,26 @@ impl Handshake {
         Signature::sign(token, &self.transcript())
     }
 
-    /// A MAC that proves knowledge of the token's hash.
-    pub(crate) fn proof(&self, hash: &TokenHash) -> blake3::Hash {
-        blake3::keyed_hash(&hash.0, &self.transcript())
+    /// Host: the invite in `state` whose token the joiner has proved to know. One without a verifier cannot be proved.
+    pub(crate) fn proven_invite(&self, signature: Option<Signature>, state: &MeshState) -> Option<TokenHash> {
+        signature?.signer(&self.transcript()).filter(|verifier| state.is_verifier(verifier))
     }
 
-    /// Joiner: the answer to the challenge.
-    pub fn prove(&self, token: &TokenHash, me: Newcomer) -> Message {
-        let Newcomer { name, addresses, former, anew } = me;
-        Message::Proof { proof: *self.proof(token).as_bytes(), name, addresses, former, anew }
-    }
-
-    /// The invite among `known` that a proof was made with.
-    pub(crate) fn find_invite<'a>(
-        &self,
-        known: impl IntoIterator<Item = &'a TokenHash>,
-        proof: [u8; 32],
-    ) -> Option<TokenHash> {
-        // blake3::Hash compares in constant time.
-        let given = blake3::Hash::from_bytes(proof);
-        known.into_iter().find(|hash| self.proof(hash) == given).copied()
-    }
-
-    /// The invite in `state` whose token the joiner has proved to know.
-    fn proven_invite(&self, proof: [u8; 32], signature: Option<Signature>, state: &MeshState) -> Option<TokenHash> {
-        let signer = signature.and_then(|signature| signature.signer(&self.transcript()));
-        // A verifier is public, so a MAC that is keyed with one proves nothing.
-        let hashes = state.invites.keys().filter(|invite| !state.is_verifier(invite));
-        signer.filter(|verifier| state.is_verifier(verifier)).or_else(|| self.find_invite(hashes, proof))
-    }
-
-    /// Host: whether the log has the invite that `answer` proves. An invite just issued by another member may not have
-    /// replicated yet.
-    pub(crate) fn has_invite(&self, answer: &Message, signature: Option<Signature>, state: &MeshState) -> bool {
-        matches!(answer, Message::Proof { proof, .. } if self.proven_invite(*proof, signature, state).is_some())
-    }
-
-    /// Host: checks the joiner's answer and returns the log command that admits it.
+    /// Host: checks the joiner's answer and returns the log command that admits it with the invite that it has `proven`.
     pub fn admission(
         &self,
         answer: Message,
-        signature: Option<Signature>,
+        proven: Option<TokenHash>,
         state: &MeshState,
         now_ms: u64,
     ) -> Result<Command, Rejection> {
-        let Message::Proof { proof, name, addresses, former, anew } = answer else {
+        let Message::Proof { name, addresses, former, anew, .. } = answer else {
             return Err(Rejection::ExpectedProof);
         };
         if name.is_empty() || name.len() > NAME_BYTES_MAX || addresses.len() > ADDRESSES_MAX {
             return Err(Rejection::InvalidEntry);
         }
-        let token = self.proven_invite(proof, signature, state).ok_or(Rejection::UnknownInvite)?;
+        let token = proven.filter(|token| state.invites.contains_key(token)).ok_or(Rejection::UnknownInvite)?;
         if let Some(former) = former.filter(|former| !state.follows(*former)) {
             return Err(Rejection::ForeignFolder { former });
         }
@@ -321,31 +294,23 @@ mod tests {
     use coel_store::{FormerMesh, Member, Update};
 
     use super::*;
-    use crate::mesh::admission::invite::token_hash;
     use crate::mesh::admission::verifier::invite_verifier;
 
     #[test]
-    fn nothing_in_the_log_proves_an_invite_with_a_verifier() {
+    fn only_a_signature_of_this_handshake_proves_an_invite_and_only_one_with_a_verifier() {
         let issued = [1; 16];
         let earlier = [2; 16];
         let mut state = MeshState::default();
         let verifier = invite_verifier(&issued);
         state.apply_update(&Update::Invite { verifier, issuer: NodeId(1), uses: 1, expires_at_ms: 9 }, None).unwrap();
-        state.apply_command(&Command::Invite { token: token_hash(&earlier), uses: 1, expires_at_ms: 9 }, None).unwrap();
+        for token in [TokenHash::of(&earlier), invite_verifier(&earlier)] {
+            state.apply_command(&Command::Invite { token, uses: 1, expires_at_ms: 9 }, None).unwrap();
+        }
         let handshake =
             Handshake { mesh: state.mesh, joiner: PeerId::random(), host: PeerId::random(), nonce: [5; 32] };
-        let admitted_by = |mac_key: TokenHash, signature: Option<Signature>| {
-            let me = Newcomer { name: "attic".into(), addresses: vec![], former: None, anew: true };
-            match handshake.admission(handshake.prove(&mac_key, me), signature, &state, 7) {
-                Ok(Command::Join { token, .. }) => Some(token),
-                _ => None,
-            }
-        };
-        assert_eq!(admitted_by(token_hash(&issued), Some(handshake.sign(&issued))), Some(verifier));
-        assert_eq!(admitted_by(token_hash(&earlier), Some(handshake.sign(&earlier))), Some(token_hash(&earlier)));
-
-        assert_eq!(admitted_by(verifier, None), None);
-        assert_eq!(admitted_by(token_hash(&issued), None), None);
+        let proven = |signature| handshake.proven_invite(signature, &state);
+        assert_eq!(proven(Some(handshake.sign(&issued))), Some(verifier));
+        assert_eq!([proven(Some(handshake.sign(&earlier))), proven(None)], [None, None]);
         let [joiner, host] = [PeerId::random(), PeerId::random()];
         for other in [
             Handshake { joiner, ..handshake },
@@ -353,37 +318,23 @@ mod tests {
             Handshake { nonce: [6; 32], ..handshake },
             Handshake { mesh: MeshId([2; 16]), ..handshake },
         ] {
-            assert_eq!(admitted_by(verifier, Some(other.sign(&issued))), None, "{other:?}");
+            assert_eq!(proven(Some(other.sign(&issued))), None, "{other:?}");
         }
     }
 
     #[test]
-    fn proof_is_bound_to_its_handshake() {
-        let [joiner, host, other] = [PeerId::random(), PeerId::random(), PeerId::random()];
-        let handshake = Handshake { mesh: MeshId([1; 16]), joiner, host, nonce: [5; 32] };
-        let known = [token_hash(&[1; 16]), token_hash(&[2; 16])];
-        let good = *handshake.proof(&known[1]).as_bytes();
-        let found = |handshake: Handshake| handshake.find_invite(&known, good);
-        assert_eq!(found(handshake), Some(known[1]));
-        assert_eq!(found(Handshake { joiner: other, ..handshake }), None, "another joiner");
-        assert_eq!(found(Handshake { host: other, ..handshake }), None, "another host");
-        assert_eq!(found(Handshake { nonce: [6; 32], ..handshake }), None, "another nonce");
-        assert_eq!(found(Handshake { mesh: MeshId([2; 16]), ..handshake }), None, "another mesh");
-        assert_eq!(handshake.find_invite(&known, *handshake.proof(&token_hash(&[3; 16])).as_bytes()), None);
-    }
-
-    #[test]
     fn valid_proof_is_admitted_and_others_get_a_reason() {
-        let token = token_hash(&[1; 16]);
+        let token = invite_verifier(&[1; 16]);
         let invites = [(token, Invite { uses_left: 1, expires_at_ms: 9, revoked: false })].into();
         let state = MeshState { mesh: MeshId([1; 16]), invites, ..MeshState::default() };
         let [joiner, host] = [PeerId::random(), PeerId::random()];
         let handshake = Handshake { mesh: state.mesh, joiner, host, nonce: [5; 32] };
-        let admit = |answer| handshake.admission(answer, None, &state, 7).map_err(|error| error.to_string());
+        let admit =
+            |answer, token| handshake.admission(answer, Some(token), &state, 7).map_err(|error| error.to_string());
         let answer = |token, change: fn(&mut Newcomer)| {
             let mut me = Newcomer { name: "attic".into(), addresses: vec![], former: None, anew: true };
             change(&mut me);
-            admit(handshake.prove(&token, me))
+            admit(Message::proof(me), token)
         };
         let (peer, name) = (ids::peer_key(joiner), "attic".to_owned());
         let join = Command::Join { peer, name, addresses: vec![], token, now_ms: 7, anew: true, speaks: true };
@@ -392,7 +343,7 @@ mod tests {
             let said = answer.unwrap_err();
             assert!(said.contains(why), "no {why:?} in {said}");
         };
-        refused(answer(token_hash(&[2; 16]), |_| ()), "no such invite");
+        refused(answer(invite_verifier(&[2; 16]), |_| ()), "no such invite");
         refused(answer(token, |me| me.name.clear()), "a name of 1 to");
         for (invite, why) in [
             (Invite { uses_left: 0, expires_at_ms: 9, revoked: false }, "used up; ask"),
@@ -403,7 +354,7 @@ mod tests {
         }
         refused(answer(token, |me| me.addresses = vec![String::new(); ADDRESSES_MAX + 1]), "addresses");
         refused(answer(token, |me| me.former = Some(MeshId([9; 16]))), "was not recovered from that one");
-        refused(admit(Message::Challenge { nonce: [0; 32] }), "expected Proof");
+        refused(admit(Message::Challenge { nonce: [0; 32] }, token), "expected Proof");
     }
 
     #[test]

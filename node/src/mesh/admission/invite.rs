@@ -7,7 +7,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use coel_gossip::{Multiaddr, PeerId};
-use coel_store::{MeshId, TokenHash};
+use coel_store::MeshId;
 use data_encoding::BASE64URL_NOPAD;
 
 /// First characters of every invite of this format.
@@ -44,12 +44,6 @@ pub enum BadInvite {
     /// Characters are missing, added or changed.
     #[error("the invite is damaged ({0}); copy the whole line again")]
     Damaged(&'static str),
-}
-
-/// The hash under which the log stores the token of an invite that was opened with [`coel_store::Command::Invite`], as
-/// earlier releases did. It is a secret, because it is the key of the proof for such an invite.
-pub fn token_hash(token: &[u8; 16]) -> TokenHash {
-    TokenHash(*blake3::hash(token).as_bytes())
 }
 
 impl fmt::Debug for Invite {

@@ -10,7 +10,7 @@ use coel_gossip::{
 };
 use coel_os::sync::lock;
 use coel_store::cbor::CborError;
-use coel_store::{Command, Log, Member, MeshId, NodeId, Outcome, Removal, cbor};
+use coel_store::{Command, Log, Member, MeshId, MeshState, NodeId, Outcome, Removal, cbor};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -18,7 +18,7 @@ use tracing::{debug, info, warn};
 use super::handshake::{
     ADDRESSES_MAX, Exclusion, Greeted, Handshake, MESSAGE_BYTES_MAX, Message, Newcomer, Rejection, accept_hello,
 };
-use super::invite::{Invite, token_hash};
+use super::invite::Invite;
 use super::slots::Slots;
 use super::verifier::Signature;
 use crate::mesh::membership::members;
@@ -211,10 +211,12 @@ async fn receive_proof(
     send_message(stream, &Message::Challenge { nonce: handshake.nonce }).await?;
     let (header, answer) = receive_with_header(stream, MESSAGE_DEADLINE).await?;
     let signature = Signature::decode(&header);
+    let invite = |state: &MeshState| handshake.proven_invite(signature, state);
 
-    let mut state = view.watch_mesh();
-    let _ = timeout(INVITE_DEADLINE, state.wait_for(|state| handshake.has_invite(&answer, signature, state))).await;
-    Ok(Some(handshake.admission(answer, signature, &view.mesh(), now_ms())?))
+    // An invite that another member has just issued may not have replicated yet.
+    let _ = timeout(INVITE_DEADLINE, view.watch_mesh().wait_for(|state| invite(state).is_some())).await;
+    let state = view.mesh();
+    Ok(Some(handshake.admission(answer, invite(&state), &state, now_ms())?))
 }
 
 /// The reply to the membership query of `peer_id`, which was `node` of `mesh`.
@@ -368,8 +370,7 @@ async fn ask_to_join(gossip: &Handle, host: PeerId, invite: &Invite, me: Newcome
     let answer = receive_message(&mut stream, MESSAGE_DEADLINE).await?;
     let Message::Challenge { nonce } = answer else { return Ok(answer) };
     let handshake = Handshake { mesh: invite.mesh, joiner: gossip.local_peer_id(), host, nonce };
-    let proof = handshake.prove(&token_hash(&invite.token), me);
-    send_with_header(&mut stream, handshake.sign(&invite.token).encode(), &proof).await?;
+    send_with_header(&mut stream, handshake.sign(&invite.token).encode(), &Message::proof(me)).await?;
     receive_message(&mut stream, WELCOME_DEADLINE).await
 }
 

@@ -3,11 +3,12 @@
 use super::{Step, at_most};
 use crate::ids::TokenHash;
 use crate::state::access::{ApiKey, KEY_NAME_BYTES_MAX, KEYS_MAX};
+use crate::state::command::Origin;
 use crate::state::extensions::UpdateRefusal;
 use crate::state::mesh::MeshState;
 use std::sync::Arc;
 
-pub(super) fn add(state: &mut MeshState, name: &str, key: ApiKey) -> Step<()> {
+pub(super) fn add(state: &mut MeshState, name: &str, key: ApiKey, origin: Option<Origin>) -> Step<()> {
     at_most("bytes of the key's name", name.len(), KEY_NAME_BYTES_MAX)?;
     if name.is_empty() || name.trim() != name || name.contains(char::is_control) {
         return Err(UpdateRefusal::InvalidKeyName(name.into()));
@@ -22,10 +23,15 @@ pub(super) fn add(state: &mut MeshState, name: &str, key: ApiKey) -> Step<()> {
         return Err(UpdateRefusal::KeyExists(other.into()));
     }
     at_most("API keys of the mesh", state.access.keys.len() + 1, KEYS_MAX)?;
-    Arc::make_mut(&mut state.access).keys.insert(name.into(), key);
+    let issuer = origin.and_then(|origin| state.members.get(&origin.author));
+    let access = Arc::make_mut(&mut state.access);
+    access.keys.insert(name.into(), key);
+    access.key_issuers.extend(issuer.map(|member| (key.hash, member.peer.clone())));
     Ok(())
 }
 
 pub(super) fn remove(state: &mut MeshState, hash: &TokenHash) {
-    Arc::make_mut(&mut state.access).keys.retain(|_, key| key.hash != *hash);
+    let access = Arc::make_mut(&mut state.access);
+    access.keys.retain(|_, key| key.hash != *hash);
+    access.key_issuers.remove(hash);
 }

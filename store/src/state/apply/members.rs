@@ -15,7 +15,7 @@ pub(super) fn step(state: &mut MeshState, command: &Command, origin: Option<Orig
         Command::CreateMesh { mesh, member } => create(state, *mesh, member),
         Command::Join { peer, name, addresses, token, now_ms, anew, speaks } => {
             let info = MemberInfo { peer: peer.clone(), name: name.clone(), addresses: addresses.clone() };
-            match state.node_of(peer) {
+            let joined = match state.node_of(peer) {
                 Some(node) if !anew => rejoin(state, node, info, origin),
                 // The node stopped before it learned of its admission. It has never voted, so it can keep its id.
                 Some(node) if state.members[&node].awaited && state.invites.contains_key(token) => {
@@ -32,7 +32,11 @@ pub(super) fn step(state: &mut MeshState, command: &Command, origin: Option<Orig
                     }
                     Ok(joined)
                 }
+            }?;
+            if state.is_verifier(token) {
+                Arc::make_mut(&mut state.access).joiners.entry(*token).or_default().insert(peer.clone());
             }
+            Ok(joined)
         }
         Command::Readdress { node, name, addresses } => readdress(state, *node, name, addresses),
         Command::Invite { token, uses, expires_at_ms } => {
@@ -147,7 +151,9 @@ fn open_invite(state: &mut MeshState, token: TokenHash, uses: u32, expires_at_ms
         let ends_first = state.invites.iter().min_by_key(|(token, i)| (i.expires_at_ms, **token));
         if let Some(evicted) = ends_first.map(|(token, _)| *token) {
             state.invites.remove(&evicted);
-            Arc::make_mut(&mut state.access).issuers.remove(&evicted);
+            let access = Arc::make_mut(&mut state.access);
+            access.issuers.remove(&evicted);
+            access.joiners.remove(&evicted);
         }
     }
 }

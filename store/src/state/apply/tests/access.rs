@@ -49,6 +49,26 @@ fn an_issuer_keeps_its_invites_under_a_new_id() {
 }
 
 #[test]
+fn joiners_and_the_issuers_of_keys_are_recorded_by_machine_and_are_not_hashed() {
+    let mut state = three();
+    state.apply_update(&invite_of(2, 20), by(2)).unwrap();
+    state.apply_command(&join_of(4, 20, 0), by(1)).unwrap();
+    assert!(state.apply_command(&join_of(5, 20, 1_000), by(1)).is_err());
+    add_key(&mut state, "editor", key(1)).unwrap();
+    state.apply_update(&Update::AddKey { name: "editor".into(), key: key(1) }, by(3)).unwrap();
+    assert_eq!(state.access.joiners, [(TokenHash([20; 32]), [Peer(vec![4])].into())].into());
+    assert_eq!(state.access.key_issuers, [(key(1).hash, Peer(vec![2]))].into());
+
+    let mut upgraded = state.clone();
+    let access = Arc::make_mut(&mut upgraded.access);
+    access.joiners.clear();
+    access.key_issuers.clear();
+    assert_eq!(upgraded.state_hash(), state.state_hash());
+    state.apply_update(&Update::RemoveKey(key(1).hash), by(3)).unwrap();
+    assert!(state.access.key_issuers.is_empty());
+}
+
+#[test]
 fn a_repeated_invite_restores_no_use() {
     let mut state = three();
     state.apply_update(&invite_of(2, 20), by(2)).unwrap();
