@@ -328,14 +328,18 @@ impl Sequence {
 
     /// The number of top logits that decide the next step. `None` if it needs all.
     pub fn top(&self) -> Option<usize> {
-        let is_masked = self.budget.as_ref().is_some_and(Budget::is_closing) || !self.tokenizer.suppressed.is_empty();
-        if self.logprobs.is_some() || is_masked { None } else { self.sampler.top() }
+        let is_masked = self.budget.as_ref().is_some_and(Budget::is_closing);
+        let top = self.sampler.top().filter(|_| self.logprobs.is_none() && !is_masked)?;
+        Some(top.saturating_add(self.tokenizer.suppressed.len()))
     }
 
     /// Like [`accept`](Self::accept), from the `logits` of only the tokens in `shortlist`. These must be ascending and
     /// include the [`top`](Self::top) ones.
     pub fn accept_among(&mut self, logits: &[f32], shortlist: &[u32]) -> Result<Emitted, SequenceError> {
         self.check_open()?;
+        let kept = logits.iter().zip(shortlist).filter(|(_, token)| !self.tokenizer.suppressed.contains(*token));
+        let (kept_logits, kept): (Vec<f32>, Vec<u32>) = kept.map(|(logit, token)| (*logit, *token)).unzip();
+        let (logits, shortlist) = if kept.is_empty() { (logits, shortlist) } else { (&kept_logits[..], &kept[..]) };
         let choice = self.sampler.pick_among(logits, shortlist)?;
         Ok(self.emit(choice))
     }

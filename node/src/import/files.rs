@@ -65,8 +65,15 @@ pub(super) fn extra(files: &Files) -> ExtraFiles {
 }
 
 /// The `imported` extra files, plus the user's template if the `logged` files have one. If `imported` is empty, so is
-/// the result, and the log then keeps its current files.
+/// the result, and the log then keeps its current files. Only a Modelfile is dropped even then.
 pub(super) fn keeping_user_template(imported: &ExtraFiles, logged: &ExtraFiles) -> ExtraFiles {
+    if imported.is_empty() && logged.contains_key(MODELFILE) {
+        let mut files = logged.clone();
+        files.remove(MODELFILE);
+        // The log ignores an empty set of files. An empty template stands for none.
+        files.entry(USER_TEMPLATE.into()).or_default();
+        return files;
+    }
     let template = logged.get_key_value(USER_TEMPLATE).filter(|_| !imported.is_empty());
     imported.iter().chain(template).map(|(name, text)| (name.clone(), text.clone())).collect()
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use coel_model::text::chat::sources::USER_TEMPLATE;
 use coel_store::{BlobId, EncoderEntry, Manifest, ManifestError, ModelDetails, ModelId};
-use coel_weights::model_files::GGUF_DEFAULTS;
+use coel_weights::model_files::{GGUF_DEFAULTS, MODELFILE};
 
 use crate::catalog::encoders::is_same_tower;
 use crate::catalog::registry::ExtraFiles;
@@ -140,8 +140,10 @@ impl Content<'_> {
         let files = distinguishing(self.files, logged);
         let has_files = logged.iter().filter(|(name, _)| *name != USER_TEMPLATE).eq(&files);
         match model.relation {
-            // The log can replace a model's extra files, but cannot delete the last one.
-            Relation::Predecessor => has_tower && (has_files || !self.files.is_empty()),
+            // The log can replace a model's extra files, but cannot delete the last one, unless it is a Modelfile.
+            Relation::Predecessor => {
+                has_tower && (has_files || !self.files.is_empty() || logged.contains_key(MODELFILE))
+            }
             Relation::Related => has_tower,
             Relation::Foreign => has_tower && has_files,
             Relation::Mixed => false,
@@ -161,6 +163,7 @@ mod tests {
 
     use super::Relation::{Foreign, Mixed, Predecessor, Related};
     use super::*;
+    use crate::import::files::keeping_user_template;
     use crate::import::registration::{describe, id_of};
 
     fn tower(weights: u8, config: &str) -> Tower {
@@ -247,6 +250,21 @@ mod tests {
         let manifest = &describe("llama", &Default::default(), &[], Vec::new());
         let hash = |files: &ExtraFiles| Content { manifest, tower: &Tower::Absent, files }.variant_hash();
         assert_eq!(hash(&files), hash(&ExtraFiles::new()));
+    }
+
+    #[test]
+    fn a_model_loses_its_modelfile_under_the_same_id() {
+        let manifest = &describe("llama", &Default::default(), &[], Vec::new());
+        let (id, none) = (id_of(manifest).unwrap(), ExtraFiles::new());
+        let logged: ExtraFiles = [(MODELFILE.into(), "{}".into())].into();
+        let cleared = keeping_user_template(&none, &logged);
+        assert_eq!(cleared, ExtraFiles::from([(USER_TEMPLATE.to_owned(), String::new())]));
+        for files in [logged, cleared] {
+            let details = &ModelDetails { files, ..ModelDetails::default() };
+            let model = Registered { id, manifest: Some(manifest), details, relation: Predecessor };
+            let found = identify(&Content { manifest, tower: &Tower::Absent, files: &none }, &[model]).unwrap();
+            assert_eq!(found.registered, Some(id));
+        }
     }
 
     #[test]

@@ -35,7 +35,7 @@ const PARAMETERS: [(&str, &str); 13] = [
     ("presence_penalty", "presence_penalty"),
     ("repeat_last_n", "repeat_last_n"),
     ("stop", "stop_strings"),
-    ("num_predict", "max_new_tokens"),
+    ("num_predict", "num_predict"),
     ("mirostat", "mirostat"),
     ("tfs_z", "tfs_z"),
     ("typical_p", "typical_p"),

@@ -249,7 +249,8 @@ impl ImportContext {
         let outdated = self.provenance.replaces.filter(|old| {
             let logged = &state.record(*old).details.files;
             let extra = distinguishing(&extra, logged);
-            self.heir(state).is_some() && !extra.is_empty() && files::keeping_user_template(&extra, logged) != *logged
+            let to_log = files::keeping_user_template(&extra, logged);
+            self.heir(state).is_some() && !to_log.is_empty() && to_log != *logged
         });
         // Only a command with a model's source or name may change the extra files that it has.
         let must_keep_files = |id: ModelId| {

@@ -1,11 +1,12 @@
 //! Verifies paged experts and rows of n-gram tables when an engine reads them from their files.
 //!
-//! Bytes are hashed at their first read. Later reads rely on the versions of the files.
+//! Bytes are hashed at their first read. Later reads rely on the versions of the files. A row is not hashed at all
+//! while its files have the versions at which the store verified the whole blob.
 
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::{Mutex, OnceLock};
 use std::{fmt, io};
 
 use coel_os::file::FileExt;
@@ -20,12 +21,21 @@ pub(crate) struct BlobSeal {
     /// The files' versions at the last successful check of the whole blob, and whether they are known to be intact.
     whole: Mutex<(Option<Vec<FileVersion>>, bool)>,
     intact_chunks: Mutex<BTreeSet<u32>>,
+    /// The files' versions at the first read of a row, if the store had verified those.
+    verified: OnceLock<Option<Vec<FileVersion>>>,
 }
 
 impl BlobSeal {
     pub(crate) fn new(blobs: &Blobs, entry: &BlobEntry, segments: Vec<Segment>) -> Self {
         let whole = Mutex::new((versions(&segments), false));
-        Self { blobs: blobs.clone(), entry: entry.clone(), segments, whole, intact_chunks: Mutex::default() }
+        Self {
+            blobs: blobs.clone(),
+            entry: entry.clone(),
+            segments,
+            whole,
+            intact_chunks: Mutex::default(),
+            verified: OnceLock::new(),
+        }
     }
 
     /// Each segment, with its offset in the blob.
@@ -85,6 +95,11 @@ impl Seal for BlobSeal {
     }
 
     fn check_chunks(&self, wanted: &FileRange<'_>, file: &File) -> Result<(), ReadError> {
+        let now = versions(&self.segments);
+        let if_verified = || now.clone().filter(|_| self.blobs.is_verified_in(&self.entry.id, &self.segments));
+        if now.is_some() && now == *self.verified.get_or_init(if_verified) {
+            return Ok(());
+        }
         let start = self.positioned().find_map(|(at, segment)| {
             let held = place(segment).filter(|held| held.file == wanted.file)?;
             wanted.offset.checked_sub(held.offset).filter(|inside| *inside < held.bytes).map(|inside| at + inside)
@@ -163,6 +178,27 @@ mod tests {
         write(&path, b"WEIGHTS, overwritten");
         assert_eq!(check(b"weights"), Ok(()), "these bytes were read before the write");
         assert_eq!(check(b"WEIGHTS"), corrupt);
+    }
+
+    #[test]
+    fn a_row_is_not_hashed_while_its_file_has_the_verified_version() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Blobs::open(dir.path()).unwrap();
+        let entry = blobs.put(b"weights").unwrap();
+        let segments = blobs.segments(&entry).unwrap();
+        let row = place(&segments[0]).unwrap();
+        // Hashing this file instead of the blob's fails.
+        let other = tempfile::tempfile().unwrap();
+        let skips = |seal: &BlobSeal| seal.check_chunks(&row, &other).is_ok();
+        let load = || BlobSeal::new(&blobs, &entry, segments.clone());
+        let loaded = load();
+        assert!(skips(&loaded));
+        File::options().write(true).open(row.file).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+        assert!(!skips(&loaded) && !skips(&load()));
+        blobs.verify(&entry).unwrap();
+        assert!(skips(&load()));
+        blobs.note_checked(&[(entry.id, false)]).unwrap();
+        assert!(!skips(&load()));
     }
 
     #[test]

@@ -308,7 +308,7 @@ impl Blobs {
             // stays, because open readers refer to its path, and the segments become its fallback.
             let has_file = self.record_of(&exact).is_ok_and(|record| matches!(record.keep, Keep::File));
             if !has_file || !is_intact(&exact) {
-                verified::note(&mut batch, &exact.id);
+                verified::note_stored(&mut batch, &exact.id, &segments);
                 // The caller has just hashed it.
                 self.stamped(&exact.id, &segments, || Ok(()))?;
                 self.refer(&mut batch, &exact, segments)?;
@@ -399,9 +399,10 @@ impl Blobs {
         renames: &mut Renames,
     ) -> Result<(), BlobError> {
         self.rename(renames, &draft.path, &self.path(&entry.id))?;
-        verified::note(batch, &entry.id);
+        let record = Record { bytes: entry.bytes, keep: Keep::File };
+        verified::note_stored(batch, &entry.id, &self.recorded_segments(&entry.id, &record));
         self.demote_reference(batch, &entry.id)?;
-        put_record(batch, &index_key(&entry.id), &Record { bytes: entry.bytes, keep: Keep::File }, RECORD_BYTES_MAX)
+        put_record(batch, &index_key(&entry.id), &record, RECORD_BYTES_MAX)
     }
 
     /// The blobs of a previously imported part, if the store [has](Self::has) them all. Contents are not verified.

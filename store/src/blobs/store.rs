@@ -308,7 +308,7 @@ impl Blobs {
         for (id, record) in records {
             self.demote_reference(&mut batch, &id)?;
             put_record(&mut batch, &index_key(&id), &record, RECORD_BYTES_MAX)?;
-            verified::note(&mut batch, &id);
+            verified::note_stored(&mut batch, &id, &self.recorded_segments(&id, &record));
         }
         Ok(self.write_index(batch)?)
     }

@@ -54,9 +54,11 @@ impl Reference {
     /// and otherwise a text to continue.
     pub fn compare(&self, prompt: &str, is_chat: bool, max_tokens: usize, reply: &str) -> Result<Comparison> {
         let Self(model) = self;
-        // Like a node at temperature 0, keep the model's own repetition penalty.
+        // Like a node at temperature 0, keep the model's own penalties and stop strings.
         let sampling = SamplingParams { temperature: 0.0, ..model.text.sampling.over(SamplingParams::default()) };
-        let params = GenerateParams { max_tokens: Some(max_tokens), sampling, logprobs: Some(2), ..Default::default() };
+        let mut params =
+            GenerateParams { max_tokens: Some(max_tokens), sampling, logprobs: Some(2), ..Default::default() };
+        model.text.defaults.fill(&mut params);
         let prompt_tokens = if is_chat {
             model.text.chat_prompt(&vec![Message::user(prompt)].into())?
         } else {
@@ -64,6 +66,7 @@ impl Reference {
         };
         let context = model.engine.kv_tokens().min(model.engine.spec().max_position_embeddings());
         let sequence = Sequence::new(prompt_tokens, params, context, model.text.tokenizer.clone())?;
+        let sequence = sequence.with_penalty_window(model.text.sampling.penalty_window);
         let sequence = if is_chat { sequence.starting_text() } else { sequence };
         let mut steps = Vec::new();
         model.run(sequence.with_eos_logprobs(), |emitted| steps.push(emitted.clone()))?;

@@ -59,8 +59,9 @@ pub struct Unapplied {
 /// What a model supplies for a request that leaves it out, besides [`SamplingPreferences`].
 #[derive(Debug, Default)]
 pub struct Defaults {
-    stop: Vec<String>,
-    max_tokens: Option<usize>,
+    pub stop: Vec<String>,
+    /// A Modelfile's `num_predict`.
+    pub max_tokens: Option<usize>,
     /// A Modelfile's `SYSTEM`.
     system: Option<Message>,
     /// A Modelfile's `MESSAGE` lines.
@@ -75,8 +76,8 @@ impl Defaults {
         let is_valid =
             |stop: &Vec<String>| GenerateParams { stop: stop.clone(), ..GenerateParams::default() }.validate().is_ok();
         let stop = stop.collect::<Option<Vec<_>>>().filter(is_valid);
-        // A limit below 1 stands for none.
-        let limit = settings["max_new_tokens"].as_f64();
+        // A limit below 1 stands for none. `max_new_tokens` is not read: base checkpoints set it for short examples.
+        let limit = settings["num_predict"].as_f64();
         let applied = [
             ("temperature", sampling.temperature.is_some()),
             ("top_p", sampling.top_p.is_some()),
@@ -87,7 +88,7 @@ impl Defaults {
             ("presence_penalty", sampling.presence_penalty.is_some()),
             ("repeat_last_n", sampling.penalty_window.is_some()),
             ("stop_strings", stop.is_some()),
-            ("max_new_tokens", limit.is_some()),
+            ("num_predict", limit.is_some()),
         ];
         let numbers = UNSUPPORTED_NUMBERS.map(|(key, off)| (key, settings[key].as_f64() == Some(off)));
         let others = UNSUPPORTED.map(|key| (key, settings[key] == false || one_or_many(&settings[key]).is_empty()));
@@ -187,7 +188,8 @@ mod tests {
 
     #[test]
     fn a_request_overrides_the_stop_strings_and_the_limit() {
-        let defaults = defaults(&json!({"stop_strings": "END", "max_new_tokens": 9}));
+        assert_eq!(defaults(&json!({"max_new_tokens": 2048})).max_tokens, None);
+        let defaults = defaults(&json!({"stop_strings": "END", "num_predict": 9}));
         let mut plain = GenerateParams::default();
         defaults.fill(&mut plain);
         assert_eq!((plain.stop, plain.max_tokens), (vec!["END".to_owned()], Some(9)));
@@ -213,7 +215,7 @@ mod tests {
     fn a_setting_is_applied_off_or_reported() {
         let keys = |settings: Value| Vec::from_iter(defaults(&settings).unapplied.iter().map(|setting| setting.key));
         let met = json!({"num_beams": 1, "typical_p": 1.0, "bad_words_ids": null, "begin_suppress_tokens": [],
-            "token_healing": false, "top_k": -1, "presence_penalty": 1.5, "repeat_last_n": -1, "max_new_tokens": -1});
+            "token_healing": false, "top_k": -1, "presence_penalty": 1.5, "repeat_last_n": -1, "num_predict": -1});
         assert!(keys(met).is_empty());
         let unmet = json!({"temperature": "0.7", "stop_strings": [""], "num_beams": 4, "bad_words_ids": [[1, 2]]});
         assert_eq!(keys(unmet), ["temperature", "stop_strings", "num_beams", "bad_words_ids"]);

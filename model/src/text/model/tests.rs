@@ -120,9 +120,11 @@ fn suppressed_tokens_are_masked_locally_on_a_stage_and_among_drafts() {
             tokens.iter().for_each(|token| mask.set(*token, true));
             Some(mask)
         };
+        let mut free = Sequence::new(vec![10], params.clone(), 99, tokenizer.clone()).unwrap();
+        assert_eq!(free.top(), Some(3));
+        assert_eq!(free.accept_among(&logits[20..23], &[20, 21, 22]).unwrap().token, 21);
         for (grammar, expected) in [(None, 21_u32), (only(&[20, 22]), 22), (only(&[20]), 20)] {
             let mut sequence = Sequence::new(vec![10], params.clone(), 99, tokenizer.clone()).unwrap();
-            assert_eq!(sequence.top(), None);
             let remote = sequence.query(grammar.clone()).answer(&[10], &row()).unwrap();
             let window = sequence.window_query(vec![grammar.clone(); 2], 0);
             let drafted = window.answer_rows(&[10, expected], &[row(), row()]).unwrap();

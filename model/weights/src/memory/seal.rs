@@ -14,7 +14,7 @@ pub trait Seal: Debug + Send + Sync {
     /// Checks the bytes that were just read from each of the [places](Self::places).
     fn check_all(&self, read: &[&[u8]]) -> Result<(), ReadError>;
 
-    /// Checks the chunks that hold `place`, whose file is open as `file`. A chunk is checked only once, so the caller
+    /// Checks the chunks that hold `place`, whose file is open as `file`. A chunk is hashed at most once, so the caller
     /// must watch the file's [version](FileVersion).
     fn check_chunks(&self, place: &FileRange<'_>, file: &File) -> Result<(), ReadError>;
 }

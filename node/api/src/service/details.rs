@@ -52,6 +52,10 @@ pub struct ModelDetails {
     pub experts_per_token: usize,
     /// Sampling defaults from `generation_config.json`.
     pub sampling: SamplingPreferences,
+    /// The stop strings of a request that has none.
+    pub stop: Vec<String>,
+    /// The token limit of a request that has none.
+    pub max_tokens: Option<usize>,
     /// Whether it has a chat template.
     pub chats: bool,
     /// Whether its chat template starts reasoning, or has a switch or a level for it.
@@ -87,6 +91,8 @@ impl ModelDetails {
             experts: spec.num_experts(),
             experts_per_token: spec.num_experts_per_tok(),
             sampling: text.sampling,
+            stop: text.defaults.stop.clone(),
+            max_tokens: text.defaults.max_tokens,
             chats: text.chat.is_present(),
             reasons,
             infill: INFILL_MARKERS.into_iter().find(|markers| markers.iter().all(is_token)),

@@ -168,7 +168,7 @@ pub enum ReplyError {
     /// The conversation does not fit the context.
     #[error("{0}")]
     ContextFull(String),
-    #[error("the reply was cut off, because the context or the KV cache is full")]
+    #[error("the reply was cut off by a full context or KV cache, or by the model's own token limit")]
     CutOff,
     /// The node cannot serve the request now, but a retry may succeed.
     #[error("{0}")]

@@ -1,6 +1,6 @@
 //! Tracks the weights that were found with wrong bytes, so that the mesh's prompt caches can be cleared.
 //!
-//! Paged experts and tables are hashed only at their first read, so cached prompts may have been computed from bytes
+//! Paged experts and tables are hashed at most at their first read, so cached prompts may have been computed from bytes
 //! that a failing disk changed later. A missing or truncated file only causes read errors.
 
 use std::collections::BTreeSet;

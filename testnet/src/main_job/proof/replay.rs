@@ -2,11 +2,12 @@
 //!
 //! The engine continues with the reply's token after a near-tie, so every token is checked.
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use coel_model::nn::batch::Want;
+use coel_model::serve::Advanced;
 use coel_model::serve::block_on::block_on;
 use coel_model::text::answer::{AnswerParser, Part};
-use coel_model::text::sampling::{Choice, Sampler, SamplingParams};
+use coel_model::text::sampling::{Choice, SamplingParams};
 use coel_model::text::sequence::{GenerateParams, Sequence};
 use coel_model::text::tokenizer::Tokenizer;
 use coel_model::tools::local::LocalModel;
@@ -61,35 +62,43 @@ pub(super) fn replay(
         return Ok(Err(Difference::NoTokens));
     }
     let tokenizer = &model.text.tokenizer;
-    // Like a node at temperature 0, keep the model's own repetition penalty.
-    let greedy = SamplingParams { temperature: 0.0, ..model.text.sampling.over(SamplingParams::default()) };
-    let mut sampler = Sampler::new(greedy);
+    // Like a node at temperature 0, keep the model's own penalties and stop strings.
+    let sampling = SamplingParams { temperature: 0.0, ..model.text.sampling.over(SamplingParams::default()) };
     // The API does not list the end-of-text token.
     let end = (reply.answer.finish_reason.as_deref() == Some("stop")).then_some(Step::End);
     let steps: Vec<_> = reply.tokens.iter().map(Step::Token).chain(end).collect();
-    let params = GenerateParams { max_tokens: Some(steps.len().max(1)), ..GenerateParams::default() };
+    let (max_tokens, logprobs) = (Some(steps.len()), Some(ScoredToken::TOP));
+    let mut params = GenerateParams { max_tokens, sampling, logprobs, ..GenerateParams::default() };
+    model.text.defaults.fill(&mut params);
     let sequence = Sequence::new(prompt.to_vec(), params, model.engine.kv_tokens(), tokenizer.clone())?;
-    let mut sequence = sequence.starting_text().chat_reply();
+    let mut sequence = sequence.with_penalty_window(model.text.sampling.penalty_window).starting_text().chat_reply();
     let mut session = model.engine.open_session(sequence.tokens_max())?;
     let mut agreement = Agreement { tokens: steps.len(), ..Agreement::default() };
     let mut completion = opened_reasoning(model, prompt).unwrap_or_default();
     for (position, step) in steps.iter().enumerate() {
-        let mut logits = block_on(session.advance(sequence.next_input(), Want::Last))?.logits;
-        let mut pick =
-            |logits: &[f32]| sampler.pick(logits, prompt, sequence.completion(), None, Some(ScoredToken::TOP));
-        let best = pick(&logits)?;
+        // After a stop string, no end-of-text token follows.
+        if sequence.finish().is_some() && matches!(step, Step::End) {
+            agreement.tokens -= 1;
+            break;
+        }
+        let mut row = block_on(session.advance(sequence.next_input(), Want::Last))?;
+        let pick = |row: &Advanced| -> Result<Choice> {
+            let verdict = sequence.query(None).answer(sequence.tokens(), row)?.into_verdict();
+            verdict.and_then(|mut verdict| verdict.choices.pop()).context("no token was sampled")
+        };
+        let best = pick(&row)?;
         let mut token = best.token;
         if let Tolerance::Ties(nats) = tolerance
             && !step.is(token, tokenizer)
         {
             // The reply's token is a near-tie if it wins once its logit is raised by the tolerance. Picking again,
             // instead of comparing log-probabilities, lets the repetition penalty count.
-            for (id, logit) in (0..).zip(&mut logits) {
+            for (id, logit) in (0..).zip(&mut row.logits) {
                 if step.is(id, tokenizer) {
                     *logit += nats;
                 }
             }
-            token = pick(&logits)?.token;
+            token = pick(&row)?.token;
             agreement.near_ties.push(position);
         }
         if !step.is(token, tokenizer) {
@@ -116,7 +125,7 @@ fn opened_reasoning(model: &LocalModel, prompt: &[u32]) -> Option<String> {
 /// Checks that `text` is all of `completion`, apart from its reasoning and surrounding white space.
 ///
 /// The completion comes from a [`Sequence`], as on a node, so both treat special tokens and a partial last character
-/// alike. The main job's request has no tools and no stop strings.
+/// alike. The main job's request has no tools.
 fn check_text(completion: &str, text: &str) -> Result<(), Difference> {
     let mut parser = AnswerParser::new(Vec::new());
     let mut parts = parser.push(completion);

@@ -101,8 +101,13 @@ fn default_options(details: &ModelDetails) -> Vec<(&'static str, String)> {
         ("top_p", sampling.top_p.map(|value| value.to_string())),
         ("min_p", sampling.min_p.map(|value| value.to_string())),
         ("repeat_penalty", sampling.repetition_penalty.map(|value| value.to_string())),
+        ("presence_penalty", sampling.presence_penalty.map(|value| value.to_string())),
+        ("frequency_penalty", sampling.frequency_penalty.map(|value| value.to_string())),
+        ("repeat_last_n", sampling.penalty_window.map(|count| isize::try_from(count).unwrap_or(-1).to_string())),
+        ("num_predict", details.max_tokens.map(|value| value.to_string())),
     ];
-    defaults.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    let stops = details.stop.iter().map(|stop| ("stop", json!(stop).to_string()));
+    defaults.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(stops).collect()
 }
 
 /// The model's details with the usable context length. Empty until the model's files have reached this node.
@@ -155,4 +160,22 @@ fn parameter_size(parameters: u64) -> String {
     let units = [(1e9, 'B'), (1e6, 'M'), (1e3, 'K')];
     let unit = units.into_iter().find(|(size, _)| parameters as f64 >= *size);
     unit.map_or_else(|| parameters.to_string(), |(size, unit)| format!("{:.1}{unit}", parameters as f64 / size))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_options_have_ollamas_names_and_values() {
+        let stop = vec!["END".into(), "\n".into()];
+        let mut details = ModelDetails { stop, max_tokens: Some(9), ..ModelDetails::default() };
+        details.sampling.presence_penalty = Some(1.5);
+        details.sampling.penalty_window = Some(usize::MAX);
+        let lines = Vec::from_iter(default_options(&details).iter().map(|(name, value)| format!("{name} {value}")));
+        assert_eq!(
+            lines,
+            ["presence_penalty 1.5", "repeat_last_n -1", "num_predict 9", r#"stop "END""#, r#"stop "\n""#]
+        );
+    }
 }
