@@ -7,7 +7,7 @@ use crate::{
     serve::Advanced,
     speculation::{Masks, Speculation},
     text::{
-        grammar::Allowed,
+        grammar::{Allowed, Constraint},
         sampling::Choice,
         sequence::{Emitted, FinishReason, Sequence, SequenceError},
     },
@@ -87,7 +87,7 @@ async fn step<D: Driver, G: Guide<D::Error>>(
     speculation: &mut Speculation,
 ) -> Result<(G, Next), D::Error> {
     let want = match sequence.top() {
-        Some(count) if is_free => Want::Top(count),
+        Some(count) if is_free || guide.constraint().is_some_and(Constraint::allows_all) => Want::Top(count),
         _ => Want::Last,
     };
     let mut mask = if is_free {

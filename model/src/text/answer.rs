@@ -269,13 +269,18 @@ enum Opening {
 }
 
 impl AnswerParser {
-    /// A parser for a reply that may call these tools.
+    /// A parser for a reply that may call these tools. A call of a `strict` one is voided if it violates the schema.
     pub fn new(tools: Vec<Value>) -> Self {
+        let mut outbox = Outbox::default();
+        for function in tools.iter().map(|tool| &tool["function"]).filter(|function| function["strict"] == true) {
+            let name = function["name"].as_str().unwrap_or_default();
+            outbox.strict.insert(name.to_owned(), function["parameters"].clone());
+        }
         Self {
             tools: Arc::new(tools),
             state: State::Start,
             held: String::new(),
-            outbox: Outbox::default(),
+            outbox,
             follows_call: false,
             is_in_marked_list: false,
             released: Default::default(),

@@ -212,6 +212,11 @@ impl Form {
     }
 }
 
+/// Whether `value` provably violates `schema`. This call takes as long as compiling the schema.
+pub(super) fn violates(schema: &Value, value: &Value) -> bool {
+    on_large_stack(|| schema::excludes(schema, value)).unwrap_or(false)
+}
+
 /// Counts the properties that a schema declares or requires, at any depth.
 fn count_properties(schema: &Value) -> usize {
     match schema {
@@ -365,22 +370,24 @@ impl Grammars {
         Ok(Constraint::new(vec![answer, calls], self.tokens.clone()))
     }
 
-    /// The constraint for a chat reply that is free until it begins `calls`. Only the schemas of the `strict` tools
-    /// are enforced.
+    /// The constraint for a chat reply that is free until it begins `calls`, and again after the name of a tool that is
+    /// not `strict`.
     pub(crate) fn constrain_strict_calls(
         &self,
         calls: &Form,
         strict: &[String],
         format: CallFormat,
     ) -> Result<Constraint, GrammarError> {
-        // A family's own syntax can only express arguments whose names are known.
-        let loosen = |schema: &Value| if has_own_syntax(format) { calls::outline(schema) } else { json!({}) };
-        let names: Vec<_> = match calls {
-            Form::Calls { tools, .. } => tools.iter().map(|(name, _)| name.as_str()).collect(),
+        // The grammar follows a call of another tool only up to its name. Any property lets its arguments begin.
+        let loosen = |_: &Value| json!({"type": "object", "properties": {"_": true}});
+        let others: Vec<_> = match calls {
+            Form::Calls { tools, .. } => {
+                tools.iter().map(|(name, _)| name).filter(|name| !strict.contains(name)).cloned().collect()
+            }
             _ => Vec::new(),
         };
         let branch = self.branch(&calls.loosened(strict, loosen), format, None, true)?;
-        Ok(Constraint::new(vec![branch.with_gate(&names, format)], self.tokens.clone()))
+        Ok(Constraint::new(vec![branch.with_gate(strict, &others, format)], self.tokens.clone()))
     }
 
     /// The constraint for a free reply to `prompt` that may call only the tools with these `names`.

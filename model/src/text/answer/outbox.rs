@@ -3,12 +3,14 @@
 //!
 //! Invariant: the arguments of a call that is completed or voided are valid JSON, with the same value either way.
 
+use std::collections::HashMap;
 use std::mem::take;
 
 use serde_json::Value;
 
 use super::Part;
 use super::checked::Checked;
+use crate::text::grammar::violates;
 use crate::text::tokenizer::BREAK;
 
 #[derive(Debug, Clone, Default)]
@@ -20,6 +22,8 @@ pub(super) struct Outbox {
     pub is_exact: bool,
     /// Whether the client can only receive arguments that are an object.
     pub needs_objects: bool,
+    /// The schema of each strict tool, by name.
+    pub strict: HashMap<String, Value>,
     call: Option<OpenCall>,
 }
 
@@ -30,6 +34,8 @@ struct OpenCall {
     spare_key: String,
     is_streamed: bool,
     json: Checked,
+    /// The arguments that have been emitted.
+    streamed: String,
     /// The arguments that have not been emitted.
     arguments: String,
     /// Whether the model's JSON has become invalid, so that the rest is not read.
@@ -67,14 +73,15 @@ impl Outbox {
             spare_key: first_key.map_or("arguments", String::as_str).to_owned(),
             is_streamed: self.streams_calls,
             json: Checked::default(),
+            streamed: String::new(),
             arguments: String::new(),
             is_malformed: false,
         });
     }
 
-    /// Emits a whole call whose `arguments` are not an object, or voids it if the client cannot receive them.
+    /// Emits a whole call whose `arguments` are not an object, or voids it if the client or the tool needs one.
     pub fn call_without_object(&mut self, name: &str, parameters: &Value, arguments: Value) {
-        if self.needs_objects {
+        if self.needs_objects || self.strict.contains_key(name) {
             self.begin(name, parameters);
             self.void();
         } else {
@@ -88,14 +95,20 @@ impl Outbox {
         call.is_malformed = call.json.write(&json.replace(BREAK, ""), &mut call.arguments).is_err();
         if call.is_streamed && !call.arguments.is_empty() {
             let arguments = take(&mut call.arguments);
+            call.streamed.push_str(&arguments);
             self.stream(arguments);
         }
     }
 
-    /// Ends the open call, or voids it if its arguments are not JSON.
+    /// Ends the open call, or voids it if its arguments are not JSON, or violate the schema of a strict tool.
     pub fn complete(&mut self) {
         let Some(mut call) = self.call.take() else { return };
-        if call.is_malformed || call.json.close(&mut call.arguments).is_err() {
+        let is_invalid = self.strict.get(&call.name).is_some_and(|schema| {
+            let mut json = format!("{}{}", call.streamed, call.arguments);
+            call.json.clone().close(&mut json).is_ok()
+                && serde_json::from_str::<Value>(&json).is_ok_and(|arguments| violates(schema, &arguments))
+        });
+        if call.is_malformed || is_invalid || call.json.close(&mut call.arguments).is_err() {
             self.call = Some(call);
             return self.void();
         }

@@ -592,3 +592,29 @@ fn earlier_arguments_keep_the_digits_of_long_integers() {
     assert_eq!(parse_arguments(given).unwrap().to_string(), expected);
     assert!(parse_arguments("{\"a\": 1").is_err());
 }
+
+#[test]
+fn a_strict_call_is_voided_if_it_violates_its_schema() {
+    let properties = json!({"id": {"type": "string", "pattern": "^[A-Z]+$"}, "size": {"multipleOf": 0.1}});
+    let schema = json!({"properties": properties, "required": ["id"], "additionalProperties": false});
+    for (arguments, is_valid) in
+        [(r#"{"size":0.3,"id":"AB"}"#, true), (r#"{"id":"ab"}"#, false), (r#"{"id":"AB","x":1}"#, false), ("{}", false)]
+    {
+        for (reply, is_streamed) in [
+            (format!(r#"{{"arguments":{arguments},"name":"f"}}"#), false),
+            (format!(r#"<tool_call>{{"name":"f","arguments":{arguments}}}</tool_call>"#), true),
+        ] {
+            let function = json!({"name": "f", "parameters": schema, "strict": true});
+            let mut parser = AnswerParser::new(vec![json!({ "function": function })]);
+            if is_streamed {
+                parser.tell_early();
+            }
+            let delivered: Value = match &told(&mut parser, &[reply.as_str()])[..] {
+                [Part::Call { arguments, .. }] => arguments.clone(),
+                [Part::Begun(_), Part::Arguments(json)] => serde_json::from_str(json).unwrap(),
+                other => panic!("{reply} gave {other:?}"),
+            };
+            assert_eq!(delivered["id"]["error"] != MALFORMED_CALL, is_valid, "{reply}");
+        }
+    }
+}

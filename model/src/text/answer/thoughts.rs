@@ -63,6 +63,9 @@ impl AnswerParser {
                 Self { tools: self.tools.clone(), state: State::Text, is_draft: true, ..Self::new(Vec::new()) };
             parser.outbox.is_exact = self.outbox.is_exact;
             parser.outbox.needs_objects = self.outbox.needs_objects;
+            if ending != Ending::NotYet {
+                parser.outbox.strict.clone_from(&self.outbox.strict);
+            }
             let mut calls = parser.push(&reasoning[start..]);
             if ending != Ending::NotYet {
                 calls.extend(parser.finish_as(ending));

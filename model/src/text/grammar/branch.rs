@@ -38,6 +38,8 @@ pub(super) struct Branch {
     has_begun: bool,
     /// Leaves the reply free until it begins a call.
     gate: Option<Gate>,
+    /// The gate while the grammar has the reply, with the grammar's start.
+    passed: Option<(Gate, Matcher)>,
     /// The mask of the next token, once it is computed.
     mask: Option<Allowed>,
 }
@@ -55,6 +57,7 @@ impl Branch {
             preamble: None,
             has_begun: false,
             gate: None,
+            passed: None,
             mask: None,
         }
     }
@@ -63,10 +66,21 @@ impl Branch {
         Self { preamble: Some((matcher, role)), ..self }
     }
 
-    /// Lets any reasoning and text precede the calls of the tools with these `names`, or replace them.
-    pub fn with_gate(self, names: &[&str], format: CallFormat) -> Self {
-        let gate = Gate::new(&self.matcher, names, format, self.tokens.clone());
+    /// Lets any reasoning and text precede the calls of the `strict` tools and the `others`, or replace them.
+    pub fn with_gate(self, strict: &[String], others: &[String], format: CallFormat) -> Self {
+        let gate = Gate::new(&self.matcher, strict, others, format, self.tokens.clone());
         Self { gate: Some(gate), may_reason: true, ..self }
+    }
+
+    fn pass_gate(&mut self) {
+        if let Some(gate) = self.gate.take() {
+            self.passed = Some((gate, self.matcher.clone()));
+        }
+    }
+
+    /// Whether the reply is in free text, where any token may come next.
+    pub fn allows_all(&self) -> bool {
+        !self.is_waiting && self.gate.as_ref().is_some_and(Gate::allows_all)
     }
 
     /// Whether the next token has to continue the preamble.
@@ -92,10 +106,10 @@ impl Branch {
             kind: Kind::CallsInReasoning,
             reasoning: Reasoning::Over,
             is_waiting: false,
-            gate: None,
             mask: None,
             ..self.clone()
         };
+        begun.pass_gate();
         begun.allows(token).then_some(begun)
     }
 
@@ -211,7 +225,12 @@ impl Branch {
             None => (!self.matcher.is_stopped()).then(|| vec![token]),
         };
         let Some(tokens) = tokens else { return Ok(()) };
-        self.gate = None;
-        self.matcher.consume_tokens(&tokens).map_err(|error| GrammarError::from_llguidance(&error.to_string()))
+        self.pass_gate();
+        self.matcher.consume_tokens(&tokens).map_err(|error| GrammarError::from_llguidance(&error.to_string()))?;
+        if let Some((gate, start)) = self.passed.take_if(|(gate, _)| gate.follow(&tokens)) {
+            self.gate = Some(gate);
+            self.matcher = start;
+        }
+        Ok(())
     }
 }

@@ -128,7 +128,7 @@ fn markers(format: CallFormat) -> Vec<String> {
 }
 
 /// The texts that precede a tool's name in a call, and those that end it.
-fn name_delimiters(format: CallFormat) -> (Vec<String>, &'static [&'static str]) {
+pub(super) fn name_delimiters(format: CallFormat) -> (Vec<String>, &'static [&'static str]) {
     let wrapper = WRAPPER.0;
     let named = |starts: &[String]| starts.iter().map(|start| format!("{start}{{\"name\": \"")).collect();
     match format {

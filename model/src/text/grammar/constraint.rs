@@ -48,6 +48,11 @@ impl Constraint {
         self.branches.iter().any(Branch::is_reasoning)
     }
 
+    /// Whether it is known without computing a mask that any token may come next.
+    pub fn allows_all(&self) -> bool {
+        self.branches.iter().any(Branch::allows_all)
+    }
+
     /// The mask of the next token. Computing it may take a millisecond.
     ///
     /// # Errors

@@ -1,4 +1,5 @@
-//! Leaves a reply free until it begins a call, and then hands it over to the grammar of the calls.
+//! Leaves a reply free until it begins a call, and then hands it over to the grammar of the calls. The name of a tool
+//! that is not strict frees it again. The parser checks the strict calls whose opening the gate does not know.
 //!
 //! The gate works on bytes, since an opening may span several tokens and the last of them may extend past it. An
 //! opening that the grammar does not accept cannot be completed.
@@ -8,13 +9,15 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use llguidance::Matcher;
+use llguidance::toktrie::TokTrie;
 use serde_json::Value;
 
+use super::callable::name_delimiters;
 use super::{Allowed, Tokens};
 use crate::text::answer::{CallFormat, LIST_MARKERS, WRAPPER};
 use crate::text::markup::{deepseek, dsml, gemma, harmony, kimi, minimax};
 
-/// Stands for the start of the answer and the white space after it. This byte never occurs in UTF-8.
+/// Stands for the start of the answer, after which white space is ignored. This byte never occurs in UTF-8.
 const START: &[u8] = b"\xfe";
 /// The start of a Harmony message, with which the prompt ends.
 const HARMONY_ROLE: [&str; 2] = [harmony::START, "assistant"];
@@ -27,6 +30,8 @@ pub(super) struct Gate {
     usual: Arc<Allowed>,
     /// The end of the reply, from the start of an incomplete opening.
     pending: Vec<u8>,
+    /// The text that the grammar has consumed, with control tokens by name.
+    consumed: Vec<u8>,
 }
 
 struct Openings {
@@ -34,20 +39,47 @@ struct Openings {
     spellings: BTreeMap<Vec<u8>, Vec<u8>>,
     /// The tokens that contain the last byte of an opening.
     completing: Vec<u32>,
+    /// The texts that name a tool that is not strict.
+    exits: Vec<String>,
     tokens: Arc<Tokens>,
 }
 
 impl Gate {
-    /// A gate before the grammar `calls`, of the tools with these `names`.
-    pub fn new(calls: &Matcher, names: &[&str], format: CallFormat, tokens: Arc<Tokens>) -> Self {
-        let spellings = spellings(names, format, &tokens);
+    /// A gate before the grammar `calls`, of the `strict` tools and the `others`.
+    pub fn new(calls: &Matcher, strict: &[String], others: &[String], format: CallFormat, tokens: Arc<Tokens>) -> Self {
+        let spellings = spellings(strict, format, &tokens);
+        let (leads, ends) = name_delimiters(format);
+        let mut exits = Vec::new();
+        for name in others {
+            exits.push(head(name, "arguments"));
+            exits.extend(leads.iter().flat_map(|lead| ends.iter().map(move |end| format!("{lead}{name}{end}"))));
+        }
         let mut is_last = [false; 256];
         spellings.keys().filter_map(|opening| opening.last()).for_each(|byte| is_last[usize::from(*byte)] = true);
         let may_complete = |token: &u32| tokens.bytes(*token).iter().any(|byte| is_last[usize::from(*byte)]);
         let completing = (0..tokens.trie().vocab_size() as u32).filter(may_complete).collect();
         let pending = if format == CallFormat::Harmony { tokens.spell(&HARMONY_ROLE) } else { START.to_vec() };
-        let openings = Openings { spellings, completing, tokens };
-        Self { usual: Arc::new(openings.mask(&[], calls)), openings: Arc::new(openings), pending }
+        let openings = Openings { spellings, completing, exits, tokens };
+        Self { usual: Arc::new(openings.mask(&[], calls)), openings: Arc::new(openings), pending, consumed: Vec::new() }
+    }
+
+    /// Whether any token may come next.
+    pub fn allows_all(&self) -> bool {
+        self.pending.is_empty() && self.usual.count() == self.usual.vocab()
+    }
+
+    /// Follows the `tokens` that the grammar consumes. Returns whether they free the reply again.
+    pub fn follow(&mut self, tokens: &[u32]) -> bool {
+        let bytes = tokens.iter().flat_map(|token| self.openings.tokens.bytes(*token));
+        for &byte in bytes.filter(|byte| **byte != TokTrie::SPECIAL_TOKEN_MARKER) {
+            self.consumed.push(byte);
+            if self.openings.exits.iter().any(|exit| self.consumed.ends_with(exit.as_bytes())) {
+                self.consumed.clear();
+                self.pending.clear();
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether the answer has nothing but white space so far.
@@ -75,8 +107,8 @@ impl Gate {
 
 impl Openings {
     fn extended(&self, pending: &[u8], token: u32) -> Vec<u8> {
-        let bytes = self.tokens.bytes(token);
-        [pending, if pending == START { bytes.trim_ascii_start() } else { bytes }].concat()
+        let is_kept = |byte: &&u8| !(pending.starts_with(START) && byte.is_ascii_whitespace());
+        pending.iter().chain(self.tokens.bytes(token).iter().filter(is_kept)).copied().collect()
     }
 
     fn has_prefix(&self, text: &[u8]) -> bool {
@@ -106,8 +138,13 @@ impl Openings {
     }
 }
 
+/// The JSON of a call up to its arguments, which are under `key`.
+fn head(name: &str, key: &str) -> String {
+    format!("{{\"name\": {}, \"{key}\":", Value::from(name))
+}
+
 /// The texts that begin a call in `format`, including those that lack its first marker, with the usual text for each.
-fn spellings(names: &[&str], format: CallFormat, tokens: &Tokens) -> BTreeMap<Vec<u8>, Vec<u8>> {
+fn spellings(strict: &[String], format: CallFormat, tokens: &Tokens) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let mut spellings = BTreeMap::new();
     let mut add = |opening: &[&str], usual: &[&str]| {
         spellings.insert(tokens.spell(opening), tokens.spell(usual));
@@ -123,8 +160,14 @@ fn spellings(names: &[&str], format: CallFormat, tokens: &Tokens) -> BTreeMap<Ve
         CallFormat::List(marker) => LIST_MARKERS.into_iter().for_each(|opening| add(&[opening], &[marker])),
         CallFormat::Tagged => add(&["<function="], &[WRAPPER.0, "\n<function="]),
         CallFormat::Gemma => add(&[gemma::OPEN_CALL], &[gemma::OPEN_CALL]),
-        CallFormat::MiniMax => add(&[minimax::OPEN_CALLS], &[minimax::OPEN_CALLS]),
-        CallFormat::Dsml(_) => add(&[dsml::PREFIX], &["<", dsml::PREFIX]),
+        CallFormat::MiniMax => {
+            add(&[minimax::OPEN_CALLS], &[minimax::OPEN_CALLS]);
+            add(&["</invoke>\n<invoke name="], &[minimax::OPEN_CALLS, "\n<invoke name="]);
+        }
+        CallFormat::Dsml(version) => add(
+            &[dsml::PREFIX, "invoke name="],
+            &["<", dsml::PREFIX, version.calls(), ">\n<", dsml::PREFIX, "invoke name="],
+        ),
         CallFormat::Harmony => {
             use harmony::CHANNEL;
             for [marker, word] in [HARMONY_ROLE, [CHANNEL, "analysis"], [CHANNEL, "commentary"]] {
@@ -135,15 +178,21 @@ fn spellings(names: &[&str], format: CallFormat, tokens: &Tokens) -> BTreeMap<Ve
     // The parser reads this marker in every format.
     add(&[WRAPPER.0], &[WRAPPER.0]);
     // An answer that begins with the JSON of a call needs no marker.
-    for name in names {
-        let head = |key: &str| format!("{{\"name\": {}, \"{key}\":", Value::from(*name));
-        let (bracket, usual) = match format {
-            CallFormat::Hermes => ("", head("parameters")),
-            CallFormat::List(marker) => ("[", format!("{marker}[{}", head("arguments"))),
+    for name in strict {
+        let (brackets, usual): (&[&str], _) = match format {
+            CallFormat::Hermes => (&[""], head(name, "parameters")),
+            CallFormat::List(marker) => (&["", "["], format!("{marker}[{}", head(name, "arguments"))),
             _ => break,
         };
-        for key in ["arguments", "parameters"] {
-            spellings.insert([START, bracket.as_bytes(), head(key).as_bytes()].concat(), usual.clone().into_bytes());
+        for bracket in brackets {
+            for key in ["arguments", "parameters"] {
+                let compact = format!("{bracket}{}", head(name, key)).replace(' ', "");
+                spellings.insert([START, compact.as_bytes()].concat(), usual.clone().into_bytes());
+            }
+        }
+        // Neither does a call that follows a free one in a list.
+        if matches!(format, CallFormat::List(_)) {
+            spellings.insert(format!("}}, {}", head(name, "arguments")).into_bytes(), usual.into_bytes());
         }
     }
     spellings

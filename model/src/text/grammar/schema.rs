@@ -113,6 +113,26 @@ pub(super) fn rewrite(schema: &Value) -> Result<Rewritten, GrammarError> {
     Err(GrammarError(first_error.unwrap_or_default()))
 }
 
+/// Whether the compiler proves that `value` does not match `schema`. Call it on a thread with a large stack.
+pub(super) fn excludes(schema: &Value, value: &Value) -> Result<bool, GrammarError> {
+    let mut schema = rewrite(schema)?.schema;
+    drop_fractional_multiples(&mut schema);
+    schema["allOf"] = json!([schema["allOf"][0], { "const": value }]);
+    Ok(matches!(compile(&schema), Err(Failure::Unsatisfiable(_))))
+}
+
+/// llguidance tests a constant in floating point, where 0.3 is no multiple of 0.1.
+fn drop_fractional_multiples(schema: &mut Value) {
+    match schema {
+        Value::Array(items) => items.iter_mut().for_each(drop_fractional_multiples),
+        Value::Object(fields) => {
+            fields.retain(|keyword, value| keyword != "multipleOf" || !value.is_f64());
+            fields.values_mut().for_each(drop_fractional_multiples);
+        }
+        _ => {}
+    }
+}
+
 /// Keeps one of the properties that differ only in name, wherever no other keyword refers to them. The schema then
 /// compiles if it did before, and sooner: llguidance's time is quadratic in the properties of an object.
 fn drop_repeated_properties(schema: &mut Value) {
@@ -179,13 +199,16 @@ struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
+    /// Whether `keyword` is for another type, as `minimum` is on a string, and so cannot be violated.
+    fn is_vacuous(&self, keyword: &str) -> bool {
+        let types = self.source["type"].as_str().zip(type_of_keyword(keyword));
+        types.is_some_and(|(declared, needed)| declared.replace("integer", "number") != needed)
+    }
+
     /// Returns the value of `keyword` and marks it as read. Except for `const`, `null` counts as absent, since
-    /// serializers write it for unset keywords. A keyword for another type, such as `minimum` on a string, stays
-    /// unread.
+    /// serializers write it for unset keywords. So does a keyword for another type.
     fn take(&mut self, keyword: &str) -> Option<&'a Value> {
-        if let (Some(declared), Some(needed)) = (self.source["type"].as_str(), type_of_keyword(keyword))
-            && declared.replace("integer", "number") != needed
-        {
+        if self.is_vacuous(keyword) {
             return None;
         }
         self.left.retain(|left| *left != keyword);
@@ -360,7 +383,7 @@ impl<'a> Rewriter<'a> {
         self.objects(&mut node)?;
         self.conditions(&mut node)?;
         let is_nullable = node.take("nullable").is_some_and(|nullable| *nullable == true);
-        for keyword in node.left.iter().filter(|keyword| !source[**keyword].is_null()) {
+        for keyword in node.left.iter().filter(|keyword| !source[**keyword].is_null() && !node.is_vacuous(keyword)) {
             self.lose(keyword);
         }
         if !node.own.is_empty() {
@@ -420,7 +443,7 @@ fn type_of_keyword(keyword: &str) -> Option<&'static str> {
     Some(match keyword {
         "minimum" | "maximum" | "exclusiveMinimum" | "exclusiveMaximum" | "multipleOf" => "number",
         "minLength" | "maxLength" | "pattern" => "string",
-        "items" | "prefixItems" | "minItems" | "maxItems" | "contains" => "array",
+        "items" | "prefixItems" | "minItems" | "maxItems" | "uniqueItems" | "contains" => "array",
         "properties" | "patternProperties" | "additionalProperties" | "required" => "object",
         "minProperties" | "maxProperties" | "propertyNames" => "object",
         _ => return None,

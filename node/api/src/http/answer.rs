@@ -30,7 +30,7 @@ use super::routes::{App, unix_seconds};
 use super::stream::{self, Events, Framing, Source};
 use super::thinking::{asks_to_keep_reasoning, probe, set_history_switches};
 use super::truncation::truncate;
-use crate::service::callable::partition_tools;
+use crate::service::callable::{partition_tools, strict_tools};
 use crate::service::{
     GenerateRequest, LOAD_SILENCE, ModelKind, ModelState, Prompt, PromptUsage, Readiness, RequestError, ServiceError,
     SubmitOptions, SubmittedRequest,
@@ -387,8 +387,16 @@ pub(super) fn callable(asked: &ParsedRequest) -> Callable {
     let (tools, withheld) = offered(&asked.prompts);
     // If no tool may be called, a constrained reply is all answer, even where it looks like a call.
     let is_all_answer = tools.is_empty() && asked.form.is_some();
+    let strict = if let Some(Prompt::Chat(chat)) = asked.prompts.first() { strict_tools(chat) } else { Vec::new() };
+    let marked = |tool: &Value| {
+        let mut marked = tool.clone();
+        if strict.iter().any(|other| std::ptr::eq(*other, tool)) {
+            marked["function"]["strict"] = true.into();
+        }
+        marked
+    };
     Callable {
-        tools: tools.into_iter().cloned().collect(),
+        tools: tools.into_iter().map(marked).collect(),
         withheld: withheld.into_iter().filter(|_| !is_all_answer).cloned().collect(),
         once: asked.one_call,
         has_form: matches!(asked.form, Some(Form::Json(_))),

@@ -8,6 +8,9 @@ use super::{Attempt, Failure, GrammarError, Node, Rewriter, all_of, compile};
 /// The formats that llguidance knows.
 const FORMATS: [&str; 10] =
     ["date-time", "time", "date", "duration", "email", "hostname", "ipv4", "ipv6", "uuid", "uri"];
+/// The standard's formats that are never enforced. Validators ignore a format that they do not know, such as `path`.
+const OTHER_FORMATS: &str =
+    "idn-email idn-hostname iri iri-reference uri-reference uri-template relative-json-pointer regex";
 
 /// The pattern for a format that llguidance lacks. `uuid` has one too, for places that need a pattern instead of a
 /// `format`.
@@ -52,7 +55,8 @@ impl<'a> Rewriter<'a> {
             return Ok(());
         }
         let may_be_string = node.source["type"].as_str().is_none_or(|declared| declared == "string");
-        let known_format = format.filter(|_| may_be_string).and_then(format_schema);
+        let format = format.filter(|_| may_be_string);
+        let known_format = format.and_then(format_schema);
         let pattern_schemas: Vec<_> =
             patterns.iter().flat_map(|patterns| &patterns.all).map(|one| json!({ "pattern": one })).collect();
         let mut lengths = json!({ "type": "string" });
@@ -87,8 +91,8 @@ impl<'a> Rewriter<'a> {
             Enforced::default()
         };
         node.also.extend(schemas(enforced));
-        let keeps_format = enforced.format && known_format.is_some();
-        if format.is_some() && !keeps_format {
+        let is_other_format = OTHER_FORMATS.split(' ').any(|other| format == Some(other));
+        if is_other_format || (known_format.is_some() && !enforced.format) {
             self.lose("format");
         }
         if patterns.is_some_and(|patterns| !patterns.is_exact || enforced.patterns < pattern_schemas.len()) {

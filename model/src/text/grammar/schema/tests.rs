@@ -32,8 +32,9 @@ fn pattern(pattern: &str) -> Value {
 fn unenforced_keywords_are_listed_and_the_rest_are_enforced() {
     let set = json!({"type": "array", "items": {"$ref": "#/$defs/Path"}, "uniqueItems": true, "maxItems": 2,
         "x-order": 1, "title": "Set", "$defs": {"Path": {"type": "string", "format": "path", "minLength": 1}}});
-    check(set, &["$defs.Path.format", "uniqueItems", "x-order"], r#"["a", "a"]"#, r#"[""]; [1]; ["a", "b", "c"]"#);
-    check(json!({"type": "string", "minimum": "2020-01-01"}), &["minimum"], r#""a""#, "1");
+    check(set, &["uniqueItems", "x-order"], r#"["a", "a"]"#, r#"[""]; [1]; ["a", "b", "c"]"#);
+    check(json!({"type": "string", "minimum": "2020-01-01", "uniqueItems": true}), &[], r#""a""#, "1");
+    check(json!({"type": "array", "minLength": 1}), &[], "[]", "1");
     check(json!({"type": "array", "uniqueItems": false, "maxItems": 2147483647, "enum": null}), &[], "[1, 1]", "1");
     let tools = vec![("tag".to_owned(), json!({"properties": {"tags": {"uniqueItems": true}}}))];
     assert_eq!(Form::Calls { tools, several: true }.unenforced(), ["tools.tag.properties.tags.uniqueItems"]);
@@ -53,6 +54,9 @@ fn formats() {
     let format = |format: &str| json!({"type": "string", "format": format});
     let uuid = |version: char| format!("\"123e4567-e89b-{version}2d3-a456-426614174000\"");
     check(format("uuid4"), &[], &uuid('4'), &uuid('1'));
+    check(format("password"), &[], r#""a""#, "1");
+    check(format("iri"), &["format"], r#""a""#, "1");
+    check(json!({"type": "number", "format": "double"}), &[], "0.5", "true");
     check(format("base64"), &[], r#""aGk=""#, r#""aGk""#);
     check(format("date"), &[], r#""2024-02-29""#, r#""2024-13-01""#);
     check(json!({"type": "string", "format": "time", "pattern": r"^\d\d:\d\d$"}), &["format"], r#""10:30""#, r#""1""#);

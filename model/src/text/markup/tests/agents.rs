@@ -99,6 +99,36 @@ fn a_reply_is_free_until_it_begins_a_strict_call() {
 }
 
 #[test]
+fn a_call_of_another_tool_is_free_up_to_the_next_call() {
+    for Family { model, format, reasoning, weather, and_now, .. } in families() {
+        let prompt = Prompt::new(model, None);
+        let strict = prompt.with_strict("now");
+        let reply = format!("{reasoning}{}", weather.replace("city", "town"));
+        assert!(prompt.admits(&strict, &reply), "{format:?}");
+        if let Some((end, more)) = and_now {
+            assert!(prompt.admits(&strict, &reply.replace(end, more)), "{format:?}");
+            assert!(!prompt.admits(&strict, &reply.replace(end, &more.replace("now", "other"))), "{format:?}");
+        }
+    }
+}
+
+#[test]
+fn a_strict_call_in_a_list_is_constrained_without_its_marker() {
+    let prompt = plain_model("<|tool_call|>[{{ f | tojson }}]");
+    let mut strict = prompt.with_strict("code");
+    for reply in [
+        r#"{"name":"code","arguments": {"id": "AB"}}]"#,
+        "[\n  {\n    \"name\": \"code\",\n    \"arguments\": {\"id\": \"AB\"}}]",
+        r#"<|tool_call|>[{"name": "now", "arguments": {"a":1}}, {"name": "code", "arguments": {"id": "AB"}}]"#,
+    ] {
+        assert!(prompt.admits(&strict, reply) && !prompt.admits(&strict, &reply.replace("AB", "ab")), "{reply}");
+    }
+    assert!(!strict.allows_all());
+    strict.accept(prompt.encode("So")[0]).unwrap();
+    assert!(strict.allows_all());
+}
+
+#[test]
 fn only_a_strict_call_is_constrained_however_it_begins() {
     let json = r#"{"name": "code", "arguments": {"id": "AB"}}"#;
     let hermes = format!("<tool_call>\n{json}\n</tool_call>");

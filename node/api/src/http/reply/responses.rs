@@ -252,7 +252,8 @@ impl Response {
 /// Copies of a tool under its other names, so that the parser recognizes calls that use them.
 fn aliases(tool: &Value, names: &Names) -> Vec<Value> {
     let function = &tool["function"];
-    let copy = |alias| json!({ "function": { "name": alias, "parameters": function["parameters"] } });
+    let (parameters, strict) = (&function["parameters"], &function["strict"]);
+    let copy = |alias| json!({ "function": { "name": alias, "parameters": parameters, "strict": strict } });
     names.aliases(function["name"].as_str().unwrap_or_default()).iter().map(copy).collect()
 }
 

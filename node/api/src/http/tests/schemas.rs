@@ -108,6 +108,20 @@ async fn a_strict_schema_is_refused_if_a_reply_could_violate_it() {
 }
 
 #[tokio::test]
+async fn a_strict_call_that_violates_its_schema_is_voided() {
+    let output = r#"{"arguments": {"file": 1}, "name": "f"}"#;
+    let events = vec![step(0, output, None), Event::Finished { reason: FinishReason::Stop, usage: usage() }];
+    let server = Server::start(Script::saying(events)).await;
+    let schema = json!({"properties": {"file": {"type": "string", "format": "path"}}});
+    for is_strict in [false, true] {
+        for (path, body) in with_tool(&schema, false, is_strict) {
+            let text = reply(&server, path, &body, false).await;
+            assert_eq!(text.contains(coel_model::text::answer::MALFORMED_CALL), is_strict, "{path}: {text}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn an_oversized_schema_is_refused_with_its_field() {
     let server = Server::start(Script::default()).await;
     let names: Vec<_> = (0..=PROPERTIES_MAX).map(|index| index.to_string()).collect();
