@@ -60,7 +60,7 @@ pub(crate) enum Job {
         reply: JobReply<Option<Verified>>,
     },
     Resume {
-        resume: Resume,
+        resume: Box<Resume>,
         reply: JobReply<Resumed>,
     },
     /// The reply is `None` if the session was evicted.

@@ -117,7 +117,7 @@ impl StageSession {
             tokens: tokens.into(),
             images: self.options.images.clone(),
         };
-        let resumed = self.queue.ask(|reply| Job::Resume { resume, reply }).await?;
+        let resumed = self.queue.ask(|reply| Job::Resume { resume: Box::new(resume), reply }).await?;
         self.tokens.extend(&tokens[..resumed.held]);
         self.lineage = resumed.lineage;
         Ok(resumed)

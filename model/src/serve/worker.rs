@@ -411,7 +411,7 @@ impl Worker {
                 self.tasks.run_woken();
             }
             Job::Advance { advance, reply } => self.batches.ask(*advance, reply),
-            Job::Resume { resume, reply } => self.batches.resume(resume, reply),
+            Job::Resume { resume, reply } => self.batches.resume(*resume, reply),
             Job::ReadSaved { session, positions, reply } => answer(reply, Ok(self.batches.saved(session, positions))),
             Job::SetPromptCache { cache, reply } => answer(reply, self.batches.set_prompt_cache(cache)),
             Job::Flush { reply } => self.flushes.push(reply),
