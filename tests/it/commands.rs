@@ -633,10 +633,7 @@ async fn logs_follow_a_detached_node_across_a_restart() {
     coel_at(data, ["stop"]).await.printed();
     let keyless = run(command(data, &["up", "--detach"], LOOPBACK)).await;
     keyless.printed();
-    assert!(
-        keyless.stderr.contains("last start had an API key") && keyless.stderr.contains("coel.toml"),
-        "{keyless:#?}"
-    );
+    assert!(keyless.stderr.contains("still requires an API key (undo with --reset api-key)"), "{keyless:#?}");
     until_up(&mut output).await;
 }
 

@@ -137,7 +137,7 @@ fn imports(name: &str) -> BTreeMap<String, BTreeSet<String>> {
         }
         let named = imports.entry(module.clone()).or_default();
         for path in code(&text).split("crate::").skip(1) {
-            named.extend(heads(path).into_iter().filter(|other| *other != module));
+            named.extend(heads(path).into_iter().filter(|other| !other.is_empty() && *other != module));
         }
     }
     imports

@@ -56,7 +56,9 @@ mod stages;
 mod usage;
 
 pub use admission::{Admission, Counts, Duty, Residence, Ticket, Turn, adopt_load, requeue};
+use budget::ModelSizes;
 pub use budget::speed_report::{OffloadSpeeds, SpeedReport};
+use coel_common::trace::RouteTrace;
 pub use cost::device::gpu_share;
 pub use cost::evidence::Evidence;
 pub use cost::queueing::Load;
@@ -75,9 +77,11 @@ pub use facts::trunks::trunk_fits;
 pub use leader::flips::Flips;
 pub use leader::unavailable::unavailable;
 pub use leader::{Decisions, Effect, Leader, LeaderReport, SLOWED_BELOW};
+use models::paging::missing_memory;
 pub use plan::{Candidate, Current, Plan};
 pub use proposal::alternatives::{Alternative, Change};
-pub use proposal::machines::{Machine, MachineGpu, MachineSettings, plan_machines};
+pub use proposal::machines::{Machine, MachineGpu, MachineSettings};
+use proposal::machines::{Planned, plan_with_paging};
 pub use proposal::pipeline::{PipelinePlan, StagePlan};
 pub use proposal::{JudgedBy, Proposal, Share};
 pub use routing::{RoutingBase, RoutingTracker, RoutingWindow, routing_base};
@@ -90,3 +94,20 @@ pub use usage::written::Written;
 
 #[cfg(test)]
 mod tests;
+
+/// Plans for hypothetical machines, as if they joined in list order.
+///
+/// # Errors
+/// As for [`Proposal::for_machines_with_stages`].
+pub fn plan_machines(
+    model: &str,
+    sizes: &ModelSizes,
+    machines: &[Machine],
+    trace: Option<&RouteTrace>,
+    answers: f64,
+    settings: &MachineSettings,
+) -> Planned {
+    let machines = &settings.without_scratch(machines);
+    let limits = settings.usable_limits(machines);
+    plan_with_paging(model, sizes, machines, trace, answers, settings, missing_memory(sizes, &limits, settings.split))
+}

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coel_gossip::Handle;
-use coel_store::{Blobs, Log, LogError, MemberInfo, MeshId, NodeId, Peer, Recovery, Timing, replace_file};
-use tokio::time::timeout;
+use coel_store::{
+    BlobError, Blobs, Log, LogError, MemberInfo, MeshId, NodeId, OpenError, Peer, Recovery, Timing, replace_file,
+};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::catalog::records;
@@ -21,7 +23,7 @@ use crate::mesh::membership::readmission::{Readmitted, remove_note};
 use crate::mesh::membership::{bootstrap, members, orphan, removal};
 use crate::util::ids;
 
-use super::{Origin, RunError, io, mark_as_left};
+use super::{Origin, PORT_RETRY, RunError, io, mark_as_left};
 
 /// Time that an existing member waits for the inviter's reply.
 const REJOIN_DEADLINE: Duration = Duration::from_secs(5);
@@ -34,7 +36,19 @@ pub(super) async fn open(
     data: &Path,
 ) -> Result<(Log, Arc<Blobs>), RunError> {
     let log = open_log(config, origin, gossip, data).await?;
-    Ok((log, Arc::new(Blobs::open_within(data, config.limits.disk_bytes)?)))
+    Ok((log, Arc::new(open_blobs(data, config.limits.disk_bytes).await?)))
+}
+
+/// Waits for the folder's previous node, whose threads can hold the blob store after it has released the folder.
+async fn open_blobs(data: &Path, disk_bytes: Option<u64>) -> Result<Blobs, BlobError> {
+    const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    loop {
+        match Blobs::open_within(data, disk_bytes) {
+            Err(BlobError::Open(OpenError::InUse { .. })) if Instant::now() < deadline => sleep(PORT_RETRY).await,
+            opened => return opened,
+        }
+    }
 }
 
 /// Like [`open`], without the blob store.
@@ -275,4 +289,18 @@ fn write_joining(data: &Path, note: Readmitted) -> std::io::Result<()> {
 /// The file that records the node id and mesh of an admission until the log has been created.
 fn joining_path(data: &Path) -> PathBuf {
     data.join("joining")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_start_waits_for_the_previous_nodes_blob_store() {
+        let folder = tempfile::tempdir().unwrap();
+        let previous = Blobs::open(folder.path()).unwrap();
+        // The start is polled first, and the store is released only once it has been refused.
+        let (opened, ()) = futures::join!(open_blobs(folder.path(), None), async move { drop(previous) });
+        opened.unwrap();
+    }
 }

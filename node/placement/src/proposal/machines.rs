@@ -2,7 +2,6 @@
 //!
 //! The result is the leader's plan once all the [`Machine`]s have joined and the model is registered.
 
-use crate::models::paging::missing_memory;
 use std::collections::{BTreeMap, BTreeSet};
 
 use coel_common::trace::RouteTrace;
@@ -435,21 +434,4 @@ fn speeds(nodes: &BTreeMap<NodeId, Machine>) -> Speeds {
         }
     }
     Speeds { bytes_s: bytes_s.collect(), round_trip_s: round_trips_s, link_bytes_s, ..Speeds::default() }
-}
-
-/// Plans for hypothetical machines, as if they joined in list order.
-///
-/// # Errors
-/// As for [`Proposal::for_machines_with_stages`].
-pub fn plan_machines(
-    model: &str,
-    sizes: &ModelSizes,
-    machines: &[Machine],
-    trace: Option<&RouteTrace>,
-    answers: f64,
-    settings: &MachineSettings,
-) -> Planned {
-    let machines = &settings.without_scratch(machines);
-    let limits = settings.usable_limits(machines);
-    plan_with_paging(model, sizes, machines, trace, answers, settings, missing_memory(sizes, &limits, settings.split))
 }

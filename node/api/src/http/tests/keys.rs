@@ -114,7 +114,10 @@ async fn a_named_key_owns_its_cached_prompts_in_every_dialect() {
         ["/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/messages", "/api/chat", "/api/generate"]
     {
         for (key, is_named) in [(FULL, true), (LIMITED, true), (OWN, false)] {
-            assert_eq!(send(&server, key, Method::POST, route, client_fields::base(route)).await.0, 200, "{route}");
+            let mut body = client_fields::base(route);
+            body["model"] = "tiny".into();
+            let (status, reply) = send(&server, key, Method::POST, route, body).await;
+            assert_eq!(status, 200, "{route}: {reply}");
             let owner = server.script.options.lock().unwrap().owner;
             assert_eq!(owner, is_named.then(|| TokenHash::of(key.as_bytes()).0), "{route}");
         }

@@ -3,7 +3,8 @@
 use super::*;
 use crate::Machine;
 use crate::cost::device::DeviceSpeed;
-use crate::proposal::machines::{MachineSettings, plan_machines};
+use crate::plan_machines;
+use crate::proposal::machines::MachineSettings;
 
 /// The sizes of gpt-oss-120b.
 const LARGE: Shape = Shape {

@@ -2,8 +2,9 @@
 
 use super::*;
 use crate::models::NodeBudget;
+use crate::plan_machines;
 use crate::proposal::alternatives::Change;
-use crate::proposal::machines::{Machine, MachineSettings, plan_machines};
+use crate::proposal::machines::{Machine, MachineSettings};
 
 /// A node with memory for the trunk and a quarter of the experts.
 fn pager(ping_us: u32) -> Node {
