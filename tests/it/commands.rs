@@ -413,6 +413,29 @@ async fn a_moved_checkpoint_is_reported_briefly_and_runs_from_its_new_path() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
+async fn a_temporary_node_listens_for_peers_only_after_up() {
+    let _turn = turn().await;
+    let (folder, model) = (tempfile::tempdir().unwrap(), fixture());
+    let data = folder.path();
+    // The node then chooses free ports, so no other process can take them before it opens.
+    let _default_port = TcpListener::bind("127.0.0.1:4600");
+    let flags = "--api 127.0.0.1:0 --mdns false --device cpu --priority normal";
+    let mut terminal = Terminal::start(command(data, &["run", model.to_str().unwrap()], flags));
+    terminal.exchange("", PROMPT).await;
+    let closed = ready(data).await.nodes.remove(0).addresses;
+    assert!(closed.iter().all(|address| address.starts_with("/ip4/127.0.0.1/tcp/")), "{closed:?}");
+
+    coel_at(data, ["up", "--detach"]).await.printed();
+    guarded(async {
+        while !ready(data).await.nodes[0].addresses.iter().any(|address| address.contains("quic")) {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    })
+    .await;
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
 async fn a_chat_warns_when_its_checkpoint_disappears() {
     let _turn = turn().await;

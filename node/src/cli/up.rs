@@ -23,7 +23,7 @@ use super::on_demand::{self, Found};
 use super::provision::{self, Goal, WantedModel};
 use super::{Failure, draft, events, interruptible, joined, telemetry};
 use crate::config::{DataArgs, FILE_NAME, Flags, KeyRecord, NodeConfig, Settings, StartArgs, Startup};
-use crate::control::NodeFile;
+use crate::control::{NodeFile, Scope};
 use crate::mesh::admission::invite::Invite;
 use crate::runtime::{self, Exit, Origin, RunError, Shutdown};
 use crate::util::workers;
@@ -91,6 +91,7 @@ impl Up {
         block_on(async {
             let may_reuse = !self.new && (to_provide.is_some() || role == Role::Launcher);
             if may_reuse && uses_running_node(data, &given).await? {
+                Scope::from(data.as_path()).open_to_network().await?;
                 if model.is_none() && given.ignored(data).is_empty() {
                     note(format_args!("A node is already running on {}. `coel restart` restarts it.", data.display()));
                 }

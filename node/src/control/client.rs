@@ -83,6 +83,14 @@ impl Scope<'_> {
         self.ask(ControlRequest::Status).await
     }
 
+    /// Opens a temporary node to the network. One of an earlier release is open from its start.
+    pub(crate) async fn open_to_network(self) -> Result<(), ControlError> {
+        match self.exchange(ControlRequest::OpenToNetwork, drop).await {
+            Err(ControlError::Refused(why)) if is_unknown_request(&why) => Ok(()),
+            opened => opened,
+        }
+    }
+
     /// Connects to the node, and sends the request line.
     pub(super) async fn connect(self, request: ControlRequest) -> Result<(NodeFile, Stream), ControlError> {
         let not_running = || ControlError::NotRunning(self.data.to_owned());

@@ -40,7 +40,7 @@ impl Precondition {
     fn of(request: &ControlRequest) -> Self {
         use ControlRequest::*;
         match request {
-            Status | Clocks | Stop | OwnerKey => Self::None,
+            Status | Clocks | Stop | OpenToNetwork | OwnerKey => Self::None,
             History { .. } | Invites | KickPreview { .. } | ForgetPreview { .. } | Plan(_) | Train => Self::Synced,
             KeyAdd { .. } | KeyList | KeyRemove { .. } | CacheList | CacheClear => Self::Synced,
             Settings | Replicas { .. } | AutoReplicas | Freeze { .. } | Context { .. } => Self::Synced,
@@ -133,6 +133,7 @@ impl Target {
             History { follow } => return Ok(Ending::History { follow }),
             Leave => return commands::run_leave(client, node).await.map(|()| Ending::Stop),
             Stop => return Ok(Ending::Stop),
+            OpenToNetwork => json(&view.gossip().open_to_network().await?),
 
             Invite { uses, ttl_s } => json(&invites::issue(view, uses, ttl_s).await?),
             Invites => json(&invites::list(&view.mesh(), now_ms())),

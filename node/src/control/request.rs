@@ -47,6 +47,8 @@ pub enum ControlRequest {
     Leave,
     /// Stops the node.
     Stop,
+    /// Makes a temporary node listen for peers and announce itself.
+    OpenToNetwork,
 
     /// Creates an invite and returns its text.
     Invite { uses: u32, ttl_s: u64 },
