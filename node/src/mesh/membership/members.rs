@@ -245,7 +245,7 @@ pub async fn stop_if_removed(log: Log, peer: Peer, lifecycle: Lifecycle) {
 pub async fn open_for_invites(view: MeshView) {
     let mut state = view.watch_mesh();
     let expects_peers = state.wait_for(|state| {
-        let mut invites = state.invites.values();
+        let mut invites = state.access.issuers.keys().filter_map(|verifier| state.invites.get(verifier));
         state.members.len() > 1
             || invites.any(|invite| !invite.revoked && invite.uses_left > 0 && invite.expires_at_ms > now_ms())
     });
