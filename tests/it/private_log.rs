@@ -75,6 +75,11 @@ async fn the_log_has_only_verifiers_and_forget_revokes_a_members_invites_and_key
     let forgotten = coel_at(&data, ["forget", "b"]).await;
     let notes = ["revoked the invites that it issued", "that it joined with", "keys that it added: of-b."];
     assert!(notes.iter().all(|note| forgotten.stderr.contains(note)), "{forgotten:?}");
+    let history = coel_at(&data, ["history"]).await;
+    let position = |effect: &str| history.printed().find(effect).unwrap_or_else(|| panic!("{effect}: {history:?}"));
+    for revocation in ["removes the API key of-b", "revokes an invite"] {
+        assert!(position(revocation) < position("forgets b"), "an interrupted removal can be repeated: {history:?}");
+    }
     for revoked in [&of_b, &for_b] {
         join(revoked).await.refused(1, &["revoked"]);
     }

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use anyhow::{anyhow, bail};
+use anyhow::{Context, anyhow, bail};
 use coel_cloud::Waits;
 use coel_placement::Unplaceable;
 use coel_placement::models::Unloadable;
-use coel_store::{Bounds, Command, ExpertId, MeshState, NodeId, Outcome, Peer, Precision, Preference, Refusal};
+use coel_store::{
+    Bounds, Command, ExpertId, MeshState, NodeId, Outcome, Peer, Precision, Preference, Refusal, RemovalKind,
+};
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -124,27 +126,58 @@ pub(super) fn check_quorum(view: &MeshView) -> anyhow::Result<()> {
     view.quorum_lost().map_or(Ok(()), |why| Err(anyhow!(why)))
 }
 
-/// Runs the removal of the member `name`, and tells the client which weights only that member had. The removal
-/// returns further notes.
-pub(super) async fn with_losses(
+/// Removes the member `name`, and revokes its invites and, except for `keep_keys`, its API keys. Tells the client of
+/// those, and of the weights that only that member had.
+///
+/// Revocations come first, because an interrupted command can be repeated only while the member is listed.
+pub(super) async fn remove(
     conversation: &mut Conversation,
     node: &NodeHandles,
+    kind: RemovalKind,
     name: &str,
-    removal: impl Future<Output = anyhow::Result<Vec<String>>>,
+    keep_keys: &[String],
 ) -> anyhow::Result<Value> {
-    // Look up the member and its copies first, since the removal drops both.
-    let member = find_member(&node.view.mesh(), name);
-    let census = node.view.take_census().await;
-    let mut notes = removal.await?;
-    // A member of a former mesh can be forgotten too, but its disk no longer counts.
-    if let Ok(gone) = member {
-        node.view.catch_up().await;
-        notes.extend(losses::describe(&node.importer, &census.facts, gone).await);
+    let view = &node.view;
+    // Look up the member's copies first, since the removal drops them.
+    let census = view.take_census().await;
+    check_quorum(view)?;
+    view.until_level_with_peers().await;
+    let before = view.mesh();
+    let gone = match kind {
+        RemovalKind::Forget => to_forget(&before, view.node(), &view.unreachable(), name)?,
+        RemovalKind::Kick => find_member(&before, name)?,
+    };
+    if gone == view.node() {
+        bail!("this node cannot kick itself; `coel leave` leaves the mesh");
     }
+    let peer = peer_of(&before, gone)?;
+    tell(conversation, keys::revoke_issued(view, &peer, keep_keys).await?).await;
+    match kind {
+        RemovalKind::Forget => forget(conversation, view, gone, &peer).await?,
+        RemovalKind::Kick => kick(view, gone).await?,
+    }
+    // The member could add keys until it was removed.
+    view.catch_up().await;
+    let late = keys::revoke_issued(view, &peer, keep_keys).await;
+    tell(conversation, late.context("the node was removed, but has added keys meanwhile; see `coel key ls`")?).await;
+    tell(conversation, keys::still_valid(&before.access, &peer, keep_keys)).await;
+    if kind == RemovalKind::Kick && view.log().peers().contains_key(&gone) {
+        bail!(
+            "node {name} was removed, but its vote still counts; wait until the vote has been handed over before you \
+             invite another node"
+        );
+    }
+    // A member of a former mesh can be forgotten too, but its disk no longer counts.
+    if before.members.contains_key(&gone) {
+        tell(conversation, losses::describe(&node.importer, &census.facts, gone).await).await;
+    }
+    Ok(Value::Null)
+}
+
+async fn tell(conversation: &mut Conversation, notes: Vec<String>) {
     for note in notes {
         conversation.report(Report::Note(note)).await;
     }
-    Ok(Value::Null)
 }
 
 /// The identity of a member of this mesh or of a former one.
@@ -153,24 +186,17 @@ pub(super) fn peer_of(state: &MeshState, node: NodeId) -> Result<Peer, Refusal> 
     state.members.get(&node).map(|member| &member.peer).or_else(former).cloned().ok_or(Refusal::NotAMember(node))
 }
 
-/// Removes a member that is permanently down, and revokes its invites and, except for `keep_keys`, its API keys.
-/// Returns notes on those.
-pub(super) async fn forget(view: &MeshView, name: &str, keep_keys: &[String]) -> anyhow::Result<Vec<String>> {
-    check_quorum(view)?;
-    let before = view.mesh();
-    let node = to_forget(&before, view.node(), &view.unreachable(), name)?;
-    let peer = peer_of(&before, node)?;
+/// Removes a member that is permanently down, and revokes its invites.
+async fn forget(conversation: &mut Conversation, view: &MeshView, node: NodeId, peer: &Peer) -> anyhow::Result<()> {
+    let invites = OpenInvites::of(&view.mesh(), node, peer, now_ms());
+    tell(conversation, invites.revoke_joined_with(view).await?).await;
     // The leader samples who is up periodically, so it may learn of the failure later than this node.
     let proposal = || view.propose_for_person(Command::Forget { node });
     retry_refused(PROPOSE_DEADLINE, &Refusal::StillUp(node), proposal)
         .await
         .map_err(|error| anyhow!(error.describe(view)))?;
-    let invites = OpenInvites::of(&before, node, &peer, now_ms()).revoke(view).await;
-    view.catch_up().await;
-    match (invites, keys::revoke_issued(view, &peer, keep_keys).await) {
-        (Err(invites), Err(keys)) => bail!("{invites:#}; {keys:#}"),
-        (invites, keys) => Ok([invites?, keys?].concat()),
-    }
+    tell(conversation, invites.after_forgetting()).await;
+    Ok(())
 }
 
 /// Repeats `proposal` for up to `timeout` while it is refused with `transient`.
@@ -189,34 +215,17 @@ async fn retry_refused<F: Future<Output = Result<Outcome, ProposalError>>>(
     }
 }
 
-/// Removes a member, whether it is up or not, and revokes its API keys except for `keep_keys`. Returns notes on those.
-pub(super) async fn kick(view: &MeshView, name: &str, keep_keys: &[String]) -> anyhow::Result<Vec<String>> {
-    check_quorum(view)?;
-    let before = view.mesh();
-    let node = find_member(&before, name)?;
-    let peer = peer_of(&before, node)?;
-    if node == view.node() {
-        bail!("this node cannot kick itself; `coel leave` leaves the mesh");
-    }
+/// Removes a member, whether it is up or not.
+async fn kick(view: &MeshView, node: NodeId) -> anyhow::Result<()> {
     let_go(view, &Command::Kick { node }).await?;
     // Wait until replication to the removed member has stopped. Until then it could still receive log entries,
     // including the next invite.
     let deadline = Instant::now() + PROPOSE_DEADLINE;
     sleep(2 * FAREWELL).await;
-    let still_votes = || view.log().peers().contains_key(&node);
-    while still_votes() && Instant::now() <= deadline {
+    while view.log().peers().contains_key(&node) && Instant::now() <= deadline {
         sleep(RETRY_INTERVAL).await;
     }
-    // The member could add keys until it was removed.
-    view.catch_up().await;
-    let notes = keys::revoke_issued(view, &peer, keep_keys).await?;
-    if still_votes() {
-        bail!(
-            "node {name} was removed, but its vote still counts; wait until the vote has been handed over before you \
-             invite another node"
-        );
-    }
-    Ok(notes)
+    Ok(())
 }
 
 /// Runs the check `asked`. If the check lacks information about the mesh, it is repeated whenever `changes` fires, for

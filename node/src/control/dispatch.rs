@@ -1,13 +1,15 @@
 //! Reads the request of a control connection, waits for its precondition, and calls its handler.
 //!
-//! Invariant: a refused request has changed nothing, and its error gives the reason and the remedy.
+//! Invariant: a refused request has changed nothing, apart from the revocations that a removal has reported. Its error
+//! gives the reason and the remedy.
 
 use anyhow::{Context, bail};
 use coel_cloud::Environment;
+use coel_store::RemovalKind;
 use serde_json::Value;
 
 use super::adapters::AdapterCommands;
-use super::commands::{self, json, with_losses};
+use super::commands::{self, json};
 use super::error::NoLogYet;
 use super::handles::{ModelHandles, NodeHandles};
 use super::models::ModelCommands;
@@ -139,10 +141,10 @@ impl Target {
             Invites => json(&invites::list(&view.mesh(), now_ms())),
             Revoke { invite } => json(&invites::revoke(view, &invite).await?),
             Forget { node: name, keep_keys } => {
-                with_losses(client, node, &name, commands::forget(view, &name, &keep_keys)).await
+                commands::remove(client, node, RemovalKind::Forget, &name, &keep_keys).await
             }
             Kick { node: name, keep_keys } => {
-                with_losses(client, node, &name, commands::kick(view, &name, &keep_keys)).await
+                commands::remove(client, node, RemovalKind::Kick, &name, &keep_keys).await
             }
             ForgetPreview { node: name } => json(&losses::preview_forget(view, &name)?),
             KickPreview { node: name } => json(&losses::preview(&node.importer, &name).await?),

@@ -1,6 +1,6 @@
 //! Issues, lists and revokes invites.
 
-use anyhow::{Context, anyhow};
+use anyhow::anyhow;
 use coel_store::{Command, Invite, MeshState, NodeId, Peer, TokenHash, Update};
 use data_encoding::HEXLOWER;
 
@@ -104,22 +104,23 @@ impl OpenInvites {
         open
     }
 
-    /// Revokes those that a forgotten machine joined with; the log has revoked those that it issued. Returns notes.
-    pub async fn revoke(self, view: &MeshView) -> anyhow::Result<Vec<String>> {
-        let ids = |invites: &[TokenHash]| Vec::from_iter(invites.iter().map(invite_id)).join(", ");
+    /// Returns notes.
+    pub async fn revoke_joined_with(&self, view: &MeshView) -> anyhow::Result<Vec<String>> {
         for &token in &self.joined_with {
-            propose(view, Command::Revoke { token }).await.with_context(|| {
-                format!("the node was removed, but still needs `coel invite revoke ID` for {}", ids(&self.joined_with))
-            })?;
+            propose(view, Command::Revoke { token }).await?;
         }
-        let notes = [
-            ("revoked the invites that it issued", self.issued),
-            ("revoked the invites that it joined with", self.joined_with),
-            ("other invites stay valid until `coel invite revoke ID`", self.others),
-        ];
-        let notes = notes.into_iter().filter(|(_, invites)| !invites.is_empty());
-        Ok(notes.map(|(what, invites)| format!("{what}: {}.", ids(&invites))).collect())
+        Ok(note("revoked the invites that it joined with", &self.joined_with))
     }
+
+    /// Notes on the rest. The entry that forgets a machine revokes those that it issued.
+    pub fn after_forgetting(&self) -> Vec<String> {
+        let issued = note("revoked the invites that it issued", &self.issued);
+        [issued, note("other invites stay valid until `coel invite revoke ID`", &self.others)].concat()
+    }
+}
+
+fn note(what: &str, invites: &[TokenHash]) -> Vec<String> {
+    super::keys::note(what, &Vec::from_iter(invites.iter().map(invite_id)))
 }
 
 #[cfg(test)]

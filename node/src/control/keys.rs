@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{anyhow, bail};
 use coel_api::http::keys::KEY_PREFIX;
 use coel_store::{Access, ApiKey, NodeId, Peer, TokenHash, Update};
 use serde::{Deserialize, Serialize};
@@ -96,23 +96,28 @@ pub(super) fn issued_by(access: &Access, issuer: Option<&Peer>) -> Vec<String> {
     keys.map(|(name, _)| name.clone()).collect()
 }
 
-/// Removes the keys that a removed machine has added, except those named in `keep`. Returns notes.
+/// Removes the keys that a machine has added, except those named in `keep`. Returns notes.
 pub(super) async fn revoke_issued(view: &MeshView, issuer: &Peer, keep: &[String]) -> anyhow::Result<Vec<String>> {
     let access = view.mesh().access.clone();
-    let (kept, revoked): (Vec<_>, Vec<_>) =
-        issued_by(&access, Some(issuer)).into_iter().partition(|name| keep.contains(name));
-    for (done, name) in revoked.iter().enumerate() {
-        commit(view, Update::RemoveKey(access.keys[name].hash)).await.with_context(|| {
-            format!("the node was removed, but still needs `coel key rm NAME` for {}", revoked[done..].join(", "))
-        })?;
+    let mut revoked = issued_by(&access, Some(issuer));
+    revoked.retain(|name| !keep.contains(name));
+    for name in &revoked {
+        commit(view, Update::RemoveKey(access.keys[name].hash)).await?;
     }
-    let notes = [
-        ("revoked the API keys that it added", revoked),
-        ("kept these API keys that it added", kept),
-        ("API keys without a recorded issuer stay valid until `coel key rm NAME`", issued_by(&access, None)),
-    ];
-    let notes = notes.into_iter().filter(|(_, names)| !names.is_empty());
-    Ok(notes.map(|(what, names)| format!("{what}: {}.", names.join(", "))).collect())
+    Ok(note("revoked the API keys that it added", &revoked))
+}
+
+/// Notes on the keys that [`revoke_issued`] leaves, although the machine may know them.
+pub(super) fn still_valid(access: &Access, issuer: &Peer, keep: &[String]) -> Vec<String> {
+    let mut kept = issued_by(access, Some(issuer));
+    kept.retain(|name| keep.contains(name));
+    let unrecorded = "API keys without a recorded issuer stay valid until `coel key rm NAME`";
+    [note("kept these API keys that it added", &kept), note(unrecorded, &issued_by(access, None))].concat()
+}
+
+/// A sentence that lists `names`, unless there are none.
+pub(super) fn note(what: &str, names: &[String]) -> Vec<String> {
+    if names.is_empty() { Vec::new() } else { vec![format!("{what}: {}.", names.join(", "))] }
 }
 
 /// The labels of the members that are `chosen`.
