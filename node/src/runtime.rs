@@ -29,7 +29,7 @@ use coel_model::serve::device_name::{Device, DeviceError};
 use coel_model::serve::disk::PromptCache;
 use coel_model::serve::scratch::gpu_memory;
 use coel_model::system::guest::set_background_yields;
-use coel_os::access::create_private_folder;
+use coel_os::access::{Open, create_private_folder, open_private, write_private};
 use coel_os::channel::{PATH_BYTES_MAX, connect, short_temp_dir};
 use coel_os::process::{limit_free_heap, open_files_max, raise_open_files};
 use coel_os::signals::{Stop, StopSignals};
@@ -478,7 +478,7 @@ fn mark_as_left(data: &Path) {
     // Opening the cache with a budget of 0 deletes it.
     drop(prompt_cache::open(data.to_owned(), 0));
     // Without the marker, the user only has to create the next mesh with `coel up --new`.
-    let _ = File::create(data.join(LEFT_MARKER));
+    let _ = write_private(&data.join(LEFT_MARKER), &[]);
 }
 
 /// Locks the data folder until the returned file is dropped.
@@ -487,8 +487,7 @@ fn mark_as_left(data: &Path) {
 /// [`RunError::InUse`] if another process holds the lock.
 pub fn lock(data: &Path) -> Result<File, RunError> {
     let path = data.join("lock");
-    // Windows cannot lock a file that is open only for appending.
-    let file = File::options().read(true).append(true).create(true).open(&path).map_err(data_fault(&path))?;
+    let file = open_private(&path, Open::Append).map_err(data_fault(&path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(RunError::InUse(data.to_owned())),

@@ -54,7 +54,7 @@ pub use blobs::{
 pub use disk::privacy::make_data_private;
 pub use disk::reclaim::{Reclaimable, cache_room_bytes, reclaim_space, register_cache};
 pub use disk::space::{TEST_DISK_READING, TEST_DISK_VARIABLE};
-pub use disk::{FullDisk, OpenError, drop_ballast, free_disk_bytes, replace_file, replace_secret_file, take_ballast};
+pub use disk::{FullDisk, OpenError, drop_ballast, free_disk_bytes, replace_file, replace_output_file, take_ballast};
 pub use holdings::Holdings;
 pub use ids::{BlobId, Epoch, ExpertId, MeshId, ModelId, NodeId, ParseIdError, Peer, TokenHash};
 pub use ladder::{Ladder, LadderError, REFERENCE_ERROR, Ranges, Rung, RungSummary, Rungs};

@@ -46,7 +46,11 @@ async fn the_log_has_only_verifiers_and_forget_revokes_a_members_invites_and_key
     let for_b = mesh.invite(2).await.unwrap();
     let invite: Invite = line.parse().unwrap();
     assert!(mesh.node(0).stop().await);
-    assert!(is_private(&log).unwrap());
+    // The folder itself stays open if it has other uses.
+    for entry in std::fs::read_dir(&data).unwrap() {
+        let path = entry.unwrap().path();
+        assert!(is_private(&path).unwrap(), "{}", path.display());
+    }
     assert!(holds(&log, &invite_verifier(&invite.token).0));
     assert!(!holds(&log, &TokenHash::of(&invite.token).0) && !holds(&log, &invite.token));
 

@@ -4,10 +4,10 @@
 //! eviction and the purge call [`record`] before they delete, and the marker is written last, so that an interrupted
 //! scan is repeated.
 
-use std::fs;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use coel_os::access::write_private;
 use coel_os::sync::lock;
 use coel_store::{Blobs, EncoderEntry, MeshId, MeshState, ModelId};
 use tracing::debug;
@@ -33,7 +33,7 @@ fn is_scanned(data: &Path) -> bool {
 }
 
 fn mark_scanned(data: &Path) {
-    if let Err(error) = fs::write(data.join(MARKER), []) {
+    if let Err(error) = write_private(&data.join(MARKER), &[]) {
         debug!(%error, "cannot note that the data folder was scanned for models");
     }
 }
@@ -112,6 +112,7 @@ fn describe(data: &Path, log: &MeshState, model: &OnDisk) -> Record {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::fs;
 
     use coel_store::{BlobEntry, BlobId, Model, ModelDetails, NodeId, Update, Wish};
 

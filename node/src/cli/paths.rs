@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{Arg, Command};
 use coel_cloud::{Location, LocationError};
+use coel_os::access::write_private;
 use coel_weights::checkpoint::{Checkpoint, folder_of};
 use coel_weights::input::bytes::read_bytes;
 use coel_weights::input::fault;
@@ -150,7 +151,7 @@ impl FileForNode {
         }
         let bytes = read_bytes(path, PIPED_BYTES_MAX).map_err(fault::at(path))?;
         let copy = Self { path: for_node(&data.join(format!("input-{}.tmp", std::process::id())))?, is_copy: true };
-        fs::write(&copy.path, bytes).map_err(fault::at(&copy.path))?;
+        write_private(&copy.path, &bytes).map_err(fault::at(&copy.path))?;
         Ok(copy)
     }
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use clap::Args;
 use coel_api::service::ModelInfo;
 use coel_base::shell::shell_flag;
+use coel_os::access::write_private;
 
 use super::chat::{self, ChatArgs};
 use super::console::note;
@@ -74,7 +75,7 @@ async fn suggest_q8(data: &Path, model: &ModelInfo, is_own_node: bool) {
         && let Ok(Some(gain)) = models::ask(Scope::new(data, &model.id), ControlRequest::ModelQ8Gain).await
     {
         note(q8_hint(gain, &model.name, is_own_node));
-        let _ = std::fs::write(file, format!("{told}{}\n", model.id));
+        let _ = write_private(&file, format!("{told}{}\n", model.id).as_bytes());
     }
 }
 

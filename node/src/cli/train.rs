@@ -15,6 +15,7 @@ use std::{
 use coel_adapters::{Adapter, AdapterError, peft};
 use coel_base::text::single_line;
 use coel_os::{
+    access::create_private_folder,
     path::canonicalize,
     signals::{Stop, StopSignals},
 };
@@ -74,6 +75,10 @@ impl Train {
             }
         };
         let work_dir = self.work_dir.clone().unwrap_or(default_work_dir);
+        if let (Target::Mesh { .. }, None, Some(in_data)) = (&target, &self.work_dir, work_dir.parent()) {
+            // `Run::open` explains a folder that cannot be created.
+            let _ = create_private_folder(in_data);
+        }
         if let Some(from) = &self.from {
             let (adapter, earlier_work_dir) = self.adapter_to_continue(from, &target)?;
             job.from = Some(adapter);

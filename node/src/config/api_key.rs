@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::LazyLock;
 
-use coel_store::replace_secret_file;
+use coel_store::replace_file;
 use coel_weights::input::bytes::read_regular;
 use data_encoding::HEXLOWER;
 
@@ -39,8 +39,8 @@ impl KeyRecord {
         match self {
             _ if self == Self::read(data) => Ok(()),
             Self::Open => std::fs::remove_file(path),
-            Self::Required(None) => replace_secret_file(&path, b""),
-            Self::Required(Some(hash)) => replace_secret_file(&path, hash.to_hex().as_bytes()),
+            Self::Required(None) => replace_file(&path, b""),
+            Self::Required(Some(hash)) => replace_file(&path, hash.to_hex().as_bytes()),
         }
     }
 }

@@ -4,8 +4,9 @@
 //! databases in the freed space. Invariant: creating the ballast never fills a disk.
 
 use super::room::{DATABASE_RESERVE_BYTES, Room};
+use coel_os::access::{Open, open_private};
 use coel_os::file::allocate;
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
 
 const NAME: &str = "ballast";
@@ -33,7 +34,7 @@ pub fn take_ballast(folder: &Path) {
     if has_ballast(folder) || Room::of(folder, BYTES).check(BYTES).is_err() {
         return;
     }
-    let taken = File::create(&path).and_then(|file| allocate(&file, BYTES));
+    let taken = open_private(&path, Open::Truncate).and_then(|file| allocate(&file, BYTES));
     if let Err(error) = taken {
         tracing::debug!(%error, "cannot reserve space for starting on a full disk");
         // A partial file would only waste space.

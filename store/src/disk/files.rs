@@ -33,19 +33,20 @@ impl Renames {
 }
 
 /// Replaces the content of `path` by `bytes`: after a crash at any point the file is the old one or the new one.
+/// Only its owner may read it.
 ///
 /// # Errors
 /// Any I/O error. A temporary file may remain beside `path`, and the next call overwrites it.
 pub fn replace_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace(path, bytes, |path| File::create(path))
+    replace(path, bytes, |path| open_private(path, Open::Truncate))
 }
 
-/// Like [`replace_file`], and only the file's owner may read it.
+/// Like [`replace_file`], but with the usual permissions, for output outside a data folder.
 ///
 /// # Errors
 /// Those of [`replace_file`].
-pub fn replace_secret_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace(path, bytes, |path| open_private(path, Open::Truncate))
+pub fn replace_output_file(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace(path, bytes, |path| File::create(path))
 }
 
 fn replace(path: &Path, bytes: &[u8], create: fn(&Path) -> io::Result<File>) -> io::Result<()> {
@@ -76,10 +77,10 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_file_is_readable_by_its_owner_only() {
+    fn a_replaced_file_is_readable_by_its_owner_only() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("key");
-        replace_secret_file(&path, b"secret").unwrap();
+        replace_file(&path, b"secret").unwrap();
         assert!(coel_os::access::is_private(&path).unwrap());
     }
 }

@@ -20,7 +20,7 @@ pub(crate) mod space;
 pub use ballast::{drop_ballast, take_ballast};
 pub(crate) use coel_os::durable::sync_folder;
 pub(crate) use files::Renames;
-pub use files::{replace_file, replace_secret_file};
+pub use files::{replace_file, replace_output_file};
 pub use room::{FullDisk, free_disk_bytes};
 pub(crate) use room::{Room, WEIGHTS_RESERVE_BYTES, WhenFull};
 pub(crate) use sled_database::SyncFile;

@@ -20,24 +20,56 @@ const SUBFOLDERS: [&str; 10] = [
 ];
 /// How the names of archived logs begin.
 const ARCHIVES: [&str; 3] = ["log-of-", "former-log", "damaged-log"];
+/// The files that earlier releases left open at the top of a data folder. A final `*` stands for any text.
+const FILES: [&str; 27] = [
+    "ballast",
+    "cache-cleared",
+    "cache-cleared-models",
+    "codex-models-*",
+    "coel.log*",
+    "coel.predictor*",
+    "disks.cbor",
+    "fingerprint",
+    "formats.json",
+    "had-api-key",
+    "joining",
+    "key-uses.json",
+    "left",
+    "listening.json",
+    "lock",
+    "model-encoder-*",
+    "model-files-*",
+    "model-record-*",
+    "model-rungs-*",
+    "models-scanned",
+    "node.json",
+    "q8-hints",
+    "readmitted.json",
+    "removed.json",
+    "settings.json",
+    "unregistered-*",
+    "welcome.json",
+];
 
 /// Takes away other users' access to the data folder `dir` and to its logs.
 ///
 /// A folder that has other uses, such as `/tmp` or the root of a disk, must stay open. There, only a node's own
-/// subfolders are closed. A failure is only a warning, because some file systems have no permissions.
+/// files and subfolders are closed. A failure is only a warning, because some file systems have no permissions.
 pub fn make_data_private(dir: &Path) {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let (own, others): (Vec<_>, Vec<_>) = entries.filter(|path| path.is_dir()).partition(|path| is_own(path));
+    let (folders, files): (Vec<_>, Vec<_>) = entries.partition(|path| path.is_dir());
+    let (own, others): (Vec<_>, Vec<_>) = folders.into_iter().partition(|path| is_own(path));
     // Before a node's first start, a subfolder such as `cache` is another program's.
     if dir.join("identity.key").exists() || own.contains(&dir.join("log")) {
         own.iter().filter(|path| !path.ends_with("lost+found")).for_each(|path| close(path));
+        files.iter().filter(|path| is_own_file(path)).for_each(|path| close(path));
     }
     if others.is_empty() && !is_common(dir) {
         close(dir);
     } else if !is_private(dir).unwrap_or(false) {
         tracing::warn!(
             data = %dir.display(),
-            "the data folder has other uses, so it stays open, and other users can read the files at its top level; \
+            "the data folder has other uses, so it stays open, and other users can list the node's files; \
              give the node a folder of its own"
         );
     }
@@ -50,11 +82,20 @@ fn is_own(folder: &Path) -> bool {
     SUBFOLDERS.contains(&&*name) || (is_log && folder.join("db").exists())
 }
 
-fn close(folder: &Path) {
-    if !is_private(folder).unwrap_or(false)
-        && let Err(error) = make_private(folder)
+fn is_own_file(file: &Path) -> bool {
+    let name = file.file_name().unwrap_or_default().to_string_lossy();
+    // An interrupted replacement leaves a temporary file, which the next one reuses.
+    let name = name.trim_end_matches(".tmp");
+    let is_listed = FILES.iter().any(|own| own.strip_suffix('*').map_or(name == *own, |start| name.starts_with(start)));
+    // Another user may have placed a link here.
+    is_listed && !file.is_symlink()
+}
+
+fn close(path: &Path) {
+    if !is_private(path).unwrap_or(false)
+        && let Err(error) = make_private(path)
     {
-        tracing::warn!(folder = %folder.display(), %error, "other users can read this folder, and that cannot be changed");
+        tracing::warn!(path = %path.display(), %error, "other users can read this, and that cannot be changed");
     }
 }
 
@@ -85,5 +126,18 @@ mod tests {
             make_data_private(dir.path());
             assert_eq!(paths.map(|path| is_private(&path).unwrap()), expected, "{mode:o} {subfolder}");
         }
+
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("photos")).unwrap();
+        let names = ["identity.key", "settings.json.tmp", "model-record-01.cbor", "lock", "lock.txt", "notes"];
+        let files = names.map(|name| dir.path().join(name));
+        for file in &files {
+            fs::write(file, "").unwrap();
+            fs::set_permissions(file, PermissionsExt::from_mode(0o644)).unwrap();
+        }
+        std::os::unix::fs::symlink("notes", dir.path().join("left")).unwrap();
+        make_data_private(dir.path());
+        let closed = files.map(|file| is_private(&file).unwrap());
+        assert_eq!(closed[1..], [true, true, true, false, false]);
     }
 }

@@ -6,6 +6,7 @@
 //! after one has failed. The reserve also covers other processes that fill the disk between the check and the write.
 
 use crate::size::Rounded;
+use coel_os::access::write_private;
 use coel_os::sync::lock;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -115,7 +116,7 @@ impl Room {
     pub fn probe(&self) -> Result<(), FullDisk> {
         self.check(0)?;
         let file = self.folder.join("room.tmp");
-        let written = std::fs::write(&file, vec![1; PROBE_BYTES]);
+        let written = write_private(&file, &vec![1; PROBE_BYTES]);
         // If this fails, the next probe overwrites the file.
         let _ = std::fs::remove_file(&file);
         if let Err(error) = written

@@ -1,7 +1,7 @@
 //! File permissions: modes on Unix, and access control lists on Windows.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::path::Path;
 
 #[cfg_attr(unix, path = "unix.rs")]
@@ -36,9 +36,14 @@ pub fn open_private(path: &Path, how: Open) -> io::Result<File> {
     system::open_private(path, &mut options, how == Open::New)
 }
 
+/// Like [`std::fs::write`], but creates the file as [`open_private`] does.
+pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    open_private(path, Open::Truncate)?.write_all(bytes)
+}
+
 #[cfg(test)]
 mod tests {
-    use std::{fs, io::Write};
+    use std::fs;
 
     use super::*;
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use coel_os::access::create_private_folder;
 use coel_store::replace_file;
 
 /// Records `states` for `location`, and returns the files whose version differs from the previous record.
@@ -14,7 +15,7 @@ pub fn changed(folder: &Path, location: &str, states: &BTreeMap<String, String>)
     let before = std::fs::read(&note).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
     let before: BTreeMap<String, String> = before.unwrap_or_default();
     if before != *states {
-        let written = std::fs::create_dir_all(folder)
+        let written = create_private_folder(folder)
             .and_then(|()| replace_file(&note, &serde_json::to_vec(states).map_err(std::io::Error::other)?));
         if let Err(error) = written {
             tracing::debug!(%error, "cannot record the versions of the remote files");

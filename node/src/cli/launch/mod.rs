@@ -17,6 +17,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use coel_base::text::single_line;
+use coel_os::access::write_private;
 use coel_os::{durable, program};
 use conflict::Arguments;
 use recipe::{Agent, Recipe, Target};
@@ -128,6 +129,6 @@ impl Launch {
 /// Replaces a file atomically, because an agent that started earlier may be reading it.
 fn replace(path: &Path, text: &str) -> io::Result<()> {
     let temporary = path.with_extension(format!("{}.tmp", std::process::id()));
-    let replaced = fs::write(&temporary, text).and_then(|()| durable::rename(&temporary, path));
+    let replaced = write_private(&temporary, text.as_bytes()).and_then(|()| durable::rename(&temporary, path));
     replaced.inspect_err(|_| drop(fs::remove_file(&temporary)))
 }

@@ -17,6 +17,7 @@ use coel_base::system::run_blocking;
 use coel_model::offload::trained::PredictorError;
 use coel_model::serve::engine::Engine;
 use coel_model::tools::predictor::FILE_NAME;
+use coel_os::access::write_private;
 use coel_store::ModelId;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -70,7 +71,7 @@ fn owns_plain_name(data: &Path, model: ModelId) -> bool {
 fn file_of(data: &Path, model: ModelId, is_default: bool, device: u8) -> PathBuf {
     if is_default && !owner_file(data).exists() {
         // If this write fails, the model uses a file name with its id.
-        let _ = std::fs::write(owner_file(data), model.to_string());
+        let _ = write_private(&owner_file(data), model.to_string().as_bytes());
     }
     let name = if owns_plain_name(data, model) { FILE_NAME.into() } else { format!("{FILE_NAME}.{model}") };
     data.join(if device == 0 { name } else { format!("{name}.{device}") })
@@ -128,7 +129,7 @@ pub(crate) async fn follow(loaded: Loaded, data: PathBuf, view: MeshView) {
                 Action::Load => stored.tokens = Some(run_blocking(move || load(&model.engine, &file)).await),
                 Action::Save => {
                     stored.saved_at = Some(now);
-                    match run_blocking(move || model.engine.predictor().save(&file)).await {
+                    match run_blocking(move || save(&model.engine, &file)).await {
                         Ok(()) => stored.tokens = Some(tokens),
                         Err(error) => warn!(%error, "the expert predictor was not saved"),
                     }
@@ -139,6 +140,14 @@ pub(crate) async fn follow(loaded: Loaded, data: PathBuf, view: MeshView) {
             return;
         }
     }
+}
+
+/// Saves the predictor for the folder's owner alone, since it was trained on requests.
+fn save(engine: &Engine, file: &Path) -> Result<(), PredictorError> {
+    // The engine writes this file, which keeps its permissions, and then renames it.
+    let partial = file.with_added_extension("partial");
+    write_private(&partial, &[]).map_err(|source| PredictorError::Io { file: partial, source })?;
+    engine.predictor().save(file)
 }
 
 /// Loads the file, and returns the number of tokens that it was trained on, or 0 if it cannot be used.

@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use coel_gossip::Identity;
-use coel_store::replace_secret_file;
+use coel_store::replace_file;
 
 /// Why the identity could not be loaded or created.
 #[derive(Debug, thiserror::Error)]
@@ -36,7 +36,7 @@ pub fn load_or_create(path: &Path) -> Result<Identity, IdentityError> {
         Ok(bytes) => Identity::from_bytes(&bytes).ok_or_else(|| IdentityError::Damaged { path: path.to_owned() }),
         Err(cause) if cause.kind() == io::ErrorKind::NotFound => {
             let identity = Identity::generate();
-            let written = replace_secret_file(path, &identity.to_bytes());
+            let written = replace_file(path, &identity.to_bytes());
             written.map_err(|cause| IdentityError::Write { path: path.to_owned(), cause })?;
             Ok(identity)
         }

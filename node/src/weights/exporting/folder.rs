@@ -12,7 +12,7 @@ use coel_model::tools::assembly::{Assembly, INDEX, pieces};
 use coel_os::durable;
 use coel_os::file::{FileExt, Stamp, folder_lock};
 use coel_placement::size::Size;
-use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, free_disk_bytes, reclaim_space, replace_file};
+use coel_store::{BlobEntry, Blobs, CHUNK_BYTES, free_disk_bytes, reclaim_space, replace_output_file};
 use coel_weights::input::{self, target};
 
 use crate::weights::details::ExportedFile;
@@ -218,7 +218,7 @@ impl Target {
             // This also syncs the folder, and so the renames above.
             let path = self.dir.join(name);
             let parent = path.parent().map_or(Ok(()), fs::create_dir_all);
-            parent.and_then(|()| replace_file(&path, bytes)).map_err(|error| explain(&path, &error))?;
+            parent.and_then(|()| replace_output_file(&path, bytes)).map_err(|error| explain(&path, &error))?;
             written.push(ExportedFile { path, bytes: bytes.len() as u64 });
         }
         if self.assembly.index.is_none() && files.is_empty() {

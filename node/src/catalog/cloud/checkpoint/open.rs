@@ -9,6 +9,7 @@ use std::sync::Arc;
 use coel_base::system::run_blocking;
 use coel_cloud::gguf::choose_projector;
 use coel_cloud::{File, Location, Repository};
+use coel_os::access::create_private_folder;
 use coel_weights::checkpoint::{Checkpoint, read_spec, weight_files};
 use coel_weights::error::LoadError;
 use coel_weights::model_files::limits::model_file_bytes_max;
@@ -43,7 +44,10 @@ impl LocalCopy<'_> {
     async fn create_empty(&self) -> Result<(), CloudError> {
         match tokio::fs::remove_dir_all(self.folder).await {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(self.folder)(error)),
-            _ => tokio::fs::create_dir_all(self.folder).await.map_err(io_error(self.folder)),
+            _ => {
+                let folder = self.folder.to_owned();
+                run_blocking(move || create_private_folder(&folder)).await.map_err(io_error(self.folder))
+            }
         }
     }
 
