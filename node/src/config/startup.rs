@@ -186,7 +186,7 @@ impl StartArgs {
         let key_note = if opens {
             Some("Warning: the node no longer requires an API key, so any program on this machine can use the API.")
         } else if args.api_key.as_ref().is_some_and(|key| !is_own(key)) {
-            Some("The API key is a named one, so it is not the node's own. The node requires a key from now on.")
+            Some("The API key is a named one, not the node's own. Requests now need a key (undo with --reset api-key).")
         } else {
             (requires_key && !asks_for_key).then_some("The node still requires an API key (undo with --reset api-key).")
         };
