@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use libp2p::Multiaddr;
+use libp2p::{Multiaddr, multiaddr::Protocol};
 
 use crate::identity::Identity;
 use crate::membership::liveness::Thresholds;
@@ -68,5 +68,18 @@ impl Config {
         }
         let loopback = "/ip4/127.0.0.1/tcp/0".parse().expect("a well-formed multiaddress");
         Config { listen: vec![loopback], mdns: false, ..self.clone() }
+    }
+
+    /// The same settings, with listening ports that the system chooses.
+    pub(crate) fn on_free_ports(&self) -> Config {
+        let any_port = |part| match part {
+            Protocol::Tcp(_) => Protocol::Tcp(0),
+            Protocol::Udp(_) => Protocol::Udp(0),
+            other => other,
+        };
+        Config {
+            listen: self.listen.iter().map(|address| address.iter().map(any_port).collect()).collect(),
+            ..self.clone()
+        }
     }
 }

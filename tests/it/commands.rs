@@ -423,6 +423,7 @@ async fn a_temporary_node_listens_for_peers_only_after_up() {
     let mut terminal = Terminal::start(command(data, &["run", model.to_str().unwrap()], flags));
     terminal.exchange("", PROMPT).await;
     let closed = ready(data).await.nodes.remove(0).addresses;
+    assert!(!closed.is_empty());
     assert!(closed.iter().all(|address| address.starts_with("/ip4/127.0.0.1/tcp/")), "{closed:?}");
 
     coel_at(data, ["up", "--detach"]).await.printed();

@@ -252,12 +252,17 @@ impl Driver {
         }
     }
 
-    /// Starts the deferred listeners and mDNS. Returns whether the node was closed.
+    /// Starts the deferred listeners and mDNS, on free ports if one has been taken since the start. Returns whether the
+    /// node was closed.
     async fn open(&mut self, listeners: &mut Vec<ListenerId>) -> Result<bool, StartError> {
         let Some(config) = self.deferred.clone() else { return Ok(false) };
         // mDNS announces only the listeners that start after it.
         self.swarm.behaviour_mut().mdns = discovery(&config);
-        let listening = listen(&mut self.swarm, &config).await?;
+        let listening = match listen(&mut self.swarm, &config).await {
+            Err(StartError::PortInUse { .. }) => listen(&mut self.swarm, &config.on_free_ports()).await,
+            listening => listening,
+        };
+        let listening = listening.inspect_err(|_| self.swarm.behaviour_mut().mdns = None.into())?;
         self.deferred = None;
         listeners.extend(listening.listeners);
         listening.addresses.into_iter().for_each(|address| self.listens_on(address));

@@ -55,10 +55,13 @@ async fn a_port_is_free_again_after_shutdown() {
 async fn a_closed_node_takes_its_ports_only_when_it_opens() {
     let holder = node(TCP).await;
     let address = holder.listen_addresses()[0].clone();
-    let closed = Config { starts_closed: true, ..config(&Identity::generate(), &address.to_string()) };
-    let node = coel_gossip::start(closed).await.expect("it does not need the port yet");
+    let closed = || Config { starts_closed: true, ..config(&Identity::generate(), &address.to_string()) };
+    let node = coel_gossip::start(closed()).await.expect("it does not need the port yet");
     assert_matches!(&node.listen_addresses()[..], [only] if only.to_string().starts_with("/ip4/127.0.0.1/tcp/"));
-    assert_matches!(node.open_to_network().await, Err(StartError::PortInUse { .. }));
+    let early = coel_gossip::start(closed()).await.expect("it does not need the port yet");
+    early.open_to_network().await.expect("it takes another port");
+    assert_matches!(&early.listen_addresses()[..], [_, opened] if *opened != address);
+    early.shutdown().await;
     holder.shutdown().await;
     for _ in 0..2 {
         node.open_to_network().await.expect("the port is free");
