@@ -204,17 +204,16 @@ def portable_per_value(source: Path) -> float:
 
 
 def combine_per_value(source: Path) -> float:
-    """The same share of the loops of `combine`. For each run, one loop loads a word and the other loads three."""
+    """The same share of the loop of `combine`, which loads three words for each run."""
     loading = [loop.opcodes for loop in loops(parse(disassemble(source))) if loop.opcodes["LDG"]]
-    maximum = max(opcodes.total() / opcodes["LDG"] for opcodes in loading if not opcodes["FFMA"])
-    merge = max(3 * opcodes.total() / opcodes["LDG"] for opcodes in loading if opcodes["FFMA"])
-    return (maximum + merge) / RUN_KEYS
+    return max(3 * opcodes.total() / opcodes["LDG"] for opcodes in loading) / RUN_KEYS
 
 
 def tensor_cores_per_key(source: Path) -> tuple[int, float]:
     """The head size of a `run_mma`, and at most what it takes for a query and a key in a full block and run."""
     code = parse(disassemble(source))
-    [step] = loops(code)
+    found = loops(code)
+    [step] = [loop for loop in found if not any(loop.contains(other) for other in found)]
     head_size = 2 * (step.opcodes["HMMA"] - 2)
     return head_size, QUERY_THREADS * (len(code) + (RUN_STEPS - 1) * step.opcodes.total()) / RUN_KEYS
 

@@ -16,11 +16,8 @@ pub(crate) use self::{
     side::IndexQueries,
 };
 use crate::{
-    device::{
-        append::{self, ProjectedLaunch},
-        attention::{self, PagesLaunch},
-    },
-    launch::launch,
+    device::{append, attention},
+    launch::{PagesArg, ProjectedArg, launch},
     matrix::GpuVector,
     queue::{Queue, Words},
 };
@@ -102,6 +99,12 @@ pub(crate) struct LatentTransform<'a> {
     pub(crate) angles: &'a [Words; 2],
 }
 
+fn projected<'a>(values: &'a Words, norm: Option<&'a GpuVector>, heads: usize) -> ProjectedArg<'a> {
+    // The values are a placeholder for a missing norm.
+    let norm = norm.map_or(values, |norm| &norm.words);
+    ProjectedArg { values: values.arg(), norm: norm.arg(), run: norm.len() as u32, heads: heads as u32 }
+}
+
 impl PagedCache {
     /// A cache of keys and values. It attends with `preferred` if that kernel supports `shape`.
     pub(crate) fn new<R: Runtime>(queue: &Queue<R>, shape: CacheShape, preferred: AttentionKernel) -> Self {
@@ -153,9 +156,10 @@ impl PagedCache {
         queue.tables([&table, &tiles(spans, self.kernel.tile_rows(self.shape, spans))])
     }
 
-    fn pages<R: Runtime>(&self, table: &Words) -> PagesLaunch<R> {
+    fn pages<'a>(&self, table: &'a Words) -> PagesArg<'a> {
         let CacheShape { kv_heads, page_tokens, .. } = self.shape;
-        PagesLaunch::new(table.arg(), kv_heads as u32, page_tokens as u32, Self::row_words(self.shape) as u32)
+        let row_words = Self::row_words(self.shape) as u32;
+        PagesArg { spans: table.arg(), kv_heads: kv_heads as u32, page_tokens: page_tokens as u32, row_words }
     }
 
     /// Stores the keys and values of `spans`, and returns the queries, ready for attention.
@@ -176,11 +180,6 @@ impl PagedCache {
         assert!(2 * half <= head_dim);
         let q_norm = norms.map(|[q_norm, _]| q_norm);
         let k_norm = norms.map(|[_, k_norm]| k_norm);
-        let projected = |values: &Words, norm: Option<&GpuVector>, heads: usize| {
-            // The values are a placeholder for a missing norm.
-            let norm = norm.map_or(values, |norm| &norm.words);
-            ProjectedLaunch::new(values.arg(), norm.arg(), norm.len() as u32, heads as u32)
-        };
         let queries = queue.empty(q.len());
         let [keys, values] = &self.layers[layer];
         // SAFETY: the caller has checked that the spans' pages are within this cache.

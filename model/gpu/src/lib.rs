@@ -78,6 +78,8 @@ mod tables;
 pub mod vulkan;
 #[cfg(feature = "gpu")]
 pub mod watch;
+#[cfg(feature = "gpu")]
+mod words;
 
 #[cfg(feature = "gpu")]
 pub use self::{

@@ -16,6 +16,7 @@ use cubecl::prelude::*;
 use crate::{
     launch::{Argument, Arguments, cubes},
     watch::{Lost, checked},
+    words::Words,
 };
 
 const VARIABLE: &str = "COEL_TEST_GPU_FAULT";
@@ -140,22 +141,21 @@ pub(crate) struct Corruption {
 }
 
 impl Corruption {
-    pub(crate) fn cubes<R: Runtime>(&self, output: &ArrayArg<R>) -> CubeCount {
-        cubes(output.size().div_ceil(THREADS))
+    /// The grid and the arguments with which the [`corrupting_kernel`] damages `output`.
+    pub(crate) fn launch<'a, R: Runtime>(&self, output: &'a Words) -> (CubeCount, Arguments<'a>) {
+        let mut arguments = Arguments::default();
+        arguments.identify::<corrupt::Corrupt<R>>(());
+        output.arg().pass(&mut arguments);
+        for scalar in [output.len() as u32, self.keep, self.set, self.floats_only.into()] {
+            scalar.pass(&mut arguments);
+        }
+        (cubes(output.len().div_ceil(THREADS)), arguments)
     }
+}
 
-    /// The kernel that damages `output`.
-    pub(crate) fn kernel<R: Runtime>(
-        &self,
-        client: &ComputeClient<R>,
-        output: ArrayArg<R>,
-        arguments: &mut Arguments,
-    ) -> corrupt::Corrupt<R> {
-        let scalars = [output.size() as u32, self.keep, self.set, self.floats_only.into()];
-        let [words, keep, set, floats_only] = scalars.map(|scalar| scalar.pass(arguments));
-        let settings = KernelSettings::default().cube_dim(CubeDim::new_1d(THREADS as u32));
-        corrupt::Corrupt::new(settings, client.clone(), output.pass(arguments), words, keep, set, floats_only)
-    }
+pub(crate) fn corrupting_kernel<R: Runtime>(client: &ComputeClient<R>, output: &Words) -> corrupt::Corrupt<R> {
+    let settings = KernelSettings::default().cube_dim(CubeDim::new_1d(THREADS as u32));
+    corrupt::Corrupt::new(settings, client.clone(), output.arg().compiled(), (), (), (), ())
 }
 
 /// With `floats_only`, it changes only words that are normal floats. That spares small integers, which later kernels may

@@ -16,10 +16,7 @@ use std::{
 };
 
 use coel_os::sync::lock;
-use cubecl::{
-    server::{Binding, Handle},
-    stream_id::StreamId,
-};
+use cubecl::{server::Handle, stream_id::StreamId};
 
 use crate::{
     pools::SCRATCH_ALIGNMENT,
@@ -62,15 +59,6 @@ pub(crate) fn resolve(handle: &Handle) -> Handle {
     if handle.size() == ADDRESS_SPACE { in_slab(handle.offset_start, handle.size_in_used()) } else { handle.clone() }
 }
 
-/// Like [`resolve`], for a kernel's argument.
-pub(crate) fn resolve_binding(binding: Binding) -> Binding {
-    if binding.size == ADDRESS_SPACE {
-        in_slab(binding.offset_start, binding.size_in_used()).binding()
-    } else {
-        binding
-    }
-}
-
 struct Slab {
     memory: Handle,
     address: u64,
@@ -80,13 +68,16 @@ struct Slab {
     ranges: Ranges,
     /// Each temporary with two clones of its handle, so that `can_mut` is true once nobody else has one.
     lent: Vec<(Range, [Handle; 2])>,
+    /// The clones of dropped temporaries, whose reference counts serve the next ones.
+    returned: Vec<[Handle; 2]>,
 }
 
 impl Slab {
     /// Frees the dropped temporaries. Queued launches may still use them, which is safe because launches run in order.
     fn collect(&mut self) {
-        for (range, _) in self.lent.extract_if(.., |(_, handles)| handles[0].can_mut()) {
+        for (range, handles) in self.lent.extract_if(.., |(_, handles)| handles[0].can_mut()) {
             self.ranges.release(range);
+            self.returned.push(handles);
         }
     }
 
@@ -94,8 +85,9 @@ impl Slab {
         self.collect();
         let range = self.ranges.take((bytes.next_multiple_of(SCRATCH_ALIGNMENT) / 4) as u32)?;
         let start = self.address + 4 * u64::from(range.at);
-        let handle = virtual_handle(Handle::new(StreamId::current(), 0), start, bytes);
-        self.lent.push((range, [handle.clone(), handle.clone()]));
+        let clones = self.returned.pop().unwrap_or_else(|| std::array::repeat(Handle::new(StreamId::current(), 0)));
+        let handle = virtual_handle(clones[0].clone(), start, bytes);
+        self.lent.push((range, clones));
         Some(handle)
     }
 }
@@ -156,7 +148,7 @@ impl Scratch {
         let bytes = memory.size_in_used();
         let mut ranges = Ranges::default();
         ranges.add_slab((bytes / 4) as u32);
-        self.slabs.push(Slab { memory, address, bytes, is_overflow, ranges, lent: Vec::new() });
+        self.slabs.push(Slab { memory, address, bytes, is_overflow, ranges, lent: Vec::new(), returned: Vec::new() });
     }
 
     /// Drops the unused overflow slabs, and returns whether there were any.

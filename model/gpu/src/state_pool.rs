@@ -4,11 +4,8 @@ use coel_kernels::recurrent::{DeltaNet, DeltaShape, Rule, StateShape, StateSpan}
 use cubecl::{CubeCount, Runtime};
 
 use crate::{
-    device::{
-        delta::{self, RatesLaunch},
-        product::NONE,
-    },
-    launch::launch,
+    device::{delta, product::NONE},
+    launch::{RatesArg, launch},
     matrix::GpuVector,
     queue::{Queue, Words},
 };
@@ -50,8 +47,8 @@ fn tables(spans: &[StateSpan], shape: StateShape) -> [Vec<u32>; 2] {
     [rows, bounds]
 }
 
-fn rates<R: Runtime>(a: &Words, b: &Words, weights: &DeltaNet<'_, GpuVector>) -> RatesLaunch<R> {
-    RatesLaunch::new(a.arg(), b.arg(), weights.decay.words.arg(), weights.step_bias.words.arg())
+fn rates<'a>(a: &'a Words, b: &'a Words, weights: &DeltaNet<'a, GpuVector>) -> RatesArg<'a> {
+    RatesArg { a: a.arg(), b: b.arg(), decay: weights.decay.words.arg(), step_bias: weights.step_bias.words.arg() }
 }
 
 /// The decay factors of [`Rule::ChannelDelta`], in the shape of their projection `a`.

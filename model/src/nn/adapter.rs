@@ -217,11 +217,6 @@ impl BatchAdapters {
         self.runs.iter().filter_map(|(run, adapter)| Some((run.clone(), &adapter.layers.get(&layer)?.trunk))).collect()
     }
 
-    /// Whether the adapter of any row changes this expert.
-    pub(crate) fn adapt_expert(&self, layer: u16, expert: u16) -> bool {
-        self.iter().any(|adapter| adapter.adapts_expert(layer, expert))
-    }
-
     /// Groups a layer's (row, expert) pairs by expert, ascending, and then by their LoRA terms.
     pub(crate) fn groups(&self, layer: u16, routes: &[Vec<Route>]) -> Vec<ExpertGroup> {
         let experts = pairs_by_expert(routes);

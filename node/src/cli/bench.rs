@@ -18,6 +18,7 @@ use coel_model::serve::device_name::Device;
 use coel_model::serve::setup::ExecutorKind;
 use coel_model::tools::bench::{Bench, read_gb_s};
 use coel_model::tools::local::LocalModel;
+use coel_os::process::limit_free_heap;
 use coel_placement::size::Size;
 use coel_weights::folder::ModelFolder;
 use coel_weights::input::fault;
@@ -314,6 +315,10 @@ impl BenchArgs {
         // Measured before the model is loaded, because the memory budget also applies to this buffer.
         let read_bytes = self.local.memory().map_or(READ_BYTES, |budget| READ_BYTES.min(budget as usize / 2));
         let plain_read_gb_s = read_gb_s(threads, read_bytes, READ_ROUNDS);
+        if self.local.memory().is_none() {
+            // As a node does, so that a step's logits do not fault in fresh pages.
+            limit_free_heap(u64::MAX);
+        }
         let started = Instant::now();
         let model = self.local.open_with(Some(self.kv_tokens()))?;
         let prefill_context =

@@ -2,8 +2,8 @@
 //!
 //! A layer's keys and values are separate buffers, each `[pages, kv_heads, page_tokens, row]`, where a row is one head
 //! in the format of `coel_kernels::kv`. A session's positions are split from its start into *runs* of [`RUN`]. Each run
-//! is computed by its own cube, and [`combine`] merges them in ascending order. Many cubes can thus work on one row of
-//! a long session, and the summation order depends only on the row's position. With a sliding window, a row's first run
+//! has its own softmax, and the results are [folded](fold) in ascending order. Many cubes can thus work on one row of a
+//! long session, and the summation order depends only on the row's position. With a sliding window, a row's first run
 //! starts at the window, and earlier runs are skipped. In sparse attention, runs count the entries of a row's list
 //! instead: see [`View`].
 //!
@@ -155,7 +155,8 @@ pub fn assign(
 ) -> Assignment {
     let heads_per_kv = (heads / pages.kv_heads) as usize;
     let cubes_per_kv = (CUBE_COUNT_Y / pages.kv_heads) as usize;
-    let tile = (first_tile + CUBE_POS_Z) as usize;
+    // Later rows see more, so their cubes start first.
+    let tile = (first_tile + CUBE_COUNT_Z - 1u32 - CUBE_POS_Z) as usize;
     let end_query = first_row(tiles, tile + 1usize, listed) * heads_per_kv;
     let earlier_queries = CUBE_POS_Y as usize % cubes_per_kv * queries_max;
     let first_query = min(first_row(tiles, tile, listed) * heads_per_kv + earlier_queries, end_query);
@@ -187,8 +188,9 @@ pub struct Query {
     /// The query sees `from..until` of the run. If that is empty, it must not write a partial result.
     pub from: usize,
     pub until: usize,
-    /// The index of its partial result.
-    pub part: usize,
+    /// The index of its first partial result, and the number of earlier runs that it sees.
+    pub first_part: usize,
+    pub run: usize,
 }
 
 /// Query `index` of a cube. An index beyond the last query gets that query's head, and sees nothing.
@@ -199,8 +201,8 @@ pub fn query_at(work: &Assignment, pages: &Pages, view: &View, runs: u32, index:
     let head = row * work.heads + work.kv_head * work.heads_per_kv + query % work.heads_per_kv;
     let (from, until) = visible(pages, row, work.origin, view);
     let first_part = (head - work.first_row * work.heads) * runs as usize + view.first_part as usize;
-    let part = first_part + work.origin / RUN - first_run(pages, row, view);
-    Query { head, from, until: select(index < work.count, until, from), part }
+    let run = work.origin / RUN - first_run(pages, row, view);
+    Query { head, from, until: select(index < work.count, until, from), first_part, run }
 }
 
 /// The cache offset of entry `index` of a cube's run, which must be within `start..end`.
@@ -358,8 +360,8 @@ fn total(held: &SharedMemory<f32>) -> f32 {
     sums[0usize]
 }
 
-/// Computes partial attention for each run (`CUBE_POS_X`, from the first visible one) and tile (`CUBE_POS_Z`, from
-/// `first_tile` on). `parts [rows, heads, runs, value_dim + 2]` receives the unnormalized weighted sum of values, the
+/// Computes partial attention for each run (`CUBE_POS_X`, from the first visible one) and tile (`CUBE_POS_Z`, down to
+/// `first_tile`). `parts [rows, heads, runs, value_dim + 2]` receives the unnormalized weighted sum of values, the
 /// highest score, and the sum of exponentials.
 ///
 /// `tiles` has the first row of each tile, then the end of the last tile. `CUBE_POS_Y` selects a KV head and a group of
@@ -405,7 +407,7 @@ pub fn run(
         let head = own.head;
         let from = own.from;
         let until = own.until;
-        let part = own.part * comptime!(value_dim + 2);
+        let part = (own.first_part + own.run) * comptime!(value_dim + 2);
         if comptime!(dim == piece) {
             load_query(q, head, 0usize, &mut queries, piece, dim);
         }
@@ -522,8 +524,28 @@ fn parts_of(view: &View, seen: u32) -> (usize, usize) {
     (view.first_part as usize, view.first_part as usize + (end + (RUN - 1)) / RUN - first / RUN)
 }
 
-/// Merges the runs of rows `first..end` in ascending order and quantizes the result, with one thread per value. If
-/// `has_sinks`, each head's softmax has one extra logit without a value.
+/// The factors that bring the runs so far and the next one to a common highest score.
+#[derive(CubeType)]
+pub struct Factors {
+    earlier: f32,
+    next: f32,
+}
+
+/// The factors for runs whose highest scores are `earlier` and `next`.
+#[cube]
+pub fn factors(earlier: f32, next: f32) -> Factors {
+    let ratio = exp(-f32::abs(next - earlier));
+    Factors { earlier: select(next > earlier, ratio, 1.0f32), next: select(next > earlier, 1.0f32, ratio) }
+}
+
+/// Adds a sum of the next run to that of the earlier ones.
+#[cube]
+pub fn fold(earlier: f32, next: f32, factors: &Factors) -> f32 {
+    fma(next, factors.next, earlier * factors.earlier)
+}
+
+/// Folds the runs of rows `first..end` and quantizes the result, with one thread per value. A head has at most `runs`
+/// partial results, and at least one of the first view. If `has_sinks`, its softmax has one extra logit without a value.
 #[cube(launch_unchecked)]
 pub fn combine(
     parts: &Array<f32>,
@@ -545,32 +567,28 @@ pub fn combine(
     let value = min(thread, (end - first) as usize * width - 1usize);
     let seen = spans[2usize * (first as usize + value / width)];
     let head_at = value / dim * runs as usize * part_words;
-    let mut max_score = parts[head_at + dim];
+    let mut highest = parts[head_at + dim];
+    let mut sum = parts[head_at + dim + 1usize];
+    let mut mixed = parts[head_at + value % dim];
     #[unroll]
     for index in 0..views.len() {
-        let (from, until) = parts_of(views.index(index), seen);
-        unroll_next();
-        for run in from..until {
-            max_score = max(max_score, parts[head_at + run * part_words + dim]);
-        }
-    }
-    let mut sum = 0.0f32;
-    if comptime!(has_sinks) {
-        let sink = sinks[value % width / dim];
-        max_score = max(max_score, sink);
-        sum = exp(sink - max_score);
-    }
-    let mut mixed = 0.0f32;
-    #[unroll]
-    for index in 0..views.len() {
-        let (from, until) = parts_of(views.index(index), seen);
+        let (view_from, view_until) = parts_of(views.index(index), seen);
+        let from = max(view_from, 1usize);
+        let until = min(view_until, runs as usize);
         unroll_next();
         for run in from..until {
             let part = head_at + run * part_words;
-            let weight = exp(parts[part + dim] - max_score);
-            sum = fma(parts[part + dim + 1usize], weight, sum);
-            mixed = fma(weight, parts[part + value % dim], mixed);
+            let next = parts[part + dim];
+            let factors = factors(highest, next);
+            highest = max(highest, next);
+            sum = fold(sum, parts[part + dim + 1usize], &factors);
+            mixed = fold(mixed, parts[part + value % dim], &factors);
         }
+    }
+    if comptime!(has_sinks) {
+        let factors = factors(highest, sinks[value % width / dim]);
+        sum = fold(sum, 1.0f32, &factors);
+        mixed = fold(mixed, 0.0f32, &factors);
     }
     emit(mixed * (1.0f32 / sum), first as usize * width + thread, end as usize * width, out, int8_at);
 }

@@ -13,7 +13,7 @@
 use cubecl::prelude::*;
 
 use super::{
-    attention::{Assignment, F16, Pages, RUN, View, assign, entry_place, query_at},
+    attention::{Assignment, F16, Pages, RUN, View, assign, entry_place, factors, fold, query_at},
     attention_ptx::{exp2, finish_copies, load_matrices, multiply_add, pack, start_copy},
     product::bounded_shared,
 };
@@ -24,6 +24,8 @@ type Four = Vector<f32, Const<4>>;
 
 /// The supported head sizes. A larger head would not fit the registers.
 pub const DIMS: [usize; 3] = [64, 128, 256];
+/// The largest head that leaves registers for a loop over runs.
+pub const FOLDED_DIM_MAX: usize = 128;
 pub const WARP: usize = 32;
 const WARPS: usize = 4;
 /// Threads per cube.
@@ -34,6 +36,8 @@ pub const SIDE: usize = 16;
 pub const QUERIES: usize = WARPS * SIDE;
 /// Keys and values in shared memory at a time.
 pub const STEP: usize = 32;
+/// The blocks of eight columns whose earlier sums a thread loads at once.
+const FOLDED_BLOCKS: usize = 8;
 /// The score of an entry that a query does not see, and the initial maximum. Their difference gives the weight zero.
 const UNSEEN: f32 = -3.0e38;
 pub const NO_MAXIMUM: f32 = -1.0e38;
@@ -46,8 +50,9 @@ const Q8_SCALE_MAX: f32 = 515.0;
 pub const HEAD: usize = 0;
 pub const FROM: usize = 1;
 pub const UNTIL: usize = 2;
-pub const PART: usize = 3;
-pub const FIELDS: usize = 4;
+pub const FIRST_PART: usize = 3;
+pub const RUN_INDEX: usize = 4;
+pub const FIELDS: usize = 5;
 
 /// The words between two keys in shared memory, and between two values. The padding avoids bank conflicts.
 const fn key_words(dim: usize) -> usize {
@@ -155,7 +160,8 @@ pub fn describe_query(
         table[thread * FIELDS + HEAD] = query.head as u32;
         table[thread * FIELDS + FROM] = query.from as u32;
         table[thread * FIELDS + UNTIL] = query.until as u32;
-        table[thread * FIELDS + PART] = query.part as u32;
+        table[thread * FIELDS + FIRST_PART] = query.first_part as u32;
+        table[thread * FIELDS + RUN_INDEX] = query.run as u32;
     }
 }
 
@@ -293,31 +299,63 @@ pub fn two(first: f32, second: f32) -> Two {
     both
 }
 
-/// Writes the partial result of the query in `half`, if it sees any of the run.
+/// Writes the partial result of the query in `half`, if it sees any of the run. If the cube `folds`, the query has only
+/// one, to which this run is added.
 #[cube]
 fn store_part(
     maxima: &Array<f32>,
     sums: &Array<f32>,
     table: &SharedMemory<u32>,
     parts: &mut Array<Two>,
+    folds: bool,
     #[comptime] half: usize,
     #[comptime] dim: usize,
 ) {
-    if field(table, own_query(), half, FROM) < field(table, own_query(), half, UNTIL) {
-        let part = field(table, own_query(), half, PART) * comptime!(dim / 2 + 1);
-        let own_at = part + UNIT_POS as usize % 4usize;
+    let sees_run = field(table, own_query(), half, FROM) < field(table, own_query(), half, UNTIL);
+    let run = field(table, own_query(), half, RUN_INDEX);
+    let has_earlier = sees_run && folds && run > 0usize;
+    let part = (field(table, own_query(), half, FIRST_PART) + select(folds, 0usize, run)) * comptime!(dim / 2 + 1);
+    let own_at = part + UNIT_POS as usize % 4usize;
+    let mut state = softmax_state(maxima[half], sums[comptime!(dim / 2 + 2 * half)]);
+    if has_earlier {
+        let earlier = parts[part + comptime!(dim / 2)];
+        let factors = factors(earlier[0usize], state[0usize]);
+        state = two(max(earlier[0usize], state[0usize]), fold(earlier[1usize], state[1usize], &factors));
+        // The compiler cannot move a load above a store, so a few loads are issued together.
+        #[unroll]
+        for turn in 0..comptime!(dim / 8 / FOLDED_BLOCKS) {
+            let mut loaded = Array::<Two>::new(FOLDED_BLOCKS);
+            #[unroll]
+            for index in 0..FOLDED_BLOCKS {
+                loaded[index] = parts[own_at + comptime!(4 * (turn * FOLDED_BLOCKS + index))];
+            }
+            #[unroll]
+            for index in 0..FOLDED_BLOCKS {
+                let block = comptime!(turn * FOLDED_BLOCKS + index);
+                let pair = loaded[index];
+                parts[own_at + comptime!(4 * block)] = two(
+                    fold(pair[0usize], sums[comptime!(4 * block + 2 * half)], &factors),
+                    fold(pair[1usize], sums[comptime!(4 * block + 2 * half + 1)], &factors),
+                );
+            }
+        }
+    } else if sees_run {
         #[unroll]
         for block in 0..comptime!(dim / 8) {
             let at = comptime!(4 * block + 2 * half);
             parts[own_at + comptime!(4 * block)] = two(sums[at], sums[comptime!(at + 1)]);
         }
-        if own_at == part {
-            parts[part + comptime!(dim / 2)] = softmax_state(maxima[half], sums[comptime!(dim / 2 + 2 * half)]);
-        }
+    }
+    // The query's four threads have all read the earlier state.
+    sync_plane();
+    if sees_run && own_at == part {
+        parts[part + comptime!(dim / 2)] = state;
     }
 }
 
-/// Like [`run`](super::attention::run), with [`QUERIES`] queries in a cube, for an F16 or Q8 cache that has values.
+/// Like [`run`](super::attention::run), with [`QUERIES`] queries in a cube, for an F16 or Q8 cache that has values. If
+/// a head has room for only one partial result, a single cube takes all its runs, and folds them as
+/// [`combine`](super::attention::combine) would.
 #[cube(launch_unchecked)]
 pub fn run_mma(
     q: &Array<Four>,
@@ -335,14 +373,19 @@ pub fn run_mma(
     #[comptime] kind: u32,
     #[comptime] dim: usize,
 ) {
-    let work = assign(pages, tiles, view, first_tile, heads, CUBE_POS_X as usize, listed, QUERIES);
-    if work.count > 0usize && work.start < work.end {
-        // The offsets of the run's rows, then a step's keys, then its values.
-        let keys_at = comptime!(RUN);
-        let values_at = comptime!(keys_at + STEP * key_words(dim));
-        let mut held = SharedMemory::<u32>::new_aligned(comptime!(values_at + STEP * value_words(dim)), 16usize);
-        let mut table = SharedMemory::<u32>::new_aligned(QUERIES * FIELDS, 16usize);
-        let thread = UNIT_POS as usize;
+    // The offsets of the run's rows, then a step's keys, then its values.
+    let keys_at = comptime!(RUN);
+    let values_at = comptime!(keys_at + STEP * key_words(dim));
+    let mut held = SharedMemory::<u32>::new_aligned(comptime!(values_at + STEP * value_words(dim)), 16usize);
+    let mut table = SharedMemory::<u32>::new_aligned(QUERIES * FIELDS, 16usize);
+    let thread = UNIT_POS as usize;
+    let folds = if comptime!(dim <= FOLDED_DIM_MAX) { runs == 1u32 } else { false.runtime() };
+    let mut run = CUBE_POS_X as usize;
+    loop {
+        let work = assign(pages, tiles, view, first_tile, heads, run, listed, QUERIES);
+        if work.count == 0usize || work.start >= work.end {
+            break;
+        }
         describe_query(&work, pages, view, runs, &mut table, QUERIES);
         // Outside `start..end`, a page may be missing or hold anything, so the nearest row takes its place.
         for turn in 0..RUN / THREADS {
@@ -387,7 +430,12 @@ pub fn run_mma(
 
         #[unroll]
         for half in 0..2usize {
-            store_part(&maxima, &sums, &table, parts, half, dim);
+            store_part(&maxima, &sums, &table, parts, folds, half, dim);
         }
+        if !folds {
+            break;
+        }
+        run += 1usize;
+        sync_cube();
     }
 }

@@ -10,8 +10,8 @@ use cubecl::prelude::*;
 use super::{
     attention::{Pages, RUN, View, assign, entry_place},
     attention_mma::{
-        FIELDS, FROM, HEAD, NO_MAXIMUM, ONES, PART, SIDE, STEP, Two, UNTIL, WARP, describe_query, field, mask,
-        softmax_state, step_maximum, to_weights, two, zeros,
+        FIELDS, FIRST_PART, FROM, HEAD, NO_MAXIMUM, ONES, RUN_INDEX, SIDE, STEP, Two, UNTIL, WARP, describe_query,
+        field, mask, softmax_state, step_maximum, to_weights, two, zeros,
     },
     attention_ptx::{exp2, finish_copies, load_matrices, multiply_add, pack, start_copy},
     hints::await_inputs,
@@ -264,7 +264,8 @@ pub fn run_split(
             #[unroll]
             for half in 0..2usize {
                 if field(&table, lane / 4usize, half, FROM) < field(&table, lane / 4usize, half, UNTIL) {
-                    let part = field(&table, lane / 4usize, half, PART) * comptime!(dim / 2 + 1);
+                    let first_part = field(&table, lane / 4usize, half, FIRST_PART);
+                    let part = (first_part + field(&table, lane / 4usize, half, RUN_INDEX)) * comptime!(dim / 2 + 1);
                     parts[part + pair] = two(sums[comptime!(2 * half)], sums[comptime!(2 * half + 1)]);
                     if pair == 0usize {
                         let state = softmax_state(maximum(&steps, STEPS, half), sums[comptime!(4 + 2 * half)]);

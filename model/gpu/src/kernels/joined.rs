@@ -4,8 +4,8 @@ use coel_kernels::routing::{PendingRead, Values};
 use cubecl::Runtime;
 
 use crate::{
-    device::memory::{self, PARTS, PartsLaunch},
-    launch::launch,
+    device::memory::{self, PARTS},
+    launch::{PartsArg, launch},
     queue::{Queue, Words, cubes},
 };
 
@@ -18,9 +18,9 @@ pub(super) fn join<R: Runtime>(queue: &Queue<R>, parts: &[Words]) -> Words {
     let mut offset = 0u32;
     for chunk in parts.chunks(PARTS) {
         // The kernel always binds `PARTS` buffers. A short chunk repeats its buffers, with a length of 0.
-        let buffers = chunk.iter().cycle().take(PARTS).map(Words::arg::<R>);
+        let buffers = chunk.iter().cycle().take(PARTS).map(Words::arg);
         let lengths = || (0..PARTS).map(|index| chunk.get(index).map_or(0, Words::len) as u32);
-        let bound = PartsLaunch::<R>::new(buffers.collect(), lengths().collect());
+        let bound = PartsArg { words: buffers.collect(), counts: lengths().collect() };
         let longest = lengths().max().unwrap_or(0) as usize;
         let count = cubes(longest.div_ceil(memory::THREADS));
         // SAFETY: `out` has room for all parts, and buffers that only fill unused bindings are not read.

@@ -44,14 +44,13 @@ use crate::{
     copier::{Api, Copier, Target},
     cuda,
     device::{
-        elementwise, indexer, memory,
-        norm::{self, NormLaunch},
+        elementwise, indexer, memory, norm,
         product::LINEAR,
         quantize::{self, GROUP_WORDS},
     },
     hardware::WGPU_API,
     kv_cache::{self, AttentionKernel, IndexQueries, LatentTransform, PagedCache, Source},
-    launch::launch,
+    launch::{NormArg, launch},
     matrix::{self, GpuMatrix, GpuVector, Id},
     queue::{MatmulInput, Memo, Queue, Words, cubes},
     state_pool::StatePool,
@@ -225,12 +224,12 @@ impl<R: CubeRuntime> GpuKernels<R> {
     }
 
     /// The argument and the output buffer for a norm kernel.
-    fn norm(&self, dims: [usize; 2], weight: &GpuVector, eps: f32) -> (NormLaunch<R>, Words) {
+    fn norm<'a>(&self, dims: [usize; 2], weight: &'a GpuVector, eps: f32) -> (NormArg<'a>, Words) {
         let width = dims[1];
         assert!(weight.values.len().is_multiple_of(width));
-        let weight_rows = weight.values.len() / width;
+        let weight_rows = (weight.values.len() / width) as u32;
         let MatmulInput { words: out, int8_at } = self.operand(dims);
-        (NormLaunch::new(weight.words.arg(), weight_rows as u32, width as u32, eps, int8_at), out)
+        (NormArg { weight: weight.words.arg(), weight_rows, width: width as u32, eps, int8_at }, out)
     }
 
     fn attend_to(&self, q: &Rows<R>, sources: &[Source<'_>], how: Attend<'_, GpuVector>) -> Rows<R> {

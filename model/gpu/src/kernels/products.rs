@@ -20,12 +20,12 @@ use crate::{
     device::{
         dot::Language,
         exact, mma, packed,
-        product::{BLOCK, DOWN, GATE_UP, LINEAR, ProductLaunch},
+        product::{BLOCK, DOWN, GATE_UP, LINEAR},
         quantize, sliced,
         specialized::Decoder,
         wide,
     },
-    launch::launch,
+    launch::{ProductArg, SEQUENCE_MAX, launch},
     matrix::{Form, GpuMatrix, GpuVector},
     queue::{MatmulInput, Words, cubes},
     tables::{self, Bias, Division, Entry, Launch, Table},
@@ -43,7 +43,7 @@ const NARROW_OUTPUTS_MAX: usize = 4096;
 const SHUFFLED_THREADS: usize = 8;
 /// The two slab counts that a launch can bind. There are only two, because each count compiles a separate kernel.
 const SLABS_FEW: usize = 2;
-const SLABS_MANY: usize = 8;
+const SLABS_MANY: usize = SEQUENCE_MAX;
 /// The most bindings of a matmul apart from its slabs.
 const OTHER_BINDINGS: usize = 6;
 
@@ -379,21 +379,21 @@ impl<R: CubeRuntime> GpuKernels<R> {
             let Launch { form, decoder, slabs, outputs, columns } = launch;
             let slab_count = if slabs.len() <= SLABS_FEW { SLABS_FEW } else { SLABS_MANY };
             let bindings = self.division().slabs_max.min(slab_count);
-            let product = ProductLaunch::new(
+            let product = ProductArg {
                 // Slabs are repeated to fill the spare bindings.
-                slabs.iter().cycle().take(bindings).map(|slab| arena.slab(*slab).vectors(4)).collect(),
-                table.words.arg(),
+                slabs: slabs.iter().cycle().take(bindings).map(|slab| arena.slab(*slab).vectors(4)).collect(),
+                table: table.words.arg(),
                 // Projections read neither the plan nor the pairs, so the table is bound as a placeholder.
-                plan.map_or(&table.words, |plan| &plan.words).arg(),
-                plan.map_or(&table.words, |plan| &plan.pairs.words).arg(),
-                x.words.arg(),
-                if form.reads_int8() { x.int8_at } else { 0 },
-                code,
-                index,
-                unit_rows as u32,
-                stride as u32,
-                rows.start as u32,
-            );
+                plan: plan.map_or(&table.words, |plan| &plan.words).arg(),
+                pairs: plan.map_or(&table.words, |plan| &plan.pairs.words).arg(),
+                x: x.words.arg(),
+                int8_at: if form.reads_int8() { x.int8_at } else { 0 },
+                stage: code,
+                launch: index,
+                unit_rows: unit_rows as u32,
+                stride: stride as u32,
+                first_row: rows.start as u32,
+            };
             let grid = |cube_outputs: usize, tile: usize| {
                 let x = outputs.div_ceil(cube_outputs);
                 let y = rows.len().div_ceil(tile);

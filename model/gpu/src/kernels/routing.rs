@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     device::{mix, norm, product::ENTRY, route, shortlist},
-    launch::launch,
+    launch::{NormArg, launch},
     matrix::GpuMatrix,
     queue::{Queue, Words},
     tables::{self, Division},
@@ -129,7 +129,9 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let (norm_argument, out) = match norm_weight {
             Some(norm_weight) => self.norm([n, d], norm_weight, eps),
             // Without a norm, the kernel reads only the width, so the other arguments are placeholders.
-            None => (norm::NormLaunch::new(table.arg(), 1, d as u32, eps, 0), self.queue.empty(1)),
+            None => {
+                (NormArg { weight: table.arg(), weight_rows: 1, width: d as u32, eps, int8_at: 0 }, self.queue.empty(1))
+            }
         };
         // SAFETY: the routes, outputs and partial sums all have `n` rows. `values` and `table` are also the
         // placeholders for a missing residual and missing partial sums.

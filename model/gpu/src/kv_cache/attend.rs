@@ -6,17 +6,12 @@ use coel_kernels::{
     attention::Attend,
     kv::{CacheShape, Span},
 };
-use cubecl::{CubeCount, Runtime, prelude::SequenceArg};
+use cubecl::{CubeCount, Runtime};
 
 use super::{AttentionKernel, PagedCache, fitting_rows, rows, tiles};
 use crate::{
-    device::{
-        attention::{self, ViewLaunch},
-        attention_mma, attention_split,
-        dot::Language,
-        quantize,
-    },
-    launch::launch,
+    device::{attention, attention_mma, attention_split, dot::Language, quantize},
+    launch::{Many, ViewArg, launch},
     matrix::GpuVector,
     queue::{MatmulInput, Queue, Words, cubes},
 };
@@ -25,6 +20,8 @@ use crate::{
 /// is longer, so it compares both kernels on any device.
 const SPLIT_CUBES_MAX: usize = 3;
 const SPLIT_ROWS_MAX: usize = 16;
+/// This many runs of a prompt are folded on any device. The self-check's prompt has as many.
+const FOLDED_RUNS_MIN: usize = 2;
 
 /// The stored rows that queries attend to in one layer of a cache. See [`attention::View`] for the fields of [`Reach`].
 pub(crate) struct Source<'a> {
@@ -49,6 +46,15 @@ impl Reach {
     /// The largest number of runs that are visible to the rows of any one span.
     fn runs(self, spans: &[Span<'_>]) -> usize {
         spans.iter().filter_map(|span| self.span_runs(span)).fold(1, usize::max)
+    }
+
+    /// Whether a cube on tensor cores should fold all runs of its queries, which spares their partial results the way
+    /// through device memory. No cube may then take much longer than a multiprocessor's share of the work.
+    fn folds(self, spans: &[Span<'_>], heads: usize, processors: usize) -> bool {
+        let has_prompt = spans.iter().any(|span| span.rows > SPLIT_ROWS_MAX);
+        let cubes = |span: &Span<'_>| (span.rows * heads).div_ceil(attention_mma::QUERIES);
+        let cube_runs: usize = spans.iter().filter_map(|span| Some(cubes(span) * self.span_runs(span)?)).sum();
+        has_prompt && self.runs(spans) <= FOLDED_RUNS_MIN + cube_runs / processors
     }
 
     /// The number of runs that the rows of `span` see. `None` if it has no rows.
@@ -111,11 +117,15 @@ pub(crate) fn attend<R: Runtime>(
         assert!(source.spans.iter().map(positions).eq(spans.iter().map(positions)));
     }
     let tables: Vec<_> = sources.iter().map(|source| source.cache.spans(queue, source.spans)).collect();
-    let runs: Vec<_> = sources.iter().map(|source| source.reach.runs(spans)).collect();
+    let seen_runs = sources.iter().map(|source| source.reach.runs(spans));
+    let row_work = heads * seen_runs.clone().sum::<usize>() * attention::RUN * (head_dim + value_dim);
+    let is_folded = main.kernel == AttentionKernel::TensorCores
+        && head_dim <= attention_mma::FOLDED_DIM_MAX
+        && matches!(sources, [source] if source.reach.folds(spans, heads, queue.processors()));
+    let runs = if is_folded { vec![1] } else { seen_runs.collect() };
     let all_runs = runs.iter().sum::<usize>();
     let tiles = tiles(spans, tile_rows);
     let row_floats = heads * all_runs * (value_dim + 2);
-    let row_work = heads * all_runs * attention::RUN * (head_dim + value_dim);
     let chunk_rows_max = fitting_rows(queue, row_floats, row_work).max(tile_rows).min(n);
     let parts = queue.empty(chunk_rows_max * row_floats);
     let call = Call { sources, tables: &tables, runs: &runs, all_runs, tiles: &tiles, parts: &parts, value_dim };
@@ -141,7 +151,7 @@ struct Call<'a> {
     sources: &'a [Source<'a>],
     /// Each source's page table and tiles, on the device.
     tables: &'a [[Words; 2]],
-    /// Each source's number of runs, and their sum.
+    /// Each source's partial results for a head, and their sum. A source has one for each run, unless it folds them.
     runs: &'a [usize],
     all_runs: usize,
     /// The first row of each tile, and the end of the last.
@@ -153,10 +163,10 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
-    fn view<R: Runtime>(&self, index: usize) -> ViewLaunch<R> {
+    fn view(&self, index: usize) -> ViewArg {
         let Reach { window, ratio, group_rows, groups_max } = self.sources[index].reach;
-        let earlier_runs = self.runs[..index].iter().sum::<usize>();
-        ViewLaunch::new(window, ratio as u32, group_rows as u32, groups_max, earlier_runs as u32)
+        let first_part = self.runs[..index].iter().sum::<usize>() as u32;
+        ViewArg { window, ratio: ratio as u32, group_rows: group_rows as u32, groups_max, first_part }
     }
 
     /// Writes the parts of source `index` for the tiles in `chunk`.
@@ -212,7 +222,7 @@ impl Call<'_> {
                         cache.pages(table),
                         tiles_or_chosen.arg(),
                         parts.vectors(part_words),
-                        self.view::<R>(index),
+                        self.view(index),
                         first_tile,
                         all_runs as u32,
                         heads as u32,
@@ -257,7 +267,7 @@ impl Call<'_> {
         let heads = sources[0].cache.shape.heads;
         let chunk_rows = (tiles[chunk.end] - tiles[chunk.start]) as usize;
         let [table, _] = &tables[0];
-        let views: SequenceArg<R, attention::View> = (0..sources.len()).map(|index| self.view::<R>(index)).collect();
+        let views: Many<attention::View, _> = (0..sources.len()).map(|index| self.view(index)).collect();
         // SAFETY: `launch_runs` has written every part that these rows see.
         unsafe {
             launch!(
@@ -297,5 +307,16 @@ mod tests {
         let chosen = Reach { ratio: 4, group_rows: 4, groups_max: 64, ..Reach::ALL };
         assert_eq!(chosen.runs(&[span(999, 1)]), 1, "64 groups");
         assert_eq!(chosen.runs(&[span(998, 2)]), 2, "and three more positions for the first row");
+    }
+
+    #[test]
+    fn runs_are_folded_if_the_cubes_still_fill_the_device() {
+        let span = |past, rows| Span { rows, past, pages: &[] };
+        let folds = |spans: &[Span<'_>]| Reach::ALL.folds(spans, 16, 28);
+        assert!(folds(&[span(32_000, 512)]));
+        assert!(!folds(&[span(32_000, 32)]), "8 cubes for 28 multiprocessors");
+        assert!(!folds(&[span(0, 64), span(32_000, 1)]), "one cube would take the decoded row's whole context");
+        assert!(!folds(&[span(32_000, 1); 64]));
+        assert!(Reach::ALL.folds(&[span(243, 24)], 1, 200), "the self-check");
     }
 }

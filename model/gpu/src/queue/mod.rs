@@ -9,27 +9,21 @@ use std::cell::{Cell, RefCell};
 
 use bytemuck::NoUninit;
 use coel_kernels::routing::{PendingRead, QueueCounts, Values};
-use cubecl::{
-    CubeCount, Runtime,
-    client::ComputeClient,
-    prelude::{ArrayArg, CubeKernel},
-    server::Handle,
-};
+use cubecl::{CubeCount, Runtime, client::ComputeClient, prelude::CubeKernel};
 
 pub(crate) use self::memo::Memo;
 use self::{buffers::Buffers, memo::RecentTables, wgpu::Wgpu};
-pub(crate) use crate::launch::cubes;
 use crate::{
     device::memory,
     idle::Awake,
     launch::{Arguments, launch},
-    planted::Site,
+    planted::{self, Site},
     pools::PIECE_BYTES,
-    scratch::resolve,
     stream::{Stream, StreamError},
     submissions::Submissions,
     watch::{self, Lost, checked},
 };
+pub(crate) use crate::{launch::cubes, words::Words};
 
 mod buffers;
 mod memo;
@@ -47,43 +41,6 @@ pub(crate) struct MatmulInput {
     pub(crate) words: Words,
     /// The offset of the int8 form, in words. Zero makes kernels use only the floats.
     pub(crate) int8_at: u32,
-}
-
-/// A device buffer of 32-bit words. Its handle may be [virtual](crate::scratch).
-#[derive(Clone, Debug)]
-pub(crate) struct Words(pub(crate) Handle);
-
-impl Words {
-    pub(crate) fn len(&self) -> usize {
-        self.0.size_in_used() as usize / 4
-    }
-
-    /// A view of `count` words starting at `first`. To be bound to a kernel, `first` must be a multiple of
-    /// [`Queue::alignment`].
-    pub(crate) fn part(&self, first: usize, count: usize) -> Self {
-        Self(self.0.clone().offset_start(4 * first as u64).offset_end(4 * (self.len() - first - count) as u64))
-    }
-
-    /// The buffer as a kernel argument.
-    pub(crate) fn arg<R: Runtime>(&self) -> ArrayArg<R> {
-        self.vectors(1)
-    }
-
-    /// The buffer as an argument whose elements have `words` words.
-    pub(crate) fn vectors<R: Runtime>(&self, words: usize) -> ArrayArg<R> {
-        // SAFETY: the handle has that many elements.
-        unsafe { ArrayArg::from_raw_parts(self.0.clone(), self.len() / words) }
-    }
-
-    /// The buffer's address, on CUDA.
-    pub(crate) fn address(&self) -> u64 {
-        self.0.offset_start.unwrap_or(0)
-    }
-
-    /// The handle that CubeCL knows for the buffer, on wgpu.
-    fn resolved(&self) -> Handle {
-        resolve(&self.0)
-    }
 }
 
 /// Blocks until a copy outside the queue can no longer overtake the work before the fence. Returns false on failure.
@@ -108,7 +65,6 @@ pub(crate) struct Queue<R: Runtime> {
     recent: RefCell<RecentTables<STEP_TABLES_MAX>>,
     /// The tables that are kept across steps.
     recurring: RefCell<RecentTables<LASTING_TABLES_MAX>>,
-    arguments: RefCell<Arguments>,
     counts: Cell<QueueCounts>,
     _awake: Awake,
 }
@@ -140,7 +96,6 @@ impl<R: Runtime> Queue<R> {
             buffers: Buffers::default(),
             recent: RefCell::default(),
             recurring: RefCell::default(),
-            arguments: RefCell::default(),
             counts: Cell::default(),
             _awake: awake,
         }
@@ -174,7 +129,7 @@ impl<R: Runtime> Queue<R> {
         }
     }
 
-    /// Queues the kernel that `make` builds while it packs the arguments. `name` is its module and its function.
+    /// Queues the kernel that `arguments` identify, and that `make` builds. `name` is its module and its function.
     ///
     /// # Safety
     /// The kernel must stay within its buffers.
@@ -182,35 +137,30 @@ impl<R: Runtime> Queue<R> {
         &self,
         name: [&str; 2],
         cubes: CubeCount,
-        make: impl FnOnce(&mut Arguments) -> K,
+        arguments: &Arguments<'_>,
+        make: impl FnOnce() -> K,
     ) {
         self.counts.update(|counts| QueueCounts { launches: counts.launches + 1, ..counts });
         let corruption = self.site.strike(name, &self.lost);
         // SAFETY: the caller vouches for the kernel, and a corruption stays within that kernel's output.
         unsafe {
-            let output = self.submit(cubes, make);
+            self.submit(cubes, arguments, make);
             if let Some(corruption) = corruption {
-                self.submit(corruption.cubes(&output), |arguments| corruption.kernel(&self.client, output, arguments));
+                let output = arguments.buffers.last().expect("a kernel's last buffer is an output");
+                let (cubes, arguments) = corruption.launch::<R>(output.words);
+                self.submit(cubes, &arguments, || planted::corrupting_kernel(&self.client, output.words));
             }
         }
         self.end_full_submission();
     }
 
-    /// Passes a launch to the driver, and returns its last buffer, which is an output.
-    unsafe fn submit<K: CubeKernel>(&self, cubes: CubeCount, make: impl FnOnce(&mut Arguments) -> K) -> ArrayArg<R> {
-        let mut packed = self.arguments.borrow_mut();
-        let kernel = make(&mut packed);
-        let arguments = packed.finish();
-        drop(packed);
-        let output = arguments.buffers.last().expect("a kernel has an output").clone();
+    /// Passes a launch to the driver.
+    unsafe fn submit<K: CubeKernel>(&self, cubes: CubeCount, arguments: &Arguments<'_>, make: impl FnOnce() -> K) {
         match &self.driver {
-            Driver::Cuda(_) => self.on_stream(|stream| stream.launch(kernel, cubes, &arguments)),
+            Driver::Cuda(_) => self.on_stream(|stream| stream.launch(cubes, arguments, make)),
             // SAFETY: the caller vouches for the kernel.
-            Driver::Wgpu(wgpu) => unsafe { wgpu.launch(self, kernel, cubes, arguments) },
+            Driver::Wgpu(wgpu) => unsafe { wgpu.launch(self, make(), cubes, arguments) },
         }
-        let words = output.size_in_used() as usize / 4;
-        // SAFETY: the binding has that many words.
-        unsafe { ArrayArg::from_raw_parts_binding(output, words) }
     }
 
     /// `None` on CUDA, which does not abort long work.

@@ -13,12 +13,12 @@ use cubecl::{
     bytes::Bytes,
     client::ComputeClient,
     prelude::{CubeKernel, KernelTask},
-    server::{Handle, KernelArguments},
+    server::{Handle, KernelArguments, MetadataBindingInfo},
 };
 
 use super::{DROPPED, Download, Queue, Words};
 use crate::{
-    scratch::resolve_binding,
+    launch::Arguments,
     submissions::Submissions,
     watch::{block_on, checked},
 };
@@ -43,9 +43,13 @@ impl Wgpu {
         queue: &Queue<R>,
         kernel: K,
         cubes: CubeCount,
-        mut arguments: KernelArguments,
+        arguments: &Arguments<'_>,
     ) {
-        arguments.buffers = arguments.buffers.into_iter().map(resolve_binding).collect();
+        let buffers = arguments.buffers.iter().map(|buffer| buffer.words.resolved().binding()).collect();
+        let mut data = Vec::new();
+        arguments.append_info(&mut data);
+        let info = MetadataBindingInfo { dynamic_metadata_offset: data.len(), data };
+        let arguments = KernelArguments { buffers, info, tensor_maps: Vec::new() };
         let task = Box::new(KernelTask::<R::Compiler, K>::new(kernel));
         // SAFETY: the caller vouches for the bounds.
         unsafe { queue.client.launch_unchecked(task, cubes, arguments) };

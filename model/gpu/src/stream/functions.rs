@@ -44,7 +44,7 @@ pub(super) struct Functions {
     device: usize,
     can_overlap: bool,
     folder: Option<PathBuf>,
-    loaded: HashMap<KernelId, Function>,
+    loaded: HashMap<Box<[u8]>, Function>,
 }
 
 impl Functions {
@@ -58,15 +58,26 @@ impl Functions {
         self.can_overlap
     }
 
-    pub(super) fn get<K: CubeKernel>(&mut self, kernel: K, context: Context) -> Result<Function, StreamError> {
-        let id = kernel.id();
-        match self.loaded.get(&id) {
+    /// The function with an [`identity`](crate::launch::Arguments::identity). `make` builds its kernel if it is new.
+    pub(super) fn get<K: CubeKernel>(
+        &mut self,
+        identity: &[u8],
+        make: impl FnOnce() -> K,
+        context: Context,
+    ) -> Result<Function, StreamError> {
+        match self.loaded.get(identity) {
             Some(function) => Ok(*function),
-            None => self.load(id, &KernelTask::<Compiler, K>::new(kernel), context),
+            None => self.load(identity, &KernelTask::<Compiler, K>::new(make()), context),
         }
     }
 
-    fn load(&mut self, id: KernelId, task: &dyn CubeTask<Compiler>, context: Context) -> Result<Function, StreamError> {
+    fn load(
+        &mut self,
+        identity: &[u8],
+        task: &dyn CubeTask<Compiler>,
+        context: Context,
+    ) -> Result<Function, StreamError> {
+        let id = task.id();
         let Compiled { name, shared_bytes, code, .. } = self.cached_or_compiled(&id, task)?;
         let name = CString::new(name).expect("a kernel's name is an identifier");
         context.bind()?;
@@ -78,7 +89,7 @@ impl Functions {
             raw
         };
         let function = Function { raw, threads: id.cube_dim.num_elems(), shared_bytes };
-        self.loaded.insert(id, function);
+        self.loaded.insert(identity.into(), function);
         Ok(function)
     }
 

@@ -8,6 +8,7 @@ use cudarc::driver::{
 };
 
 use super::functions::Function;
+use crate::launch::Arguments;
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum Command {
@@ -42,16 +43,12 @@ impl List {
         self.parameters.clear();
     }
 
-    pub(super) fn launch(
-        &mut self,
-        function: Function,
-        grid: [u32; 3],
-        addresses: impl ExactSizeIterator<Item = u64>,
-        info: &[u64],
-    ) {
-        self.commands.push(Command::Launch { function, grid, buffers: addresses.len(), info: info.len() });
-        self.parameters.extend(addresses);
-        self.parameters.extend_from_slice(info);
+    pub(super) fn launch(&mut self, function: Function, grid: [u32; 3], arguments: &Arguments<'_>) {
+        self.parameters.extend(arguments.buffers.iter().map(|buffer| buffer.words.address()));
+        let info_at = self.parameters.len();
+        arguments.append_info(&mut self.parameters);
+        let info = self.parameters.len() - info_at;
+        self.commands.push(Command::Launch { function, grid, buffers: arguments.buffers.len(), info });
     }
 
     /// `pinned` is read when the upload runs.

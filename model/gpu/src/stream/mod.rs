@@ -20,7 +20,7 @@ use cubecl::{
     client::ComputeClient,
     cuda::CudaRuntime,
     prelude::CubeKernel,
-    server::{Handle, KernelArguments, ServerError},
+    server::{Handle, ServerError},
 };
 use cudarc::driver::{
     result::{self, DriverError, stream},
@@ -34,7 +34,7 @@ use self::{
     list::List,
     pinned::Pinned,
 };
-use crate::cuda;
+use crate::{cuda, launch::Arguments};
 
 mod download;
 mod functions;
@@ -180,17 +180,16 @@ impl Stream {
         self.is_plain = is_plain;
     }
 
-    /// Lists a launch. The offset of each buffer must be its device address.
-    pub(crate) fn launch(
+    /// Lists a launch of the kernel that `arguments` identify, and that `make` builds.
+    pub(crate) fn launch<K: CubeKernel>(
         &mut self,
-        kernel: impl CubeKernel,
         cubes: CubeCount,
-        arguments: &KernelArguments,
+        arguments: &Arguments<'_>,
+        make: impl FnOnce() -> K,
     ) -> Result<(), StreamError> {
         let CubeCount::Static(x, y, z) = cubes else { unreachable!("the host chooses every grid") };
-        let function = self.functions.get(kernel, self.context)?;
-        let addresses = arguments.buffers.iter().map(|buffer| buffer.offset_start.unwrap_or(0));
-        self.list.launch(function, [x, y, z], addresses, &arguments.info.data);
+        let function = self.functions.get(arguments.identity(), make, self.context)?;
+        self.list.launch(function, [x, y, z], arguments);
         self.submit_full_piece()
     }
 

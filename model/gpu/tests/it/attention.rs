@@ -132,24 +132,45 @@ fn a_group_of_heads_may_exceed_a_cube() {
 }
 
 #[test]
+fn a_prompt_that_folds_three_runs_has_the_bits_of_decode() {
+    const PAST: usize = 301;
+    const HEADS: [usize; 3] = [16, 2, 64];
+    let Some(mut kernels) = tensor_cores() else { return };
+    let session = Session::new(&mut *kernels, shape(HEADS, F16, 32));
+    let width = HEADS[0] * HEADS[2];
+    for window in [None, Some(300)] {
+        // Its cubes fill up to 225 multiprocessors.
+        let prompt = session.attend(&mut *kernels, window, &[(PAST, POSITIONS - PAST)]);
+        for position in [PAST, 511, 512, 554, 555, 600] {
+            let decoded = session.attend(&mut *kernels, window, &[(position, 1)]);
+            check(&decoded, &prompt[(position - PAST) * width..][..width], &format!("{position}, window {window:?}"));
+        }
+    }
+}
+
+#[test]
 fn chosen_groups_match_the_cpu_and_dense_attention() {
-    check_groups(F16);
-    check_groups(Q8);
+    check_groups(F16, 256, 1);
+    check_groups(Q8, 256, 1);
+    // These rows are a prompt, whose runs are folded.
+    check_groups(F16, 128, 17);
 }
 
 /// A row that sees few groups is computed with or without a list, depending on the other rows of its batch.
 #[track_caller]
-fn check_groups(precision: KvPrecision) {
+fn check_groups(precision: KvPrecision, head_dim: usize, late_rows: usize) {
     const RATIO: usize = 4;
     const CHOSEN: usize = 70;
     let Some(mut kernels) = tensor_cores() else { return };
     let [(found, dense), (expected, _)] = [&mut *kernels, &mut oracle()].map(|kernels| {
-        let session = Session::new(kernels, shape([4, 2, 256], precision, 32));
-        let (spans, q) = session.batch(kernels, &[(RATIO * CHOSEN - 2, 1), (598, 1)]);
-        let lists = [1, 2].into_iter().flat_map(|stride| (0..CHOSEN).map(move |slot| (stride * slot) as f32));
+        let session = Session::new(kernels, shape([4, 2, head_dim], precision, 32));
+        let (spans, q) = session.batch(kernels, &[(RATIO * CHOSEN - 2, 1), (599 - late_rows, late_rows)]);
+        let strides = std::iter::once(1).chain(std::iter::repeat_n(2, late_rows));
+        let lists = strides.flat_map(|stride| (0..CHOSEN).map(move |slot| (stride * slot) as f32));
         let chosen = kernels.upload(lists.collect(), CHOSEN);
         let groups = Groups { ratio: RATIO, chosen: Some(&chosen), pooled: None };
-        let out = kernels.attend_groups(q, &session.cache, 0, &spans, Attend::new(1.0 / 16.0), groups);
+        let out =
+            kernels.attend_groups(q, &session.cache, 0, &spans, Attend::new(1.0 / (head_dim as f32).sqrt()), groups);
         (kernels.download(out), session.attend(kernels, None, &[(RATIO * CHOSEN - 2, 1)]))
     });
     assert!(distance(&found, &expected) < TOLERANCE, "off by {}", distance(&found, &expected));

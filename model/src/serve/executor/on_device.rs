@@ -60,9 +60,12 @@ impl Executor {
     ) -> Result<T, EngineError> {
         self.compute(|Self { kernels, trunk, experts, gate_bias, state, .. }| {
             let (trunk, cache) = trunk.as_mut().ok_or(EngineError::NoTrunk)?;
-            let mut held = vec![None; state.spec.num_experts()];
-            for ((place, resident), index) in held.iter_mut().zip(experts.of_layer(layer)).zip(0..) {
-                *place = resident.as_ref().map(|(expert, _)| expert).filter(|_| !adapters.adapt_expert(layer, index));
+            let residents = experts.of_layer(layer).iter();
+            let mut held = Vec::from_iter(residents.map(|resident| resident.as_ref().map(|(expert, _)| expert)));
+            held.resize(state.spec.num_experts(), None);
+            for adapter in adapters.iter() {
+                let adapted = held.iter_mut().zip(0..).filter(|(_, index)| adapter.adapts_expert(layer, *index));
+                adapted.for_each(|(place, _)| *place = None);
             }
             let mut context = ForwardContext { kernels: &mut **kernels, trunk, cache, gate_bias: gate_bias.as_deref() };
             Ok(compute(&mut context, &held))

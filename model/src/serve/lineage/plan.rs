@@ -27,7 +27,7 @@ use crate::serve::options::EngineSettings;
 /// Raise these with any change to the bits of a layer's rows or to the layout of its pages: the second for the tuned GPU
 /// kernels, and the first for all others. Pages that earlier revisions stored are then misses.
 const ARITHMETIC_REVISION: u32 = 1;
-const GPU_ARITHMETIC_REVISION: u32 = 2;
+const GPU_ARITHMETIC_REVISION: u32 = 3;
 
 /// The maximum ratio of the predicted loss of reused pages to that of the current plan.
 const LOSS_RATIO_MAX: f64 = 1.25;

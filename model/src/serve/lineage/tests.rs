@@ -127,7 +127,7 @@ fn hosts_of_one_class_do_not_matter_even_when_frozen() {
 #[test]
 fn only_the_tuned_gpu_kernels_have_left_the_first_revision() {
     let names = ["cpu-avx2", "burn-cuda", "cuda", "cuda-sm86", "vulkan-llvmpipe", "metal-M4"].map(kernels_name);
-    assert_eq!(names, ["cpu#1", "burn-cuda#1", "cuda#2", "cuda-sm86#2", "vulkan-llvmpipe#2", "metal-M4#2"]);
+    assert_eq!(names, ["cpu#1", "burn-cuda#1", "cuda#3", "cuda-sm86#3", "vulkan-llvmpipe#3", "metal-M4#3"]);
 }
 
 #[test]
