@@ -88,9 +88,9 @@ impl Arguments<'_> {
 
 /// A run-time kernel argument.
 pub(crate) trait Argument<'a> {
-    /// What CubeCL's own launch function takes in its place.
+    /// The corresponding argument type of CubeCL's launch function.
     type Checked<R: Runtime>;
-    /// What CubeCL's compiler needs to know of it.
+    /// The argument's compile-time parameters.
     type Compiled;
 
     fn pass(&self, arguments: &mut Arguments<'a>);
