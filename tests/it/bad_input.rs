@@ -168,6 +168,14 @@ async fn a_flipped_bit_is_found_and_named() {
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]
+async fn a_flipped_bit_is_named_by_the_importer_too() {
+    let _turn = turn().await;
+    let alone = testnet(["--once", "--nodes", "1", "--fault", "flip-bit"]).await;
+    alone.refused(1, &["an imported checkpoint cannot be used: expert 5.23 cannot be read"]);
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
 async fn a_missing_expert_is_named() {
     let _turn = turn().await;
     testnet(["--once", "--fault", "missing-expert"]).await.refused(1, &["expert 5.23"]);

@@ -393,7 +393,7 @@ async fn a_moved_checkpoint_is_reported_briefly_and_runs_from_its_new_path() {
 
     on_loopback(data, &["up", "--detach"]).await.printed();
     let fetched = coel_at(data, ["weights", "fetch", "--all", "--no-cloud"]).await;
-    // The message names no part, so a node that retries does not log it again.
+    // All parts give the same message, so a node that retries does not log it again.
     fetched.refused(
         1,
         &[cause, "could not be fetched: an imported checkpoint cannot be used", "more failed; --json lists them all"],

@@ -64,12 +64,30 @@ pub struct Fetcher {
 }
 
 /// The reason that a local blob cannot be read.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 enum Damage {
     /// The store's own file is damaged.
     Stored(String),
     /// An imported file has changed. The cause is the same for all of its blobs.
-    Imported(String),
+    Imported {
+        cause: String,
+        /// The first of that file's parts that no peer could replace.
+        first_lost: Option<String>,
+    },
+}
+
+impl Damage {
+    /// Whether an imported file has changed in this way.
+    fn has_cause(&self, wanted: &str) -> bool {
+        matches!(self, Self::Imported { cause, .. } if cause == wanted)
+    }
+
+    fn first_lost(&self) -> Option<String> {
+        match self {
+            Self::Imported { first_lost, .. } => first_lost.clone(),
+            Self::Stored(_) => None,
+        }
+    }
 }
 
 /// A failure to obtain a blob. Retryable unless [`is_lasting`](Self::is_lasting).
@@ -303,12 +321,15 @@ impl Fetcher {
 
     /// Records that the imported file of a blob has changed, and warns once for all of its blobs.
     fn note_changed_source(&self, blob: BlobId, fault: &BlobError) {
-        let damage = Damage::Imported(fault.to_string());
+        let cause = fault.to_string();
         let mut damaged = self.damaged();
-        if !damaged.values().any(|known| *known == damage) {
+        if damaged.get(&blob).is_some_and(|known| known.has_cause(&cause)) {
+            return;
+        }
+        if !damaged.values().any(|known| known.has_cause(&cause)) {
             warn!(target: "coel_transfer::fetch::source", %fault, "an imported file has changed and cannot be used");
         }
-        damaged.insert(blob, damage);
+        damaged.insert(blob, Damage::Imported { cause, first_lost: None });
     }
 
     /// Records that the local copy is intact. Returns whether it was marked as damaged.
@@ -363,11 +384,15 @@ impl Fetcher {
         let what = what.to_owned();
         // Sort so that repeated failures give the same message.
         tried.sort_by(|(a, _), (b, _)| a.cmp(b));
-        let damage = self.damaged().get(&entry.id).cloned();
-        match damage {
+        let mut damaged = self.damaged();
+        match damaged.get(&entry.id).cloned() {
             Some(Damage::Stored(fault)) => FetchError::Lost { blob: entry.id, what, fault, tried },
-            // Without the part's name, retries give the same message whichever part fails first.
-            Some(Damage::Imported(fault)) => {
+            Some(Damage::Imported { cause, .. }) => {
+                // All parts name the first one, so retries give the same message whichever part fails first.
+                let known = damaged.values().filter(|known| known.has_cause(&cause)).find_map(Damage::first_lost);
+                let part = known.unwrap_or(what);
+                let fault = format!("{part} cannot be read, because {cause}");
+                damaged.insert(entry.id, Damage::Imported { cause, first_lost: Some(part) });
                 FetchError::Lost { blob: entry.id, what: "an imported checkpoint".into(), fault, tried }
             }
             None => FetchError::NoSource { blob: entry.id, what, tried },
