@@ -25,18 +25,13 @@ impl From<DecodeError> for io::Error {
 
 /// Decodes `bytes`, which are UTF-8 unless they have a byte order mark. UTF-8 is not copied.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, DecodeError> {
-    decode_as(UTF_8, bytes)
-}
-
-/// Decodes `bytes`, which are in `encoding` unless they have a byte order mark.
-pub fn decode_as<'a>(encoding: &'static Encoding, bytes: &'a [u8]) -> Result<Cow<'a, str>, DecodeError> {
-    if let (text, _, false) = encoding.decode(bytes)
+    if let (text, _, false) = UTF_8.decode(bytes)
         && !text.contains('\0')
     {
         return Ok(text);
     }
     // Only a `Decoder` tells the line of the fault.
-    Decoder::new(encoding).decode(bytes, true).map(Cow::Owned)
+    Decoder::default().decode(bytes, true).map(Cow::Owned)
 }
 
 /// Does what [`decode`] does, piece by piece.
@@ -48,15 +43,11 @@ pub struct Decoder {
 
 impl Default for Decoder {
     fn default() -> Self {
-        Self::new(UTF_8)
+        Self { inner: UTF_8.new_decoder(), line: 1 }
     }
 }
 
 impl Decoder {
-    fn new(encoding: &'static Encoding) -> Self {
-        Self { inner: encoding.new_decoder(), line: 1 }
-    }
-
     /// The characters that `piece` completes.
     ///
     /// # Panics

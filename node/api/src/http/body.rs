@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::connections::Answering;
 use super::error::ApiError;
-use super::media_type::JsonType;
+use super::media_type::require_json;
 
 /// Maximum size of a request body in memory. A longer one loses its oldest images.
 pub(super) const BODY_BYTES_MAX: usize = 64 << 20;
@@ -52,7 +52,7 @@ pub(super) async fn read<T: Send + 'static>(
     turns: &Turns,
     parse: impl FnOnce(&[u8]) -> Result<T, ApiError> + Send + 'static,
 ) -> Result<(T, Turn), ApiError> {
-    let json = JsonType::parse(&header(request.headers(), &CONTENT_TYPE))?;
+    require_json(&header(request.headers(), &CONTENT_TYPE))?;
     let encoding = ContentEncoding::of(request.headers())?;
     let announced = header(request.headers(), &CONTENT_LENGTH).parse::<usize>().ok();
     if announced.is_some_and(|length| length > UPLOAD_BYTES_MAX) {
@@ -64,13 +64,13 @@ pub(super) async fn read<T: Send + 'static>(
         answering.begin();
     }
     if matches!((&arrival, encoding), (Arrival::Small, ContentEncoding::Plain)) {
-        return Ok((parse(&json.transcode(body)?)?, None));
+        return Ok((parse(&body)?, None));
     }
     let mut turn = turns.parse(charge).await;
     // Parsing is slow and must not block other connections. The blocking task holds the parsing lock until it finishes,
     // even if the client disconnects.
     run_blocking(move || {
-        let body = json.transcode(encoding.decompress(body)?)?;
+        let body = encoding.decompress(body)?;
         let size = Size::of(&body);
         size.check()?;
         let parsed = turn.parse(size, move || parse(&body))?;

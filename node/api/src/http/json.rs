@@ -32,10 +32,9 @@ pub(super) fn parse(body: &[u8]) -> Result<Value, ApiError> {
 }
 
 /// The refusal of a body that is not text.
-pub(super) fn undecodable(error: DecodeError) -> ApiError {
+fn undecodable(error: DecodeError) -> ApiError {
     ApiError::request(format!(
-        "the request body cannot be read as text: {error}, or name its encoding, as in `Content-Type: \
-         application/json; charset=windows-1252`. Windows PowerShell sends UTF-8 with `-ContentType \
+        "the request body cannot be read as text: {error}. Windows PowerShell sends UTF-8 with `-ContentType \
          'application/json; charset=utf-8'`. A compressed body needs `Content-Encoding`"
     ))
 }
@@ -124,7 +123,7 @@ mod tests {
     fn a_broken_body_is_refused_with_its_cause() {
         let cases: [(&[u8], &[&str]); 15] = [
             (b" ", &["EOF", "line 1"]),
-            (b"{\n\"prompt\": \"caf\xe9\"}", &["line 2 is not UTF-8", "charset=windows-1252"]),
+            (b"{\n\"prompt\": \"caf\xe9\"}", &["line 2 is not UTF-8", "charset=utf-8"]),
             (b"{\0}\0", &["NUL", "UTF-16 without a byte order mark"]),
             (b"\x1f\x8b\x08\0\0", &["line 1 is not UTF-8"]),
             (b"{prompt:Hi}", &["key must be a string at line 1 column 2"]),

@@ -120,15 +120,17 @@ async fn bodies_from_windows_reach_the_service_unchanged() {
         for (content_type, bytes) in [
             ("application/json", marked.encode_utf16().flat_map(u16::to_le_bytes).collect()),
             ("application/json; charset=utf-16", marked.encode_utf16().flat_map(u16::to_be_bytes).collect()),
-            ("application/json; charset=utf-16be", body.encode_utf16().flat_map(u16::to_be_bytes).collect()),
             ("application/json", marked.clone().into_bytes()),
-            ("application/json;charset=ISO-8859-1", latin.clone()),
+            ("application/json;charset=ISO-8859-1", body.clone().into_bytes()),
+            ("application/json; charset=utf8mb4", body.clone().into_bytes()),
         ] {
             assert_eq!(direct.send("POST", api.path(), content_type, bytes).await.0, 200, "{content_type}");
             assert_eq!(direct.conversation().messages[0].content, "Café");
         }
-        let (status, reply) = direct.send("POST", api.path(), "application/json", latin).await;
-        assert!(status == 400 && message(api.path(), &reply).contains("charset=windows-1252"), "{reply}");
+        for content_type in ["application/json", "application/json; charset=ISO-8859-1"] {
+            let (status, reply) = direct.send("POST", api.path(), content_type, latin.clone()).await;
+            assert!(status == 400 && message(api.path(), &reply).contains("charset=utf-8"), "{reply}");
+        }
         let shallow = merge(api.request(Vec::new(), false), json!({"tools": ["System.Collections.Hashtable"]}));
         assert!(direct.post(api.path(), shallow).await.1.contains("-Depth"));
     }
