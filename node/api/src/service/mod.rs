@@ -15,6 +15,7 @@ pub(crate) mod prompt_usage;
 mod pull;
 pub(crate) mod route;
 pub mod submitted;
+mod thinking_levels;
 pub mod tokenizing;
 
 use std::collections::{BTreeMap, BTreeSet};

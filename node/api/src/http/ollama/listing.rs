@@ -56,7 +56,7 @@ pub(super) fn show(app: &App, catalog: &Catalog, selected: Selected<'_>) -> Valu
     }
     let name = tagged(catalog, &selected.public_id(&catalog.models), selected);
     let template = template::outline(&details);
-    json!({
+    let mut shown = json!({
         "license": "",
         "modelfile": format!("FROM {name}\nTEMPLATE \"\"\"{template}\"\"\"\n{instructions}"),
         "parameters": parameters.join("\n"),
@@ -65,7 +65,11 @@ pub(super) fn show(app: &App, catalog: &Catalog, selected: Selected<'_>) -> Valu
         "model_info": model_info(selected, &details),
         "capabilities": capabilities(app, selected, &details),
         "modified_at": modified_at(app, selected),
-    })
+    });
+    if let Some(levels) = &details.thinking {
+        shown["thinking"] = json!(levels);
+    }
+    shown
 }
 
 /// The model's shape under GGUF's metadata keys. Figures that are 0 are left out.
