@@ -10,14 +10,16 @@ use serde_json::{Map, json};
 
 use super::error::ApiError;
 use super::fields::{Fields, missing, outside, quote, shorten, whole};
+use super::ignored::is_unset;
 use super::images::TakesImages;
 use super::openai::tools::{Choice, Offered, Tools};
-use super::openai::{memory_only, sampling};
+use super::openai::{descriptions, memory_only, sampling};
 use super::request::{ParsedRequest, Submission};
 use super::thinking::Thinking;
 use crate::service::CONTINUE_FINAL_MESSAGE;
 pub(super) use billing::without_billing_line;
 use content::Chat;
+use tool_changes::ToolChanges;
 
 /// Fields that label a request or configure Anthropic's servers.
 const LABELS: &[&str] =
@@ -32,7 +34,7 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
     let mut fields = Fields::parse(body)?;
     let Chat { mut messages, images, omitted, effort, mut tool_changes, .. } = Chat::take(&mut fields, takes_images)?;
     tool_changes.define(&mut fields);
-    let mut tools = Tools::take(&mut fields, tool)?;
+    let mut tools = Tools::take(&mut fields, |given| tool(given, &tool_changes))?;
     tools.described.retain(|tool| tool_changes.offers(tool));
     (tools.choice, tools.several) = choice(&mut fields)?;
     let mut thinking = Thinking::default();
@@ -69,6 +71,7 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
         if let Some(format) = config.take("format") {
             form = super::openai::tools::format(&format, "output_config.format", &fields.ignored)?;
         }
+        config.unsupported("task_budget", is_unset)?;
         thinking.variables.extend(config.take("effort").map(|effort| ("reasoning_effort".to_owned(), effort)));
     }
     thinking.variables.extend(effort.map(|effort| ("reasoning_effort".to_owned(), effort)));
@@ -83,6 +86,7 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
     for name in ["mcp_servers", "container", "compaction"] {
         fields.unsupported(name, |value| value.as_array().is_some_and(Vec::is_empty))?;
     }
+    fields.unsupported("resumption", |resumption| resumption["type"] == "disabled")?;
     fields.labels(LABELS);
     fields.no_effect("service_tier", |tier| tier == "auto" || tier == "standard_only");
     fields.no_effect("speed", |speed| speed == "standard");
@@ -111,7 +115,7 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
 
 /// Converts a custom tool to OpenAI's format, which templates expect. Any other type is either predefined, and so
 /// refused, or hosted by Anthropic.
-fn tool(tool: &mut Fields) -> Result<Offered, ApiError> {
+fn tool(tool: &mut Fields, changes: &ToolChanges) -> Result<Offered, ApiError> {
     if let Some(kind) = tool.string("type")?.filter(|kind| kind != "custom") {
         let is_predefined = PREDEFINED_TOOLS.iter().any(|prefix| kind.starts_with(prefix));
         return if is_predefined { Offered::other(tool, kind) } else { Ok(Offered::Hosted(shorten(&kind))) };
@@ -122,6 +126,10 @@ fn tool(tool: &mut Fields) -> Result<Offered, ApiError> {
         if let Some(value) = tool.take(from) {
             function[to] = value;
         }
+    }
+    descriptions::add_to_function(&mut function, tool);
+    if changes.defers {
+        tool.consume(&["defer_loading"]);
     }
     Ok(Offered::Function(json!({ "type": "function", "function": function })))
 }

@@ -79,6 +79,16 @@ impl Fields {
         self.left.get(name).cloned().unwrap_or_default()
     }
 
+    /// The field's value, which stays unread.
+    pub fn peek_mut(&mut self, name: &str) -> Option<&mut Value> {
+        self.left.get_mut(name)
+    }
+
+    /// Takes all unread fields.
+    pub fn take_rest(&mut self) -> Map<String, Value> {
+        std::mem::take(&mut self.left).into_iter().filter(|(_, value)| !value.is_null()).collect()
+    }
+
     /// The items of an array field, which stays unread.
     pub fn peek_items(&self, name: &str) -> &[Value] {
         self.left.get(name).and_then(Value::as_array).map_or(&[], Vec::as_slice)

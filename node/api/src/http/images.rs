@@ -99,7 +99,7 @@ impl Images {
     /// The text that stands for a content part. `None` unless it is an image and the model takes images.
     ///
     /// # Errors
-    /// As for [`Self::read`].
+    /// As for [`Self::read`], and 400 for a lowered `detail` in the user's newest message.
     pub fn read_part(
         &mut self,
         part: &Value,
@@ -112,11 +112,23 @@ impl Images {
         }
         ignored.unread(part.as_object(), path, &PART_FIELDS);
         for (name, detail) in [("detail", &part["detail"]), ("image_url.detail", &part["image_url"]["detail"])] {
-            if !detail.is_null() && detail != "auto" {
-                ignored.no_effect(&format!("{path}.{name}"));
+            // The model always gets an image at the highest resolution that it takes.
+            if matches!(detail.as_str(), None | Some("" | "auto" | "high" | "original")) {
+                continue;
             }
+            let field = format!("{path}.{name}");
+            if self.is_required(path, is_from_tool) {
+                let message = format!("`{field}` cannot lower the resolution: leave it out, and send a smaller image");
+                return Err(ApiError::unsupported(field, message));
+            }
+            ignored.no_effect(&field);
         }
         self.read(source(part), path, is_from_tool).map(Some)
+    }
+
+    /// Whether the image at `path` is in the user's newest message, where a refusal does not fail later requests.
+    fn is_required(&self, path: &str, is_from_tool: bool) -> bool {
+        !is_from_tool && path.starts_with(&self.newest)
     }
 
     /// The text that stands for the image in `source`, which is Base64 or a data URL.
@@ -130,7 +142,7 @@ impl Images {
             let message = format!("a request may have at most {RECEIVED_MAX} images: leave out the oldest ones");
             return Err(ApiError::field(path, message).code("context_length_exceeded"));
         }
-        let is_required = !is_from_tool && path.starts_with(&self.newest);
+        let is_required = self.is_required(path, is_from_tool);
         if is_required && self.origins.iter().filter(|origin| origin.is_required).count() == IMAGES_MAX {
             let message = format!("`{path}`: a message may have at most {IMAGES_MAX} images: send fewer at a time");
             return Err(ApiError::field(path, message).code("invalid_value"));

@@ -1,9 +1,10 @@
 //! Parses requests of OpenAI's Responses API: `POST /v1/responses`.
 //!
 //! - `items`: the conversation. `tools`: the callable tools. `names`: their flat names for the model.
-//! - `updates`: the settings that items change.
+//! - `updates`: the settings that items change. `hosted`: the calls and results of tools that a node does not offer.
 //! - `store`: stored responses. `references`: resolving references to them. `routes`: the handlers.
 
+mod hosted;
 mod items;
 mod names;
 mod references;
@@ -21,7 +22,7 @@ use super::error::ApiError;
 use super::fields::{Fields, missing, mistyped, whole};
 use super::ignored::{Entry, Ignored};
 use super::images::{self, Images, TakesImages};
-use super::openai::{self, common, sampling};
+use super::openai::{self, common, descriptions, sampling};
 use super::request::Submission;
 use super::thinking::Thinking;
 use items::History;
@@ -35,6 +36,8 @@ pub(super) use store::Keeper;
 
 /// Fields that label a request, or that concern hosted tools.
 const LABELS: &[&str] = &["include", "client_metadata", "max_tool_calls"];
+/// The entry of `include` that asks for log-probabilities.
+const LOGPROBS: &str = "message.output_text.logprobs";
 /// Fields that a reply echoes.
 const REPEATED: &[&str] = &[
     "instructions",
@@ -134,11 +137,15 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     }
     let mut thinking = Thinking::default();
     let mut is_strict = openai::tools::is_strict(&fields.peek("text")["format"]);
+    let mut about_format =
+        fields.peek_mut("text").and_then(|text| text.get_mut("format")).and_then(descriptions::take_from_format);
     let mut form = take_text_settings(&mut fields, &mut thinking.variables)?;
-    if let Some((format, path)) = &updates.format {
+    if let Some((format, path)) = &mut updates.format {
+        about_format = descriptions::take_from_format(format);
         form = openai::tools::format(format, path, &fields.ignored)?;
         is_strict = openai::tools::is_strict(format);
     }
+    descriptions::add_to_chat(&mut history.messages, about_format);
     thinking.variables.extend(updates.effort.map(|effort| ("reasoning_effort".to_owned(), effort)));
     thinking.read(&mut fields)?;
     // A response has one completion.
@@ -176,6 +183,7 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
         return Err(ApiError::unsupported("prompt_cache_options.prewarm", message));
     }
     fields.unsupported("background", |value| *value == false)?;
+    refuse_logprobs(&mut fields)?;
     // `metadata` is applied by being echoed and stored.
     fields.consume(&["metadata"]);
     fields.labels(LABELS);
@@ -185,6 +193,14 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     let memory_only = openai::memory_only(&mut fields)?;
     let submission = Submission::new(openai::finish(asked, fields)?, budget, memory_only);
     Ok(Read { submission: Submission { images: history.images, truncates, ..submission }, conversation, held_bytes })
+}
+
+fn refuse_logprobs(fields: &mut Fields) -> Result<(), ApiError> {
+    if fields.peek_items("include").iter().any(|entry| entry == LOGPROBS) {
+        let message = format!("`include` asks for {LOGPROBS}, which is not supported: use /v1/chat/completions");
+        return Err(ApiError::unsupported("include", message));
+    }
+    fields.unsupported("top_logprobs", |count| whole(count) == Some(0))
 }
 
 /// The fields that a reply echoes, with defaults for those that must not be null.

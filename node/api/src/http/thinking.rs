@@ -1,7 +1,7 @@
 //! Reads a request's reasoning settings into template variables, under the names of every API and server.
 //!
-//! Invariant: each setting is applied or listed in `coel.ignored`. If two disagree, the one that is read first applies,
-//! and `chat_template_kwargs` overrides all others.
+//! Invariant: each setting is applied, refused or listed in `coel.ignored`. If two disagree, the one that is read first
+//! applies, and `chat_template_kwargs` overrides all others.
 
 use coel_model::text::chat::{Conversation, Message, ToolCall};
 use serde_json::{Map, Value, json};
@@ -48,6 +48,8 @@ impl Thinking {
             match fields.peek(name) {
                 Value::Object(_) => {
                     let Some(mut object) = fields.object(name)? else { continue };
+                    object.unsupported("mode", |mode| is_unset(mode) || mode == "standard")?;
+                    object.unsupported("experimental", is_unset)?;
                     self.read_object(&mut object, name == "thinking");
                 }
                 value if as_switch(&value).is_some() => self.switch(fields, name, SWITCHES[0], as_switch),

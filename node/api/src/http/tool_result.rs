@@ -73,6 +73,37 @@ pub(super) fn text(content: Value, path: &str, ignored: &Ignored, images: &mut I
     Ok(joined)
 }
 
+/// Reads the result of a hosted tool. Anything but text and parts is shown as JSON.
+pub(super) fn of_any_shape(
+    mut content: Value,
+    path: &str,
+    ignored: &Ignored,
+    images: &mut Images,
+) -> Result<String, ApiError> {
+    let is_part = |part: &Value| part["type"].as_str().is_some_and(is_content);
+    if content.is_string() || content.as_array().is_some_and(|parts| parts.iter().all(is_part)) {
+        return text(content, path, ignored, images);
+    }
+    make_readable(&mut content, path, ignored);
+    Ok(content.to_string())
+}
+
+/// Replaces the attachments within `value` with their placeholders, and removes what only the provider can decrypt.
+fn make_readable(value: &mut Value, path: &str, ignored: &Ignored) {
+    if value["type"].as_str().is_some_and(is_attachment) {
+        *value = placeholder(value, path, ignored).into();
+    } else if let Some(fields) = value.as_object_mut() {
+        let count = fields.len();
+        fields.retain(|name, _| !name.starts_with("encrypted_"));
+        if fields.len() < count {
+            ignored.omitted(path, "encrypted data");
+        }
+        fields.values_mut().for_each(|field| make_readable(field, path, ignored));
+    } else if let Some(items) = value.as_array_mut() {
+        items.iter_mut().for_each(|item| make_readable(item, path, ignored));
+    }
+}
+
 /// The text of a part, or `None` if it is not a text part.
 fn plain<'a>(part: &'a Value, path: &str) -> Result<Option<&'a str>, ApiError> {
     let fields = match part {
@@ -114,7 +145,7 @@ pub(super) fn placeholder(part: &Value, path: &str, ignored: &Ignored) -> String
 
 /// Lists the fields and inner parts that the placeholder of a wrapped text or of a tool reference does not show.
 fn list_unshown(part: &Value, path: &str, ignored: &Ignored) {
-    let read = ["type", "content", "resource", "title", "tool_name", "source", "context"];
+    let read = ["type", "content", "resource", "title", "tool_name", "source", "context", "tabs"];
     ignored.unread(part.as_object(), path, &read);
     for (field, content) in [("content", &part["content"]), ("source.content", &part["source"]["content"])] {
         let Some(parts) = content.as_array() else { continue };
@@ -140,8 +171,11 @@ fn name(part: &Value) -> Option<&str> {
     NAMES.iter().find_map(|pointer| part.pointer(pointer)?.as_str().filter(|name| !name.is_empty()))
 }
 
-/// The text of a plain text document, a search result or an MCP text resource.
+/// The text of a plain text document, a search result, a browser's state or an MCP text resource.
 fn wrapped_text(part: &Value) -> Option<String> {
+    if part["type"] == "browser_state" {
+        return Some(part["tabs"].to_string());
+    }
     let source = &part["source"];
     if source["type"] == "text"
         && let Some(text) = joined_text(&source["data"])
@@ -191,6 +225,7 @@ mod tests {
             (json!({"type": "resource", "resource": {"uri": "x:1", "blob": "AAAA"}}), "[resource omitted: x:1]"),
             (json!({"type": "resource", "resource": {"uri": "x:1", "text": "a"}}), "[resource: x:1]\na"),
             (json!({"type": "tool_reference", "tool_name": "Read"}), "[tool_reference: Read]"),
+            (json!({"type": "browser_state", "tabs": [{"url": "a:b"}]}), "[browser_state]\n[{\"url\":\"a:b\"}]"),
             (json!({"type": "hologram", "content": "AAAA"}), "[hologram omitted]"),
             (json!({"data": "AAAA"}), "[unknown part omitted]"),
         ];

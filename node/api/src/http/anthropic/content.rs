@@ -1,9 +1,9 @@
 //! The system prompt and the messages of a request, read from their content blocks.
 //!
 //! A client sends its whole history with every request, so refusing one block would fail every later request of its
-//! session. A block of an unknown type, such as a server tool's call, is therefore omitted and listed in
-//! `coel.ignored`. Only two kinds of block are refused: a user's attachment that the model cannot read, and text in
-//! another API's format.
+//! session. A server tool's calls and results therefore become ordinary ones, and a block of an unknown type is omitted
+//! and listed in `coel.ignored`. Only three kinds of block are refused: a user's attachment that the model cannot read,
+//! a user's document that asks for citations, and text in another API's format.
 
 use std::collections::BTreeSet;
 
@@ -20,6 +20,8 @@ use crate::http::tool_result;
 
 /// Maximum number of omitted block types that are listed in `coel.ignored`.
 const OMITTED_NAMED_MAX: usize = 32;
+
+type ReadResult = fn(Value, &str, &Ignored, &mut Images) -> Result<String, ApiError>;
 
 /// The messages parsed so far.
 #[derive(Debug, Default)]
@@ -40,8 +42,12 @@ pub(super) struct Chat {
 impl Chat {
     /// Reads `system` and `messages`.
     pub fn take(fields: &mut Fields, takes_images: TakesImages<'_>) -> Result<Self, ApiError> {
-        let mut chat =
-            Self { images: Images::new(fields, takes_images), ignored: fields.ignored.clone(), ..Self::default() };
+        let mut chat = Self {
+            images: Images::new(fields, takes_images),
+            tool_changes: ToolChanges::new(fields),
+            ignored: fields.ignored.clone(),
+            ..Self::default()
+        };
         if let Some(system) = fields.take("system") {
             chat.add("system", system, "system")?;
             chat.messages.retain(|message| !message.content.is_empty());
@@ -98,7 +104,7 @@ impl Chat {
         let mut turn = Message::new(role, "");
         let mut thoughts = String::new();
         let mut has_omitted = false;
-        let mut has_summary = false;
+        let mut is_split = false;
         for (index, block) in blocks.into_iter().enumerate() {
             let path = format!("{path}[{index}]");
             if let Some(image) = self.images.read_part(&block, &path, may_attach, &self.ignored)? {
@@ -110,10 +116,15 @@ impl Chat {
                 has_omitted = true;
                 continue;
             }
+            self.tool_changes.load_referenced(&block);
             let kind = block["type"].as_str().unwrap_or_default();
             let is_text_document =
                 kind == "document" && matches!(block["source"]["type"].as_str(), Some("text" | "content"));
             let has_text = kind == "search_result" || is_text_document;
+            if has_text && !may_attach && block["citations"]["enabled"] == true {
+                let message = format!("`{path}.citations` is not supported: leave it out, and ask for quotations");
+                return Err(ApiError::unsupported(format!("{path}.citations"), message));
+            }
             if has_text || (may_attach && tool_result::is_attachment(kind)) {
                 let separator = if turn.content.is_empty() || turn.content.ends_with('\n') { "" } else { "\n" };
                 // The block becomes text, on lines of its own.
@@ -136,7 +147,7 @@ impl Chat {
                 "redacted_thinking" => {}
                 // The summary replaces all that precedes it. A failed compaction has none.
                 "compaction" => {
-                    has_summary = true;
+                    is_split = true;
                     for change in block.take("tool_changes").iter().filter_map(Value::as_array).flatten() {
                         self.tool_changes.read(change);
                     }
@@ -147,24 +158,21 @@ impl Chat {
                         self.messages.push(Message::user(summary));
                     }
                 }
-                "tool_use" => turn.calls.push(ToolCall {
+                call if call.ends_with("tool_use") => turn.calls.push(ToolCall {
                     id: block.string("id")?.unwrap_or_default(),
                     name: block.string("name")?.ok_or_else(|| missing(&block.path("name"), "name the tool"))?,
                     arguments: block.take("input").unwrap_or_else(|| json!({})),
                 }),
-                "tool_result" => {
-                    let path = block.path("content");
-                    let content = block.take("content").unwrap_or_else(|| "".into());
-                    let mut content = tool_result::text(content, &path, &self.ignored, &mut self.images)?;
-                    // Templates have no field for the outcome of a call.
-                    let is_error = block.take("is_error").is_some_and(|is_error| is_error == true);
-                    match block.take("status").as_ref().and_then(Value::as_str) {
-                        Some("running") => content.insert_str(0, "[running]\n"),
-                        status if is_error || status == Some("failed") => content.insert_str(0, "[error]\n"),
-                        _ => {}
+                "tool_result" => self.add_result(block, tool_result::text)?,
+                // A server tool's result is within the reply that called it, and so divides that reply.
+                result if result.ends_with("_tool_result") => {
+                    is_split = true;
+                    let mut calling = std::mem::replace(&mut turn, Message::new(role, ""));
+                    if !is_empty(&calling) {
+                        calling.reasoning = Some(std::mem::take(&mut thoughts)).filter(|text| !text.is_empty());
+                        self.messages.push(calling);
                     }
-                    let call_id = block.string("tool_use_id")?;
-                    self.messages.push(Message { call_id, ..Message::new("tool", content) });
+                    self.add_result(block, tool_result::of_any_shape)?;
                 }
                 // An attachment that the model cannot read, or text in another API's format.
                 other if tool_result::is_content(other) && !has_results => {
@@ -178,12 +186,28 @@ impl Chat {
             }
         }
         turn.reasoning = (!thoughts.is_empty()).then_some(thoughts);
-        let is_empty = turn.content.is_empty() && turn.calls.is_empty();
         // Tool results and summaries became messages of their own, and a system message may have had no text.
-        let drops_if_empty = has_results || has_summary || (has_omitted && role == "system");
-        if !(is_empty && drops_if_empty) {
+        let drops_if_empty = has_results || is_split || (has_omitted && role == "system");
+        if !(is_empty(&turn) && drops_if_empty) {
             self.messages.push(turn);
         }
+        Ok(())
+    }
+
+    /// Adds a tool's result as a message. `read` converts its content to text.
+    fn add_result(&mut self, mut block: Fields, read: ReadResult) -> Result<(), ApiError> {
+        let path = block.path("content");
+        let content = block.take("content").unwrap_or_else(|| "".into());
+        let mut content = read(content, &path, &self.ignored, &mut self.images)?;
+        // Templates have no field for the outcome of a call.
+        let is_error = block.take("is_error").is_some_and(|is_error| is_error == true);
+        match block.take("status").as_ref().and_then(Value::as_str) {
+            Some("running") => content.insert_str(0, "[running]\n"),
+            status if is_error || status == Some("failed") => content.insert_str(0, "[error]\n"),
+            _ => {}
+        }
+        let call_id = block.string("tool_use_id")?;
+        self.messages.push(Message { call_id, ..Message::new("tool", content) });
         Ok(())
     }
 
@@ -210,4 +234,8 @@ impl Chat {
         }
         self.messages.push(reply);
     }
+}
+
+fn is_empty(turn: &Message) -> bool {
+    turn.content.is_empty() && turn.calls.is_empty()
 }

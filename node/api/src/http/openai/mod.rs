@@ -4,10 +4,12 @@
 //! does a value that requests the default behaviour (`"best_of": 1`).
 //!
 //! - `messages`: a chat's messages. `sampling`: sampling and stop conditions. `tools`: tools and structured output.
+//! - `descriptions`: guidance that chat templates have no field for.
 //!
 //! The module is pure: the default seed is an argument. It does not know the model, so the service checks prompts
 //! against the context length and token ids against the vocabulary.
 
+pub(super) mod descriptions;
 pub(super) mod messages;
 pub(super) mod sampling;
 pub(super) mod tools;
@@ -68,7 +70,9 @@ const UNSUPPORTED_UNLESS_ONE: &[&str] = &["length_penalty", "tfs_z", "typical_p"
 pub(super) fn read_chat(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
     let mut images = Images::new(&fields, takes_images);
-    let messages = messages::messages(&mut fields, &mut images)?;
+    let mut messages = messages::messages(&mut fields, &mut images)?;
+    let about_format = fields.peek_mut("response_format").and_then(descriptions::take_from_format);
+    descriptions::add_to_chat(&mut messages, about_format);
     let mut thinking = Thinking { variables: template_variables(&mut fields)?, budget: None };
     thinking.read(&mut fields)?;
     let mut variables = thinking.variables;

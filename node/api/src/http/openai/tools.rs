@@ -7,6 +7,7 @@ use coel_model::text::grammar::{Form, GrammarError, is_assertion};
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 
+use super::descriptions;
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside, quote, shorten};
 use crate::http::ignored::{Entry, Ignored};
@@ -274,6 +275,8 @@ pub(in crate::http) fn function(tool: &mut Fields) -> Result<Offered, ApiError> 
         described.extend(function.take(field).map(|value| (field.to_owned(), value)));
     }
     described.extend(is_strict.then(|| ("strict".to_owned(), Value::Bool(true))));
+    let mut described = Value::Object(described);
+    descriptions::add_to_function(&mut described, function);
     Ok(Offered::Function(json!({ "type": "function", "function": described })))
 }
 

@@ -1,15 +1,14 @@
 //! Converts the items of `input` to the messages of a chat.
 //!
 //! Invariant: every item that a reply can contain is accepted, and the items of one reply become one assistant message,
-//! so that the results of its tool calls follow it directly. Items of unsupported tools are omitted and listed in
-//! `coel.ignored`.
-
-use std::collections::HashSet;
+//! so that the results of its tool calls follow it directly. Items that are neither a message, a call nor a result are
+//! omitted and listed in `coel.ignored`.
 
 use coel_model::text::chat::{Message, ToolCall};
 use serde_json::{Value, json};
 
 use super::Input;
+use super::hosted::{Hosted, Role};
 use super::names::{Names, Target};
 use super::tools::CUSTOM_INPUT;
 use crate::http::error::ApiError;
@@ -26,17 +25,20 @@ pub(super) struct History {
     pub images: Images,
     /// The paths of the items that were left out.
     pub ignored: Vec<Entry>,
-    /// The ids of calls that were left out. Codex answers a `local_shell_call` with a `function_call_output`.
-    omitted_calls: HashSet<String>,
+    hosted: Hosted,
 }
 
-/// Takes the `tools` out of an input item that adds tools to the request.
+/// Takes the `tools` out of an input item that adds tools to the request. A search result keeps their names.
 pub(super) fn take_tools(item: &mut Value) -> Option<Value> {
     let adds_tools = matches!(item["type"].as_str(), Some("additional_tools" | "tool_search_output"));
     if !adds_tools {
         return None;
     }
-    item.get_mut("tools").filter(|tools| !tools.is_null()).map(Value::take)
+    let tools = item.get_mut("tools").filter(|tools| !tools.is_null()).map(Value::take)?;
+    if item["type"] == "tool_search_output" {
+        item["tools"] = tools.as_array().into_iter().flatten().filter_map(|tool| tool["name"].as_str()).collect();
+    }
+    Some(tools)
 }
 
 /// Drops the data of an item's attachments, except that of the images for which `keeps` holds. `keeps` sees the
@@ -71,7 +73,7 @@ impl History {
         let mut fields = Fields::nested(value, &path, ignored)?;
         match fields.string("type")?.as_deref().unwrap_or("message") {
             "message" => {
-                let follows_tool = !self.omitted_calls.is_empty() || tool_result::precedes(&self.messages);
+                let follows_tool = tool_result::precedes(&self.messages);
                 // A stored image may have lost its data, which the client cannot repair.
                 let may_omit = follows_tool || (stored.is_some() && self.images.are_taken);
                 let message = messages::message(fields, may_omit, &mut self.images)?;
@@ -91,19 +93,13 @@ impl History {
             }
             kind @ ("function_call" | "custom_tool_call") => {
                 let call = call(fields, kind == "custom_tool_call", names)?;
-                self.omitted_calls.remove(&call.id);
                 self.push(Message { calls: vec![call], ..Message::new("assistant", "") });
             }
-            kind @ ("function_call_output" | "custom_tool_call_output") => match fields.string("call_id")? {
-                Some(id) if self.omitted_calls.contains(&id) => {
-                    fields.discard();
-                    self.ignored.push(Entry::left_out(&path, kind));
-                }
-                call_id => {
-                    let output = text(&mut fields, "output", &mut self.images)?;
-                    self.push(Message { call_id, ..Message::new("tool", output) });
-                }
-            },
+            "function_call_output" | "custom_tool_call_output" => {
+                let call_id = fields.string("call_id")?;
+                let output = text(&mut fields, "output", &mut self.images)?;
+                self.push(Message { call_id, ..Message::new("tool", output) });
+            }
             "additional_tools" => fields.consume(&["role"]),
             // `Updates` has read it.
             "configuration_update" => fields.discard(),
@@ -115,6 +111,14 @@ impl History {
                 let message = format!("`{path}` asks for a compaction, which is not supported: ask for a summary");
                 return Err(ApiError::unsupported(fields.path("type"), message));
             }
+            // No node writes this item, so refusing it breaks no conversation that a node has served.
+            kind if kind.contains("compaction") && fields.peek("encrypted_content").is_string() => {
+                let message = format!(
+                    "`{path}` replaces earlier turns with a summary that only OpenAI can decrypt: send those turns, or \
+                     start a new conversation"
+                );
+                return Err(ApiError::unsupported(fields.path("encrypted_content"), message));
+            }
             kind if tool_result::is_content(kind) => {
                 let message = format!(
                     "`{path}` is a part of type {}, not an item: put it in the `content` of a message, as in \
@@ -123,11 +127,17 @@ impl History {
                 );
                 return Err(ApiError::field(fields.path("type"), message).code("invalid_value"));
             }
-            kind => {
-                self.omitted_calls.extend(fields.take("call_id").and_then(|id| id.as_str().map(str::to_owned)));
-                fields.discard();
-                self.ignored.push(Entry::left_out(&path, &shorten(kind)));
-            }
+            kind => match Role::of(kind, &fields) {
+                Some(role) => {
+                    for message in self.hosted.read(role, kind, fields, &mut self.images)? {
+                        self.push(message);
+                    }
+                }
+                None => {
+                    fields.discard();
+                    self.ignored.push(Entry::left_out(&path, &shorten(kind)));
+                }
+            },
         }
         Ok(())
     }

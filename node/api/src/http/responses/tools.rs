@@ -35,15 +35,8 @@ struct Function {
     target: Target,
     /// Name, description, parameters and `strict`.
     definition: Value,
-    grammar: Option<Grammar>,
-}
-
-/// The grammar of a custom tool's input.
-#[derive(Debug)]
-struct Grammar {
-    path: String,
-    /// Whether the parameter's schema expresses it, so that it is enforced in a required call.
-    in_schema: bool,
+    /// The path of a custom tool's Lark grammar, which the model sees and may violate.
+    grammar: Option<String>,
 }
 
 impl Offer {
@@ -130,18 +123,13 @@ impl Offer {
         for Function { target, mut definition, grammar } in std::mem::take(&mut self.functions) {
             let name = names.name(&target);
             let is_withheld = tools.allowed.as_ref().is_some_and(|allowed| !allowed.contains(&name));
-            let is_unenforced = |grammar: &Grammar| match &tools.choice {
+            let is_callable = match &tools.choice {
                 _ if is_withheld => false,
                 Choice::None => false,
-                Choice::Auto => true,
-                Choice::Required => !grammar.in_schema,
-                Choice::Named(chosen) => *chosen == name && !grammar.in_schema,
+                Choice::Auto | Choice::Required => true,
+                Choice::Named(chosen) => *chosen == name,
             };
-            if let Some(grammar) = grammar
-                && is_unenforced(&grammar)
-            {
-                self.ignored.push(Entry::not_enforced(&grammar.path));
-            }
+            self.ignored.extend(grammar.filter(|_| is_callable).map(|path| Entry::not_enforced(&path)));
             definition["name"] = name.as_str().into();
             let function = json!({ "type": "function", "function": definition });
             // A later definition of a tool replaces the earlier one.
@@ -163,7 +151,8 @@ fn name(fields: &mut Fields, what: &str) -> Result<String, ApiError> {
 }
 
 /// Converts a custom tool to a function. Its grammar, if any, is shown to the model in the parameter's description.
-fn custom(mut fields: Fields) -> Result<(Value, Option<Grammar>), ApiError> {
+/// A regular expression makes the function strict. For any other grammar, its path is returned.
+fn custom(mut fields: Fields) -> Result<(Value, Option<String>), ApiError> {
     const ABOUT: &str = "The tool's whole freeform input, as one string.";
     let mut definition = json!({ "name": name(&mut fields, "name the tool")? });
     if let Some(description) = fields.string("description")? {
@@ -183,8 +172,10 @@ fn custom(mut fields: Fields) -> Result<(Value, Option<Grammar>), ApiError> {
                 input["description"] = format!("{ABOUT} It must match this {kind}:\n{text}").into();
                 if is_regex {
                     input["pattern"] = anchored(&text).into();
+                    definition["strict"] = true.into();
+                } else {
+                    grammar = Some(path);
                 }
-                grammar = Some(Grammar { path, in_schema: is_regex });
             }
             Some(other) => return Err(outside(&format.path("type"), format_args!("\"{other}\""), "text or grammar")),
         }

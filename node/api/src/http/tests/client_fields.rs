@@ -15,7 +15,6 @@ const APPLIED: &[&str] = &[
     "strict",
     "stream",
     "service_tier",
-    "top_logprobs",
     "truncation",
     "keep",
     "keep.value",
@@ -60,7 +59,7 @@ async fn outcome(direct: &Direct, route: &str, body: &Value) -> Outcome {
 
 /// Classifies the field at `path`, by comparing the outcome of each of its sample values with the outcome `without` the
 /// field.
-fn verdict(path: &str, without: &Outcome, samples: &[Outcome]) -> &'static str {
+fn verdict(route: &str, path: &str, without: &Outcome, samples: &[Outcome]) -> &'static str {
     let accepted = || samples.iter().filter(|sample| sample.is_accepted);
     // A response echoes nested fields whether or not they were applied, so a changed reply proves nothing for them.
     let shapes_reply = !path.contains('.') || path.starts_with("stream_options");
@@ -68,10 +67,12 @@ fn verdict(path: &str, without: &Outcome, samples: &[Outcome]) -> &'static str {
         sample.submitted != without.submitted
             || shapes_reply && sample.listed == without.listed && sample.reply != without.reply
     };
+    // A chat's `top_logprobs` needs `logprobs` beside it.
+    let is_known_to_apply = (route, path) == (CHAT, "top_logprobs")
+        || APPLIED.iter().any(|name| format!(".{path}").ends_with(&format!(".{name}")));
     if accepted().any(|sample| sample.listed.iter().any(|listed| listed == path)) {
         "listed"
-    } else if accepted().any(is_applied) || APPLIED.iter().any(|name| format!(".{path}").ends_with(&format!(".{name}")))
-    {
+    } else if accepted().any(is_applied) || is_known_to_apply {
         "applied"
     } else if accepted()
         .any(|sample| sample.listed != without.listed || sample.listed.iter().any(|it| it.starts_with(path)))
@@ -106,7 +107,10 @@ async fn describe(direct: &Direct, object: &Value) -> String {
             samples.push(outcome(direct, route, &body).await);
         }
         let path = format!("{at}.{name}");
-        verdicts.entry(verdict(path.trim_start_matches('.'), &without, &samples)).or_default().push(name.as_str());
+        verdicts
+            .entry(verdict(route, path.trim_start_matches('.'), &without, &samples))
+            .or_default()
+            .push(name.as_str());
     }
     let groups: Vec<_> = verdicts.iter().map(|(verdict, names)| format!("{verdict} {}", names.join(" "))).collect();
     match groups.is_empty() {
@@ -207,4 +211,24 @@ async fn every_dialect_can_opt_out_of_the_disk_cache() {
         let (status, reply) = direct.post(route, merge(base(route), json!({"cache_disk": "no"}))).await;
         assert!(status == 400 && reply.contains("cache_disk"), "{route}: {reply}");
     }
+}
+
+#[tokio::test]
+async fn descriptions_and_examples_reach_the_prompt() {
+    let direct = Direct::strict(Script::default());
+    let format = json!({"type": "json_schema", "description": "A city.", "schema": {}});
+    let nested = json!({"type": "json_schema", "json_schema": {"description": "A city.", "schema": {}}});
+    let note = "\n\nAbout the format of the reply: A city.";
+    for (route, fields, first) in [
+        (CHAT, json!({"response_format": nested}), "Hi"),
+        ("/v1/responses", json!({"text": {"format": format}, "instructions": "Be brief."}), "Be brief."),
+    ] {
+        let (status, reply) = direct.post(route, merge(base(route), fields)).await;
+        assert!(status == 200 && !reply.contains("no effect"), "{reply}");
+        assert_eq!(direct.conversation().messages[0].content, format!("{first}{note}"));
+    }
+    let tool = json!({"name": "f", "description": "Adds.", "input_examples": [{"a": 1}]});
+    direct.post("/v1/messages", merge(base("/v1/messages"), json!({"tools": [tool]}))).await;
+    let expected = "Adds.\n\nExamples of its input: [{\"a\":1}]";
+    assert_eq!(direct.conversation().tools[0]["function"]["description"], expected);
 }

@@ -78,12 +78,18 @@ async fn images_of_users_and_tools_keep_their_places() {
     let file = test_png(50, 41, 0);
     let parts = json!([
         "a", {"type": "image_url", "image_url": BASE64_MIME.encode(&file)},
-        "b", {"type": "image", "mimeType": "image/png", "data": BASE64URL_NOPAD.encode(&file), "detail": "low"},
+        "b", {"type": "image", "mimeType": "image/png", "data": BASE64URL_NOPAD.encode(&file), "detail": "high"},
         {"type": "file", "file": {"file_data": format!("data:image/png;base64,{}", png(4))}},
     ]);
     let reply = direct.reply(CHAT, &body(CHAT, &[json!({"role": "user", "content": parts})])).await;
     assert_eq!(texts(&direct), ["a<50>b<50><4>"]);
-    assert_eq!(reply["coel"]["ignored"], json!(["messages[0].content[3].detail (no effect)"]));
+    assert_eq!(reply["coel"], Value::Null);
+
+    let low = json!({"role": "user", "content": [{"type": "image", "data": png(1), "detail": "low"}]});
+    let (status, refusal) = direct.post(CHAT, body(CHAT, std::slice::from_ref(&low))).await;
+    assert!(status == 400 && refusal.contains("messages[0].content[0].detail"), "{refusal}");
+    let reply = direct.reply(CHAT, &body(CHAT, &[low, json!({"role": "user", "content": "So?"})])).await;
+    assert_eq!(reply["coel"]["ignored"], json!(["messages[0].content[0].detail (no effect)"]));
 }
 
 #[tokio::test]

@@ -40,9 +40,10 @@ fn the_billing_line_never_reaches_the_model() {
 }
 
 #[test]
-fn server_tools_and_unknown_blocks_are_omitted_and_named() {
+fn server_tools_become_calls_and_results_and_unknown_blocks_are_named() {
     let search = json!({"type": "server_tool_use", "id": "s", "name": "web_search", "input": {}});
-    let found = json!({"type": "web_search_tool_result", "tool_use_id": "s", "content": []});
+    let pages = json!([{"url": "a:b", "encrypted_content": "AAAA"}]);
+    let found = json!({"type": "web_search_tool_result", "tool_use_id": "s", "content": pages});
     let call = json!({"type": "tool_use", "id": "c", "name": "read", "input": {}});
     let image = json!({"type": "image", "source": {"type": "base64", "data": "AAAA"}});
     let result = json!({"type": "tool_result", "tool_use_id": "c", "content": [image]});
@@ -50,7 +51,7 @@ fn server_tools_and_unknown_blocks_are_omitted_and_named() {
     let messages = [
         said("user", json!([text("Read"), notes])),
         said("system", json!([{"type": "tool_addition"}])),
-        said("assistant", json!([search, found, search, text("Found."), call])),
+        said("assistant", json!([search, found, text("Found."), call])),
         said("user", json!([result, {"type": "document", "source": {"type": "base64", "data": "AAAA"}}])),
     ];
     let (chat, ignored) =
@@ -58,16 +59,21 @@ fn server_tools_and_unknown_blocks_are_omitted_and_named() {
     let turns: Vec<_> = chat.messages.iter().map(|message| (message.role.as_str(), message.content.as_str())).collect();
     let expected = [
         ("user", "Read\n[document: Notes]\nBuy milk.\n"),
+        ("assistant", ""),
+        ("tool", r#"[{"url":"a:b"}]"#),
         ("assistant", "Found."),
         ("tool", "[image omitted]"),
         ("user", "[document omitted]\n"),
     ];
     assert_eq!((&turns[..], chat.tools.len()), (&expected[..], 1));
+    assert_eq!(
+        (chat.messages[1].calls[0].name.as_str(), chat.messages[2].call_id.as_deref()),
+        ("web_search", Some("s"))
+    );
     let expected = [
         "tools[1] (oracle_20990101)",
         "messages[1].content[0] (tool_addition)",
-        "messages[2].content[0] (server_tool_use)",
-        "messages[2].content[1] (web_search_tool_result)",
+        "messages[2].content[1].content (encrypted data omitted)",
         "messages[3].content[0].content[0] (image omitted)",
         "messages[3].content[1] (document omitted)",
     ];
@@ -102,7 +108,7 @@ fn final_assistant_messages_are_one_reply_to_continue() {
 
 #[test]
 fn a_request_may_have_hundreds_of_tools() {
-    let tools: Vec<_> = (0..500).map(|index| json!({"name": format!("tool{index}"), "defer_loading": true})).collect();
+    let tools: Vec<_> = (0..500).map(|index| json!({"name": format!("tool{index}")})).collect();
     assert_eq!(read(json!({"messages": [said("user", "Hi")], "tools": tools})).0.tools.len(), 500);
 }
 
@@ -152,4 +158,17 @@ fn a_history_adds_removes_and_restores_tools() {
     let offered: Value = chat.tools.iter().map(|tool| tool["function"].clone()).collect();
     let expected = json!([{"name": "a", "description": "New"}, {"name": "c"}, {"name": "d", "description": "New"}]);
     assert_eq!((offered, chat.messages.len(), ignored.len()), (expected, 1, 0));
+}
+
+#[test]
+fn a_deferred_tool_is_offered_once_something_refers_to_it() {
+    let offered = |search: Value, content: Value| {
+        let [a, b] = ["a", "b"].map(|name| json!({"name": name, "defer_loading": true}));
+        let (chat, _) = read(json!({"messages": [said("user", content)], "tools": [search, a, b]}));
+        chat.tools.iter().map(|tool| tool["function"]["name"].clone()).collect::<Value>()
+    };
+    let found = json!([{"type": "tool_result", "content": [{"type": "tool_reference", "tool_name": "b"}]}]);
+    assert_eq!(offered(json!({"name": "search"}), json!("Hi")), json!(["search"]));
+    assert_eq!(offered(json!({"name": "search"}), found), json!(["search", "b"]));
+    assert_eq!(offered(json!({"type": "tool_search_tool_bm25_20251119"}), json!("Hi")), json!(["a", "b"]));
 }

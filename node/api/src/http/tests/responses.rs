@@ -37,7 +37,7 @@ fn custom(name: &str, syntax: &str, definition: &str) -> Value {
 /// Tools with colliding names: three would be flattened to `notes__find`, and three have the plain name `find`.
 fn tools() -> Value {
     json!([
-        namespace("notes", &[function("find"), custom("edit", "regex", "^[a-z]+$")]),
+        namespace("notes", &[function("find"), json!({"type": "custom", "name": "edit"})]),
         namespace("notes__", &[function("find")]),
         namespace("mail", &[function("find"), function("send")]),
         namespace("functions", &[function("wait")]),
@@ -81,7 +81,7 @@ fn every_tool_gets_a_name_of_its_own() {
     let patch = &chat(&asked).tools[7]["function"]["parameters"];
     assert_eq!((&patch["required"], &patch["properties"]["input"]["type"]), (&json!(["input"]), &json!("string")));
     assert!(patch["properties"]["input"]["description"].as_str().unwrap().ends_with("\nstart: \"x\""));
-    assert_eq!(texts(asked.ignored), ["tools[0].tools[1].format (not enforced)", "tools[5].format (not enforced)"]);
+    assert_eq!(texts(asked.ignored), ["tools[5].format (not enforced)"]);
 
     let strict = namespace("a", &[merge(function("b"), json!({"strict": true}))]);
     let asked = read(json!({"tools": [strict, function("c")]})).unwrap();
@@ -118,39 +118,72 @@ fn tool_choice_selects_tools_of_every_kind() {
         assert_eq!(chosen(refused).unwrap_err(), "tool_choice");
     }
 
-    let (tools, ignored) = required(json!({"type": "custom", "name": "edit"})).unwrap();
-    assert_eq!((&tools[0].1["properties"]["input"]["pattern"], ignored.len()), (&json!("^(?:[a-z]+)$"), 0));
+    assert!(required(json!({"type": "custom", "name": "edit"})).unwrap().1.is_empty());
     assert_eq!(required(json!({"type": "custom", "name": "patch"})).unwrap().1, ["tools[5].format (not enforced)"]);
 }
 
 #[test]
-fn other_tools_and_their_items_are_left_out_and_named() {
+fn a_regular_expression_makes_a_custom_tool_strict() {
+    let asked = read(json!({"tools": [custom("edit", "regex", "^[a-z]+$")]})).unwrap();
+    let [tool] = strict_tools(chat(&asked))[..] else { panic!("{asked:?}") };
+    assert_eq!(tool["function"]["parameters"]["properties"]["input"]["pattern"], "^(?:[a-z]+)$");
+    assert!(asked.ignored.is_empty());
+}
+
+#[test]
+fn what_cannot_be_applied_is_refused() {
+    for (fields, param) in [
+        (json!({"input": [{"type": "compaction", "encrypted_content": "x"}]}), "input[0].encrypted_content"),
+        (json!({"include": ["message.output_text.logprobs"]}), "include"),
+        (json!({"top_logprobs": 1}), "top_logprobs"),
+        (json!({"reasoning": {"mode": "pro"}}), "reasoning.mode"),
+    ] {
+        assert_eq!(read(fields).unwrap_err().param.as_deref(), Some(param));
+    }
+    assert!(read(json!({"top_logprobs": 0, "reasoning": {"mode": "standard"}})).unwrap().ignored.is_empty());
+}
+
+#[test]
+fn other_tools_are_left_out_and_their_items_become_calls_and_results() {
     let tools = json!([{"type": "local_shell"}, namespace("a", &[json!({"type": "hologram"}), function("b")]), {"type": "tool_search"}]);
     let input = json!([
         {"role": "user", "content": "Hi"},
         {"type": "web_search_call", "id": "ws_1", "status": "completed"},
         {"type": "local_shell_call", "call_id": "c1", "action": {"type": "exec", "command": ["ls"]}},
         {"type": "function_call_output", "call_id": "c1", "output": "a.txt"},
-        {"type": "tool_search_output", "call_id": "c2", "tools": [function("found")]},
+        {"type": "tool_search_call", "id": "ts_1", "arguments": {"query": "f"}},
+        {"type": "tool_search_output", "status": "completed", "tools": [function("found")]},
+        {"type": "mcp_call", "id": "m1", "name": "add", "arguments": "{\"a\": 1}", "output": "2", "error": null},
+        {"type": "image_generation_call", "id": "i1", "status": "completed", "result": "AAAA"},
+        {"type": "mcp_list_tools", "tools": []},
         {"role": "developer", "content": [{"type": "input_text", "text": "Be brief."}]},
         {"type": "agent_message", "author": "a", "recipient": "b", "content": [{"type": "input_text", "text": "Done."}]},
     ]);
     let asked = read(json!({"tools": tools, "input": input})).unwrap();
     assert_eq!(names(&asked), ["a__b", "found"]);
-    assert_eq!(
-        chat(&asked).messages,
-        [Message::user("Hi"), Message::new("system", "Be brief."), Message::user("Done.")]
-    );
+    let steps = [
+        ("ws_1", "web_search", json!({}), r#"{"status":"completed"}"#),
+        ("c1", "local_shell", json!({"action": {"type": "exec", "command": ["ls"]}}), "a.txt"),
+        ("ts_1", "tool_search", json!({"query": "f"}), r#"{"tools":["found"]}"#),
+        ("m1", "add", json!({"a": 1}), "2"),
+        ("i1", "image_generation", json!({}), "[image omitted]"),
+    ];
+    let mut messages = vec![Message::user("Hi")];
+    for (id, name, arguments, result) in steps {
+        let calls = vec![ToolCall { id: id.into(), name: name.into(), arguments }];
+        messages.push(Message { calls, ..Message::new("assistant", "") });
+        messages.push(Message { call_id: Some(id.into()), ..Message::new("tool", result) });
+    }
+    messages.extend([Message::new("system", "Be brief."), Message::user("Done.")]);
+    assert_eq!(chat(&asked).messages, messages);
     let expected = [
         "tools[0] (local_shell)",
         "tools[1].tools[0] (hologram)",
         "tools[2] (tool_search)",
-        "input[1] (web_search_call)",
-        "input[2] (local_shell_call)",
-        "input[3] (function_call_output)",
-        "input[4] (tool_search_output)",
-        "input[6].author (no effect)",
-        "input[6].recipient (no effect)",
+        "input[8] (mcp_list_tools)",
+        "input[7].output[0] (image omitted)",
+        "input[10].author (no effect)",
+        "input[10].recipient (no effect)",
     ];
     assert_eq!(texts(asked.ignored), expected);
     assert_eq!(asked.repeated["tools"], json!([namespace("a", &[function("b")]), function("found")]));
