@@ -9,7 +9,7 @@ use coel_api::service::submitted::{RequestError, SubmittedRequest};
 use coel_api::service::tokenizing::Tokenizing;
 use coel_api::service::{
     AdapterInfo, AnswerStream, ModelDetails, ModelInfo, ModelState, NodeApi, Overview, Prompt, Pull, PullRefusal,
-    Readiness, Selected, Service, ServiceError,
+    Readiness, Selected, Service, ServiceError, ThinkingLevels,
 };
 use coel_base::memory::MemoryLedger;
 use coel_base::shell::shell_operand;
@@ -184,6 +184,12 @@ impl Service for NodeService {
             }
         }
         Some(details)
+    }
+
+    fn thinking_levels(&self, model: &str) -> Option<ThinkingLevels> {
+        let deployment = self.deployment(model)?;
+        let meta = deployment.requests.adapted(model).or_else(|| deployment.view.meta())?;
+        Some(ThinkingLevels::new(&meta.text))
     }
 
     fn prioritize(&self, model: &str) -> Option<Arc<dyn Any + Send + Sync>> {

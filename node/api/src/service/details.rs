@@ -7,9 +7,6 @@ use coel_weights::config::ModelSpec;
 use coel_weights::layout::tables::table_shards;
 use coel_weights::layout::trunk_tensors;
 use serde::Serialize;
-use serde_json::Value;
-
-use super::thinking_levels::ThinkingLevels;
 
 /// The fill-in-the-middle tokens (prefix, suffix, middle) of Qwen, of StarCoder and Granite, and of DeepSeek.
 const INFILL_MARKERS: [[&str; 3]; 3] = [
@@ -63,8 +60,6 @@ pub struct ModelDetails {
     pub chats: bool,
     /// Whether its chat template starts reasoning, or has a switch or a level for it.
     pub reasons: bool,
-    /// The reasoning settings that it tells apart, if it reasons.
-    pub thinking: Option<ThinkingLevels>,
     /// For fill-in-the-middle: the tokens before the prefix, the suffix and the middle.
     pub infill: Option<[&'static str; 3]>,
     /// Bytes of its weights as imported.
@@ -100,7 +95,6 @@ impl ModelDetails {
             max_tokens: text.defaults.max_tokens,
             chats: text.chat.is_present(),
             reasons,
-            thinking: reasons.then(|| ThinkingLevels::detect(|setting| prompt_for(text, setting))),
             infill: INFILL_MARKERS.into_iter().find(|markers| markers.iter().all(is_token)),
             ..Self::default()
         }
@@ -114,13 +108,8 @@ fn supports_reasoning(text: &TextModel) -> bool {
     on != off || on.is_some_and(|prompt| prompt.trim_end().ends_with("<think>"))
 }
 
-/// The trial prompt for a value of Ollama's `think`.
-fn prompt_for(text: &TextModel, think: &Value) -> Option<String> {
-    trial_prompt(text, think.as_bool().or(think.is_string().then_some(true)), think.as_str())
-}
-
 /// The prompt of a short chat with these reasoning settings.
-fn trial_prompt(text: &TextModel, is_on: Option<bool>, effort: Option<&str>) -> Option<String> {
+pub(super) fn trial_prompt(text: &TextModel, is_on: Option<bool>, effort: Option<&str>) -> Option<String> {
     let mut chat = Conversation::from(vec![Message::user("Hi")]);
     if let Some(is_on) = is_on {
         chat.variables.extend(["enable_thinking", "thinking"].map(|switch| (switch.to_owned(), is_on.into())));

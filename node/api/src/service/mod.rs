@@ -42,6 +42,7 @@ pub use pull::{Pull, PullProgress, PullRefusal};
 pub use route::{NodeApi, RouteStage, RouteUsage, api_url};
 use serde::{Deserialize, Serialize};
 pub(crate) use submitted::{RequestError, SubmittedRequest};
+pub use thinking_levels::ThinkingLevels;
 pub(crate) use tokenizing::Tokenizing;
 use tokio::sync::{mpsc, watch};
 
@@ -298,6 +299,9 @@ pub trait Service: Send + Sync + 'static {
 
     /// The details of the model with this id, once it is known here, whether or not it is loaded.
     fn model_details(&self, model: &str) -> Option<ModelDetails>;
+
+    /// The reasoning settings that the model with this id tells apart. It is too slow for chats and lists of models.
+    fn thinking_levels(&self, model: &str) -> Option<ThinkingLevels>;
 
     /// The kind of the model with this id. It is called for every request, so it must be cheap.
     fn model_kind(&self, model: &str) -> ModelKind;

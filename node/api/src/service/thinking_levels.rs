@@ -1,7 +1,10 @@
 //! The reasoning settings that make a difference to a model, found by comparing the prompts that they give.
 
+use coel_model::text::model::TextModel;
 use serde::Serialize;
 use serde_json::Value;
+
+use super::details::trial_prompt;
 
 /// The efforts in ascending order.
 const EFFORTS: [&str; 6] = ["minimal", "low", "medium", "high", "xhigh", "max"];
@@ -18,8 +21,13 @@ pub struct ThinkingLevels {
 }
 
 impl ThinkingLevels {
+    /// The levels of a model that reasons. This renders up to nine prompts.
+    pub fn new(text: &TextModel) -> Self {
+        Self::detect(|think| trial_prompt(text, think.as_bool().or(think.is_string().then_some(true)), think.as_str()))
+    }
+
     /// `render` returns the prompt for a switch, an effort or `null`, or `None` if the template refuses that setting.
-    pub(crate) fn detect(render: impl Fn(&Value) -> Option<String>) -> Self {
+    fn detect(render: impl Fn(&Value) -> Option<String>) -> Self {
         let mut levels: Vec<(Value, Option<String>)> =
             distinct_efforts(&render).into_iter().map(|(effort, prompt)| (effort.into(), Some(prompt))).collect();
         if levels.len() < 2 {
@@ -44,8 +52,12 @@ fn distinct_efforts(render: &impl Fn(&Value) -> Option<String>) -> Vec<(&'static
         let is_named = prompt.split(|c: char| !c.is_alphabetic()).any(|word| word.eq_ignore_ascii_case(effort));
         (!is_named, PREFERRED.iter().position(|preferred| preferred == effort))
     };
-    let alike = prompts.chunk_by(|(_, one), (_, other)| one == other);
-    alike.filter_map(|group| group.iter().min_by_key(rank).cloned()).collect()
+    // Equal prompts need not be adjacent: a template may give its default for every effort that it does not know.
+    let lends_name = |level: &&(&str, String)| {
+        let best = prompts.iter().filter(|(_, prompt)| *prompt == level.1).min_by_key(rank);
+        best.is_some_and(|(effort, _)| *effort == level.0)
+    };
+    prompts.iter().filter(lends_name).cloned().collect()
 }
 
 #[cfg(test)]
@@ -72,6 +84,10 @@ mod tests {
         assert_eq!(
             levels(["xhigh.", "off", "xhigh.", "Low", "Low", "", "xhigh.", "xhigh.", "xhigh."]),
             json!({"values": [false, "low", "medium", "xhigh"], "default": "xhigh"})
+        );
+        assert_eq!(
+            levels(["medium", "medium", "medium", "medium", "low", "medium", "high", "medium", "medium"]),
+            json!({"values": ["low", "medium", "high"], "default": "medium"})
         );
     }
 }

@@ -66,7 +66,10 @@ pub(super) fn show(app: &App, catalog: &Catalog, selected: Selected<'_>) -> Valu
         "capabilities": capabilities(app, selected, &details),
         "modified_at": modified_at(app, selected),
     });
-    if let Some(levels) = &details.thinking {
+    let levels_of = |id: &str| app.service.thinking_levels(id);
+    if details.reasons
+        && let Some(levels) = levels_of(&selected.pinned_id()).or_else(|| levels_of(&selected.model.id))
+    {
         shown["thinking"] = json!(levels);
     }
     shown

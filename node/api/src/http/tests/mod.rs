@@ -62,7 +62,7 @@ use super::{Auth, Options, Protection, Timeouts, error::ApiError, serve_with};
 use crate::service::{
     AdapterInfo, AnswerStream, EmbedInput, EmbedRequest, Embeddings, Event, GenerateRequest, ModelDetails, ModelInfo,
     ModelKind, ModelState, NodeApi, Overview, Prompt, Pull, PullRefusal, Readiness, RequestError, Service,
-    ServiceError, SubmitOptions, SubmittedRequest, Tokenizing, Usage,
+    ServiceError, SubmitOptions, SubmittedRequest, ThinkingLevels, Tokenizing, Usage,
 };
 
 const HANG: Duration = Duration::from_secs(60);
@@ -191,6 +191,10 @@ impl Service for Script {
 
     fn model_details(&self, _model: &str) -> Option<ModelDetails> {
         self.details.clone()
+    }
+
+    fn thinking_levels(&self, _model: &str) -> Option<ThinkingLevels> {
+        None
     }
 
     fn max_model_len(&self, model: &str) -> Option<usize> {
