@@ -8,12 +8,15 @@ use crate::{
     container,
     jpeg::{self, Jpeg},
     pixels::{Pixels, Size},
+    resize::Filter,
 };
 
 /// Most pixels accepted. It admits the photos of 64-megapixel cameras.
 pub const PIXELS_MAX: u64 = 1 << 26;
 /// Longest side accepted, which is JPEG's and GIF's own limit. It bounds row buffers and filter tables.
 const SIDE_MAX: u32 = 65_535;
+/// Longest side of a [reduced](Image::reduced) image, as in OpenAI's `detail: low`.
+const REDUCED_SIDE_MAX: usize = 512;
 /// The allowance for row buffers and filter tables, for each pixel of the width and of the height.
 const BYTES_PER_SIDE_PIXEL: u64 = 512;
 
@@ -41,7 +44,9 @@ pub struct Image {
     hash: [u8; 32],
     format: ImageFormat,
     orientation: Orientation,
+    /// Upright, before any reduction.
     size: Size,
+    is_reduced: bool,
     decode_bytes: u64,
     bytes: Arc<Vec<u8>>,
 }
@@ -72,22 +77,37 @@ impl Image {
             let buffer_bytes = decoder_buffer_bytes(&bytes, format, pixels)?.max(rgb_bytes);
             let side_bytes = BYTES_PER_SIDE_PIXEL * u64::from(width + height);
             let decode_bytes = sample_bytes.max(rgb_bytes) + buffer_bytes + side_bytes + metadata_bytes_max(&bytes);
-            Ok(Self { hash: blake3::hash(&bytes).into(), format, orientation, size, decode_bytes, bytes: bytes.into() })
+            let hash = blake3::hash(&bytes).into();
+            Ok(Self { hash, format, orientation, size, is_reduced: false, decode_bytes, bytes: bytes.into() })
         })
+    }
+
+    /// This image scaled down to fit 512 x 512 pixels, unless it fits already. The file stays as it is.
+    #[must_use]
+    pub fn reduced(self) -> Self {
+        if self.size().longest_side() <= REDUCED_SIDE_MAX {
+            return self;
+        }
+        Self { hash: blake3::keyed_hash(&self.hash, b"reduced").into(), is_reduced: true, ..self }
+    }
+
+    /// Whether it is smaller than the image in its [file](Self::bytes).
+    pub fn is_reduced(&self) -> bool {
+        self.is_reduced
     }
 
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// BLAKE3 of the file.
+    /// Identifies the pixels: BLAKE3 of the file, hashed again if the image is reduced.
     pub fn hash(&self) -> [u8; 32] {
         self.hash
     }
 
-    /// The size after EXIF rotation.
+    /// The size after EXIF rotation and reduction.
     pub fn size(&self) -> Size {
-        self.size
+        if self.is_reduced { self.size.with_longest_side(REDUCED_SIDE_MAX) } else { self.size }
     }
 
     pub fn media_type(&self) -> &'static str {
@@ -101,7 +121,8 @@ impl Image {
 
     /// The upright pixels on a white background. An animation gives its first frame.
     pub fn decode(&self) -> Result<Pixels, ImageError> {
-        self.samples().map(|(samples, color)| Pixels::from_samples(samples, color, self.orientation, self.size))
+        let (samples, color) = self.samples()?;
+        Ok(Pixels::from_samples(samples, color, self.orientation, self.size).resized(self.size(), Filter::Bicubic))
     }
 
     pub(crate) fn samples(&self) -> Result<(Vec<u8>, ColorType), ImageError> {

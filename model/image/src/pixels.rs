@@ -14,6 +14,17 @@ impl Size {
         self.width * self.height
     }
 
+    pub(crate) fn longest_side(self) -> usize {
+        self.width.max(self.height)
+    }
+
+    /// The nearest nonempty size of the same proportions whose longest side is `side`.
+    pub(crate) fn with_longest_side(self, side: usize) -> Self {
+        let longest = self.longest_side();
+        let scaled = |length: usize| ((length * side + longest / 2) / longest).max(1);
+        Self { width: scaled(self.width), height: scaled(self.height) }
+    }
+
     /// The displayed size of a stored image, or the reverse.
     pub(crate) fn oriented(self, orientation: Orientation) -> Self {
         if swaps_axes(orientation) { Self { width: self.height, height: self.width } } else { self }

@@ -10,7 +10,7 @@ use std::{
 
 use self::allocator::thread_peak;
 use crate::{
-    file::{Image, ImageError},
+    file::{Image, ImageError, test_png},
     pixels::{Pixels, Size},
     resize::Filter,
 };
@@ -139,6 +139,19 @@ fn jpeg_files_that_the_decoder_would_misread_are_refused() {
     let luma_scan = patched("rotated.jpg", b"\xFF\xDA", 2, &[0, 8, 1, 1, 0, 0, 63, 0]);
     for file in [finer_chroma, luma_scan] {
         assert!(Image::new(file).unwrap_err().to_string().contains("subsampling"));
+    }
+}
+
+#[test]
+fn a_reduced_image_fits_512_pixels_and_has_its_own_hash() {
+    let image = |width, height| Image::new(test_png(width, height, 0)).unwrap();
+    assert_eq!(image(512, 3).reduced(), image(512, 3));
+    for (full, [width, height]) in [(image(1024, 31), [512, 16]), (image(1, 2000), [1, 512])] {
+        let (reduced, size) = (full.clone().reduced(), Size { width, height });
+        assert_eq!(reduced.size(), size);
+        assert_eq!(reduced.decode().unwrap(), full.decode().unwrap().resized(size, Filter::Bicubic));
+        assert_ne!(reduced.hash(), full.hash());
+        assert_eq!(reduced.clone().reduced(), reduced);
     }
 }
 

@@ -11,7 +11,7 @@ const VERDICTS_MAX: usize = 4096;
 
 type Verdict = Result<(), ImageError>;
 
-/// By the file's hash, the newest first. A verdict depends only on the file, so all models share it.
+/// By the image's hash, the newest first. A verdict depends only on the file, so all models share it.
 static VERDICTS: Mutex<VecDeque<([u8; 32], Verdict)>> = Mutex::new(VecDeque::new());
 
 impl Image {

@@ -17,7 +17,7 @@ use serde_json::Value;
 use super::body::too_large;
 use super::error::ApiError;
 use super::fields::{Fields, shorten};
-use super::ignored::{Entry, Ignored};
+use super::ignored::{Entry, Ignored, is_unset};
 
 /// The text that replaces an image that the model does not get.
 pub(super) const PLACEHOLDER: &str = "[image omitted]";
@@ -31,6 +31,8 @@ const FILE_SOURCES: [&str; 2] = ["/file/file_data", "/file_data"];
 /// The fields of a part that hold or describe the image. Its format is detected from the data.
 const PART_FIELDS: [&str; 10] =
     ["type", "image_url", "source", "data", "image", "url", "file", "file_data", "mimeType", "detail"];
+/// The values of `detail` that ask for the highest resolution that the model takes.
+const FULL_DETAILS: [&str; 3] = ["auto", "high", "original"];
 
 const REMEDY: &str = "send the file itself in Base64, as in data:image/png;base64,DATA";
 
@@ -99,7 +101,7 @@ impl Images {
     /// The text that stands for a content part. `None` unless it is an image and the model takes images.
     ///
     /// # Errors
-    /// As for [`Self::read`], and 400 for a lowered `detail` in the user's newest message.
+    /// As for [`Self::read`].
     pub fn read_part(
         &mut self,
         part: &Value,
@@ -111,24 +113,16 @@ impl Images {
             return Ok(None);
         }
         ignored.unread(part.as_object(), path, &PART_FIELDS);
+        let mut is_low = false;
         for (name, detail) in [("detail", &part["detail"]), ("image_url.detail", &part["image_url"]["detail"])] {
-            // The model always gets an image at the highest resolution that it takes.
-            if matches!(detail.as_str(), None | Some("" | "auto" | "high" | "original")) {
-                continue;
+            if detail == "low" {
+                is_low = true;
+            } else if !is_unset(detail) && !detail.as_str().is_some_and(|detail| FULL_DETAILS.contains(&detail)) {
+                ignored.no_effect(&format!("{path}.{name}"));
             }
-            let field = format!("{path}.{name}");
-            if self.is_required(path, is_from_tool) {
-                let message = format!("`{field}` cannot lower the resolution: leave it out, and send a smaller image");
-                return Err(ApiError::unsupported(field, message));
-            }
-            ignored.no_effect(&field);
         }
-        self.read(source(part), path, is_from_tool).map(Some)
-    }
-
-    /// Whether the image at `path` is in the user's newest message, where a refusal does not fail later requests.
-    fn is_required(&self, path: &str, is_from_tool: bool) -> bool {
-        !is_from_tool && path.starts_with(&self.newest)
+        let image = decode(source(part)).map(|image| if is_low { image.reduced() } else { image });
+        self.add(image, path, is_from_tool).map(Some)
     }
 
     /// The text that stands for the image in `source`, which is Base64 or a data URL.
@@ -137,17 +131,21 @@ impl Images {
     /// 400 past [`RECEIVED_MAX`]. For the user's newest message, 400 past [`IMAGES_MAX`] or for an unreadable image,
     /// and 413 for an image that did not fit in the body.
     pub fn read(&mut self, source: &str, path: &str, is_from_tool: bool) -> Result<String, ApiError> {
+        self.add(decode(source), path, is_from_tool)
+    }
+
+    fn add(&mut self, image: Result<Image, Unreadable>, path: &str, is_from_tool: bool) -> Result<String, ApiError> {
         let received = self.origins.len() + self.omitted.len();
         if received == RECEIVED_MAX {
             let message = format!("a request may have at most {RECEIVED_MAX} images: leave out the oldest ones");
             return Err(ApiError::field(path, message).code("context_length_exceeded"));
         }
-        let is_required = self.is_required(path, is_from_tool);
+        let is_required = !is_from_tool && path.starts_with(&self.newest);
         if is_required && self.origins.iter().filter(|origin| origin.is_required).count() == IMAGES_MAX {
             let message = format!("`{path}`: a message may have at most {IMAGES_MAX} images: send fewer at a time");
             return Err(ApiError::field(path, message).code("invalid_value"));
         }
-        match decode(source) {
+        match image {
             Ok(image) => {
                 self.origins.push(Origin { path: path.to_owned(), is_required });
                 Ok(self.files.add(image))

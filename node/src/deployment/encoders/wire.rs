@@ -36,6 +36,8 @@ enum Kind {
     Encode(u16),
     /// A node of an earlier release closes the stream instead of replying.
     Drain,
+    /// `Encode` for a [reduced](Image::reduced) image. A node of an earlier release closes the stream here too.
+    EncodeReduced(u16),
 }
 
 fn encoded(value: &impl Serialize) -> Vec<u8> {
@@ -50,7 +52,9 @@ impl Call {
             Job::Drain => (Kind::Drain, Vec::new()),
             Job::Embed { lane, inputs } => (Kind::Embed(*lane), encoded(inputs)),
             Job::Encode { image, tokens_max } => {
-                (Kind::Encode(u16::try_from(*tokens_max).unwrap_or(u16::MAX)), image.bytes().to_vec())
+                let tokens = u16::try_from(*tokens_max).unwrap_or(u16::MAX);
+                let kind = if image.is_reduced() { Kind::EncodeReduced(tokens) } else { Kind::Encode(tokens) };
+                (kind, image.bytes().to_vec())
             }
         };
         Frame::new(encoded(&(self.model, self.version, self.displaces, kind)), payload)
@@ -64,6 +68,9 @@ impl Call {
             Kind::Drain => Job::Drain,
             Kind::Embed(lane) => Job::Embed { lane, inputs: cbor::from_slice(&payload, INPUTS_BYTES_MAX).ok()? },
             Kind::Encode(tokens) => Job::Encode { image: Image::new(payload.into()).ok()?, tokens_max: tokens.into() },
+            Kind::EncodeReduced(tokens) => {
+                Job::Encode { image: Image::new(payload.into()).ok()?.reduced(), tokens_max: tokens.into() }
+            }
         };
         Some(Self { model, version, displaces, job: Arc::new(job) })
     }
@@ -115,7 +122,9 @@ mod tests {
 
     #[test]
     fn calls_and_replies_round_trip_and_a_reply_of_the_wrong_length_is_a_fault() {
-        for call in samples() {
+        let image = Image::new(test_png(600, 2, 0)).unwrap().reduced();
+        let reduced = Call { job: Arc::new(Job::Encode { image, tokens_max: 64 }), ..samples()[0].clone() };
+        for call in samples().into_iter().chain([reduced]) {
             assert_eq!(Call::from_frame(call.to_frame()), Some(call));
         }
         for reply in [Ok(vec![1e-40, -2.5]), Err(Fault::Memory { needed_bytes: 2, room_bytes: 1, unplanned_bytes: 3 })]

@@ -84,11 +84,26 @@ async fn images_of_users_and_tools_keep_their_places() {
     let reply = direct.reply(CHAT, &body(CHAT, &[json!({"role": "user", "content": parts})])).await;
     assert_eq!(texts(&direct), ["a<50>b<50><4>"]);
     assert_eq!(reply["coel"], Value::Null);
+}
 
-    let low = json!({"role": "user", "content": [{"type": "image", "data": png(1), "detail": "low"}]});
-    let (status, refusal) = direct.post(CHAT, body(CHAT, std::slice::from_ref(&low))).await;
-    assert!(status == 400 && refusal.contains("messages[0].content[0].detail"), "{refusal}");
-    let reply = direct.reply(CHAT, &body(CHAT, &[low, json!({"role": "user", "content": "So?"})])).await;
+#[tokio::test]
+async fn low_detail_scales_an_image_down_in_every_turn() {
+    let direct = Direct::new(vision(None));
+    let url = format!("data:image/png;base64,{}", png(600));
+    for route in [CHAT, RESPONSES] {
+        let messages = ["low", "high", "low"].map(|detail| {
+            let image = match route {
+                CHAT => json!({"type": "image_url", "image_url": {"url": url, "detail": detail}}),
+                _ => json!({"type": "input_image", "image_url": url, "detail": detail}),
+            };
+            json!({"role": "user", "content": [image]})
+        });
+        let reply = direct.reply(route, &body(route, &messages)).await;
+        assert_eq!(texts(&direct), ["<512>", "<600>", "<512>"]);
+        assert_eq!(reply["coel"]["ignored"], Value::Null);
+    }
+    let unknown = json!({"role": "user", "content": [{"type": "image", "data": png(1), "detail": "fine"}]});
+    let reply = direct.reply(CHAT, &body(CHAT, &[unknown])).await;
     assert_eq!(reply["coel"]["ignored"], json!(["messages[0].content[0].detail (no effect)"]));
 }
 
