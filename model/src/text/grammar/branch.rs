@@ -78,6 +78,24 @@ impl Branch {
         }
     }
 
+    /// The gate, if the reply ends with a marker that it may only be mentioning. The reasoning has its own branch for
+    /// that.
+    fn undecided_gate(&self) -> Option<&Gate> {
+        let (gate, _) = self.passed.as_ref()?;
+        (self.kind != Kind::CallsInReasoning && gate.is_undecided()).then_some(gate)
+    }
+
+    /// Frees the reply again if `token` shows that the marker before it begins no call.
+    fn leave_mention(&mut self, token: u32) {
+        let is_mention = self.undecided_gate().is_some_and(|gate| gate.is_prose(token))
+            && !self.matcher.compute_mask().is_ok_and(|mask| Allowed(mask).contains(token as usize));
+        if let Some((mut gate, start)) = self.passed.take_if(|_| is_mention) {
+            gate.reset();
+            self.gate = Some(gate);
+            self.matcher = start;
+        }
+    }
+
     /// Whether the reply is in free text, where any token may come next.
     pub fn allows_all(&self) -> bool {
         !self.is_waiting && self.gate.as_ref().is_some_and(Gate::allows_all)
@@ -148,7 +166,11 @@ impl Branch {
             gate.allowed(&self.matcher)
         } else {
             let mask = self.matcher.compute_mask_or_eos();
-            Allowed(mask.map_err(|error| GrammarError::from_llguidance(&error.to_string()))?)
+            let mut mask = mask.map_err(|error| GrammarError::from_llguidance(&error.to_string()))?;
+            if let Some(gate) = self.undecided_gate() {
+                mask.or(&gate.prose().0);
+            }
+            Allowed(mask)
         };
         let barred = self.barred();
         if barred.is_empty() {
@@ -215,6 +237,7 @@ impl Branch {
             self.is_waiting = self.is_reasoning();
             return Ok(());
         }
+        self.leave_mention(token);
         let tokens = match &mut self.gate {
             Some(gate) if matches!(self.reasoning, Reasoning::Open(_)) => {
                 gate.restart();

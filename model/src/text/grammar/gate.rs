@@ -3,6 +3,9 @@
 //!
 //! The gate works on bytes, since an opening may span several tokens and the last of them may extend past it. An
 //! opening that the grammar does not accept cannot be completed.
+//!
+//! The parser reads a marker that is no control token as text, unless a call follows it. So the token after such a
+//! marker may free the reply again, too.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -41,6 +44,8 @@ struct Openings {
     completing: Vec<u32>,
     /// The texts that name a tool that is not strict.
     exits: Vec<String>,
+    /// Whether a call has its tool's name right after the marker, as in GLM's format.
+    has_bare_names: bool,
     tokens: Arc<Tokens>,
 }
 
@@ -59,7 +64,8 @@ impl Gate {
         let may_complete = |token: &u32| tokens.bytes(*token).iter().any(|byte| is_last[usize::from(*byte)]);
         let completing = (0..tokens.trie().vocab_size() as u32).filter(may_complete).collect();
         let pending = if format == CallFormat::Harmony { tokens.spell(&HARMONY_ROLE) } else { START.to_vec() };
-        let openings = Openings { spellings, completing, exits, tokens };
+        let has_bare_names = matches!(format, CallFormat::Keyed { .. });
+        let openings = Openings { spellings, completing, exits, has_bare_names, tokens };
         Self { usual: Arc::new(openings.mask(&[], calls)), openings: Arc::new(openings), pending, consumed: Vec::new() }
     }
 
@@ -74,12 +80,34 @@ impl Gate {
         for &byte in bytes.filter(|byte| **byte != TokTrie::SPECIAL_TOKEN_MARKER) {
             self.consumed.push(byte);
             if self.openings.exits.iter().any(|exit| self.consumed.ends_with(exit.as_bytes())) {
-                self.consumed.clear();
-                self.pending.clear();
+                self.reset();
                 return true;
             }
         }
         false
+    }
+
+    /// Returns to free text.
+    pub fn reset(&mut self) {
+        self.consumed.clear();
+        self.pending.clear();
+    }
+
+    /// Whether the grammar has consumed only a marker, which may still turn out to be a mention in prose.
+    pub fn is_undecided(&self) -> bool {
+        is_text_marker(self.consumed.trim_ascii_end())
+    }
+
+    /// Whether `token` makes the marker before it a mention.
+    pub fn is_prose(&self, token: u32) -> bool {
+        self.openings.is_prose(self.openings.tokens.text(token))
+    }
+
+    /// The tokens that [are prose](Self::is_prose).
+    pub fn prose(&self) -> Allowed {
+        let mut allowed = Allowed::clone(&self.usual);
+        (0..allowed.vocab()).filter(|token| !self.is_prose(*token as u32)).for_each(|token| allowed.set(token, false));
+        allowed
     }
 
     /// Whether the answer has nothing but white space so far.
@@ -116,13 +144,23 @@ impl Openings {
         next.is_some_and(|(opening, _)| opening.starts_with(text))
     }
 
+    /// Whether `text` cannot begin a call after a marker. Line breaks do not decide that yet.
+    fn is_prose(&self, text: &[u8]) -> bool {
+        match text.trim_ascii_start() {
+            [] => b" ".starts_with(text),
+            [b'{' | b'[', ..] | [b'<'] | [b'<', b'a'..=b'z', ..] => false,
+            _ => !(self.has_bare_names && (text[0].is_ascii_alphanumeric() || text[0] == b'_')),
+        }
+    }
+
     /// The tokens of `text` from its first opening on, as the grammar spells it. `None` if it has no opening.
     fn begun_call(&self, text: &[u8]) -> Option<Vec<u32>> {
         (0..text.len()).map(|start| &text[start..]).find_map(|end| {
             let mut before = self.spellings.range::<[u8], _>((Bound::Unbounded, Bound::Included(end)));
             let (opening, spelling) = before.next_back()?;
             let rest = end.strip_prefix(opening.as_slice())?;
-            Some(self.tokens.trie().greedy_tokenize(&[spelling.as_slice(), rest].concat()))
+            let is_mention = is_text_marker(opening) && !rest.trim_ascii().is_empty() && self.is_prose(rest);
+            (!is_mention).then(|| self.tokens.trie().greedy_tokenize(&[spelling.as_slice(), rest].concat()))
         })
     }
 
@@ -136,6 +174,11 @@ impl Openings {
         }
         allowed
     }
+}
+
+/// Whether `text` is a marker that the parser finds in the text of a reply, where prose may have it too.
+fn is_text_marker(text: &[u8]) -> bool {
+    LIST_MARKERS.iter().chain([&WRAPPER.0]).any(|marker| marker.as_bytes() == text)
 }
 
 /// The JSON of a call up to its arguments, which are under `key`.
@@ -156,9 +199,19 @@ fn spellings(strict: &[String], format: CallFormat, tokens: &Tokens) -> BTreeMap
     match format {
         CallFormat::DeepSeek { .. } => add_block(deepseek::OPEN_CALLS, deepseek::OPEN_CALL),
         CallFormat::Kimi => add_block(kimi::OPEN_CALLS, kimi::OPEN_CALL),
-        CallFormat::Hermes | CallFormat::Keyed { .. } => {}
-        CallFormat::List(marker) => LIST_MARKERS.into_iter().for_each(|opening| add(&[opening], &[marker])),
-        CallFormat::Tagged => add(&["<function="], &[WRAPPER.0, "\n<function="]),
+        CallFormat::Hermes | CallFormat::Keyed { .. } => add(&[WRAPPER.0], &[WRAPPER.0]),
+        CallFormat::List(marker) => {
+            LIST_MARKERS.into_iter().for_each(|opening| add(&[opening], &[marker]));
+            add(&[WRAPPER.0], &[WRAPPER.0]);
+        }
+        CallFormat::Tagged => {
+            add(&[WRAPPER.0], &[WRAPPER.0]);
+            // Without its marker, the tag may be a mention until its line ends.
+            for name in strict {
+                let tag = format!("<function={name}>\n");
+                add(&[tag.as_str()], &[WRAPPER.0, "\n", tag.as_str()]);
+            }
+        }
         CallFormat::Gemma => add(&[gemma::OPEN_CALL], &[gemma::OPEN_CALL]),
         CallFormat::MiniMax => {
             add(&[minimax::OPEN_CALLS], &[minimax::OPEN_CALLS]);
@@ -175,8 +228,6 @@ fn spellings(strict: &[String], format: CallFormat, tokens: &Tokens) -> BTreeMap
             }
         }
     }
-    // The parser reads this marker in every format.
-    add(&[WRAPPER.0], &[WRAPPER.0]);
     // An answer that begins with the JSON of a call needs no marker.
     for name in strict {
         let (brackets, usual): (&[&str], _) = match format {

@@ -99,6 +99,27 @@ fn a_reply_is_free_until_it_begins_a_strict_call() {
 }
 
 #[test]
+fn a_marker_that_the_parser_reads_as_text_forces_no_call() {
+    for Family { model, format, reasoning, before_text, weather, .. } in families() {
+        let prompt = Prompt::new(model, None);
+        let constraint = prompt.with_strict("weather");
+        for prose in ["Use `<tool_call>` there.", "A <tool_call> tag is needed.", "Use `<function=weather>` there."] {
+            let reply = format!("{reasoning}{before_text}{prose}");
+            assert!(prompt.admits(&constraint, &reply), "{format:?}: {prose}");
+            assert_eq!(prompt.parts(&reply, &[], true).as_array().unwrap().last(), Some(&json!(["text", prose])));
+            let then_call = format!("{reasoning}{prose}{weather}");
+            assert!(prompt.admits(&constraint, &then_call), "{format:?}: {prose}");
+            assert!(!prompt.admits(&constraint, &then_call.replace("city", "town")), "{format:?}: {prose}");
+        }
+    }
+    let prompt = plain_model("<|tool_call|>[{{ f | tojson }}]");
+    let constraint = prompt.with_strict("code");
+    for prose in ["Use `[TOOL_CALLS]`.", "The <|tool_call|> marker.", "It is <tool_call>"] {
+        assert!(prompt.admits(&constraint, prose), "{prose}");
+    }
+}
+
+#[test]
 fn a_call_of_another_tool_is_free_up_to_the_next_call() {
     for Family { model, format, reasoning, weather, and_now, .. } in families() {
         let prompt = Prompt::new(model, None);
