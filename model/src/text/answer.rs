@@ -237,6 +237,8 @@ pub struct AnswerParser {
     has_form: bool,
     /// Whether the text is a part of the reasoning, where a call counts only if no text follows it.
     is_draft: bool,
+    /// The calls that `held` consists of so far, in reasoning that is still open.
+    draft: Option<Box<thoughts::Draft>>,
 }
 
 #[derive(Debug, Clone)]
@@ -286,6 +288,7 @@ impl AnswerParser {
             released: Default::default(),
             has_form: false,
             is_draft: false,
+            draft: None,
         }
     }
 
