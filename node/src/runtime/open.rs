@@ -269,10 +269,7 @@ async fn open_existing(
     let has_left = is_former_member && state.removal_of(node).is_none();
     if has_left && !is_voter {
         // The node left the mesh and stopped before it had deleted its log, or the record of its removal has expired.
-        log.shutdown().await;
-        mark_as_left(data);
-        let kept = Log::set_aside(data).await?;
-        info!(kept = %kept.display(), "this node is no longer a member; its former log is kept");
+        retire(log, data).await?;
         return Err(RunError::NoMesh(data.to_owned()));
     }
     if !is_listed {
@@ -280,6 +277,15 @@ async fn open_existing(
         bootstrap::admit(gossip, &bootstrap::read(data));
     }
     Ok(log)
+}
+
+/// Closes the log of a former member, and keeps it under another name.
+async fn retire(log: Log, data: &Path) -> Result<(), RunError> {
+    log.shutdown().await;
+    mark_as_left(data);
+    let kept = Log::set_aside(data).await?;
+    info!(kept = %kept.display(), "this node is no longer a member; its former log is kept");
+    Ok(())
 }
 
 fn write_joining(data: &Path, note: Readmitted) -> std::io::Result<()> {
@@ -293,7 +299,32 @@ fn joining_path(data: &Path) -> PathBuf {
 
 #[cfg(test)]
 mod tests {
+    use coel_store::{Transport, Unreachable};
+    use futures::FutureExt;
+    use futures::future::BoxFuture;
+
     use super::*;
+    use crate::runtime::has_left;
+
+    struct Nobody;
+
+    impl Transport for Nobody {
+        fn call(&self, _: Peer, _: NodeId, _: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
+            std::future::ready(Err(Unreachable("nobody is there".into()))).boxed()
+        }
+    }
+
+    #[tokio::test]
+    async fn the_log_of_a_former_member_is_set_aside_intact() {
+        let folder = tempfile::tempdir().unwrap();
+        let data = folder.path();
+        let log = Log::create(data, MemberInfo::default(), Arc::new(Nobody), Timing::default()).await.unwrap();
+        let (node, mesh) = (log.node_id(), log.mesh_id());
+        retire(log, data).await.unwrap();
+        assert!(has_left(data) && !Log::exists(data));
+        std::fs::rename(data.join(format!("log-of-{mesh}")), data.join("log")).unwrap();
+        assert_eq!(Log::membership(data).await.unwrap(), (node, mesh));
+    }
 
     #[tokio::test]
     async fn a_start_waits_for_the_previous_nodes_blob_store() {
