@@ -119,7 +119,7 @@ impl TextModel {
         let sampling = preferences(&settings);
         let defaults = Defaults::new(&settings, sampling);
         for setting in &defaults.unapplied {
-            tracing::warn!("{setting}, and ignores it");
+            tracing::warn!("{setting}");
         }
         let eos_ids = spec.eos_token_id().iter().copied().chain(token_ids(&settings["eos_token_id"]));
         let tokenizer =

@@ -10,6 +10,7 @@ use coel_store::ModelDetails;
 use coel_weights::checkpoint::Checkpoint;
 use coel_weights::config::ModelSpec;
 use coel_weights::model_files::{MODELFILE, is_extra};
+use serde_json::Value;
 use tracing::warn;
 
 use super::ImportError;
@@ -78,21 +79,44 @@ pub(super) fn keeping_user_template(imported: &ExtraFiles, logged: &ExtraFiles) 
     imported.iter().chain(template).map(|(name, text)| (name.clone(), text.clone())).collect()
 }
 
-/// Loads the tokenizer and renders a trial chat. A broken template or an unapplied setting is an error only for a new
-/// local folder, where the user can fix it. A model from another source can be given a template once it is registered.
+/// Loads the tokenizer and renders a trial chat. A broken template is an error only for a new local folder, where the
+/// user can fix it. A model from another source can be given a template once it is registered.
 pub(super) fn load_text(spec: &ModelSpec, files: &Files, is_new_folder: bool) -> Result<TextModel, ImportError> {
     let text = TextModel::load(spec, files)?;
-    if is_new_folder {
-        let file = "generation_config.json";
-        check_settings(&text, if files.contains_key(file) { file } else { "config.json" })?;
-    }
     match text.chat.trial_render() {
         Err(error) if is_new_folder => Err(ImportError::Template(error)),
         _ => Ok(text),
     }
 }
 
-/// Refuses a model with a setting that coel cannot apply. The user can remove that from `file`.
-pub(super) fn check_settings(text: &TextModel, file: &'static str) -> Result<(), ImportError> {
-    text.defaults.unapplied.first().map_or(Ok(()), |first| Err(ImportError::Unapplied { setting: first.clone(), file }))
+/// Refuses a model with a setting that coel cannot apply.
+pub(super) fn check_settings(spec: &ModelSpec, text: &TextModel, files: &Files) -> Result<(), ImportError> {
+    let Some(setting) = text.defaults.unapplied.first() else { return Ok(()) };
+    Err(ImportError::Unapplied { setting: setting.clone(), file: file_of(setting.key, files, spec.is_gguf()) })
+}
+
+/// The file from which the user can remove the setting `key`.
+fn file_of(key: &str, files: &Files, is_gguf: bool) -> &'static str {
+    const GENERATION: &str = "generation_config.json";
+    let modelfile = files.get(MODELFILE).and_then(|json| serde_json::from_slice::<Value>(json).ok());
+    match modelfile {
+        Some(settings) if settings.get(key).is_some() => "the Modelfile",
+        _ if is_gguf => "the GGUF file's metadata",
+        _ if files.contains_key(GENERATION) => GENERATION,
+        _ => "config.json",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_names_the_file_that_has_the_setting() {
+        let files = |name: &str| Files::from([(name.to_owned(), br#"{"mirostat": 2}"#.to_vec())]);
+        assert_eq!(file_of("mirostat", &files(MODELFILE), true), "the Modelfile");
+        assert_eq!(file_of("xtc_probability", &files(MODELFILE), true), "the GGUF file's metadata");
+        assert_eq!(file_of("mirostat", &files("generation_config.json"), false), "generation_config.json");
+        assert_eq!(file_of("mirostat", &files("config.json"), false), "config.json");
+    }
 }

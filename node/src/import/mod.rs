@@ -262,8 +262,9 @@ fn cut(
     }
     // Report tokenizer and name errors before the weights are read.
     let text = load_text(checkpoint.spec(), &files, candidates.is_empty() && !checkpoint.is_gguf())?;
-    if files.contains_key(MODELFILE) {
-        check_settings(&text, "the Modelfile")?;
+    // A Modelfile may be new although its weights are registered.
+    if candidates.is_empty() || files.contains_key(MODELFILE) {
+        check_settings(checkpoint.spec(), &text, &files)?;
     }
     context.check_name(importer, &candidates)?;
     let mut ahead = Ahead::default();

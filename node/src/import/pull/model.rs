@@ -22,7 +22,7 @@ use crate::catalog::cloud::checkpoint::{CloudCheckpoint, WeightFile, unchecked_n
 use crate::catalog::inventory::succession::own_source;
 use crate::catalog::progress::Phase;
 use crate::import::admission::{ImportContext, KnownModel};
-use crate::import::files::{self, Files, load_text, read_files};
+use crate::import::files::{self, Files, check_settings, load_text, read_files};
 use crate::import::identity::{Relation, Tower};
 use crate::import::registration::{Hashed, amend, describe, present, register};
 use crate::import::turn::Turn;
@@ -175,6 +175,10 @@ impl Pull<'_> {
             if model.has_files(&self.files) && is_like(checkpoint, &model.meta.manifest).await? {
                 alike.push(model.clone());
             }
+        }
+        if alike.is_empty() {
+            let checked = check_settings(checkpoint.headers().spec(), &text, &self.files);
+            checked.map_err(|error| ImportError::at(location, error))?;
         }
         self.admit(location, &alike).await?;
         checkpoint.check_ngram_hash().await?;
