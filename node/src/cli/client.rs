@@ -111,8 +111,7 @@ pub async fn import(
     wait: bool,
 ) -> Result<(), Failure> {
     let resolve = |model: &Path| match paths::in_ollama(model)? {
-        Some(found) if rungs.is_empty() => paths::for_node(&found.manifest),
-        Some(found) => paths::checkpoint_for_node(&found.file),
+        Some(found) => paths::for_node(&found.manifest),
         None => paths::checkpoint_for_node(model),
     };
     // A model from Ollama's store keeps its name there by default.

@@ -88,6 +88,8 @@ pub(super) struct ImportContext {
     pub local_rungs: Vec<(Rung, PathBuf)>,
     /// Set if the checkpoint was named as a model in Ollama's store.
     pub ollama: Option<OllamaModel>,
+    /// The first rung of a ladder that was named as such a model. Only its Modelfile is used.
+    pub ollama_rung: Option<OllamaModel>,
     /// The checkpoint's location, and the registered model from that location that it would replace.
     pub provenance: Provenance,
     pub origin: Origin,
@@ -154,8 +156,14 @@ impl ImportContext {
             with_other_rungs: BTreeSet::new(),
             local_rungs: Vec::new(),
             ollama: None,
+            ollama_rung: None,
             provenance: Provenance::default(),
         }
+    }
+
+    /// The model in Ollama's store whose Modelfile applies.
+    pub fn modelfile_source(&self) -> Option<&OllamaModel> {
+        self.ollama.as_ref().or(self.ollama_rung.as_ref())
     }
 
     pub fn model(&self, id: ModelId) -> Option<&KnownModel> {

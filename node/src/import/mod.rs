@@ -53,7 +53,7 @@ use cut::Cut;
 pub(crate) use error::{ImportError, ImportFailure};
 use files::{check_settings, load_text, read_local_files};
 pub(crate) use ladder::listing::ladder_sizes;
-use ollama::OllamaModel;
+use ollama::{OllamaModel, TEMPLATE_NOTICE};
 use pull::part::PartPuller;
 use registration::{Hashed, register};
 pub use source::default_name;
@@ -166,9 +166,9 @@ pub(crate) async fn import_until(
     until: Until,
     progress: impl FnMut(Report) + Send + 'static,
 ) -> Result<ModelInfo, ImportError> {
-    let ollama = OllamaModel::at(dir)?;
-    let dir = usable_path(ollama.as_ref().map_or(dir, |model| &model.file))?;
-    let mut rungs = rungs.iter().map(|path| usable_path(path)).collect::<Result<Vec<_>, _>>()?;
+    let (dir, ollama) = resolve(dir)?;
+    let rungs = rungs.iter().map(|path| resolve(path)).collect::<Result<Vec<_>, _>>()?;
+    let (mut rungs, ollama_rungs): (Vec<_>, Vec<_>) = rungs.into_iter().unzip();
     let called =
         name.clone().or_else(|| default_name(&dir)).filter(|name| !name.is_empty()).ok_or(ImportError::Unnamed)?;
     let source = dir.display().to_string();
@@ -185,7 +185,8 @@ pub(crate) async fn import_until(
             return Err(ImportError::EmbedderLadder);
         }
         rungs.insert(0, dir);
-        return Box::pin(ladder::import(importer, rungs, name, until, &turn)).await;
+        let ollama = ollama.or_else(|| ollama_rungs.into_iter().flatten().next());
+        return Box::pin(ladder::import(importer, rungs, ollama, name, until, &turn)).await;
     }
     // Use Ollama's name only as a default, because several of its tags may have the same weights.
     let is_ollama_name = ollama.as_ref().is_some_and(|model| model.has_name(&called));
@@ -202,6 +203,12 @@ pub(crate) async fn import_until(
         names::claim_source(importer, &model, &called, true, &turn).await?;
     }
     Ok(model)
+}
+
+/// The path of the weights that `path` names, and its model in Ollama's store if it is a manifest.
+fn resolve(path: &Path) -> Result<(PathBuf, Option<OllamaModel>), ImportError> {
+    let ollama = OllamaModel::at(path)?;
+    Ok((usable_path(ollama.as_ref().map_or(path, |model| &model.file))?, ollama))
 }
 
 fn usable_path(path: &Path) -> Result<PathBuf, ImportError> {
@@ -227,6 +234,9 @@ async fn import_checkpoint(
     let assembled = run_blocking(move || {
         let checkpoint = Checkpoint::open(&dir)?;
         let (hashed, ahead) = cut(&importing, &checkpoint, &context, until, &mut progress)?;
+        if context.modelfile_source().is_some_and(OllamaModel::has_template) {
+            shown.note(TEMPLATE_NOTICE);
+        }
         let tower = encoders::import_tower(&importing, &checkpoint, context.ollama.as_ref(), &shown);
         let mut assembled = hashed.assemble(&importing, &context, &tower, until, &mut progress)?;
         assembled.details.mtp = mtp::hash(&importing, &checkpoint);
@@ -251,7 +261,7 @@ fn cut(
     until: Until,
     progress: OnStep<'_>,
 ) -> Result<(Hashed, Ahead), ImportError> {
-    let files = read_local_files(checkpoint, context.ollama.as_ref())?;
+    let files = read_local_files(checkpoint, context.modelfile_source())?;
     let cut = Cut::new(checkpoint, &importer.blobs)?;
     // The registered models that this checkpoint may turn out to be.
     let mut candidates = Vec::new();
@@ -265,6 +275,9 @@ fn cut(
     // A Modelfile may be new although its weights are registered.
     if candidates.is_empty() || files.contains_key(MODELFILE) {
         check_settings(checkpoint.spec(), &text, &files)?;
+    }
+    if let Some(model) = context.modelfile_source() {
+        model.check_template(&text)?;
     }
     context.check_name(importer, &candidates)?;
     let mut ahead = Ahead::default();

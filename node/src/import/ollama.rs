@@ -4,6 +4,8 @@
 //! them is the GGUF file. Since Ollama 0.40, a name is a link in `manifests-v2`, and may point to a list with one
 //! manifest per runner.
 
+mod template;
+
 use std::{
     fs, io,
     io::ErrorKind,
@@ -11,6 +13,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use coel_model::text::{chat::Message, model::TextModel};
 use coel_store::ModelDetails;
 use coel_weights::input::{bytes::read_regular, fault, json, path::clean};
 use serde::{Deserialize, de::DeserializeOwned};
@@ -40,6 +43,8 @@ const PARAMETERS: [(&str, &str); 13] = [
     ("tfs_z", "tfs_z"),
     ("typical_p", "typical_p"),
 ];
+/// What a command says about a `TEMPLATE` that it has not refused.
+pub(crate) const TEMPLATE_NOTICE: &str = "chats use the GGUF file's chat template, and not the Modelfile's TEMPLATE";
 /// The number of tokens that Ollama's penalties count by default.
 const REPEAT_LAST_N: u32 = 64;
 
@@ -79,6 +84,12 @@ pub(crate) enum OllamaError {
     Adapter,
     #[error("its Modelfile has a PARAMETER seed, which coel would not apply; remove it, and send it with each request")]
     Seed,
+    #[error(
+        "its TEMPLATE writes '{word:.40}' into every prompt, and the chat template of its GGUF file does not. coel \
+         does not run a TEMPLATE; name the file {} instead, and replace its chat template with a Jinja file",
+        .file.display()
+    )]
+    Template { word: String, file: PathBuf },
     #[error("it is not a single GGUF file; cloud and MLX models cannot be read")]
     NotGguf,
     #[error(transparent)]
@@ -140,9 +151,8 @@ impl OllamaModel {
 
     /// The content of [`MODELFILE`](coel_weights::model_files::MODELFILE), unless it would be empty.
     pub fn modelfile(&self) -> Result<Option<String>, OllamaError> {
-        let path = |kind| digests(&self.layers, kind).last().map(|digest| blob_path(&self.store, digest)).transpose();
         let mut settings = Map::new();
-        if let Some(path) = path("params")? {
+        if let Some(path) = self.layer("params")? {
             let mut parameters: Map<String, Value> = read_json(&path)?;
             if parameters.get("seed").is_some_and(|seed| *seed != -1) {
                 return Err(OllamaError::Seed);
@@ -153,17 +163,45 @@ impl OllamaModel {
                 settings.entry("repeat_last_n").or_insert(REPEAT_LAST_N.into());
             }
         }
-        if let Some(path) = path("system")? {
-            let text = read_regular(&path, ModelDetails::FILE_BYTES_MAX as u64);
-            let text = text.map_err(fault::at(&path)).map_err(OllamaError::Read)?;
-            if !text.is_empty() {
-                settings.insert("modelfile_system".into(), String::from_utf8_lossy(&text).into());
-            }
+        if let Some(text) = self.layer_text("system")?.filter(|text| !text.is_empty()) {
+            settings.insert("modelfile_system".into(), text.into());
         }
-        if let Some(path) = path("messages")? {
+        if let Some(path) = self.layer("messages")? {
             settings.insert("modelfile_messages".into(), read_json(&path)?);
         }
         Ok((!settings.is_empty()).then(|| Value::Object(settings).to_string()))
+    }
+
+    pub fn has_template(&self) -> bool {
+        !digests(&self.layers, "template").is_empty()
+    }
+
+    /// Refuses a `TEMPLATE` whose prompts are known to differ from those of `text`.
+    pub fn check_template(&self, text: &TextModel) -> Result<(), OllamaError> {
+        let Some(source) = self.layer_text("template")? else { return Ok(()) };
+        let chat = ["system", "user", "assistant", "user"].map(|role| Message::new(role, "Hi"));
+        // Without a system message, a chat template may write one of its own.
+        let render = |messages: &[Message]| text.render(&messages.to_vec().into()).unwrap_or_default();
+        let prompts = [render(&chat), render(&chat[1..])].concat();
+        match template::missing_word(&source, &prompts) {
+            // A model that renders no chat refuses each of them, until it is given a template.
+            Some(word) if !prompts.is_empty() => {
+                Err(OllamaError::Template { word: word.to_owned(), file: self.file.clone() })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The file of the last layer of this kind.
+    fn layer(&self, kind: &str) -> Result<Option<PathBuf>, LayerError> {
+        digests(&self.layers, kind).last().map(|digest| blob_path(&self.store, digest)).transpose()
+    }
+
+    fn layer_text(&self, kind: &str) -> Result<Option<String>, OllamaError> {
+        let Some(path) = self.layer(kind)? else { return Ok(None) };
+        let bytes = read_regular(&path, ModelDetails::FILE_BYTES_MAX as u64);
+        let bytes = bytes.map_err(fault::at(&path)).map_err(OllamaError::Read)?;
+        Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
     }
 
     /// The model that has this name in the same store.

@@ -12,15 +12,13 @@ use super::cut::Cut;
 use super::encoders::find_tower;
 use super::files::read_local_files;
 use super::identity::Tower;
-use super::ollama::OllamaModel;
 use super::registration::{describe, present};
-use super::{ImportError, Importer, usable_path};
+use super::{ImportError, Importer, resolve};
 
 /// The chat model that was imported from `dir`, if its files are unchanged and it has their tower. Anything else must
 /// be imported to find out. Changes nothing.
 pub(crate) async fn registered_as(importer: &Importer, dir: &Path) -> Result<Option<ModelInfo>, ImportError> {
-    let ollama = OllamaModel::at(dir)?;
-    let dir = usable_path(ollama.as_ref().map_or(dir, |model| &model.file))?;
+    let (dir, ollama) = resolve(dir)?;
     let mut context = ImportContext::new(importer, None, String::new()).await;
     context.ollama = ollama;
     let reader = importer.clone();

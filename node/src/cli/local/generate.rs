@@ -8,13 +8,15 @@ use coel_base::text::ReplyText;
 use coel_kernels::is_batch_invariant;
 use coel_model::speculation::Speculation;
 use coel_model::text::chat::Message;
-use coel_model::text::sampling::SamplingParams;
+use coel_model::text::sampling::{SamplingParams, SamplingPreferences};
 use coel_model::text::sequence::{GenerateParams, Sequence};
 use coel_model::tools::local::reply::Reply;
 use coel_model::tools::text_file::check_length;
 
 use super::LocalArgs;
-use crate::cli::{Failure, Output, print, stdin, template};
+use crate::cli::console::note;
+use crate::cli::{Failure, Output, paths, print, stdin, template};
+use crate::import::ollama::{OllamaModel, TEMPLATE_NOTICE};
 
 /// `coel generate`.
 #[derive(Debug, Args)]
@@ -34,21 +36,21 @@ pub struct Generate {
     /// Maximum number of tokens to generate [default: to the end of the context].
     #[arg(long, value_name = "N")]
     max_tokens: Option<usize>,
-    /// Sampling temperature; 0 is greedy.
-    #[arg(long, default_value_t = 0.0)]
-    temperature: f32,
-    /// Nucleus sampling: keep the most likely tokens up to this cumulative probability.
-    #[arg(long, default_value_t = 1.0)]
-    top_p: f32,
-    /// Keep this many of the likeliest tokens; 0 keeps all.
-    #[arg(long, default_value_t = 0)]
-    top_k: usize,
-    /// Keep tokens at least this likely, relative to the likeliest.
-    #[arg(long, default_value_t = 0.0)]
-    min_p: f32,
-    /// Values above 1 penalize tokens that have appeared before.
-    #[arg(long, default_value_t = 1.0)]
-    repetition_penalty: f32,
+    /// Sampling temperature; 0 is greedy [default: 0].
+    #[arg(long)]
+    temperature: Option<f32>,
+    /// Nucleus sampling: keep the most likely tokens up to this cumulative probability [default: 1].
+    #[arg(long)]
+    top_p: Option<f32>,
+    /// Keep this many of the likeliest tokens; 0 keeps all [default: 0].
+    #[arg(long)]
+    top_k: Option<usize>,
+    /// Keep tokens at least this likely, relative to the likeliest [default: 0].
+    #[arg(long)]
+    min_p: Option<f32>,
+    /// Values above 1 penalize tokens that have appeared before [default: 1].
+    #[arg(long)]
+    repetition_penalty: Option<f32>,
     /// Random seed.
     #[arg(long, default_value_t = 0)]
     seed: u64,
@@ -69,17 +71,17 @@ pub struct Generate {
 impl Generate {
     /// Streams the continuation to stdout.
     pub fn run(mut self) -> Result<(), Failure> {
-        let params = GenerateParams {
+        let flags = SamplingPreferences {
+            temperature: self.temperature,
+            top_p: self.top_p,
+            top_k: self.top_k,
+            min_p: self.min_p,
+            repetition_penalty: self.repetition_penalty,
+            ..SamplingPreferences::default()
+        };
+        let mut params = GenerateParams {
             max_tokens: self.max_tokens,
-            sampling: SamplingParams {
-                temperature: self.temperature,
-                top_p: self.top_p,
-                top_k: self.top_k,
-                min_p: self.min_p,
-                repetition_penalty: self.repetition_penalty,
-                seed: self.seed,
-                ..SamplingParams::default()
-            },
+            sampling: flags.over(SamplingParams { seed: self.seed, ..SamplingParams::greedy() }),
             stop: self.stop,
             logprobs: None,
             ignore_eos: false,
@@ -87,12 +89,24 @@ impl Generate {
         params.validate().map_err(Failure::usage)?;
         let prompt = stdin::before_prompt(self.prompt, self.stdin)?;
         let format = template::read(self.chat_template.as_deref())?;
+        let ollama = paths::in_ollama(self.local.dir())?;
         self.local.fetch()?;
-        let (mut text, context) = Reply::load_text(self.local.dir())?;
+        let modelfile = ollama.as_ref().map(OllamaModel::modelfile).transpose()?.flatten();
+        let has_modelfile = modelfile.is_some();
+        let (mut text, context) = Reply::load_text(self.local.dir(), modelfile)?;
+        if let Some(setting) = text.defaults.unapplied.first() {
+            return Err(Failure::new(setting));
+        }
+        let sampling = if has_modelfile { flags.or(text.sampling) } else { flags };
+        params.sampling = sampling.over(params.sampling);
+        text.defaults.fill(&mut params);
         if let Some(format) = &format {
             text = text
                 .with_chat_format(format)
                 .map_err(|why| Failure::new(format!("the chat template cannot be used: {why}")))?;
+        } else if let Some(model) = ollama.filter(|model| self.chat && model.has_template()) {
+            model.check_template(&text)?;
+            note(format_args!("Note: {TEMPLATE_NOTICE}."));
         }
         check_length(&text.tokenizer, context, &prompt).map_err(Failure::new)?;
         let is_chat = self.chat || format.is_some();
@@ -101,7 +115,7 @@ impl Generate {
         } else {
             text.tokenizer.encode(&prompt, true)?
         };
-        let wanted = Reply { text, prompt_tokens: prompt.len(), max_tokens: self.max_tokens };
+        let wanted = Reply { text, prompt_tokens: prompt.len(), max_tokens: params.max_tokens };
         let (model, speculation) = if self.speculate.unwrap_or(true) {
             self.local.open_speculating(wanted, self.draft.as_deref())?
         } else {
@@ -118,7 +132,8 @@ impl Generate {
             }
         };
         let context = context.min(model.engine.kv_tokens());
-        let mut sequence = Sequence::new(prompt, params, context, model.text.tokenizer.clone())?;
+        let sequence = Sequence::new(prompt, params, context, model.text.tokenizer.clone())?;
+        let mut sequence = sequence.with_penalty_window(sampling.penalty_window);
         if is_chat {
             sequence = sequence.starting_text().chat_reply();
         }

@@ -25,6 +25,7 @@ use self::files::RungFile;
 use self::listing::Anchor;
 use self::note::{LocalFile, Note};
 use super::admission::ImportContext;
+use super::ollama::OllamaModel;
 use super::pull::pull_checkpoint;
 use super::pull::rungs::{is_outdated, may_be_file_of, pull_rung, recheck_rung};
 use super::staging::{Link, stage};
@@ -35,10 +36,11 @@ use crate::catalog::inventory::staging::with_weights;
 use crate::catalog::inventory::succession::own_source;
 use crate::catalog::progress::Phase;
 
-/// Imports two or more local files.
+/// Imports two or more local files. The model gets the Modelfile of `ollama`.
 pub(super) async fn import(
     importer: &Importer,
     paths: Vec<PathBuf>,
+    ollama: Option<OllamaModel>,
     name: Option<String>,
     until: Until,
     turn: &Turn,
@@ -59,6 +61,7 @@ pub(super) async fn import(
         if has_tag { format!("{lowest}..{}", files[files.len() - 1].rung.name) } else { lowest }
     });
     let mut context = ImportContext::new(importer, name, shown_name).await;
+    context.ollama_rung = ollama;
     let mut anchor = None;
     for path in files.iter().filter_map(|file| file.checkpoint.location().folder()) {
         context.locate_path(importer, path);
