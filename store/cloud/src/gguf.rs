@@ -91,11 +91,18 @@ pub(crate) fn stem(name: &str) -> &str {
     split(name).map(|(stem, _)| stem).or_else(|| without_extension(name)).unwrap_or(name)
 }
 
-/// The names of all shards of the model that `name` belongs to, in order.
+/// The names of all shards of the model that `name` belongs to, in order. `no-ple-STEM.gguf` has its n-gram table in
+/// `ple-STEM.gguf`, which comes last.
 pub(crate) fn shards(name: &str) -> Vec<String> {
-    let Some((stem, count)) = split(name) else { return vec![name.to_owned()] };
-    let extension = &name[name.len() - EXTENSION.len()..];
-    (1..=count).map(|index| format!("{stem}-{index:05}-of-{count:05}{extension}")).collect()
+    let Some(bare) = without_extension(name) else { return vec![name.to_owned()] };
+    let extension = &name[bare.len()..];
+    let mut names: Vec<String> = match split(name) {
+        Some((stem, count)) => (1..=count).map(|index| format!("{stem}-{index:05}-of-{count:05}{extension}")).collect(),
+        None => vec![name.to_owned()],
+    };
+    let (folder, file) = stem(name).split_at(name.rfind('/').map_or(0, |at| at + 1));
+    names.extend(file.strip_prefix("no-ple-").map(|rest| format!("{folder}ple-{rest}{extension}")));
+    names
 }
 
 /// The quantization that a file's or folder's name ends with or contains, such as `Q4_K_M` or `UD-IQ2_XXS`.
@@ -445,7 +452,7 @@ mod tests {
         let names = ["ple-a-Q8_0.gguf", "no-ple-a-Q8_0.gguf", "a-Q8_0.gguf"];
         for tag in [None, Some("Q8_0")] {
             assert_eq!(chosen(&names, tag).unwrap(), names[2]);
-            assert_eq!(chosen(&names[..2], tag).unwrap(), names[1]);
+            assert_eq!(chosen(&names[..2], tag).unwrap(), "no-ple-a-Q8_0.gguf ple-a-Q8_0.gguf");
         }
     }
 

@@ -33,7 +33,8 @@ pub fn is_model_name(name: &str) -> bool {
     has_extension(&name) && !is_companion
 }
 
-/// The names of all shards, in order, if `name` is `STEM-00002-of-00003.gguf`; otherwise only `name`.
+/// The names of all shards, in order, if `name` is `STEM-00002-of-00003.gguf`; otherwise only `name`. A
+/// separate n-gram table comes last.
 pub fn shard_names(name: &str) -> Vec<String> {
     let shards = || {
         let (rest, extension) = name.rsplit_once('.').filter(|_| has_extension(name))?;
@@ -48,7 +49,18 @@ pub fn shard_names(name: &str) -> Vec<String> {
         let names = (1..=count).map(|index| format!("{stem}-{index:05}-of-{count:05}.{extension}"));
         (1..=count).contains(&index).then(|| names.collect())
     };
-    shards().unwrap_or_else(|| vec![name.to_owned()])
+    let mut names: Vec<String> = shards().unwrap_or_else(|| vec![name.to_owned()]);
+    let table = ngram_table_name(&names[0]);
+    names.extend(table);
+    names
+}
+
+/// `ple-STEM.gguf`, which llama.cpp's converter writes for a model whose first shard is `no-ple-STEM.gguf`.
+fn ngram_table_name(first_shard: &str) -> Option<String> {
+    let (folder, file) = first_shard.split_at(first_shard.rfind('/').map_or(0, |at| at + 1));
+    let (rest, extension) = file.strip_prefix("no-ple-")?.rsplit_once('.')?;
+    let stem = rest.rsplit_once("-00001-of-").map_or(rest, |(stem, _)| stem);
+    Some(format!("{folder}ple-{stem}.{extension}"))
 }
 
 /// The paths of all shards of the file `path`, in order. Symlinks are not resolved, because in the Hub's cache they
@@ -107,6 +119,8 @@ mod tests {
     fn any_shard_name_expands_to_all_shards() {
         let all = ["Q8/a-b-00001-of-00002.gguf", "Q8/a-b-00002-of-00002.gguf"];
         assert_eq!(shard_names(all[1]), all);
+        let apart = ["Q8/no-ple-a-00001-of-00002.gguf", "Q8/no-ple-a-00002-of-00002.gguf", "Q8/ple-a.gguf"];
+        assert_eq!(shard_names(apart[1]), apart);
         for single in ["a.gguf", "a-1-of-2.gguf", "a-00003-of-00002.gguf", "a-00000-of-00000.gguf", "sha256-00"] {
             assert_eq!(shard_names(single), [single]);
         }

@@ -6,6 +6,7 @@ use super::{
     Header, Metadata, TensorInfo, TensorType,
     header::{ROPE_FREQS, ROPE_FREQS_BYTES_MAX},
     metadata::KeyError,
+    names::NGRAM_TABLE,
 };
 use crate::{error::LoadError, memory::WeightBytes};
 
@@ -47,6 +48,7 @@ impl<'a> Table<'a> {
     pub fn read(shards: Shards<'a>) -> Result<(Metadata, Self), LoadError> {
         let mut first = None;
         let mut tensors = BTreeMap::<_, (usize, TensorInfo)>::new();
+        let numbered = shards.len() - usize::from(has_separate_ngram_table(shards));
         for (index, (file, bytes)) in shards.iter().enumerate() {
             let parsed = Header::parse(bytes.as_slice(), bytes.len() as u64);
             bytes.intact()?;
@@ -54,7 +56,9 @@ impl<'a> Table<'a> {
             if let Some(header_bytes) = bytes.slice(0..header.bytes as usize) {
                 header_bytes.release();
             }
-            check_shard(&header.metadata, index, shards.len()).map_err(|error| LoadError::invalid(file, error))?;
+            if index < numbered {
+                check_shard(&header.metadata, index, numbered).map_err(|error| LoadError::invalid(file, error))?;
+            }
             for tensor in header.tensors {
                 if let Some((other, twin)) = tensors.insert(tensor.name.clone(), (index, tensor)) {
                     let file = file.clone();
@@ -113,6 +117,15 @@ impl<'a> Table<'a> {
 pub(super) fn layer_of(name: &str) -> Option<(usize, &str)> {
     let (layer, rest) = name.strip_prefix("blk.")?.split_once('.')?;
     Some((layer.parse().ok()?, rest))
+}
+
+/// Whether the last file has only the n-gram table, and no number among the shards before it.
+fn has_separate_ngram_table(shards: Shards<'_>) -> bool {
+    let [_, .., (_, last)] = shards else { return false };
+    Header::parse(last.as_slice(), last.len() as u64).is_ok_and(|header| {
+        header.metadata.get("split.count").is_none()
+            && matches!(&header.tensors[..], [tensor] if tensor.name == NGRAM_TABLE)
+    })
 }
 
 /// Checks that a file is shard `index` of `count`. Merged files have a `split.count` of 0.

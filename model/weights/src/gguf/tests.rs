@@ -230,6 +230,25 @@ fn name_split_and_alignment_do_not_change_a_model() {
     assert!(refusal(dir.path()).ends_with("name one of these files: other.gguf, tiny-00001-of-00003.gguf"));
 }
 
+#[test]
+fn a_separate_ngram_table_gives_the_same_model() {
+    let dir = tempfile::tempdir().unwrap();
+    let [whole_path, rest_path, table_path] =
+        ["a.gguf", "no-ple-a.gguf", "ple-a.gguf"].map(|name| dir.path().join(name));
+    let mut rest = golden("qwen4-exp");
+    rest.write(&whole_path).unwrap();
+    let mut table = rest.clone();
+    table.tensors.retain(|tensor| tensor.name == "per_layer_token_embd.weight");
+    rest.tensors.retain(|tensor| tensor.name != table.tensors[0].name);
+    rest.write(&rest_path).unwrap();
+    assert!(Checkpoint::open(&rest_path).unwrap_err().to_string().contains("ple-a.gguf: this shard is missing"));
+
+    table.write(&table_path).unwrap();
+    let [whole, apart] = [&whole_path, &rest_path].map(|path| Checkpoint::open(path).unwrap());
+    assert_eq!(apart.weight_files(), [rest_path, table_path]);
+    assert!(apart.read_files().unwrap() == whole.read_files().unwrap() && blobs(&apart) == blobs(&whole));
+}
+
 /// The configuration and the blob headers are hashed into a model's id, which must be the same in every release.
 #[test]
 fn generated_configuration_and_blob_headers_are_pinned() {
