@@ -87,7 +87,7 @@ impl Branch {
 
     /// Frees the reply again if `token` shows that the marker before it begins no call.
     fn leave_mention(&mut self, token: u32) {
-        let is_mention = self.undecided_gate().is_some_and(|gate| gate.is_prose(token))
+        let is_mention = self.undecided_gate().is_some_and(|gate| gate.prose().contains(token as usize))
             && !self.matcher.compute_mask().is_ok_and(|mask| Allowed(mask).contains(token as usize));
         if let Some((mut gate, start)) = self.passed.take_if(|_| is_mention) {
             gate.reset();

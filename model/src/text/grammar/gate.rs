@@ -5,11 +5,11 @@
 //! opening that the grammar does not accept cannot be completed.
 //!
 //! The parser reads a marker that is no control token as text, unless a call follows it. So the token after such a
-//! marker may free the reply again, too.
+//! marker may free the reply again, too, but only if no text after that token can make the marker open a strict call.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use llguidance::Matcher;
 use llguidance::toktrie::TokTrie;
@@ -46,6 +46,10 @@ struct Openings {
     exits: Vec<String>,
     /// Whether a call has its tool's name right after the marker, as in GLM's format.
     has_bare_names: bool,
+    /// The names of the strict tools.
+    strict: Vec<String>,
+    /// The tokens that make the marker before them a mention.
+    prose: OnceLock<Allowed>,
     tokens: Arc<Tokens>,
 }
 
@@ -65,7 +69,8 @@ impl Gate {
         let completing = (0..tokens.trie().vocab_size() as u32).filter(may_complete).collect();
         let pending = if format == CallFormat::Harmony { tokens.spell(&HARMONY_ROLE) } else { START.to_vec() };
         let has_bare_names = matches!(format, CallFormat::Keyed { .. });
-        let openings = Openings { spellings, completing, exits, has_bare_names, tokens };
+        let (strict, prose) = (strict.to_vec(), OnceLock::new());
+        let openings = Openings { spellings, completing, exits, has_bare_names, strict, prose, tokens };
         Self { usual: Arc::new(openings.mask(&[], calls)), openings: Arc::new(openings), pending, consumed: Vec::new() }
     }
 
@@ -98,16 +103,17 @@ impl Gate {
         is_text_marker(self.consumed.trim_ascii_end())
     }
 
-    /// Whether `token` makes the marker before it a mention.
-    pub fn is_prose(&self, token: u32) -> bool {
-        self.openings.is_prose(self.openings.tokens.text(token))
-    }
-
-    /// The tokens that [are prose](Self::is_prose).
-    pub fn prose(&self) -> Allowed {
-        let mut allowed = Allowed::clone(&self.usual);
-        (0..allowed.vocab()).filter(|token| !self.is_prose(*token as u32)).for_each(|token| allowed.set(token, false));
-        allowed
+    /// The tokens that make the marker before them a mention. Of the tokens without text, only an end token does: the
+    /// parser would read on past any other.
+    pub fn prose(&self) -> &Allowed {
+        self.openings.prose.get_or_init(|| {
+            let tokens = &self.openings.tokens;
+            let ends = tokens.trie().eos_tokens();
+            let is_prose = |token: u32| ends.contains(&token) || self.openings.is_prose(tokens.text(token));
+            let mut allowed = Allowed::clone(&self.usual);
+            (0..allowed.vocab()).filter(|token| !is_prose(*token as u32)).for_each(|token| allowed.set(token, false));
+            allowed
+        })
     }
 
     /// Whether the answer has nothing but white space so far.
@@ -144,12 +150,15 @@ impl Openings {
         next.is_some_and(|(opening, _)| opening.starts_with(text))
     }
 
-    /// Whether `text` cannot begin a call after a marker. Line breaks do not decide that yet.
+    /// Whether `text` cannot begin a strict call after a marker. The parser skips any white space there, and takes a
+    /// tool's name for the start of a call in every format.
     fn is_prose(&self, text: &[u8]) -> bool {
-        match text.trim_ascii_start() {
-            [] => b" ".starts_with(text),
-            [b'{' | b'[', ..] | [b'<'] | [b'<', b'a'..=b'z', ..] => false,
-            _ => !(self.has_bare_names && (text[0].is_ascii_alphanumeric() || text[0] == b'_')),
+        let start = text.utf8_chunks().next().map_or("", |chunk| chunk.valid()).trim_start();
+        let may_name = |name: &String| name.starts_with(start) || start.starts_with(name.as_str());
+        match start.as_bytes() {
+            [] | [b'{' | b'[', ..] | [b'<'] | [b'<', b'a'..=b'z', ..] => false,
+            _ if self.has_bare_names && (text[0].is_ascii_alphanumeric() || text[0] == b'_') => false,
+            _ => !self.strict.iter().any(may_name),
         }
     }
 
@@ -159,7 +168,7 @@ impl Openings {
             let mut before = self.spellings.range::<[u8], _>((Bound::Unbounded, Bound::Included(end)));
             let (opening, spelling) = before.next_back()?;
             let rest = end.strip_prefix(opening.as_slice())?;
-            let is_mention = is_text_marker(opening) && !rest.trim_ascii().is_empty() && self.is_prose(rest);
+            let is_mention = is_text_marker(opening) && self.is_prose(rest);
             (!is_mention).then(|| self.tokens.trie().greedy_tokenize(&[spelling.as_slice(), rest].concat()))
         })
     }

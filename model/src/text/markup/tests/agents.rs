@@ -120,6 +120,23 @@ fn a_marker_that_the_parser_reads_as_text_forces_no_call() {
 }
 
 #[test]
+fn white_space_after_a_marker_does_not_free_a_strict_call() {
+    let hermes = plain_model("<tool_call>{{ f | tojson }}");
+    let code = hermes.with_strict("code");
+    for gap in [" ", "  ", "\u{b}", "\u{a0}", "\u{3000}"] {
+        let marker = format!("<tool_call>{gap}");
+        for Family { model, format, reasoning, weather, .. } in families() {
+            let prompt = Prompt::new(model, None);
+            let reply = format!("{reasoning}{}", weather.replace("<tool_call>", &marker).replace("city", "town"));
+            assert!(!prompt.admits(&prompt.with_strict("weather"), &reply), "{format:?}: {gap:?}");
+        }
+        for call in [r#"{"name": "code", "arguments": {"id": "ab"}}"#, "code<arg_key>id</arg_key><arg_value>ab"] {
+            assert!(!hermes.admits(&code, &format!("{marker}{call}</tool_call>")), "{gap:?}: {call}");
+        }
+    }
+}
+
+#[test]
 fn a_call_of_another_tool_is_free_up_to_the_next_call() {
     for Family { model, format, reasoning, weather, and_now, .. } in families() {
         let prompt = Prompt::new(model, None);
