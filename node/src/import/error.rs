@@ -76,7 +76,7 @@ pub(crate) enum ImportError {
          model's folder"
     )]
     Template(ChatError),
-    #[error("{setting}; remove it from {file}, for a remote model in a local copy")]
+    #[error("{setting}; remove it from {file}, in a local copy if the model is remote")]
     Unapplied { setting: Unapplied, file: &'static str },
     #[error(transparent)]
     Encoder(#[from] EncoderError),

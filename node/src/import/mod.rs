@@ -276,9 +276,6 @@ fn cut(
     if candidates.is_empty() || files.contains_key(MODELFILE) {
         check_settings(checkpoint.spec(), &text, &files)?;
     }
-    if let Some(model) = context.modelfile_source() {
-        model.check_template(&text)?;
-    }
     context.check_name(importer, &candidates)?;
     let mut ahead = Ahead::default();
     if candidates.is_empty() {

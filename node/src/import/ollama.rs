@@ -4,8 +4,6 @@
 //! them is the GGUF file. Since Ollama 0.40, a name is a link in `manifests-v2`, and may point to a list with one
 //! manifest per runner.
 
-mod template;
-
 use std::{
     fs, io,
     io::ErrorKind,
@@ -13,7 +11,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use coel_model::text::{chat::Message, model::TextModel};
 use coel_store::ModelDetails;
 use coel_weights::input::{bytes::read_regular, fault, json, path::clean};
 use serde::{Deserialize, de::DeserializeOwned};
@@ -43,7 +40,7 @@ const PARAMETERS: [(&str, &str); 13] = [
     ("tfs_z", "tfs_z"),
     ("typical_p", "typical_p"),
 ];
-/// What a command says about a `TEMPLATE` that it has not refused.
+/// What a command says about a model that has a `TEMPLATE`.
 pub(crate) const TEMPLATE_NOTICE: &str = "chats use the GGUF file's chat template, and not the Modelfile's TEMPLATE";
 /// The number of tokens that Ollama's penalties count by default.
 const REPEAT_LAST_N: u32 = 64;
@@ -84,12 +81,6 @@ pub(crate) enum OllamaError {
     Adapter,
     #[error("its Modelfile has a PARAMETER seed, which coel would not apply; remove it, and send it with each request")]
     Seed,
-    #[error(
-        "its TEMPLATE writes '{word:.40}' into every prompt, and the chat template of its GGUF file does not. coel \
-         does not run a TEMPLATE; name the file {} instead, and replace its chat template with a Jinja file",
-        .file.display()
-    )]
-    Template { word: String, file: PathBuf },
     #[error("it is not a single GGUF file; cloud and MLX models cannot be read")]
     NotGguf,
     #[error(transparent)]
@@ -163,8 +154,12 @@ impl OllamaModel {
                 settings.entry("repeat_last_n").or_insert(REPEAT_LAST_N.into());
             }
         }
-        if let Some(text) = self.layer_text("system")?.filter(|text| !text.is_empty()) {
-            settings.insert("modelfile_system".into(), text.into());
+        if let Some(path) = self.layer("system")? {
+            let text = read_regular(&path, ModelDetails::FILE_BYTES_MAX as u64);
+            let text = text.map_err(fault::at(&path)).map_err(OllamaError::Read)?;
+            if !text.is_empty() {
+                settings.insert("modelfile_system".into(), String::from_utf8_lossy(&text).into());
+            }
         }
         if let Some(path) = self.layer("messages")? {
             settings.insert("modelfile_messages".into(), read_json(&path)?);
@@ -176,32 +171,9 @@ impl OllamaModel {
         !digests(&self.layers, "template").is_empty()
     }
 
-    /// Refuses a `TEMPLATE` whose prompts are known to differ from those of `text`.
-    pub fn check_template(&self, text: &TextModel) -> Result<(), OllamaError> {
-        let Some(source) = self.layer_text("template")? else { return Ok(()) };
-        let chat = ["system", "user", "assistant", "user"].map(|role| Message::new(role, "Hi"));
-        // Without a system message, a chat template may write one of its own.
-        let render = |messages: &[Message]| text.render(&messages.to_vec().into()).unwrap_or_default();
-        let prompts = [render(&chat), render(&chat[1..])].concat();
-        match template::missing_word(&source, &prompts) {
-            // A model that renders no chat refuses each of them, until it is given a template.
-            Some(word) if !prompts.is_empty() => {
-                Err(OllamaError::Template { word: word.to_owned(), file: self.file.clone() })
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// The file of the last layer of this kind.
     fn layer(&self, kind: &str) -> Result<Option<PathBuf>, LayerError> {
         digests(&self.layers, kind).last().map(|digest| blob_path(&self.store, digest)).transpose()
-    }
-
-    fn layer_text(&self, kind: &str) -> Result<Option<String>, OllamaError> {
-        let Some(path) = self.layer(kind)? else { return Ok(None) };
-        let bytes = read_regular(&path, ModelDetails::FILE_BYTES_MAX as u64);
-        let bytes = bytes.map_err(fault::at(&path)).map_err(OllamaError::Read)?;
-        Ok(Some(String::from_utf8_lossy(&bytes).into_owned()))
     }
 
     /// The model that has this name in the same store.

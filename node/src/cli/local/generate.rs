@@ -104,8 +104,7 @@ impl Generate {
             text = text
                 .with_chat_format(format)
                 .map_err(|why| Failure::new(format!("the chat template cannot be used: {why}")))?;
-        } else if let Some(model) = ollama.filter(|model| self.chat && model.has_template()) {
-            model.check_template(&text)?;
+        } else if self.chat && ollama.as_ref().is_some_and(OllamaModel::has_template) {
             note(format_args!("Note: {TEMPLATE_NOTICE}."));
         }
         check_length(&text.tokenizer, context, &prompt).map_err(Failure::new)?;
