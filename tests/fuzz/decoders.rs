@@ -413,9 +413,13 @@ fn is_weights_reply(bytes: &[u8]) -> bool {
 }
 
 fn weight_replies() -> Vec<Vec<u8>> {
-    [weights::ChunkReply::Chunk(3), weights::ChunkReply::Unreadable("why".into())]
-        .map(|reply| bytes_of(&weights::encode(&reply, Bytes::from_static(b"chunk"))))
-        .into()
+    [
+        weights::ChunkReply::Chunk(3),
+        weights::ChunkReply::SharedChunk { chunk: 3, messages_per_s: 20 },
+        weights::ChunkReply::Unreadable("why".into()),
+    ]
+    .map(|reply| bytes_of(&weights::encode(&reply, Bytes::from_static(b"chunk"))))
+    .into()
 }
 
 fn pull_requests() -> Vec<Vec<u8>> {

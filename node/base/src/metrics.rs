@@ -5,6 +5,7 @@ pub(crate) mod memory;
 mod models;
 mod offload;
 pub mod prompts;
+pub mod traffic;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,6 +26,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use prompts::PromptMetrics;
+use traffic::RequestTraffic;
 
 use crate::memory::MemoryLedger;
 
@@ -169,6 +171,7 @@ metrics! {
         /// Load from other programs, and mesh settings.
         pub load: LoadMetrics,
         pub prompts: PromptMetrics,
+        pub traffic: RequestTraffic,
         pub ledger: MemoryLedger,
         pub memory: MemoryMetrics,
         models: ModelMetrics,

@@ -245,8 +245,8 @@ impl Starter<'_> {
     ) {
         let blobs = self.node.blobs.clone();
         let deriver = Deriver::start_with(blobs.clone(), self.view.waiters().any_model_of_neighbor());
-        let view = self.view.clone();
-        let downloads = coel_transfer::downloads::paced(downloads, uploads.clone(), move || view.has_requests());
+        let deployments = self.deployments.clone();
+        let downloads = downloads.yielding_to(move || deployments.disk_waits());
         let serving = ServeHandles {
             blobs,
             deriver,

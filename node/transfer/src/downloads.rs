@@ -4,7 +4,7 @@
 //! manifest are written. Each blob's file has one writer at a time, on a blocking thread, and downloads continue while
 //! finished blobs are synced. The task does not know why a blob is needed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,17 +19,14 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{debug, warn};
 
 use super::link::{Answer, ChunkReader, Link, LinkEvent};
-use super::pacing::Pacer;
+use super::pacer::{DiskTurn, DiskWaits, Pacer};
 use super::schedule::{Effect, Schedule, Want};
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::watch::DownloadWatch;
 use super::wire::Ask;
-use crate::uploads::Uploads;
 
 /// Interval between checks for stalled sources and cancelled callers.
 const TICK: Duration = Duration::from_millis(100);
-/// Interval between checks for requests while a background download runs at full speed.
-const REQUEST_POLL: Duration = Duration::from_millis(25);
 /// Time that a download continues without a waiter, because the next placement may request it again.
 const ORPHAN_GRACE: Duration = Duration::from_secs(2);
 /// Idle time after which a link is closed, to free its stream slots at the source.
@@ -110,10 +107,8 @@ pub struct Downloads {
     cloud: Arc<dyn ChunkReader>,
     schedule: Schedule,
     pub(super) pacer: Arc<Pacer>,
-    /// Whether inference requests are running. Background downloads are paced while they are.
-    pub(super) has_requests: Box<dyn Fn() -> bool + Send + Sync>,
-    /// The cached result of `has_requests`. It is refreshed periodically, and when the first job begins.
-    had_requests: bool,
+    /// The callback that the pacer measures the disk with, which lives as long as this task.
+    disk_waits: Option<Arc<DiskWaits>>,
     jobs: BTreeMap<BlobId, Job>,
     /// Fully written blobs, collected for the next batched sync.
     complete: Vec<Partial>,
@@ -141,15 +136,14 @@ impl Downloads {
         orders: UnboundedReceiver<Order>,
     ) -> Self {
         Self {
+            pacer: Arc::new(Pacer::new(metrics.clone())),
             gossip,
             blobs,
             metrics,
             watch,
             cloud,
             schedule: Schedule::default(),
-            pacer: Arc::default(),
-            has_requests: Box::new(|| false),
-            had_requests: false,
+            disk_waits: None,
             jobs: BTreeMap::new(),
             complete: Vec::new(),
             is_syncing: false,
@@ -164,19 +158,24 @@ impl Downloads {
         }
     }
 
+    /// Makes the node's background transfers yield its disk to requests. `disk_waits` returns the total time for which
+    /// they have waited for that disk.
+    #[must_use]
+    pub fn yielding_to(mut self, disk_waits: impl Fn() -> Duration + Send + Sync + 'static) -> Self {
+        self.pacer.watch_disk(self.disk_waits.insert(Arc::new(disk_waits)));
+        self
+    }
+
     /// Runs until the node stops.
     pub async fn run(mut self) {
         let mut tick = interval(TICK);
-        let mut poll = interval(REQUEST_POLL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut buffers = self.metrics.ledger.charge(MemoryUse::Downloads, 0);
         loop {
             // The charge stays at its peak until the downloads end, since their buffers are reused.
             let peak_bytes = buffers.bytes().max(self.schedule.buffered_bytes());
             buffers.resize(if self.jobs.is_empty() { 0 } else { peak_bytes });
             let is_idle = self.jobs.is_empty() && self.links.is_empty();
-            let may_start_pacing = self.schedule.is_background && !self.had_requests;
             tokio::select! {
                 Some(order) = self.orders.recv() => self.accept_order(order),
                 Some(answer) = self.answers.receiver.recv() => self.handle_link_event(answer),
@@ -184,7 +183,6 @@ impl Downloads {
                     done.into_iter().for_each(|result| self.handle_disk_result(result));
                 }
                 _ = tick.tick(), if !is_idle => self.sweep(),
-                _ = poll.tick(), if may_start_pacing => self.had_requests = (self.has_requests)(),
             }
             while let Ok(order) = self.orders.try_recv() {
                 self.accept_order(order);
@@ -204,9 +202,6 @@ impl Downloads {
 
     fn accept_order(&mut self, order: Order) {
         let Order { what, entry, sources, priority, reply } = order;
-        if self.jobs.is_empty() {
-            self.had_requests = (self.has_requests)();
-        }
         self.names.extend(sources.iter().map(|source| (source.source, source.name.clone())));
         let sources: Vec<_> = sources.iter().map(|source| (source.source, source.likelihood)).collect();
         let blob = entry.id;
@@ -253,7 +248,11 @@ impl Downloads {
             DiskResult::Opened { blob: entry.id, partial: blobs.receive(&entry) }
         });
         // Work that sleeps gets its own thread, so that it does not delay a batch.
-        if pause.is_zero() { self.batch_disk_work(bytes, open) } else { self.spawn_disk_work(vec![open]) }
+        if pause.is_zero() {
+            self.batch_disk_work(bytes, open);
+        } else {
+            tokio::task::spawn_blocking(self.reporting(vec![open]));
+        }
     }
 
     fn batch_disk_work(&mut self, bytes: u64, work: DiskWork) {
@@ -270,14 +269,28 @@ impl Downloads {
         self.spawn_disk_work(group);
     }
 
-    /// Runs disk operations on a blocking thread.
+    /// Runs disk operations on a blocking thread. Those of background downloads wait for their turn on the disk.
     fn spawn_disk_work(&self, group: Vec<DiskWork>) {
-        if !group.is_empty() {
-            let results = self.disk.sender.clone();
-            tokio::task::spawn_blocking(move || {
-                let done = group.into_iter().map(|work| work()).collect();
-                let _ = results.send(done);
-            });
+        if group.is_empty() {
+            return;
+        }
+        let (pacer, work) = (self.pacer.clone(), self.reporting(group));
+        tokio::spawn(async move {
+            let turn = tokio::select! {
+                biased;
+                () = pacer.until_awaited() => DiskTurn::default(),
+                turn = pacer.disk_turn() => turn,
+            };
+            turn.run(work).await;
+        });
+    }
+
+    /// A function that runs `group` and sends the results to this task.
+    fn reporting(&self, group: Vec<DiskWork>) -> impl FnOnce() + Send + use<> {
+        let results = self.disk.sender.clone();
+        move || {
+            let done = group.into_iter().map(|work| work()).collect();
+            let _ = results.send(done);
         }
     }
 
@@ -395,18 +408,24 @@ impl Downloads {
         self.names.get(&source).cloned().unwrap_or_else(|| format!("{source:?}"))
     }
 
-    /// Steps the schedule and executes its effects.
-    fn step(&mut self) {
+    /// Decides whether the downloads are in the background, and which of their sources are paced.
+    fn update_pacing(&mut self) {
         // An urgent download shares its links with the others, so it suspends the pacing of all.
         self.schedule.is_background = !self.jobs.is_empty()
             && !self.pacer.has_command()
             && self.jobs.values().all(|job| job.priority == Priority::Finer);
-        let is_paced = self.schedule.is_background && self.had_requests;
-        self.schedule.is_paced = is_paced;
-        if is_paced != self.pacer.is_on() {
-            debug!(is_paced, has_requests = self.had_requests, "the pacing of downloads has changed");
-            self.pacer.set(is_paced);
+        self.pacer.set_background(self.schedule.is_background);
+        let is_paced = |source: &Source| matches!(source, Source::Peer(peer) if self.pacer.is_paced(*peer));
+        let paced: BTreeSet<_> = self.names.keys().copied().filter(is_paced).collect();
+        if paced != self.schedule.paced {
+            debug!(paced_sources = paced.len(), "the pacing of downloads has changed");
+            self.schedule.paced = paced;
         }
+    }
+
+    /// Steps the schedule and executes its effects.
+    fn step(&mut self) {
+        self.update_pacing();
         for effect in self.schedule.step(Instant::now()) {
             match effect {
                 Effect::Ask { source, blob, chunk } => {
@@ -461,7 +480,6 @@ impl Downloads {
 
     /// Syncs complete blobs, cancels abandoned downloads and closes idle links.
     fn sweep(&mut self) {
-        self.had_requests = !self.jobs.is_empty() && (self.has_requests)();
         self.start_sync();
         let mut orphans = Vec::new();
         for (blob, job) in &mut self.jobs {
@@ -484,15 +502,4 @@ impl Downloads {
             self.links.retain(|_, link| link.used.elapsed() < LINK_IDLE_TIMEOUT);
         }
     }
-}
-
-/// Paces downloads of the lowest priority while this node serves calls or stages, or while `has_requests` reports
-/// requests in the mesh.
-pub fn paced(
-    mut downloads: Downloads,
-    uploads: Uploads,
-    has_requests: impl Fn() -> bool + Send + Sync + 'static,
-) -> Downloads {
-    downloads.has_requests = Box::new(move || uploads.is_called() || has_requests());
-    downloads
 }

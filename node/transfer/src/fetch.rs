@@ -23,7 +23,7 @@ use tracing::{debug, instrument, warn};
 
 use super::downloads::{Downloads, Failure, Order};
 use super::link::ChunkReader;
-use super::pacing::Pacer;
+use super::pacer::Pacer;
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::watch::{CloudClaim, DownloadWatch};
 use super::wire::{Ask, BLOBS_MAX, ChunkReply, HELD, PROTOCOL, READ, WANTED, ask_held, decode_header, request};
@@ -563,7 +563,9 @@ async fn next_chunk(stream: &mut FrameStream, wanted: u32) -> Result<Bytes, Sour
         Ok(ChunkReply::Chunk(chunk)) => Err(unreachable(&format!("chunk {chunk} instead of {wanted}"))),
         Ok(ChunkReply::NotHeld) => Err(SourceFault::NotHeld),
         Ok(ChunkReply::Unreadable(why)) => Err(SourceFault::Unreadable(why)),
-        Ok(ChunkReply::Held | ChunkReply::Verified) => Err(unreachable(&"mismatched response")),
+        Ok(ChunkReply::Held | ChunkReply::Verified | ChunkReply::SharedChunk { .. }) => {
+            Err(unreachable(&"mismatched response"))
+        }
         Ok(ChunkReply::Refused(reason)) => Err(unreachable(&reason)),
         Err(error) => Err(unreachable(&error)),
     }

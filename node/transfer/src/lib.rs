@@ -3,7 +3,7 @@
 //! [`fetch`] is the download API. Behind it, [`schedule`] (pure) assigns chunks to [`sources`], [`downloads`] sends the
 //! requests over one [`link`] per source, and [`watch`] reports progress. [`serve`] sends chunks to members, throttled
 //! by [`uploads`], and [`derive`] computes slices for them on demand from the weights that [`exact`] reads. [`wire`]
-//! defines the protocol, and `pacing` slows background downloads while requests run.
+//! defines the protocol, and `pacer` makes background transfers yield to requests, by the rule in `pacing` (pure).
 //!
 //! The crate is independent of the mesh: callers list each blob's sources and decide which peers may be served.
 //!
@@ -18,6 +18,7 @@ pub mod downloads;
 pub mod exact;
 pub mod fetch;
 pub mod link;
+mod pacer;
 mod pacing;
 mod schedule;
 mod seal;

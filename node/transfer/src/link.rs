@@ -22,9 +22,10 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
 
-use super::pacing::{PIECE_BYTES, Pacer, after_piece};
+use super::pacer::Pacer;
+use super::pacing::{PIECE_BYTES, after_piece};
 use super::sources::{Place, Source, SourceFault};
-use super::wire::{Ask, ChunkReply, PROTOCOL, ask_piece, decode_header, request, shortened};
+use super::wire::{Ask, ChunkReply, PROTOCOL, Request, ask_piece, decode_header, encode, shortened};
 
 /// Timeout for sending a request. Requests are small and the peer always reads, so it rarely expires.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -104,17 +105,16 @@ impl Link {
         answers: &UnboundedSender<LinkEvent>,
         pacer: &Arc<Pacer>,
     ) -> Self {
-        let turn = Arc::new(Mutex::new(()));
+        let pace = Arc::new(Pace { peer, pacer: pacer.clone(), piece_bytes: Mutex::new(PIECE_BYTES) });
         let lanes = (0..STREAMS_PER_PEER).map(|_| {
             let (asks, mut asked) = unbounded_channel::<QueuedRequest>();
             let report = EventSender { source: Source::Peer(peer), link: number, answers: answers.clone() };
             let gossip = gossip.clone();
-            let pacer = pacer.clone();
-            let turn = turn.clone();
+            let pace = pace.clone();
             let task = tokio::spawn(async move {
                 let Some(first) = asked.recv().await else { return };
                 let ended = match gossip.open(peer, PROTOCOL).await {
-                    Ok(stream) => run_stream(stream, first, asked, &report, &pacer, &turn).await,
+                    Ok(stream) => run_stream(stream, first, asked, &report, &pace).await,
                     Err(error) => Err(broken(error)),
                 };
                 if let Err(broke) = ended {
@@ -173,6 +173,20 @@ impl Drop for Link {
     }
 }
 
+/// The pacing state that the streams to one peer share.
+struct Pace {
+    peer: PeerId,
+    pacer: Arc<Pacer>,
+    /// The size of the next piece. Only the stream that holds the lock fetches pieces.
+    piece_bytes: Mutex<usize>,
+}
+
+impl Pace {
+    fn is_on(&self) -> bool {
+        self.pacer.is_paced(self.peer)
+    }
+}
+
 struct EventSender {
     source: Source,
     link: u64,
@@ -189,34 +203,31 @@ fn broken(why: impl Display) -> Answer {
     Answer::Broke { why: why.to_string(), is_final: false }
 }
 
-/// Exchanges requests and replies until the link is dropped or the stream fails. While the link is paced, only the
-/// stream that holds its `turn` is active.
+/// Exchanges requests and replies until the link is dropped or the stream fails.
 async fn run_stream(
     mut stream: FrameStream,
     first: QueuedRequest,
     mut asked: UnboundedReceiver<QueuedRequest>,
     report: &EventSender,
-    pacer: &Pacer,
-    turn: &Mutex<()>,
+    pace: &Pace,
 ) -> Result<(), Answer> {
     // The chunks that are requested and not yet received, oldest first.
     let mut awaited = VecDeque::new();
     // The request that is taken from the queue and not yet sent.
     let mut next = Some(first);
     loop {
-        let is_paced = pacer.is_on();
+        let is_paced = pace.is_on();
         // A paced fetch reads its own replies from the stream, so the earlier replies must have arrived.
         let may_send = !is_paced || awaited.is_empty();
         match next.take_if(|_| may_send) {
             Some((Ask::Chunk { chunk, .. }, entry)) if is_paced => {
-                let _turn = turn.lock().await;
-                report.send(fetch_in_pieces(&mut stream, &entry, chunk, pacer).await?);
+                report.send(fetch_in_pieces(&mut stream, &entry, chunk, pace).await?);
             }
             Some((ask, _)) => {
                 if let Ask::Chunk { blob, chunk } = ask {
                     awaited.push_back((blob, chunk));
                 }
-                send(&mut stream, &request(ask)).await?;
+                send(&mut stream, &encode(&Request::new(ask, pace.pacer.is_background()), Bytes::new())).await?;
             }
             None => {}
         }
@@ -225,7 +236,7 @@ async fn run_stream(
                 Some(queued) => next = Some(queued),
                 None => return Ok(()),
             },
-            frame = stream.recv() => report.send(interpret(frame, awaited.pop_front())?),
+            frame = stream.recv() => report.send(interpret(frame, awaited.pop_front(), pace)?),
         }
     }
 }
@@ -235,25 +246,22 @@ async fn fetch_in_pieces(
     stream: &mut FrameStream,
     entry: &BlobEntry,
     chunk: u32,
-    pacer: &Pacer,
+    pace: &Pace,
 ) -> Result<Answer, Answer> {
     let blob = entry.id;
     let length = entry.chunk_bytes(chunk).unwrap_or(0);
     let mut received = Vec::<u8>::with_capacity(length);
-    let mut piece_bytes = PIECE_BYTES;
-    let mut lowest_latency = Duration::MAX;
+    let mut piece_bytes = pace.piece_bytes.lock().await;
     loop {
-        let end = if pacer.is_on() { length.min(received.len() + piece_bytes) } else { length };
+        let end = if pace.is_on() { length.min(received.len() + *piece_bytes) } else { length };
         let began = Instant::now();
         send(stream, &ask_piece(blob, chunk, received.len()..end)).await?;
-        let answer = interpret(stream.recv().await, Some((blob, chunk)))?;
+        let answer = interpret(stream.recv().await, Some((blob, chunk)), pace)?;
         let Answer::Chunk { bytes, .. } = &answer else { return Ok(answer) };
         received.extend_from_slice(bytes);
-        let took = began.elapsed();
-        let (rest, next_bytes) = after_piece(bytes.len(), took, lowest_latency);
-        piece_bytes = next_bytes;
-        lowest_latency = lowest_latency.min(took);
-        pacer.rest(rest).await;
+        let (rest, next_bytes) = after_piece(bytes.len(), began.elapsed(), pace.pacer.messages_per_s(pace.peer));
+        *piece_bytes = next_bytes;
+        pace.pacer.rest(rest).await;
         // An earlier release replies with the whole chunk. Any other unexpected length fails verification later.
         if end == length || received.len() != end {
             return Ok(Answer::Chunk { blob, chunk, bytes: received.into() });
@@ -265,19 +273,29 @@ async fn send(stream: &mut FrameStream, frame: &Frame) -> Result<(), Answer> {
     timeout(SEND_TIMEOUT, stream.send(frame)).await.map_err(|_| broken("it accepts no more requests"))?.map_err(broken)
 }
 
-/// Decodes the reply to the `awaited` request. An error ends the link.
-fn interpret(frame: Result<Option<Frame>, StreamError>, awaited: Option<(BlobId, u32)>) -> Result<Answer, Answer> {
+/// Decodes the reply to the `awaited` request, and passes its report on to the pacer. An error ends the link.
+fn interpret(
+    frame: Result<Option<Frame>, StreamError>,
+    awaited: Option<(BlobId, u32)>,
+    pace: &Pace,
+) -> Result<Answer, Answer> {
     let frame = frame.map_err(broken)?.ok_or_else(|| broken("the stream ended"))?;
     let reply: ChunkReply = decode_header(&frame).map_err(broken)?;
     if let ChunkReply::Refused(reason) = &reply {
         return Err(Answer::Broke { why: shortened(reason), is_final: true });
     }
     let (blob, chunk) = awaited.ok_or_else(|| broken("unexpected response"))?;
-    match reply {
-        ChunkReply::Chunk(sent) if sent == chunk => Ok(Answer::Chunk { blob, chunk, bytes: frame.payload }),
-        ChunkReply::Chunk(sent) => Err(broken(format!("chunk {sent} instead of {chunk}"))),
-        ChunkReply::Held | ChunkReply::Verified => Err(broken("mismatched response")),
-        ChunkReply::NotHeld | ChunkReply::Refused(_) => Ok(Answer::Lacks { blob, chunk, fault: SourceFault::NotHeld }),
-        ChunkReply::Unreadable(why) => Ok(Answer::Lacks { blob, chunk, fault: SourceFault::Unreadable(why) }),
+    let lacks = |fault| Answer::Lacks { blob, chunk, fault };
+    let (sent, messages_per_s) = match reply {
+        ChunkReply::Chunk(sent) => (sent, 0),
+        ChunkReply::SharedChunk { chunk: sent, messages_per_s } => (sent, messages_per_s),
+        ChunkReply::Held | ChunkReply::Verified => return Err(broken("mismatched response")),
+        ChunkReply::NotHeld | ChunkReply::Refused(_) => return Ok(lacks(SourceFault::NotHeld)),
+        ChunkReply::Unreadable(why) => return Ok(lacks(SourceFault::Unreadable(why))),
+    };
+    if sent != chunk {
+        return Err(broken(format!("chunk {sent} instead of {chunk}")));
     }
+    pace.pacer.note_report(pace.peer, messages_per_s);
+    Ok(Answer::Chunk { blob, chunk, bytes: frame.payload })
 }

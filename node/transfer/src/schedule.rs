@@ -101,8 +101,8 @@ pub struct Schedule {
     effects: Vec<Effect>,
     /// Set by the driver while no load or command waits for any of the blobs.
     pub(super) is_background: bool,
-    /// Set by the driver while chunks from peers are fetched in pieces, with rests.
-    pub(super) is_paced: bool,
+    /// The sources whose chunks are fetched in pieces, with rests. Set by the driver.
+    pub(super) paced: BTreeSet<Source>,
 }
 
 #[derive(Debug)]
@@ -491,7 +491,7 @@ impl Schedule {
     fn follow_pacing(&mut self) {
         let mut cancelled = Vec::<InFlight>::new();
         for (source, link) in &mut self.links {
-            link.is_paced = self.is_paced && matches!(source, Source::Peer(_));
+            link.is_paced = self.paced.contains(source);
             let is_long = link.bytes_per_s().is_some_and(|rate| link.in_flight_bytes() as f64 > rate * DRAIN_S_MAX);
             if link.is_paced && is_long && link.in_flight.front().is_some_and(|request| !request.is_paced) {
                 cancelled.extend(link.in_flight.drain(..));

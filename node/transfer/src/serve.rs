@@ -15,8 +15,11 @@ use tracing::{debug, warn};
 
 use super::derive::{DeriveError, Derived, Deriver};
 use super::fetch::Fetcher;
+use super::pacer::DiskTurn;
 use super::uploads::Uploads;
-use super::wire::{Ask, ChunkReply, HELD, WireError, blobs_asked, decode_request, encode, piece_asked, shortened};
+use super::wire::{
+    Ask, ChunkReply, HELD, Request, WireError, blobs_asked, decode_request, encode, piece_asked, shortened,
+};
 
 /// Maximum concurrent streams: a few per downloading member, while bounding the memory of chunk buffers.
 pub(super) const STREAMS_MAX: usize = 64;
@@ -61,7 +64,7 @@ pub struct ServeHandles {
     pub deriver: Deriver,
     /// Looks up derivable slices.
     pub find: Arc<FindSlice>,
-    /// Provides this node's cloud claims and peer id.
+    /// Provides this node's cloud claims, peer id and pacer.
     pub fetcher: Fetcher,
     /// Throttles outgoing chunks.
     pub uploads: Uploads,
@@ -116,22 +119,25 @@ async fn answer(
     sent: &watch::Sender<()>,
 ) -> Result<(), ServeError> {
     // The chunk that is being sent in pieces, so that it is read only once.
-    let mut begun: Option<((BlobId, u32), Frame)> = None;
+    let mut begun: Option<((BlobId, u32), Bytes)> = None;
     loop {
         let asked_in_time = timeout(stream_timeout, stream.recv()).await.map_err(|_| ServeError::Idle)?;
         let Some(frame) = asked_in_time? else { return Ok(()) };
         match decode_request(&frame) {
-            Ok(Ask::Chunk { blob, chunk }) => {
+            Ok(Request { ask: Ask::Chunk { blob, chunk }, is_background, .. }) => {
                 let key = (blob, chunk);
                 let whole = match begun.take().filter(|(begun_key, _)| *begun_key == key) {
-                    Some((_, whole)) => whole,
-                    None => chunk_reply(peer, blob, chunk, handles).await,
+                    Some((_, whole)) => Ok(whole),
+                    None => find_chunk(peer, blob, chunk, is_background, handles).await,
                 };
-                let range = piece_asked(&frame, whole.payload.len());
-                let piece = Frame { header: whole.header.clone(), payload: whole.payload.slice(range.clone()) };
-                if range.end < whole.payload.len() {
-                    begun = Some((key, whole));
-                }
+                let piece = match whole {
+                    Ok(whole) => {
+                        let range = piece_asked(&frame, whole.len());
+                        begun = (range.end < whole.len()).then(|| (key, whole.clone()));
+                        encode(&chunk_header(chunk, is_background, handles), whole.slice(range))
+                    }
+                    Err(lack) => encode(&lack, Bytes::new()),
+                };
                 let _turn = handles.uploads.turn(piece.payload.len()).await;
                 handles.metrics.bytes_sent.inc_by(piece.payload.len() as u64);
                 send(&mut stream, &piece, stream_timeout).await?;
@@ -141,20 +147,20 @@ async fn answer(
                     sent.send_replace(());
                 }
             }
-            Ok(Ask::Held) => {
+            Ok(Request { ask: Ask::Held, .. }) => {
                 let blobs = handles.blobs.clone();
                 let fetcher = handles.fetcher.clone();
                 let status = move |blob: &BlobId| if blobs.has(blob) { HELD } else { fetcher.watch().claim(blob) };
                 let statuses = run_blocking(move || blobs_asked(&frame).iter().map(status).collect::<Vec<_>>()).await;
                 send(&mut stream, &encode(&ChunkReply::Held, statuses.into()), stream_timeout).await?;
             }
-            Ok(Ask::Verify { blob }) => {
+            Ok(Request { ask: Ask::Verify { blob }, .. }) => {
                 // An empty payload also asks for a promise to keep the blob.
                 let promises = frame.payload.is_empty();
                 let reply = verify(peer, blob, promises, handles).await;
                 send(&mut stream, &encode(&reply, Bytes::new()), stream_timeout).await?;
             }
-            Ok(Ask::Damaged { blob, chunk }) => {
+            Ok(Request { ask: Ask::Damaged { blob, chunk }, .. }) => {
                 warn!(%peer, %blob, chunk, "a peer reported a corrupt chunk from this node; verifying the local copy");
                 let _ = handles.damaged.try_send(blob);
             }
@@ -195,29 +201,48 @@ async fn verify(peer: PeerId, blob: BlobId, promises: bool, handles: &ServeHandl
     if verified.unwrap_or(false) { ChunkReply::Verified } else { ChunkReply::NotHeld }
 }
 
-/// Builds the reply to a chunk request.
-async fn chunk_reply(peer: PeerId, blob: BlobId, chunk: u32, handles: &ServeHandles) -> Frame {
-    match read(blob, chunk, handles).await {
-        Ok(Some(payload)) => encode(&ChunkReply::Chunk(chunk), payload),
-        Ok(None) => encode(&ChunkReply::NotHeld, Bytes::new()),
+/// The header of a chunk's reply. It tells a background download what requests need of this node's link.
+fn chunk_header(chunk: u32, is_background: bool, handles: &ServeHandles) -> ChunkReply {
+    match is_background.then(|| handles.fetcher.pacer.own_messages_per_s()) {
+        None | Some(0) => ChunkReply::Chunk(chunk),
+        Some(messages_per_s) => ChunkReply::SharedChunk { chunk, messages_per_s },
+    }
+}
+
+/// Returns the chunk, or the reply that says why this node cannot supply it.
+async fn find_chunk(
+    peer: PeerId,
+    blob: BlobId,
+    chunk: u32,
+    is_background: bool,
+    handles: &ServeHandles,
+) -> Result<Bytes, ChunkReply> {
+    match read(blob, chunk, is_background, handles).await {
+        Ok(found) => found.ok_or(ChunkReply::NotHeld),
         Err(Unreadable { blob: damaged, error }) => {
             let error = error.to_string();
             warn!(%peer, blob = %damaged, chunk, error, "cannot read a stored blob; verifying it");
             let _ = handles.damaged.try_send(damaged);
-            encode(&ChunkReply::Unreadable(shortened(&error)), Bytes::new())
+            Err(ChunkReply::Unreadable(shortened(&error)))
         }
     }
 }
 
 /// Takes a chunk from a running import, reads it from disk, or derives it from exact weights. Returns `None` if it is
 /// not available.
-async fn read(blob: BlobId, chunk: u32, handles: &ServeHandles) -> Result<Option<Bytes>, Unreadable> {
+async fn read(
+    blob: BlobId,
+    chunk: u32,
+    is_background: bool,
+    handles: &ServeHandles,
+) -> Result<Option<Bytes>, Unreadable> {
     if let Some(bytes) = Preload::of(&handles.blobs).take_chunk(blob, chunk) {
         return Ok(Some(bytes.into()));
     }
     let blobs = handles.blobs.clone();
+    let turn = if is_background { handles.fetcher.pacer.disk_turn().await } else { DiskTurn::default() };
     let permit = READS.acquire().await;
-    let read = run_blocking(move || blobs.read_chunk(&blob, chunk)).await;
+    let read = turn.run(move || blobs.read_chunk(&blob, chunk)).await;
     drop(permit);
     match read {
         Ok(bytes) => return Ok(Some(bytes.into())),

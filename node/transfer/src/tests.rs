@@ -23,7 +23,6 @@ use super::serve::{FindSlice, STREAM_TIMEOUT, STREAMS_MAX, ServeHandles, serve_w
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::uploads::Uploads;
 use super::wire::{Ask, ChunkReply, PROTOCOL, asked, decode, encode, piece_asked, request};
-use crate::downloads::paced;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
@@ -102,12 +101,9 @@ impl Node {
         self.fetcher.get_or_init(start).clone()
     }
 
-    /// A fetcher in a mesh whose requests never end.
-    fn busy_fetcher(&self) -> Fetcher {
-        let (fetcher, downloads) =
-            Fetcher::new(self.gossip.clone(), self.blobs.clone(), self.metrics.clone(), Arc::new(NoCloud));
-        tokio::spawn(paced(downloads, Uploads::new(None), || true).run());
-        fetcher
+    /// Makes its link count as used by requests, for half a minute or more.
+    fn use_link(&self) {
+        self.metrics.traffic.note(1 << 62);
     }
 
     fn source(&self, name: &str) -> BlobSource {
@@ -438,23 +434,45 @@ async fn a_background_download_finishes_during_requests_and_sends_each_byte_once
     connect_all(&[&holder, &home]);
     let (entry, sources) = (holder.blobs.put(&content(9)).unwrap(), [holder.source("holder")]);
     holder.serve(None);
-    timeout(LIMIT, home.busy_fetcher().replace("a blob", &entry, &sources, Priority::Finer)).await.unwrap().unwrap();
+    home.use_link();
+    timeout(LIMIT, home.fetcher().replace("a blob", &entry, &sources, Priority::Finer)).await.unwrap().unwrap();
     assert_eq!(home.blobs.read_verified(&entry).unwrap(), content(9));
     assert_eq!(holder.metrics.bytes_sent.get(), entry.bytes);
 }
 
+#[tokio::test]
+async fn a_background_download_learns_that_requests_use_the_link_of_its_source() {
+    for (priority, is_used, is_reported) in
+        [(Priority::Finer, true, true), (Priority::Finer, false, false), (Priority::Placed, true, false)]
+    {
+        let (mut holder, home) = (Node::new().await, Node::new().await);
+        connect_all(&[&holder, &home]);
+        let (entry, sources) = (holder.blobs.put(&content(0)).unwrap(), [holder.source("holder")]);
+        holder.serve(None);
+        if is_used {
+            holder.use_link();
+        }
+        timeout(LIMIT, home.fetcher().replace("a blob", &entry, &sources, priority)).await.unwrap().unwrap();
+        assert_eq!(home.fetcher().pacer.messages_per_s(holder.gossip.local_peer_id()) > 0, is_reported);
+    }
+}
+
 /// The holder ignores ranges, as earlier releases do.
 #[tokio::test]
-async fn only_background_downloads_ask_for_pieces_and_they_accept_a_whole_chunk() {
+async fn only_background_downloads_on_a_used_link_ask_for_pieces_and_they_accept_a_whole_chunk() {
     let cases = [
-        (Priority::Finer, false, PIECE_BYTES),
-        (Priority::Finer, true, CHUNK_BYTES),
-        (Priority::Placed, false, CHUNK_BYTES),
+        (Priority::Finer, true, false, PIECE_BYTES),
+        (Priority::Finer, false, false, CHUNK_BYTES),
+        (Priority::Finer, true, true, CHUNK_BYTES),
+        (Priority::Placed, true, false, CHUNK_BYTES),
     ];
-    for (priority, has_command, expected) in cases {
+    for (priority, is_used, has_command, expected) in cases {
         let (holder, home) = (Node::new().await, Node::new().await);
         connect_all(&[&holder, &home]);
-        let (chunk, fetcher) = (vec![7u8; CHUNK_BYTES], home.busy_fetcher());
+        let (chunk, fetcher) = (vec![7u8; CHUNK_BYTES], home.fetcher());
+        if is_used {
+            home.use_link();
+        }
         let (entry, sources) = (BlobEntry::of(&chunk), [holder.source("holder")]);
         let mut incoming = holder.gossip.serve(PROTOCOL, Access::Members).unwrap();
         let serve = async {

@@ -65,7 +65,7 @@ impl Uploads {
     }
 
     /// Whether this node has recently answered an expert call or sent a stage message.
-    pub(super) fn is_called(&self) -> bool {
+    fn is_called(&self) -> bool {
         self.0.calls.borrow().last.is_some_and(|last| last.elapsed() < CALL_ACTIVE_PERIOD)
     }
 

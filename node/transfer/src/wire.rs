@@ -28,6 +28,15 @@ pub(crate) struct Request {
     pub version: u32,
     /// The operation.
     pub ask: Ask,
+    /// Nothing waits for the reply, so the source's requests go first. Earlier releases ignore this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_background: bool,
+}
+
+impl Request {
+    pub fn new(ask: Ask, is_background: bool) -> Self {
+        Self { version: VERSION, ask, is_background }
+    }
 }
 
 /// The operation that a request asks for.
@@ -59,6 +68,9 @@ pub enum ChunkReply {
     Verified,
     /// The request is invalid.
     Refused(String),
+    /// Like `Chunk`, from a node whose requests exchange this many messages over its link. Only a background request
+    /// gets this reply, so earlier releases never do.
+    SharedChunk { chunk: u32, messages_per_s: u32 },
 }
 
 /// A frame that cannot be read.
@@ -89,13 +101,13 @@ pub fn encode(header: &impl Serialize, payload: Bytes) -> Frame {
 
 /// Encodes a request without a payload.
 pub fn request(ask: Ask) -> Frame {
-    encode(&Request { version: VERSION, ask }, Bytes::new())
+    encode(&Request::new(ask, false), Bytes::new())
 }
 
-/// Encodes a request for a range of a chunk. Earlier releases ignore the range and send the whole chunk.
+/// Encodes a background request for a range of a chunk. Earlier releases ignore the range and send the whole chunk.
 pub(super) fn ask_piece(blob: BlobId, chunk: u32, range: Range<usize>) -> Frame {
     let bounds = [range.start, range.end].map(|at| (at as u32).to_le_bytes());
-    encode(&Request { version: VERSION, ask: Ask::Chunk { blob, chunk } }, bounds.concat().into())
+    encode(&Request::new(Ask::Chunk { blob, chunk }, true), bounds.concat().into())
 }
 
 /// The range that a request asks for, clamped to a chunk of `bytes`.
@@ -113,7 +125,7 @@ pub(crate) const BLOBS_MAX: usize = CHUNK_BYTES / size_of::<BlobId>();
 /// Encodes a status query for at most [`BLOBS_MAX`] blobs.
 pub fn ask_held(blobs: &[BlobId]) -> Frame {
     let ids: Vec<u8> = blobs.iter().flat_map(|blob| blob.0).collect();
-    encode(&Request { version: VERSION, ask: Ask::Held }, ids.into())
+    encode(&Request::new(Ask::Held, false), ids.into())
 }
 
 /// Decodes the blob ids of a status query.
@@ -139,16 +151,16 @@ pub(super) fn decode_header<T: serde::de::DeserializeOwned>(frame: &Frame) -> Re
 /// # Errors
 /// A message to send back to the requester.
 pub fn asked(frame: &Frame) -> Result<Ask, String> {
-    decode_request(frame).map_err(|error| error.to_string())
+    decode_request(frame).map(|request| request.ask).map_err(|error| error.to_string())
 }
 
-/// [`asked`] with a typed error.
-pub(super) fn decode_request(frame: &Frame) -> Result<Ask, WireError> {
+/// [`asked`] with the whole header and a typed error.
+pub(super) fn decode_request(frame: &Frame) -> Result<Request, WireError> {
     let Head { version } = decode_header(frame)?;
     if version != VERSION {
         return Err(WireError::Version(version));
     }
-    decode_header::<Request>(frame).map(|request| request.ask)
+    decode_header(frame)
 }
 
 #[cfg(test)]
@@ -170,7 +182,7 @@ mod tests {
     fn another_version_is_refused_by_its_number() {
         let ask = Ask::Chunk { blob: BlobId([1; 32]), chunk: 3 };
         assert_eq!(asked(&request(ask.clone())), Ok(ask.clone()));
-        let newer = encode(&Request { version: 7, ask }, Bytes::new());
+        let newer = encode(&Request { version: 7, ask, is_background: false }, Bytes::new());
         assert!(asked(&newer).unwrap_err().contains("version 7; this node uses version 5"));
         // Even if the other fields differ.
         #[derive(Serialize)]
@@ -180,6 +192,19 @@ mod tests {
         }
         let older = encode(&Older { version: 1, first: 0 }, Bytes::new());
         assert!(asked(&older).unwrap_err().contains("version 1;"));
+    }
+
+    #[test]
+    fn a_background_request_is_a_plain_one_to_earlier_releases() {
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Earlier {
+            version: u32,
+            ask: Ask,
+        }
+        let ask = Ask::Chunk { blob: BlobId([1; 32]), chunk: 3 };
+        let earlier = Earlier { version: VERSION, ask: ask.clone() };
+        assert_eq!(request(ask.clone()).header, encode(&earlier, Bytes::new()).header);
+        assert_eq!(decode::<Earlier>(&encode(&Request::new(ask, true), Bytes::new())), Ok(earlier));
     }
 
     #[test]
@@ -214,6 +239,7 @@ mod tests {
     fn replies() -> impl Strategy<Value = ChunkReply> {
         prop_oneof![
             any::<u32>().prop_map(ChunkReply::Chunk),
+            any::<(u32, u32)>().prop_map(|(chunk, messages_per_s)| ChunkReply::SharedChunk { chunk, messages_per_s }),
             Just(ChunkReply::NotHeld),
             "[a-z ]{0,40}".prop_map(ChunkReply::Unreadable),
             Just(ChunkReply::Held),
@@ -265,7 +291,7 @@ mod tests {
 
         #[test]
         fn a_damaged_request_is_refused_or_is_another_request(ask in asks(), mutations in mutations()) {
-            let frame = mutated(&Request { version: VERSION, ask }, &mutations);
+            let frame = mutated(&Request::new(ask, true), &mutations);
             if let Ok(read) = asked(&frame) {
                 prop_assert_eq!(asked(&request(read.clone())), Ok(read));
             }

@@ -282,6 +282,7 @@ async fn drive(home: &Home, node: &dyn HomeNode, request: ExpertRequest) {
         };
         if let CallInput::Reply { frame, .. } = &input {
             home.metrics.expert_bytes_received.inc_by(bytes(frame));
+            home.metrics.traffic.note(bytes(frame));
             running.call.set_unwatched_since(home.compute_thread.as_ref().and_then(|on| on.tasks.unwatched_since()));
         }
     }

@@ -147,6 +147,7 @@ async fn answer(stream: &mut FrameStream, server: &mut Server) -> Result<Option<
     }
     let uploads = server.handles.uploads.clone();
     while let Some(frame) = next_call(stream).await? {
+        server.handles.metrics.traffic.note(frame.payload.len() as u64);
         let _priority_over_uploads = (!is_help_request(&frame)).then(|| uploads.yield_to_call());
         let reply = compute(stream.peer(), frame, server).await;
         stream.send(&reply).await?;

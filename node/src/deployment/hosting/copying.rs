@@ -1,9 +1,9 @@
 //! Fetches the disk replicas of a model's blobs that the [census](crate::mesh::weights::census) assigns to this node.
 //!
-//! Copying reads only from peers, evicts nothing, and yields to loads and imports. The download task paces it while
-//! requests run. Otherwise it pauses between batches like all background work.
+//! Copying reads only from peers, evicts nothing, and yields to loads and imports. The download task paces it on a
+//! link or disk that requests need.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coel_base::system::run_blocking;
 use coel_placement::size::Size;
@@ -102,7 +102,6 @@ impl ModelHosting {
         let mut faults = Vec::new();
         let mut copied_bytes = 0;
         while !remaining.is_empty() && faults.len() < FAILURES_MAX {
-            let began = Instant::now();
             let now = self.view.take_census().await;
             let is_wanted = now.facts.replicas == census.facts.replicas
                 && now.facts.models == census.facts.models
@@ -124,13 +123,8 @@ impl ModelHosting {
             if run_blocking(move || spare_room_bytes(&blobs)).await < bytes {
                 return Err(CopyError::NoRoom);
             }
-            let is_link_paced = self.view.has_requests();
             faults.extend(join_all(batch).await.into_iter().find_map(Result::err));
             copied_bytes += bytes;
-            // A paced download has already rested for longer, and its duration is not CPU time.
-            if !remaining.is_empty() && !is_link_paced && !self.view.has_requests() {
-                self.view.serving_signal().pause_after(began.elapsed()).await;
-            }
         }
         if faults.is_empty() && copied_bytes > 0 {
             let model = self.view.mesh().record(meta.id).registration.name.clone();

@@ -18,6 +18,7 @@ mod waiting;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(crate) use admitter::{Admitter, Hold};
 use coel_api::service::{ModelInfo, Readiness};
@@ -200,6 +201,12 @@ impl LocalDeployments {
     pub fn chat_model_bytes(&self) -> u64 {
         let retired = self.0.retired.borrow().clone();
         self.all().iter().chain(&retired).map(|deployment| deployment.loaded.ledger_bytes()).sum()
+    }
+
+    /// The total time for which the loaded engines have waited for experts from disk.
+    pub(crate) fn disk_waits(&self) -> Duration {
+        let engines = self.all().into_iter().flat_map(|deployment| deployment.loaded.engines());
+        engines.map(|model| model.engine.offload_stats().stall).sum()
     }
 
     /// The memory of imported weights that no engine has taken yet.

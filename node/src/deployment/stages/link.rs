@@ -151,6 +151,7 @@ async fn send(stages: &Stages, stream: &mut FrameStream, messages: &[Message]) -
             write_annex(message, &mut header);
         }
         stages.0.node.metrics.stage.bytes_sent.inc_by((header.len() + payload.len()) as u64);
+        stages.0.node.metrics.traffic.note(payload.len() as u64);
         let _priority_over_uploads = stages.0.uploads.get().map(|uploads| uploads.yield_to_call());
         stream.send(&Frame::new(header, payload)).await?;
     }
@@ -186,6 +187,7 @@ async fn read(stages: &Stages, node: NodeId, mut stream: FrameStream) -> Result<
             continue;
         }
         stages.0.node.metrics.stage.bytes_received.inc_by((frame.header.len() + frame.payload.len()) as u64);
+        stages.0.node.metrics.traffic.note(frame.payload.len() as u64);
         let mut header = &frame.header[..];
         let mut bytes = &frame.payload[..];
         while !bytes.is_empty() {

@@ -17,16 +17,10 @@ const IDLE_AFTER: Duration = Duration::from_millis(100);
 pub(super) const PROGRESS_GAP: Duration = Duration::from_secs(1);
 /// Minimum interval between adverts that only update request counts.
 const COUNTS_GAP: Duration = Duration::from_secs(5);
-/// A request after an idle period this long is advertised at once, so that background work yields to it.
+/// A request after an idle period this long is advertised at once.
 const IDLE_PERIOD: Duration = Duration::from_secs(2);
 /// The time constant of the exponentially decaying request count. At 60 s, that count is a rate per minute.
 const RATE_WINDOW: Duration = Duration::from_secs(60);
-
-/// Whether the node with this [aged](Demand::aged) demand has requests, or may have some that it has not advertised
-/// yet.
-pub(crate) fn is_in_use(demand: &Demand) -> bool {
-    demand.idle_ms.is_some_and(|idle_ms| Duration::from_millis(idle_ms) <= IDLE_PERIOD + COUNTS_GAP)
-}
 
 /// A node's progress in loading its assigned weights.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,16 +161,14 @@ mod tests {
     }
 
     #[test]
-    fn node_with_a_request_never_appears_idle() {
-        for pause in (0..40).map(|quarters| quarters * SECOND / 4) {
+    fn the_first_request_after_an_idle_period_is_advertised_at_once() {
+        for (pause, delay) in [(SECOND, COUNTS_GAP), (IDLE_PERIOD, Duration::ZERO)] {
             let (mut activity, ended) = (Activity::default(), Instant::now());
             activity.set_requests(0, 1, true, ended);
             activity.set_requests(0, 0, true, ended);
             let (said, now) = (activity.clone(), ended + pause);
             activity.set_requests(0, 1, true, now);
-            let (heard, delay) = (said.demand(None, now), activity.due(&said, now, false).unwrap() - now);
-            assert!(delay.is_zero() || is_in_use(&heard.aged(delay)), "{pause:?}");
-            assert!(is_in_use(&activity.demand(None, now).aged(60 * SECOND)) && !is_in_use(&heard.aged(8 * SECOND)));
+            assert_eq!(activity.due(&said, now, false), Some(now + delay));
         }
     }
 

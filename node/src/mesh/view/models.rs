@@ -10,7 +10,7 @@ use coel_store::{ModelId, NodeId};
 
 use super::liveness;
 use crate::mesh::MeshView;
-use crate::mesh::advert::{EncoderAdvert, ModelAdvert, activity, printable_problem};
+use crate::mesh::advert::{EncoderAdvert, ModelAdvert, printable_problem};
 use crate::util::ids;
 
 /// Each member's liveness, and its advert for one model if it has sent one.
@@ -25,9 +25,6 @@ pub(crate) struct ModelMember {
     pub requests_waiting: u32,
     /// Number of its running requests. A peer's count may be a few seconds old.
     pub requests_running: u32,
-    /// Whether it has requests now, or had one in the last few seconds. Unlike the counts, this covers requests that a
-    /// peer has not advertised yet.
-    pub is_in_use: bool,
     /// Size of its assigned weights, and how much of that it has.
     pub bytes_assigned: u64,
     pub bytes_held: u64,
@@ -88,7 +85,6 @@ impl MeshView {
                 is_ready: demand.ready.is_some(),
                 requests_waiting: demand.waiting,
                 requests_running: demand.running,
-                is_in_use: activity::is_in_use(&demand),
                 bytes_assigned: progress.bytes_assigned,
                 bytes_held: progress.bytes_held,
                 problem: progress.problem.as_deref().map(printable_problem),
@@ -131,12 +127,6 @@ impl MeshView {
             })
         });
         each.into_values().collect()
-    }
-
-    /// Whether any member has requests for any model, or may have some that it has not advertised yet.
-    pub(crate) fn has_requests(&self) -> bool {
-        let state = self.mesh();
-        state.models.keys().any(|model| self.members_of(*model).values().any(|member| member.is_in_use))
     }
 
     /// The inputs for deciding which models are loaded.

@@ -511,15 +511,31 @@ fn background(peers: usize, chunk_ms: u32) -> (Schedule, Instant) {
     (schedule, now)
 }
 
+fn set_paced(schedule: &mut Schedule, is_paced: bool) {
+    schedule.paced = schedule.links.keys().copied().filter(|_| is_paced).collect();
+}
+
+#[test]
+fn a_paced_source_does_not_hold_back_a_free_one() {
+    let (mut schedule, now) = background(2, 2);
+    let sources = Vec::from_iter(schedule.links.keys().copied());
+    schedule.paced.insert(sources[0]);
+    let effects = schedule.step(now);
+    let asked_of = |wanted: Source| {
+        effects.iter().filter(|effect| matches!(effect, Effect::Ask { source, .. } if *source == wanted)).count()
+    };
+    assert_eq!((asked_of(sources[0]), asked_of(sources[1])), (1, 8));
+}
+
 #[test]
 fn pacing_cancels_a_whole_chunk_on_a_slow_link_but_only_once() {
     let (mut schedule, now) = background(1, 180);
     let asked = schedule.step(now);
     let [Effect::Ask { source, .. }] = asked[..] else { panic!("{asked:?}") };
-    schedule.is_paced = true;
+    set_paced(&mut schedule, true);
     assert_eq!(schedule.step(now), [Effect::HangUp { source }, asked[0].clone()]);
     for is_paced in [false, true] {
-        schedule.is_paced = is_paced;
+        set_paced(&mut schedule, is_paced);
         assert!(schedule.step(now).is_empty());
     }
 }
@@ -528,14 +544,14 @@ fn pacing_cancels_a_whole_chunk_on_a_slow_link_but_only_once() {
 fn pacing_lets_the_chunks_of_a_fast_link_arrive() {
     let (mut schedule, now) = background(1, 2);
     assert_eq!(schedule.step(now).len(), 8);
-    schedule.is_paced = true;
+    set_paced(&mut schedule, true);
     assert!(schedule.step(now).is_empty());
 }
 
 #[test]
 fn paced_sources_take_turns_and_only_a_stalled_one_is_replaced() {
     let (mut schedule, now) = background(40, 180);
-    schedule.is_paced = true;
+    set_paced(&mut schedule, true);
     let asked = schedule.step(now);
     let [Effect::Ask { source: first, chunk: stalled, .. }] = asked[..] else { panic!("{asked:?}") };
     assert!(schedule.step(now + LATE_BOUNDS.1).is_empty());
