@@ -260,7 +260,8 @@ async fn fetch_in_pieces(
         let Answer::Chunk { bytes, .. } = &answer else { return Ok(answer) };
         received.extend_from_slice(bytes);
         let (rest, next_bytes) = after_piece(bytes.len(), began.elapsed(), pace.pacer.messages_per_s(pace.peer));
-        *piece_bytes = next_bytes;
+        // The end of a chunk may cut a piece short, which is no reason for smaller ones.
+        *piece_bytes = if rest.is_zero() { next_bytes.max(*piece_bytes) } else { next_bytes };
         pace.pacer.rest(rest).await;
         // An earlier release replies with the whole chunk. Any other unexpected length fails verification later.
         if end == length || received.len() != end {
