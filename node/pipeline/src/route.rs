@@ -170,18 +170,23 @@ pub struct NoRoute {
 
 impl std::error::Error for NoRoute {}
 
+impl NoRoute {
+    /// The error message. `about` describes the nodes of each gap that has some.
+    pub fn describe(&self, about: impl Fn(&[String]) -> String) -> String {
+        if self.gaps.is_empty() {
+            return "no model is deployed".to_owned();
+        }
+        let each = self.gaps.iter().map(|Gap { layers, nodes }| {
+            let awaited = if nodes.is_empty() { String::new() } else { format!(" ({})", about(nodes)) };
+            format!("no node runs {}{awaited}", describe_layers(layers))
+        });
+        Vec::from_iter(each).join("; ")
+    }
+}
+
 impl fmt::Display for NoRoute {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.gaps.is_empty() {
-            return f.write_str("no model is deployed");
-        }
-        for (index, Gap { layers, nodes }) in self.gaps.iter().enumerate() {
-            write!(f, "{}no node runs {}", if index > 0 { "; " } else { "" }, describe_layers(layers))?;
-            if !nodes.is_empty() {
-                write!(f, " (down or still loading: {})", nodes.join(", "))?;
-            }
-        }
-        Ok(())
+        f.write_str(&self.describe(|nodes| format!("down or still loading: {}", nodes.join(", "))))
     }
 }
 

@@ -9,7 +9,7 @@ mod failover;
 mod images;
 mod input;
 mod interactive;
-mod prefill;
+mod progress;
 mod session;
 
 use std::io::{self, ErrorKind, IsTerminal, Write};

@@ -3,6 +3,7 @@
 //! A node is ready when it runs all layers or has a live route through them, and every expert has a live replica. A
 //! model that is not loaded counts as ready if a request would load it.
 
+mod awaited;
 pub mod conditions;
 
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use coel_placement::size::Size;
 use coel_store::{ModelId, ModelSnapshot};
 use tokio::sync::watch;
 
+use self::awaited::Awaited;
 use self::conditions::{Conditions, Layers, Unready};
 use super::hosting::coverage::Coverage;
 use super::hosting::{LoadProgress, Loaded};
@@ -131,7 +133,10 @@ impl ModelReadiness {
         }
         match stages::route(&self.view, &self.loaded) {
             Ok(_) => Layers::Running,
-            Err(gaps) => Layers::Missing(gaps.to_string()),
+            Err(gaps) => {
+                let awaited = Awaited::of(&self.view);
+                Layers::Missing(gaps.describe(|nodes| awaited.describe(nodes)))
+            }
         }
     }
 

@@ -152,6 +152,10 @@ impl Service for NodeService {
         best.unwrap_or_else(|| self.deployments.readiness())
     }
 
+    fn wait_reason(&self, model: &str) -> Option<String> {
+        self.deployment(model)?.readiness.now().reason()
+    }
+
     fn model_kind(&self, model: &str) -> ModelKind {
         let id = self.deployments.view().mesh().find(model);
         id.map(|id| self.deployments.encoders().kind(id)).unwrap_or_default()

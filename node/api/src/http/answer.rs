@@ -24,7 +24,7 @@ use super::images::Images;
 use super::keys::Caller;
 use super::models::{Catalog, check_kind};
 use super::openai::tools;
-use super::reply::{self, Accepted, Callable, Choices, Completion, Reply, ReplyOptions, Shape, TokenBytes};
+use super::reply::{self, Accepted, Callable, Choices, Completion, Reply, ReplyOptions, Shape, TokenBytes, WaitReason};
 use super::request::{ParsedRequest, Submission};
 use super::responses::Keeper;
 use super::routes::{App, unix_seconds};
@@ -39,7 +39,7 @@ use crate::service::{
 
 /// How often a pending submission checks whether it is waiting for its model to load.
 const STATE_CHECK: Duration = Duration::from_millis(100);
-/// The keep-alive interval of a stream that reports the progress of its prefill.
+/// The keep-alive interval of a stream that reports its progress.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
 /// Maximum number of tool calls in a chat's history, and likewise of tool results. At 8 tokens each, that many fill a
 /// 128K context.
@@ -129,6 +129,12 @@ impl Target {
         let service = app.service.clone();
         let model = self.id.clone();
         Arc::new(move |token| service.token_bytes(&model, token))
+    }
+
+    fn wait_reason(&self, app: &App) -> WaitReason {
+        let service = app.service.clone();
+        let model = self.id.clone();
+        Arc::new(move || service.wait_reason(&model))
     }
 }
 
@@ -439,8 +445,8 @@ fn reply(
         Dialect::Message => return Box::new(reply::Message::new(name, entropy, callable, ignored)),
     };
     let logprobs = asked.params.logprobs.is_some();
-    let reply_options =
-        ReplyOptions { logprobs, include_usage: asked.include_usage, include_progress, ignored, callable };
+    let wait_reason = include_progress.then(|| target.wait_reason(app));
+    let reply_options = ReplyOptions { logprobs, include_usage: asked.include_usage, wait_reason, ignored, callable };
     let choices = Choices { prompts: asked.prompts.len(), answers_per_prompt: asked.answers };
     Box::new(Completion::new(shape, name, entropy, created, target.spell(app), choices, reply_options))
 }

@@ -47,7 +47,7 @@ pub(super) struct Submission {
     pub asked: ParsedRequest,
     pub images: Images,
     pub options: SubmitOptions,
-    /// Whether a stream's keep-alives report the progress of its prefill.
+    /// Whether a stream's keep-alives report the progress of its prefill, and what it waits for.
     pub include_progress: bool,
     /// Whether old turns are dropped from a chat that does not fit.
     pub truncates: bool,

@@ -268,6 +268,13 @@ impl ModelInfo {
     }
 }
 
+impl Readiness {
+    /// What requests wait for. `None` if they would be served.
+    pub fn reason(&self) -> Option<String> {
+        (!self.ready).then(|| self.to_string())
+    }
+}
+
 impl fmt::Display for Readiness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (&self.problem, &self.waiting_for) {
@@ -343,6 +350,9 @@ pub trait Service: Send + Sync + 'static {
 
     /// Whether a request would be served now, and otherwise the node's progress.
     fn readiness(&self) -> Readiness;
+
+    /// The [reason](Readiness::reason) that requests for the model with this id cannot advance now, if there is one.
+    fn wait_reason(&self, model: &str) -> Option<String>;
 
     /// Starts the completions of a prompt, each with its own receiver. Dropping a receiver cancels that completion.
     ///

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use anyhow::Context;
-use coel_api::service::{PrefillProgress, RouteUsage, api_url};
+use coel_api::service::{RouteUsage, api_url};
 use coel_cloud::http::RefusedCertificate;
 use reqwest::{Method, RequestBuilder, Response, StatusCode, Url};
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::prefill::PrefillLine;
+use super::progress::{Delay, ProgressLine};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest gap between chunks before a node counts as lost. A healthy node sends a chunk at least every 5 s. The
@@ -276,16 +276,15 @@ impl ReplyStream {
     /// Reads the reply to its end. Dropping the future cancels the reply.
     pub async fn read(mut self, mut on_delta: impl FnMut(Delta<'_>) -> io::Result<()>) -> Result<Finished, ReplyError> {
         let mut events = EventReader::default();
-        let mut prefill_line = Some(PrefillLine::default());
+        let mut progress = ProgressLine::default();
         let mut first_token_at = None;
         loop {
-            if let Some((line, progress)) = prefill_line.as_mut().zip(events.prefill.take()) {
-                line.show(progress);
+            if let Some(delay) = events.delay.take() {
+                progress.show(delay);
             }
             let chunk = unless_silent(self.silence_max, self.response.chunk()).await;
-            // Once the reply has begun, a progress line would overwrite its text.
             let mut on_delta = |delta: Delta<'_>| {
-                prefill_line = None;
+                progress.give_way();
                 first_token_at.get_or_insert_with(Instant::now);
                 on_delta(delta)
             };
@@ -337,8 +336,8 @@ fn refusal(body: &Value) -> ReplyError {
 struct EventReader {
     pending: Vec<u8>,
     has_finish_reason: bool,
-    /// The progress that the latest event reported.
-    prefill: Option<PrefillProgress>,
+    /// What the latest event reported.
+    delay: Option<Delay>,
     finished: Finished,
 }
 
@@ -360,7 +359,7 @@ impl EventReader {
             if event.get("error").is_some() {
                 return Err(refusal(&event));
             }
-            self.prefill = serde_json::from_value(event["coel"]["prefill"].clone()).ok();
+            self.delay = Delay::of(&event["coel"]);
             let ignored = event["coel"]["ignored"].as_array().into_iter().flatten().filter_map(Value::as_str);
             self.finished.omitted_images +=
                 ignored.filter(|entry| coel_api::http::ignored::reports_omitted_image(entry)).count();

@@ -119,7 +119,7 @@ pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview
         "names": labels,
         "warnings": warnings,
         "moves": moves(record, &labels),
-        "waiting_for": (!readiness.ready).then(|| readiness.to_string()),
+        "waiting_for": readiness.reason(),
     });
     overview.put("words", Audience::KeyHolders, &words);
     for (node, machine) in machines {

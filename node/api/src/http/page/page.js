@@ -70,11 +70,12 @@ function health() {
   const idle = mesh.ready && IDLE[chosenModel()?.state ?? (mesh.isUnloaded && "unloaded")];
   if (idle) return idle;
   const down = mesh.machines.filter(({ presence }) => presence === "down").map(({ name }) => name);
-  const away = down.length ? `${list(down)} ${down.length === 1 ? "is" : "are"} down. ` : "";
+  const reason = mesh.words.waiting_for;
+  const unnamed = down.filter((name) => !reason?.includes(`${name} is down`));
+  const away = unnamed.length ? `${list(unnamed)} ${unnamed.length === 1 ? "is" : "are"} down. ` : "";
   if (mesh.ready) return ["good", "Ready.", away, redundancy(), mesh.precision_frozen ? " Precision is frozen." : ""];
   const model = chosenModel();
   const isWorking = !down.length && (model ? model.state === "loading" && !model.problem : mesh.models?.progress.length > 0);
-  const reason = mesh.words.waiting_for;
   return [isWorking ? "busy" : "bad", `${isWorking ? "Not ready yet" : "Not serving"}${reason ? ":" : "."}`, ...prose(reason ?? ""), reason && away ? ". " : "", away];
 }
 

@@ -47,7 +47,7 @@ async function follow(response, exchange, unsent, changed) {
     if (chunk.error) throw new Error(chunk.error.message);
     usage = chunk.usage ?? usage;
     omitted += chunk.coel?.ignored?.filter((entry) => entry.endsWith("image omitted)")).length ?? 0;
-    if (chunk.coel?.prefill) exchange.note = prefilling(chunk.coel.prefill);
+    exchange.note = delay(chunk.coel) ?? exchange.note;
     const [choice] = chunk.choices;
     finish = choice?.finish_reason ?? finish;
     const { content, reasoning_content: thought } = choice?.delta ?? {};
@@ -61,6 +61,12 @@ async function follow(response, exchange, unsent, changed) {
   }
   if (!finish) throw new TypeError("the stream broke off");
   return summary(usage, performance.now() - began, finish) + (omitted ? `, ${count(omitted, "image")} omitted` : "");
+}
+
+/** Why the reply does not advance, if a keep-alive says so. A prefill stands still while the mesh waits. */
+function delay(remarks) {
+  if (remarks?.waiting_for) return `Waiting: ${inline(remarks.waiting_for)}`;
+  return remarks?.prefill && prefilling(remarks.prefill);
 }
 
 /** "Prefilling: 512 of 4000 tokens, about 12 s left" */

@@ -32,7 +32,7 @@ use reasoning::ReasoningCount;
 
 pub(super) use anthropic::Message;
 pub(super) use ollama::{Clock, Ollama, OllamaShape};
-pub(super) use openai::{Choices, Completion, ReplyOptions, Shape, TokenBytes};
+pub(super) use openai::{Choices, Completion, ReplyOptions, Shape, TokenBytes, WaitReason};
 pub(super) use responses::Response;
 
 /// Maximum number of a completion's dropped calls that `coel.ignored` lists.
@@ -104,7 +104,7 @@ pub(super) trait Reply: Send {
     /// line as data.
     fn heartbeat(&mut self) -> Chunk;
 
-    /// Whether heartbeats carry the progress of the prefill, and so should be sent more often.
+    /// Whether heartbeats carry the prefill's progress and any reason to wait, and so should be sent more often.
     fn reports_progress(&self) -> bool {
         false
     }

@@ -19,6 +19,9 @@ pub use wire::Shape;
 /// Maps a token of the requested model to its bytes.
 pub type TokenBytes = Arc<dyn Fn(u32) -> Vec<u8> + Send + Sync>;
 
+/// Tells what requests for the requested model wait for now.
+pub type WaitReason = Arc<dyn Fn() -> Option<String> + Send + Sync>;
+
 /// A completion's log-probabilities that have not been sent yet.
 #[derive(Debug, Default)]
 struct PendingLogprobs {
@@ -56,14 +59,14 @@ impl PendingLogprobs {
 }
 
 /// The request's options that shape the reply.
-#[derive(Debug, Clone, Default)]
+#[derive(Clone, Default)]
 pub struct ReplyOptions {
     /// Whether log-probabilities were requested. Their list is then present even if it is empty.
     pub logprobs: bool,
     /// Whether a stream ends with the usage.
     pub include_usage: bool,
-    /// Whether heartbeats report the progress of the prefill.
-    pub include_progress: bool,
+    /// If it is set, heartbeats report it and the progress of the prefill.
+    pub wait_reason: Option<WaitReason>,
     /// The entries of `coel.ignored`.
     pub ignored: Vec<String>,
     /// The tools of a chat.
@@ -131,7 +134,15 @@ impl Completion {
     fn remarks(&self) -> Option<Remarks> {
         let dropped = self.answers.iter().flat_map(|answer| &answer.dropped);
         let ignored: Vec<_> = self.reply_options.ignored.iter().chain(dropped).cloned().collect();
-        (!ignored.is_empty()).then_some(Remarks { ignored, prefill: None })
+        (!ignored.is_empty()).then_some(Remarks { ignored, prefill: None, waiting_for: None })
+    }
+
+    /// The remarks of a heartbeat.
+    fn progress(&self) -> Option<Remarks> {
+        let wait_reason = self.reply_options.wait_reason.as_ref()?;
+        let waiting_for = wait_reason();
+        let prefill = self.accepted.prompt.progress();
+        (prefill.is_some() || waiting_for.is_some()).then_some(Remarks { ignored: Vec::new(), prefill, waiting_for })
     }
 
     fn empty_delta(&self) -> Content {
@@ -324,12 +335,11 @@ impl Reply for Completion {
     }
 
     fn reports_progress(&self) -> bool {
-        self.reply_options.include_progress
+        self.reply_options.wait_reason.is_some()
     }
 
     fn heartbeat(&mut self) -> Chunk {
-        let prefill = if self.reply_options.include_progress { self.accepted.prompt.progress() } else { None };
-        let coel = prefill.is_some().then_some(Remarks { ignored: Vec::new(), prefill });
+        let coel = self.progress();
         Chunk::new(None, &Envelope { coel, ..self.chunk(0, self.empty_delta(), None, None) })
     }
 }

@@ -224,6 +224,10 @@ impl Service for Script {
         self.readiness.clone()
     }
 
+    fn wait_reason(&self, _model: &str) -> Option<String> {
+        self.readiness.reason()
+    }
+
     fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<AnswerStream>, RequestError>> {
         let SubmittedRequest { request, options, images } = submitted;
         let request = GenerateRequest { prompt: with_widths(request.prompt, &images).0, ..request };

@@ -130,6 +130,20 @@ async fn every_stream_sends_keep_alives_until_its_model_is_loaded() {
 }
 
 #[tokio::test]
+async fn keep_alives_with_progress_give_the_reason_for_a_wait_before_and_during_a_reply() {
+    let readiness = Readiness { ready: false, waiting_for: Some("lap is down".into()), ..Script::default().readiness };
+    let loading = unloaded(Script::default());
+    let paused = Script { holds: true, ..Script::saying(paris(None)[..1].to_vec()) };
+    for script in [loading, paused] {
+        let server = Server::start(Script { readiness: readiness.clone(), ..script }).await;
+        let body = text_body(json!({"stream": true, "stream_options": {"include_progress": true}}));
+        read_repeated(&mut server.post(TEXT, &body).await, r#""coel":{"waiting_for":"lap is down"}"#).await;
+        let plain = read_repeated(&mut server.post(TEXT, &streaming(text_body(json!({})))).await, r#""text":"""#).await;
+        assert!(!plain.contains("waiting_for"), "{plain}");
+    }
+}
+
+#[tokio::test]
 async fn an_echoed_prompt_comes_once_after_a_load() {
     let server = Server::start(unloaded(Script::default())).await;
     let response = server.post(TEXT, &text_body(json!({"stream": true, "echo": true, "prompt": "In: "}))).await;

@@ -73,6 +73,8 @@ pub struct Remarks {
     pub ignored: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefill: Option<PrefillProgress>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_for: Option<String>,
 }
 
 /// The three states of `usage` in OpenAI's streams: absent, `null` until the last chunk, or the counts.
