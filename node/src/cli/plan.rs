@@ -25,6 +25,7 @@ use crate::config::toml_file::{self, Document};
 use crate::config::{KV_TOKENS, keys, size, spelling};
 use crate::control::{ControlRequest, Scope, request};
 use crate::import::ladder_sizes;
+use crate::monitor::idle::IdleMember;
 use crate::monitor::status::{ModelState, PlanDocument};
 use crate::util::rung_names::{self, RungNames};
 
@@ -169,7 +170,7 @@ impl PlanArgs {
         if self.client.output.json {
             return print::json(&serde_json::to_value(reply)?);
         }
-        let PlanDocument { mut proposal, mut details, mut pipeline } = reply;
+        let PlanDocument { mut proposal, mut details, mut pipeline, idle_members } = reply;
 
         let status = scope.status().await?;
         if status.selected_summary().is_some_and(|model| model.state == ModelState::Unloaded) {
@@ -187,6 +188,7 @@ impl PlanArgs {
         details.relabel(&labels);
 
         show(&proposal, &pipeline, &details.rungs)?;
+        print::idle_members(&mut print::stdout(), &idle_members)?;
         print_advice(advice(&proposal, &pipeline, &details.rungs))?;
         print::measured_speeds(&mut print::stdout(), &details)?;
         print::source_type(&mut print::stdout(), details.source_type.as_deref(), &details.rungs)?;
@@ -231,6 +233,7 @@ impl PlanArgs {
         let missing_bytes = pipeline.missing_bytes;
         writeln!(print::stdout(), "{}", verdict(proposal.problem.is_some(), missing_bytes))?;
         show(&proposal, &pipeline, rungs)?;
+        print::idle_members(&mut print::stdout(), &IdleMember::among(&machines, &proposal, &pipeline))?;
         // The verdict has given the advice on paging.
         if missing_bytes.is_none() {
             print_advice(advice(&proposal, &pipeline, rungs).map(with_file_keys))?;

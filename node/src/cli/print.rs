@@ -19,6 +19,7 @@ use comfy_table::{CellAlignment, ColumnConstraint, Table, Width};
 pub use description::description;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 pub use narrow::stdout;
+pub(crate) use nodes::idle_members;
 pub use plan::proposal;
 pub(crate) use plan::{best_alternative, helped_speeds, label_machines, relabel_plan, staged_proposal};
 use serde::Serialize;

@@ -14,6 +14,7 @@ use super::handles::ModelHandles;
 use super::request::Plan;
 use crate::mesh::ModelView;
 use crate::mesh::planning::reports::gather_for;
+use crate::monitor::idle::IdleMember;
 use crate::monitor::status::{PlacementDetails, PlanDocument};
 
 /// Runs the planner for `model` without applying the result.
@@ -37,7 +38,8 @@ pub(super) async fn plan(model: Option<ModelHandles>, Plan { trace, answers, spl
     });
     let (proposal, pipeline) = planned.await?;
     let details = PlacementDetails::of(&model.view, Some(model.view.id()));
-    Ok(serde_json::to_value(PlanDocument { proposal, details, pipeline })?)
+    let idle_members = IdleMember::in_plan(&model.view, &proposal, &pipeline);
+    Ok(serde_json::to_value(PlanDocument { proposal, details, pipeline, idle_members })?)
 }
 
 /// Plans an unloaded model. Nodes make no offers for it, so the plan uses the whole budget of every live node.

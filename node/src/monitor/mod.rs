@@ -2,6 +2,7 @@
 
 pub mod dashboard;
 pub mod history;
+pub(crate) mod idle;
 pub(crate) mod q8_gain;
 pub(crate) mod role;
 pub mod status;

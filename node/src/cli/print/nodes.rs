@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use coel_placement::size::Size;
 
 use super::{age, ago, line, narrow, table};
+use crate::monitor::idle::IdleMember;
 use crate::monitor::role::{Role, RoleKind};
 use crate::monitor::status::{Counts, MemberStatus, ModelState, StatusDocument};
 use crate::util::rung_names::RungNames;
@@ -15,6 +16,14 @@ pub fn list(out: &mut impl Write, status: &StatusDocument) -> io::Result<()> {
         vec![node.name.clone(), state(node), part(status, node), memory(node).unwrap_or_else(|| "-".into())]
     });
     writeln!(out, "{}", narrow::fit(table(&["node", "state", "runs", "memory"], 3, rows)))
+}
+
+/// A line for each member that a layout leaves out, with the reason.
+pub(crate) fn idle_members(out: &mut impl Write, members: &[IdleMember]) -> io::Result<()> {
+    for IdleMember { name, reason, .. } in members {
+        writeln!(out, "idle      {} is unused: {}", line(name), line(reason))?;
+    }
+    Ok(())
 }
 
 fn state(node: &MemberStatus) -> String {

@@ -227,6 +227,7 @@ fn attention(out: &mut impl Write, status: &StatusDocument, model: Option<&Model
         let names = Vec::from_iter(status.helpers.iter().map(|&helper| name_of(status, helper)));
         writeln!(out, "helpers   {} computed part of this node's recent replies", line(&names.join(", ")))?;
     }
+    nodes::idle_members(out, &status.idle_members)?;
     super::busy_machines(out, &status.planning, &status.deployment.busy_nodes)?;
     models::removals(out, &status.removals)
 }

@@ -32,6 +32,7 @@ use tokio::sync::{Notify, watch};
 use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::mesh::view::polling::Pace;
 use crate::mesh::{MeshView, now_ms};
+use crate::monitor::idle::IdleMember;
 use crate::monitor::status::{PlacementDetails, Selected, StatusSource, budget_bytes, role_of};
 use crate::util::ids;
 
@@ -199,7 +200,8 @@ impl Page {
             let details = PlacementDetails::of(view, model);
             let node = view.node();
             let deployment = status.deployment(selected);
-            let facts = Facts { node, state, model, leader, readiness, warnings, machines, details, deployment };
+            let idle = selected.map(|selected| IdleMember::now(selected.view)).unwrap_or_default();
+            let facts = Facts { node, state, model, leader, readiness, warnings, machines, details, deployment, idle };
             parts::overview(&facts, experts, history)
         })
     }

@@ -3,7 +3,7 @@
 //! | part | contents |
 //! |---|---|
 //! | `health` | this node, the leader, readiness, the replica and precision settings |
-//! | `words` | names (model, rungs, machines, devices), warnings, readiness text, named `moves`; needs the API key |
+//! | `words` | names (model, rungs, machines, devices), warnings, readiness text, `idle` reasons, named `moves`; needs the API key |
 //! | `models` | every model with its state, and the progress of imports, loads and background work; requires the API key |
 //! | `access` | whether the page may pull models; requires the API key |
 //! | `node/N` | a machine: presence, role, outside load, memory by kind, tokens per second, round-trip times |
@@ -30,6 +30,7 @@ use super::stats::{ExpertStats, NodeStats, Tier};
 use crate::catalog::imports::ImportProgress;
 use crate::deployment::ModelSummary;
 use crate::mesh::view::progress::WorkStatus;
+use crate::monitor::idle::IdleMember;
 use crate::monitor::role::Role;
 use crate::monitor::status::{DeploymentStatus, HopStatus, MoveStatus, NodeAllowance, PlacementDetails, record_of};
 
@@ -87,11 +88,12 @@ pub struct Facts {
     pub machines: BTreeMap<NodeId, Machine>,
     pub details: PlacementDetails,
     pub deployment: DeploymentStatus,
+    pub idle: Vec<IdleMember>,
 }
 
 /// Builds the overview. `experts` is the result of [`experts`].
 pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview {
-    let Facts { node, state, model, leader, readiness, warnings, machines, details, deployment } = facts;
+    let Facts { node, state, model, leader, readiness, warnings, machines, details, deployment, idle } = facts;
     let record = record_of(state, *model);
     let mut overview = experts;
     let health = json!({
@@ -112,6 +114,7 @@ pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview
     }
     overview.put("deployment", Audience::Anyone, &nameless);
     let labels = history.labels(state);
+    let idle: BTreeMap<_, _> = idle.iter().map(|member| (member.node, &member.reason)).collect();
     let words = json!({
         "devices": devices,
         "model": model.and_then(|id| state.registration(id)).map(|model| &model.name),
@@ -119,6 +122,7 @@ pub fn overview(facts: &Facts, experts: Overview, history: &History) -> Overview
         "names": labels,
         "warnings": warnings,
         "moves": moves(record, &labels),
+        "idle": idle,
         "waiting_for": readiness.reason(),
     });
     overview.put("words", Audience::KeyHolders, &words);
@@ -328,7 +332,7 @@ mod tests {
         Facts {
             deployment: serde_json::from_value(json!({"stages": [hop], "route": [hop], "pending": pending})).unwrap(),
             details: PlacementDetails { allowances: vec![busy], ..PlacementDetails::default() },
-
+            idle: vec![IdleMember { node: B, name: "attic".into(), reason: waiting.into() }],
             node: A,
             state: Arc::new(state),
             model: Some(model),
@@ -369,6 +373,7 @@ mod tests {
         );
         assert_eq!(told["words"]["names"], json!({ "1": "desk", "2": "attic" }));
         assert_eq!(told["words"]["model"], "tiny");
+        assert_eq!(told["words"]["idle"], json!({ "2": "the disk of /home/anna is full" }));
         assert_eq!(told["words"]["devices"], json!({ "1/1": "cuda:1" }));
         assert_eq!(told["deployment"]["route"][0]["layers"], json!([0, 4]));
         let desk = &told["node/1"];

@@ -17,6 +17,7 @@ use super::{
 use crate::catalog::imports::ImportProgress;
 use crate::mesh::view::progress::{WorkKind, WorkStatus};
 use crate::mesh::weights::single_copies::SingleCopy;
+use crate::monitor::idle::IdleMember;
 
 /// A node's view of itself, the mesh and one selected model, as `coel status --json` prints it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -127,6 +128,9 @@ pub struct StatusDocument {
     /// The expected speed and the missing memory, if the selected model is paged from disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paging: Option<String>,
+    /// The members that the selected model's layout leaves out.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub idle_members: Vec<IdleMember>,
 }
 
 /// The reporting node's own figures, which it does not know for other members.

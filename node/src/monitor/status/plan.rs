@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::PlacementDetails;
+use crate::monitor::idle::IdleMember;
 
 /// The document of `coel plan --json` for a running mesh.
 #[derive(Debug, Serialize, Deserialize)]
@@ -16,6 +17,9 @@ pub struct PlanDocument {
     pub details: PlacementDetails,
     /// Stages and routes.
     pub pipeline: PipelinePlan,
+    /// The members that the plan leaves out.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub idle_members: Vec<IdleMember>,
 }
 
 /// `#[serde(flatten)]` cannot read maps with integer keys, such as the hosts of an expert.
@@ -27,6 +31,7 @@ impl TryFrom<Value> for PlanDocument {
             proposal: Proposal::deserialize(&json)?,
             details: PlacementDetails::deserialize(&json)?,
             pipeline: PipelinePlan::deserialize(&json["pipeline"])?,
+            idle_members: Option::<Vec<IdleMember>>::deserialize(&json["idle_members"])?.unwrap_or_default(),
         })
     }
 }

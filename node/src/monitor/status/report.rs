@@ -31,6 +31,7 @@ use crate::mesh::consensus::divergence::explain;
 use crate::mesh::membership::readmission::lost_decisions;
 use crate::mesh::weights::single_copies::SingleCopy;
 use crate::mesh::{MeshView, ModelView, Quorum};
+use crate::monitor::idle::IdleMember;
 
 /// The node's handles from which the status document is built.
 #[derive(Clone)]
@@ -157,6 +158,7 @@ impl StatusSource {
             unused_settings,
             helpers: model.map(|model| model.loaded.help_record().recent(Instant::now())).unwrap_or_default(),
             notes: vote_note(&state, &self.reported_quorum()).into_iter().collect(),
+            idle_members: model.map(|model| IdleMember::now(model.view)).unwrap_or_default(),
         }
     }
 

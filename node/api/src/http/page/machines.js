@@ -2,7 +2,7 @@
 
 import { between, MEMORY_KINDS, precisions } from "./mesh.js";
 import { layerRange } from "./route.js";
-import { bytes, count, element, list, milliseconds, renew } from "./text.js";
+import { bytes, count, element, inline, list, milliseconds, renew } from "./text.js";
 
 /** The state of a machine that is not known to be up, and its colour. */
 const ABSENT = { suspect: ["Not responding", "bad"], down: ["Down", "bad"], unheard: ["Not seen yet", ""] };
@@ -58,7 +58,7 @@ function stateOf({ presence, leaving, role, placed }) {
 }
 
 /** What the machine holds of the model, in a line or two. */
-function holdings({ role, placed, held }, mesh) {
+function holdings({ id, role, placed, held }, mesh) {
   if (role.kind === "down") return ["Serves nothing"];
   if (role.kind === "storage") return ["Stores weights for the others"];
   const { layers } = mesh.deployment;
@@ -68,7 +68,9 @@ function holdings({ role, placed, held }, mesh) {
   if (layerCount) lines.push(`${layerCount === 1 ? "Layer" : "Layers"} ${list(role.layers.map(layerRange))}`);
   if (role.kind !== "idle" && role.experts < placed) lines.push(`${role.experts} of ${count(placed, "expert")} loaded`);
   else if (role.experts) lines.push(`${role.experts} of ${count(mesh.experts.length, "expert")}, ${span(mesh, held)}`);
-  return lines.length ? lines : ["No layers or experts"];
+  if (lines.length) return lines;
+  const reason = mesh.words.idle?.[id];
+  return reason ? ["No layers or experts", `Unused: ${inline(reason)}`] : ["No layers or experts"];
 }
 
 /** "exact", or "q4 to exact" */

@@ -70,6 +70,14 @@ fn down_node_is_named_and_duplicate_causes_are_hidden() {
 }
 
 #[test]
+fn an_unused_member_is_named_with_the_reason() {
+    let mut document = document("qwen", "attic");
+    document["idle_members"] = json!([{"node": 2, "name": "attic", "reason": "other programs use its CPU"}]);
+    let text = text(&document, false);
+    assert!(text.contains("idle      attic is unused: other programs use its CPU"), "{text}");
+}
+
+#[test]
 fn a_ladder_is_described_by_the_types_of_its_rungs() {
     let (mut document, experts) = (document("qwen", "attic"), json!({"q4": 3, "q8": 0, "exact": 1}));
     document["rungs"] = json!({"q4": "Q2_K", "q8": "Q4_K_M", "exact": "Q8_0"});
