@@ -3,13 +3,18 @@
 //! A benchmark is *disturbed* if it competed for the CPU, for example with the loading of another model. Unless it is
 //! repeated, the device looks slow, and routes avoid it permanently.
 
+use std::time::{Duration, Instant};
+
 use coel_model::serve::device_name::Device;
 use coel_model::serve::pace::OffloadBenchmark;
 use coel_placement::OffloadSpeeds;
 use coel_placement::budget::DeviceOffer;
 
-/// Limits the repeats on a machine that is never idle.
+/// Limits the repeats that are disturbed although no other program is seen to use the CPU.
 const REPEATS_MAX: u8 = 3;
+/// The pause before a repeat under outside load. It doubles with each run under load, up to `DOUBLINGS_MAX` times.
+const LOADED_PAUSE: Duration = Duration::from_secs(15);
+const DOUBLINGS_MAX: u8 = 6;
 /// A process whose resident size is at most this holds almost no weights. It may repeat the benchmark even when it is
 /// over its memory budget.
 const SMALL_PROCESS_BYTES: u64 = 128 << 20;
@@ -31,24 +36,37 @@ pub(super) struct Benchmark {
     pub device: Device,
     pub offer: DeviceOffer,
     repeats_left: u8,
+    /// The number of runs under outside load. They use up no repeat, so one is left for when the load ends.
+    loaded_runs: u8,
+    /// The end of the latest run.
+    ended_at: Instant,
 }
 
 impl Benchmark {
-    pub fn new(device: Device, offer: DeviceOffer) -> Self {
+    pub fn new(device: Device, offer: DeviceOffer, has_outside_load: bool, ended_at: Instant) -> Self {
         let repeats_left = if offer.is_disturbed { REPEATS_MAX } else { 0 };
-        Self { device, offer, repeats_left }
+        Self { device, offer, repeats_left, loaded_runs: u8::from(has_outside_load), ended_at }
     }
 
     pub fn needs_repeat(&self) -> bool {
         self.repeats_left > 0
     }
 
+    /// Whether to repeat it although other programs use the CPU. Their load varies, and may never end.
+    pub fn is_due_under_load(&self, now: Instant) -> bool {
+        let pause = LOADED_PAUSE * 2_u32.pow(self.loaded_runs.min(DOUBLINGS_MAX).into());
+        self.needs_repeat() && now.saturating_duration_since(self.ended_at) >= pause
+    }
+
     /// Keeps the faster result, since a disturbance can only slow a run down.
     pub fn merged(self, repeat: Self) -> Self {
-        let repeats_left = repeat.repeats_left.min(self.repeats_left.saturating_sub(1));
+        let used_repeats = u8::from(repeat.loaded_runs == 0);
+        let repeats_left = repeat.repeats_left.min(self.repeats_left.saturating_sub(used_repeats));
+        let loaded_runs = self.loaded_runs.saturating_add(repeat.loaded_runs);
+        let ended_at = repeat.ended_at;
         // With offload, the mean speed also depends on the engine's layers, so the host's speed decides.
         let bytes_s = |run: &Self| (run.offer.offload.map(|it| it.host.bytes_s), run.offer.speed.map(|it| it.bytes_s));
-        let mut best = Self { repeats_left, ..std::cmp::max_by_key(self, repeat, bytes_s) };
+        let mut best = Self { repeats_left, loaded_runs, ended_at, ..std::cmp::max_by_key(self, repeat, bytes_s) };
         best.offer.is_disturbed = best.needs_repeat();
         best
     }
@@ -77,7 +95,11 @@ mod tests {
             is_disturbed,
             ..DeviceOffer::default()
         };
-        Benchmark::new(Device::Cpu, offer)
+        Benchmark::new(Device::Cpu, offer, false, Instant::now())
+    }
+
+    fn run_under_load(bytes_s: u64, ended_at: Instant) -> Benchmark {
+        Benchmark::new(Device::Cpu, run(bytes_s, true).offer, true, ended_at)
     }
 
     fn after(runs: &[(u64, bool)]) -> (u64, bool) {
@@ -111,5 +133,21 @@ mod tests {
         assert_eq!(after(&[(20, false), (6, true)]), (20, false));
         assert_eq!(after(&[(6, true), (9, true), (5, true)]), (9, true));
         assert_eq!(after(&[(6, true); 4]), (6, false));
+    }
+
+    #[test]
+    fn under_lasting_load_a_benchmark_is_repeated_ever_more_rarely_until_a_run_is_undisturbed() {
+        let mut now = Instant::now();
+        let mut known = run_under_load(3, now);
+        for (pause_s, bytes_s) in [(30, 4), (60, 15), (120, 2), (240, 3), (480, 3), (960, 3), (960, 3)] {
+            assert!(!known.is_due_under_load(now + Duration::from_secs(pause_s - 1)), "{pause_s}");
+            now += Duration::from_secs(pause_s);
+            assert!(known.is_due_under_load(now), "{pause_s}");
+            known = known.merged(run_under_load(bytes_s, now));
+        }
+        assert_eq!(known.offer, run(15, true).offer);
+        let known = known.merged(run(17, false));
+        assert_eq!(known.offer, run(17, false).offer);
+        assert!(!known.is_due_under_load(now + Duration::from_secs(3600)));
     }
 }

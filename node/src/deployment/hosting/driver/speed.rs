@@ -11,6 +11,7 @@ use coel_placement::budget::{DeviceOffer, StageOffer};
 use tokio::sync::Mutex;
 
 use super::super::benchmark::{self, Benchmark};
+use super::super::machine::Role;
 use super::{Driver, Hosted};
 use crate::util::beat;
 
@@ -36,9 +37,10 @@ impl Driver {
         let mut offer = DeviceOffer { speed: Some(engine.measure_speed().await?.into()), ..DeviceOffer::default() };
         offer.set_prefill_speedup(engine.prefill_speedup());
         offer.offload = engine.offload_benchmark().map(benchmark::offload_speeds);
-        offer.is_disturbed = self.has_outside_load() || engine.benchmark_wait_share() > WAIT_SHARE_MAX;
+        let has_outside_load = self.has_outside_load();
+        offer.is_disturbed = has_outside_load || engine.benchmark_wait_share() > WAIT_SHARE_MAX;
         tracing::debug!(device, speed = ?offer.speed, is_disturbed = offer.is_disturbed, "benchmark");
-        let mut run = Benchmark::new(engine.device(), offer.clone());
+        let mut run = Benchmark::new(engine.device(), offer.clone(), has_outside_load, Instant::now());
         if let Some(earlier) = earlier {
             run = earlier.merged(run);
         }
@@ -60,6 +62,13 @@ impl Driver {
 
     fn has_outside_load(&self) -> bool {
         self.node.view.gossip().status().is_some_and(|status| status.compute < u8::MAX)
+    }
+
+    /// Only a device without layers is measured again under outside load. No work of its own corrects its speed, and the
+    /// benchmark holds up no stage.
+    fn is_due_under_load(&self, model: &Hosted) -> bool {
+        let known = self.node.loaded.remembered().speeds;
+        model.role == Role::NoLayers && known.get(&model.device).is_some_and(|it| it.is_due_under_load(Instant::now()))
     }
 
     fn next_benchmark(&self) -> Option<Hosted> {
@@ -87,7 +96,7 @@ impl Driver {
             if cpu_time().saturating_sub(used) < since.elapsed().mul_f64(IDLE_SHARE)
                 && model.engine.activity().pages_used == 0
                 && !model.engine.is_busy()
-                && !self.has_outside_load()
+                && (!self.has_outside_load() || self.is_due_under_load(&model))
             {
                 return Some(model);
             }
