@@ -254,8 +254,8 @@ pub async fn prefer(
         anyhow!("everything is on the disk, but the mesh does not serve it at {precision}: {error}")
     })?;
     Ok(Some(format!(
-        "the mesh frees memory to serve {count} of these experts at {precision}, in preference to other experts; \
-         `coel model precision {}` undoes that",
+        "the mesh frees memory to serve {count} of these experts at {precision}, in preference to other experts, \
+         and `coel status` says why if it cannot; `coel model precision {}` undoes that",
         shell_word(&bounds)
     )))
 }

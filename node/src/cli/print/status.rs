@@ -274,6 +274,9 @@ fn settings(out: &mut impl Write, status: &StatusDocument) -> io::Result<()> {
         let set = super::precisions(status.precisions, status.preference, &planning.rungs);
         writeln!(out, "precision {set}{}", if planning.precision_frozen { ", frozen" } else { "" })?;
     }
+    for sentence in &status.unmet_precisions {
+        writeln!(out, "precision {}", line(sentence))?;
+    }
     Ok(())
 }
 

@@ -131,6 +131,9 @@ pub struct StatusDocument {
     /// The members that the selected model's layout leaves out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub idle_members: Vec<IdleMember>,
+    /// One sentence for each reason that experts are below the precision that a user has requested for them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unmet_precisions: Vec<String>,
 }
 
 /// The reporting node's own figures, which it does not know for other members.

@@ -18,6 +18,7 @@ mod models;
 mod moves;
 mod paging;
 mod plan;
+mod raises;
 mod report;
 pub(crate) mod unused;
 pub mod warnings;

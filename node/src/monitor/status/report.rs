@@ -20,7 +20,7 @@ use super::unused::{LossyFlags, Traffic};
 use super::warnings::{diverged_log, full_disk, vote_note, warnings, wrong_weights};
 use super::{
     Counts, DeploymentStatus, GossipStatus, LadderStatus, MemberStatus, OwnFigures, PlacementDetails, ReplicaStatus,
-    StatusDocument, WireStatus, expert_key, record_of,
+    StatusDocument, WireStatus, expert_key, raises, record_of,
 };
 use crate::catalog::imports::Imports;
 use crate::catalog::registry::ModelRegistry;
@@ -111,6 +111,9 @@ impl StatusSource {
         let adapters = model.and_then(|model| model.loaded.adapters().registry().ok());
         let own = self.own(model, &all);
         let unused_settings = model.map(|model| self.unused_settings(model, &deployment)).unwrap_or_default();
+        let planning = PlacementDetails::of(view, id);
+        let unmet_precisions =
+            model.map(|model| raises::unmet(&model.view.plan_facts(), &planning.rungs)).unwrap_or_default();
         let mut warnings = self.warnings_at(&state, model);
         warnings.extend(all.warnings);
         StatusDocument {
@@ -144,7 +147,7 @@ impl StatusSource {
             nodes,
             own,
             placement: placement.map(replica_table).unwrap_or_default(),
-            planning: PlacementDetails::of(view, id),
+            planning,
             deployment,
             adapters: adapters.map(|adapters| adapters.statuses()).unwrap_or_default(),
             selected_model: all.selected,
@@ -159,6 +162,7 @@ impl StatusSource {
             helpers: model.map(|model| model.loaded.help_record().recent(Instant::now())).unwrap_or_default(),
             notes: vote_note(&state, &self.reported_quorum()).into_iter().collect(),
             idle_members: model.map(|model| IdleMember::now(model.view)).unwrap_or_default(),
+            unmet_precisions,
         }
     }
 

@@ -78,6 +78,14 @@ fn an_unused_member_is_named_with_the_reason() {
 }
 
 #[test]
+fn a_requested_precision_that_is_not_met_gets_a_line() {
+    let mut document = document("qwen", "attic");
+    document["unmet_precisions"] = json!(["3 expert(s) are below the requested q8"]);
+    let text = text(&document, false);
+    assert!(text.contains("precision 3 expert(s) are below the requested q8"), "{text}");
+}
+
+#[test]
 fn a_ladder_is_described_by_the_types_of_its_rungs() {
     let (mut document, experts) = (document("qwen", "attic"), json!({"q4": 3, "q8": 0, "exact": 1}));
     document["rungs"] = json!({"q4": "Q2_K", "q8": "Q4_K_M", "exact": "Q8_0"});
