@@ -21,7 +21,7 @@ use super::body::Turn;
 use super::error::ApiError;
 use super::ignored::{self, Entry, abridge};
 use super::images::Images;
-use super::keys::Caller;
+use super::keys::{Caller, KeyScope};
 use super::models::{Catalog, check_kind};
 use super::openai::tools;
 use super::reply::{self, Accepted, Callable, Choices, Completion, Reply, ReplyOptions, Shape, TokenBytes, WaitReason};
@@ -41,6 +41,8 @@ use crate::service::{
 const STATE_CHECK: Duration = Duration::from_millis(100);
 /// The keep-alive interval of a stream that reports its progress.
 const PROGRESS_PERIOD: Duration = Duration::from_secs(1);
+/// The reason for a wait that a key limited to inference is given. The real one names nodes and files.
+const WAIT_REASON_LIMITED: &str = "the model is not ready";
 /// Maximum number of tool calls in a chat's history, and likewise of tool results. At 8 tokens each, that many fill a
 /// 128K context.
 pub(super) const CALLS_MAX: usize = 16_384;
@@ -131,10 +133,15 @@ impl Target {
         Arc::new(move |token| service.token_bytes(&model, token))
     }
 
-    fn wait_reason(&self, app: &App) -> WaitReason {
+    fn wait_reason(&self, app: &App, caller: Caller) -> WaitReason {
         let service = app.service.clone();
         let model = self.id.clone();
-        Arc::new(move || service.wait_reason(&model))
+        Arc::new(move || {
+            service.wait_reason(&model).map(|reason| match caller.scope {
+                KeyScope::Full => reason,
+                KeyScope::Inference => WAIT_REASON_LIMITED.to_owned(),
+            })
+        })
     }
 }
 
@@ -167,7 +174,8 @@ pub(super) async fn answer(
     }
     let fitted = until_closing(app, images.fit(&*app.service, &target, &mut asked, &mut turn)).await;
     fitted.map_err(|error| target.refusal(app, &error))?;
-    let reply = reply(app, dialect, &target, &mut asked, include_progress, keeper);
+    let wait_reason = include_progress.then(|| target.wait_reason(app, caller));
+    let reply = reply(app, dialect, &target, &mut asked, wait_reason, keeper);
     respond(app, caller, &target, Prepared { asked, images, options, turn }, reply, Framing::ServerSent).await
 }
 
@@ -427,7 +435,7 @@ fn reply(
     dialect: Dialect,
     target: &Target,
     asked: &mut ParsedRequest,
-    include_progress: bool,
+    wait_reason: Option<WaitReason>,
     keeper: Keeper,
 ) -> Box<dyn Reply> {
     let entropy = rand::random();
@@ -445,7 +453,6 @@ fn reply(
         Dialect::Message => return Box::new(reply::Message::new(name, entropy, callable, ignored)),
     };
     let logprobs = asked.params.logprobs.is_some();
-    let wait_reason = include_progress.then(|| target.wait_reason(app));
     let reply_options = ReplyOptions { logprobs, include_usage: asked.include_usage, wait_reason, ignored, callable };
     let choices = Choices { prompts: asked.prompts.len(), answers_per_prompt: asked.answers };
     Box::new(Completion::new(shape, name, entropy, created, target.spell(app), choices, reply_options))

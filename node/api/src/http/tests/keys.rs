@@ -2,6 +2,7 @@
 
 use coel_store::TokenHash;
 
+use super::models::read_repeated;
 use super::*;
 use crate::http::keys::{KeyScope, NamedKeys};
 use crate::http::origin::Endpoints;
@@ -70,6 +71,21 @@ async fn a_removed_key_is_refused_even_if_the_node_needs_no_key() {
         ring.remove(FULL);
         assert_eq!(status(&server, FULL, "/v1/models").await, 401);
         assert_eq!(status(&server, LIMITED, "/v1/models").await, 200);
+    }
+}
+
+#[tokio::test]
+async fn a_key_limited_to_inference_is_not_told_why_a_reply_waits() {
+    let (_, ring) = start(None, true).await;
+    let readiness = Readiness { ready: false, waiting_for: Some("lap is down".into()), ..Script::default().readiness };
+    let script = Script { readiness, holds: true, ..Script::saying(paris(None)[..1].to_vec()) };
+    let protection = Protection { keys: Some(ring), ..Protection::default() };
+    let server = Server::protected(script, Options::default(), protection, timeouts()).await;
+    let body = text_body(json!({"stream": true, "stream_options": {"include_progress": true}}));
+    for (key, reason) in [(FULL, "lap is down"), (LIMITED, "the model is not ready")] {
+        let mut response = server.request(Method::POST, TEXT).bearer_auth(key).json(&body).send().await.unwrap();
+        let seen = read_repeated(&mut response, "waiting_for").await;
+        assert!(seen.contains(&format!(r#""waiting_for":"{reason}""#)), "{seen}");
     }
 }
 

@@ -31,7 +31,7 @@ fn streaming(body: Value) -> Value {
 }
 
 /// Reads a stream until `piece` has come three times.
-async fn read_repeated(response: &mut Response, piece: &str) -> String {
+pub(super) async fn read_repeated(response: &mut Response, piece: &str) -> String {
     let mut seen = String::new();
     while seen.matches(piece).count() < 3 {
         seen += str::from_utf8(&response.chunk().await.unwrap().expect("the stream goes on")).unwrap();
