@@ -64,11 +64,25 @@ impl Driver {
         self.node.view.gossip().status().is_some_and(|status| status.compute < u8::MAX)
     }
 
-    /// Only a device without layers is measured again under outside load. No work of its own corrects its speed, and the
-    /// benchmark holds up no stage.
+    /// Only an unused node is measured again under outside load. No work corrects its speed, and the benchmark holds up
+    /// no request or load. It needs memory, so it waits while other programs are short of that.
     fn is_due_under_load(&self, model: &Hosted) -> bool {
+        let allowance = *self.node.offer.allowance().borrow();
+        let is_short_of_memory = allowance.critical || allowance.memory_bytes.is_some();
         let known = self.node.loaded.remembered().speeds;
-        model.role == Role::NoLayers && known.get(&model.device).is_some_and(|it| it.is_due_under_load(Instant::now()))
+        let is_due = known.get(&model.device).is_some_and(|it| it.is_due_under_load(Instant::now()));
+        is_due && !is_short_of_memory && model.role == Role::NoLayers && self.is_unused()
+    }
+
+    /// Whether the model is placed, and neither its layout nor a pending one gives this node a stage or an expert.
+    fn is_unused(&self) -> bool {
+        let node = self.node.view.node();
+        let state = self.node.view.snapshot();
+        let deployment = &state.record().deployment;
+        let is_in_next_layout =
+            deployment.pending.as_ref().is_some_and(|next| next.layout.nodes().any(|it| it == node));
+        let has_no_experts = state.placement().is_some_and(|placement| placement.of(node).next().is_none());
+        has_no_experts && !is_in_next_layout && deployment.stages_of(node).next().is_none()
     }
 
     fn next_benchmark(&self) -> Option<Hosted> {
