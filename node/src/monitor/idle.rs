@@ -229,7 +229,7 @@ impl fmt::Display for Reason {
                 write!(f, "it reads weights at {own:.1} GB/s, and the others at {others:.1} or more{remark}")
             }
             Self::Far => write!(f, "a round trip to it takes {:.0} ms or more", SITE_S * 1e3),
-            Self::NoGain => f.write_str("using it would gain too little speed, precision or context"),
+            Self::NoGain => f.write_str("no layout with it has been found to gain enough speed, precision or context"),
         }
     }
 }

@@ -75,7 +75,9 @@ impl Obstacle {
             Self::Frozen => "precisions are frozen; `coel model precision --unfreeze` changes that".to_owned(),
             Self::NotAccepted => format!("the `--precision` of {nodes} does not allow it"),
             Self::Stalled => "the download of a higher rung has stalled".to_owned(),
-            Self::NoRoom => format!("the present plan has no room for that on {nodes}; raise `--memory` there"),
+            Self::NoRoom => {
+                format!("the present plan has no room for that on {nodes}; if that lasts, raise `--memory`")
+            }
         }
     }
 }
@@ -127,7 +129,8 @@ mod tests {
         let mixed = record(&[(Q8, Q8), (Q8, Q4), (Q4, Q4), (Q4, Q4)]);
         let expected = [
             "1 expert(s) are below the requested q8: they are being loaded on desk",
-            "2 expert(s) are below the requested q8: the present plan has no room for that on desk; raise `--memory` there",
+            "2 expert(s) are below the requested q8: the present plan has no room for that on desk; \
+             if that lasts, raise `--memory`",
         ];
         assert_eq!(sentences(mixed.clone(), Bounds::AUTO, Liveness::Up), expected);
         assert!(sentences(mixed.clone(), Bounds::AUTO, Liveness::Down).is_empty());
