@@ -31,6 +31,7 @@ use coel_model::serve::scratch::gpu_memory;
 use coel_model::system::guest::set_background_yields;
 use coel_os::access::{Open, create_private_folder, open_private, write_private};
 use coel_os::channel::{PATH_BYTES_MAX, connect, short_temp_dir};
+use coel_os::file::Stamp;
 use coel_os::process::{limit_free_heap, open_files_max, raise_open_files};
 use coel_os::signals::{Stop, StopSignals};
 use coel_placement::budget::Limits;
@@ -46,7 +47,7 @@ use tracing::{error, info, warn};
 use wiring::{Node, wire_up};
 
 use crate::config::{NodeConfig, TlsFiles};
-use crate::control::{Listener, NodeFile, dispatch};
+use crate::control::{LOCK_NAME, Listener, NodeFile, SOCKET_NAME, dispatch};
 use crate::deployment::hosting::Broker;
 use crate::deployment::hosting::broker::Devices;
 use crate::deployment::hosting::budget::Request;
@@ -486,7 +487,7 @@ fn mark_as_left(data: &Path) {
 /// # Errors
 /// [`RunError::InUse`] if another process holds the lock.
 pub fn lock(data: &Path) -> Result<File, RunError> {
-    let path = data.join("lock");
+    let path = data.join(LOCK_NAME);
     let file = open_private(&path, Open::Append).map_err(data_fault(&path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
@@ -625,10 +626,12 @@ impl Signals {
 
 /// Binds the control socket in the data folder. Falls back to a temporary folder if that path is too long or not UTF-8,
 /// or if the file system does not support sockets (exFAT, some network shares). The socket's name there contains a hash
-/// of the original path.
+/// of the folder's path and inode, so that a folder which takes the place of another does not take its socket.
 fn bind_control(data: &Path) -> Result<(PathBuf, Listener), RunError> {
-    let in_data = data.join("node.sock");
-    let name = format!("coel-{}.sock", &blake3::hash(in_data.as_os_str().as_encoded_bytes()).to_hex()[..16]);
+    let in_data = data.join(SOCKET_NAME);
+    let inode = Stamp::of(data).map_err(data_fault(data))?.inode;
+    let hash = blake3::hash(&[data.as_os_str().as_encoded_bytes(), &inode.to_le_bytes()[..]].concat());
+    let name = format!("coel-{}.sock", &hash.to_hex()[..16]);
     let bind = |path: PathBuf| match Listener::bind(&path) {
         Ok(listener) => Ok((path, listener)),
         Err(error) => Err(io("the control socket")(fault::at(&path)(error))),

@@ -68,8 +68,7 @@ impl LockedFile {
     }
 
     fn is_locked(name: &str) -> bool {
-        let file = std::fs::File::open(Self::path(name));
-        file.is_ok_and(|file| matches!(file.try_lock_shared(), Err(std::fs::TryLockError::WouldBlock)))
+        crate::file::is_locked(&Self::path(name))
     }
 }
 

@@ -14,6 +14,7 @@ use super::Failure;
 use super::console::note;
 use super::detach::LOG_NAME;
 use crate::config::DataArgs;
+use crate::control::LOCK_NAME;
 use crate::mesh::membership::data_folder::unusable_folder;
 
 const POLL_PERIOD: Duration = Duration::from_millis(200);
@@ -73,7 +74,7 @@ fn modified(path: &Path) -> Option<SystemTime> {
 fn last_start(data: &Path) -> Option<SystemTime> {
     // A starting node touches node.json and the lock before it logs that it is up, so an older log is from an earlier
     // run. Both files are checked: only the lock remains after a stop, but earlier releases do not touch it.
-    modified(&data.join("node.json")).max(modified(&data.join("lock")))
+    modified(&data.join("node.json")).max(modified(&data.join(LOCK_NAME)))
 }
 
 /// The definition and the output of the service that runs the node on `data`, or that ran it last.

@@ -12,7 +12,7 @@ use super::up::{self, Lifetime};
 use super::{Failure, arguments, provision};
 use crate::config::{StartArgs, stored_formats};
 use crate::control::stopped::StoppedModels;
-use crate::control::{ControlError, Scope};
+use crate::control::{ControlError, LOCK_NAME, Scope};
 use crate::mesh::membership::data_folder::unusable_folder;
 use crate::monitor::status::StatusDocument;
 use crate::runtime::{self, Origin, RunError};
@@ -47,7 +47,7 @@ pub(super) async fn find(data: &Path) -> Result<Found, Failure> {
 
 /// Locks a folder that a node has used. Any other folder gets no lock file.
 fn lock_if_used(data: &Path) -> Result<File, RunError> {
-    if data.join("lock").exists() || runtime::has_mesh(data) {
+    if data.join(LOCK_NAME).exists() || runtime::has_mesh(data) {
         runtime::lock(data)
     } else {
         Err(RunError::NoMesh(data.to_owned()))

@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use clap::Args;
 use coel_base::text::single_line;
+use coel_os::file::is_locked;
 use tokio::time::{sleep, timeout};
 
 use super::console::note;
 use super::models::Named;
 use super::{ClientArgs, Failure, Output};
 use crate::config::DataArgs;
-use crate::control::{ControlError, ControlRequest, NodeFile, Scope};
+use crate::control::{ControlError, ControlRequest, LOCK_NAME, NodeFile, Scope};
 use crate::mesh::membership::data_folder::unusable_folder;
-use crate::runtime::{self, RunError};
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_PERIOD: Duration = Duration::from_millis(50);
@@ -83,6 +83,5 @@ async fn until_released(data: &Path, node: &Option<NodeFile>) {
 }
 
 pub(super) fn is_in_use(data: &Path) -> bool {
-    // Check that the lock file exists first, because taking the lock would create it.
-    data.join("lock").exists() && matches!(runtime::lock(data), Err(RunError::InUse(_)))
+    is_locked(&data.join(LOCK_NAME))
 }

@@ -44,6 +44,7 @@ pub(crate) mod training;
 pub use client::ControlError;
 use client::explain_older;
 pub use node_file::NodeFile;
+pub(crate) use node_file::{LOCK_NAME, SOCKET_NAME};
 pub use protocol::{InviteInfo, Reply};
 pub use request::{ControlRequest, Import, Plan, Pull, is_control_request};
 pub use scope::Scope;

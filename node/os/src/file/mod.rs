@@ -1,6 +1,6 @@
 //! Positioned I/O, links, the identity of a file, temporary files and disk space.
 
-use std::fs::File;
+use std::fs::{File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -52,6 +52,11 @@ pub struct Space {
     pub total_bytes: u64,
     pub used_bytes: u64,
     pub available_bytes: u64,
+}
+
+/// Whether the file's exclusive lock is held. Creates nothing.
+pub fn is_locked(path: &Path) -> bool {
+    File::open(path).is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
 }
 
 fn temporary_name(folder: &Path) -> PathBuf {
@@ -141,7 +146,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [first, second] = [(); 2].map(|()| folder_lock(dir.path()).unwrap());
         first.try_lock().unwrap();
-        assert_matches!(second.try_lock(), Err(fs::TryLockError::WouldBlock));
+        assert_matches!(second.try_lock(), Err(TryLockError::WouldBlock));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
