@@ -7,6 +7,7 @@
 mod api_pull;
 mod certificate;
 mod open;
+mod owner;
 mod service;
 mod tasks;
 mod wiring;
@@ -40,6 +41,7 @@ use coel_store::{Blobs, Log, LogError, drop_ballast, make_data_private, take_bal
 use coel_weights::input::fault;
 use futures::future::join_all;
 use open::{open, open_log};
+pub(crate) use owner::check_owner;
 use tasks::Running;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -94,6 +96,9 @@ pub enum RunError {
     /// Another process has locked the data folder.
     #[error("the data folder {} is in use by another coel process; stop its node with `coel stop`, give it new flags with `coel restart`, or choose another folder with --data", .0.display())]
     InUse(PathBuf),
+    /// The data folder is another user's.
+    #[error("{0}")]
+    OtherOwner(#[from] owner::OtherOwner),
     /// The data folder is in a mesh already.
     #[error("the data folder {} already belongs to a mesh; start it with `coel up --data {}`, or choose another folder with --data", .0.display(), shell_path(.0))]
     HasMesh(PathBuf),
@@ -485,8 +490,9 @@ fn mark_as_left(data: &Path) {
 /// Locks the data folder until the returned file is dropped.
 ///
 /// # Errors
-/// [`RunError::InUse`] if another process holds the lock.
+/// [`RunError::InUse`] if another process holds the lock, and [`RunError::OtherOwner`] for root in another user's folder.
 pub fn lock(data: &Path) -> Result<File, RunError> {
+    check_owner(data)?;
     let path = data.join(LOCK_NAME);
     let file = open_private(&path, Open::Append).map_err(data_fault(&path))?;
     match file.try_lock() {

@@ -13,6 +13,7 @@ use super::Failure;
 use super::console::note;
 use crate::control::adapters::rescue::{SAVED, saved_dir, saved_notice};
 use crate::control::{Scope, adapters};
+use crate::runtime::check_owner;
 
 /// The default working folder for training the adapter `name`.
 pub(super) fn work_dir(data: &Path, name: &str) -> PathBuf {
@@ -43,6 +44,7 @@ pub(super) async fn save_all(scope: Scope<'_>) -> Result<(), Failure> {
 }
 
 async fn save(scope: Scope<'_>, reference: &str, dir: &Path) -> anyhow::Result<()> {
+    check_owner(scope.data)?;
     let adapter = adapters::download(scope, reference).await?;
     let parent = scope.data.join(SAVED);
     create_private_folder(&parent).with_context(|| parent.display().to_string())?;

@@ -53,6 +53,7 @@ fn check(startup: &Startup) -> Result<(), Failure> {
     if !runtime::has_mesh(data) {
         return Err(RunError::NoMesh(data.clone()).into());
     }
+    runtime::check_owner(data)?;
     if !stop::is_in_use(data) {
         return match FormerMember::of(data) {
             Some(FormerMember::Removed(removed)) => Err(Failure::lasting(removed)),

@@ -15,6 +15,7 @@ use super::{Failure, draft, interruptible, models};
 use crate::config::{DataArgs, StartArgs};
 use crate::control::{ControlRequest, Scope};
 use crate::monitor::q8_gain::Q8Gain;
+use crate::runtime::check_owner;
 
 /// The file in the data folder that lists the models for which Q8 has been suggested.
 const HINTS_FILE: &str = "q8-hints";
@@ -75,7 +76,9 @@ async fn suggest_q8(data: &Path, model: &ModelInfo, is_own_node: bool) {
         && let Ok(Some(gain)) = models::ask(Scope::new(data, &model.id), ControlRequest::ModelQ8Gain).await
     {
         note(q8_hint(gain, &model.name, is_own_node));
-        let _ = write_private(&file, format!("{told}{}\n", model.id).as_bytes());
+        if check_owner(data).is_ok() {
+            let _ = write_private(&file, format!("{told}{}\n", model.id).as_bytes());
+        }
     }
 }
 

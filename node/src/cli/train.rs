@@ -76,6 +76,7 @@ impl Train {
         };
         let work_dir = self.work_dir.clone().unwrap_or(default_work_dir);
         if let (Target::Mesh { .. }, None, Some(in_data)) = (&target, &self.work_dir, work_dir.parent()) {
+            crate::runtime::check_owner(&self.data.dir)?;
             // `Run::open` explains a folder that cannot be created.
             let _ = create_private_folder(in_data);
         }

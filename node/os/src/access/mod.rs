@@ -9,7 +9,8 @@ use std::path::Path;
 mod system;
 
 pub use system::{
-    check_writable, create_private_folder, home_of, is_common, is_private, make_private, owner_id, ownership,
+    acts_for_another, check_writable, create_private_folder, home_of, is_common, is_private, make_private, owner_id,
+    ownership,
 };
 
 /// How to open a file that already exists. Its permissions are not changed.

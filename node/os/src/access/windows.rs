@@ -123,6 +123,10 @@ pub fn ownership(_: &Metadata) -> Option<Ownership> {
     None
 }
 
+pub fn acts_for_another(_: &Path, _: &Metadata) -> bool {
+    false
+}
+
 pub fn home_of(user: Option<&[u8]>) -> Option<PathBuf> {
     dirs::home_dir().filter(|_| user.is_none())
 }

@@ -14,6 +14,8 @@ use rustyline::error::ReadlineError;
 use rustyline::{Behavior, Config, DefaultEditor};
 use tokio::sync::oneshot;
 
+use crate::runtime::check_owner;
+
 const HISTORY_FILE: &str = "chat_history";
 const HISTORY_LINES: usize = 1000;
 
@@ -29,7 +31,8 @@ pub enum Line {
 /// A prompt with line editing, and a history that is kept in the data folder.
 pub struct LineEditor {
     editor: Arc<Mutex<DefaultEditor>>,
-    history: PathBuf,
+    /// `None` in another user's data folder.
+    history: Option<PathBuf>,
 }
 
 impl LineEditor {
@@ -39,11 +42,13 @@ impl LineEditor {
         let config =
             Config::builder().max_history_size(HISTORY_LINES)?.history_ignore_space(true).auto_add_history(true);
         let mut editor = DefaultEditor::with_config(config.behavior(behavior).build())?;
-        let history = data.join(HISTORY_FILE);
+        let history = check_owner(data).is_ok().then(|| data.join(HISTORY_FILE));
         // Create the file before rustyline does, because it would change the umask and so affect a node running in this
         // process. The chat works without a history, so errors are ignored.
-        let _ = open_private(&history, Open::Append);
-        let _ = editor.load_history(&history);
+        if let Some(history) = &history {
+            let _ = open_private(history, Open::Append);
+            let _ = editor.load_history(history);
+        }
         Ok(Self { editor: Arc::new(Mutex::new(editor)), history })
     }
 
@@ -54,7 +59,9 @@ impl LineEditor {
         let line = on_thread(move || {
             let mut editor = lock(&editor);
             let line = editor.readline(prompt);
-            let _ = editor.append_history(&history);
+            if let Some(history) = &history {
+                let _ = editor.append_history(history);
+            }
             line
         });
         let line = line.await?;

@@ -10,6 +10,8 @@ use coel_weights::input::fault;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use crate::runtime::check_owner;
+
 /// The folder of saved chats, in the data folder.
 const FOLDER: &str = "chats";
 const NAME_BYTES_MAX: usize = 128;
@@ -62,6 +64,7 @@ impl Session {
         let Some(path) = path(data, name) else {
             bail!("'{name}' cannot name a chat; use letters, digits, '.', '-' and '_'");
         };
+        check_owner(data)?;
         let write = || -> io::Result<()> {
             create_private_folder(&data.join(FOLDER))?;
             let partial = path.with_extension("partial");

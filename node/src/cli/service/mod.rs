@@ -24,7 +24,7 @@ use super::console::note;
 use super::up::Up;
 use super::{Cli, Failure};
 use crate::config::DataArgs;
-use crate::runtime::{self, RunError};
+use crate::runtime::RunError;
 
 /// `coel service`.
 #[derive(Debug, Subcommand)]
@@ -201,8 +201,10 @@ fn install(manager: &dyn Manager, unit: &Unit) -> Result<(), Failure> {
     }
     // Stop the previously installed service, if any.
     let _ = manager.stop();
-    // Fails if a manually started node holds the folder.
-    drop(runtime::lock(&unit.data)?);
+    // A node that was started by hand may hold the folder.
+    if super::stop::is_in_use(&unit.data) {
+        return Err(RunError::InUse(unit.data.clone()).into());
+    }
     let dropped = write_files(manager, unit, &path)?;
     let started = manager.start(unit)?;
     let mut out = stdout();

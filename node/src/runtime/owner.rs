@@ -1,0 +1,55 @@
+//! Keeps root from leaving private files in another user's data folder, whose node could then not use them.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use coel_os::access::{Ownership, acts_for_another, ownership};
+
+/// This process would create files that the data folder's node cannot read.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the data folder {} belongs to {owner}, who could not use the files that {user} creates in it; run this as {owner}, for example with `sudo -u {owner}`",
+    data.display()
+)]
+pub struct OtherOwner {
+    data: PathBuf,
+    owner: String,
+    user: String,
+}
+
+/// Fails unless this process may create files in `data`.
+pub(crate) fn check_owner(data: &Path) -> Result<(), OtherOwner> {
+    // A node's user need not own the folder itself, as with a container's volume.
+    let Ok(found) = fs::metadata(data.join("identity.key")).or_else(|_| fs::metadata(data)) else { return Ok(()) };
+    if acts_for_another(data, &found)
+        && let Some(Ownership { user, owner, .. }) = ownership(&found)
+    {
+        return Err(OtherOwner { data: data.to_owned(), owner, user });
+    }
+    Ok(())
+}
+
+#[cfg(all(test, unix))]
+mod tests {
+    use std::os::unix::fs::chown;
+
+    use super::*;
+
+    #[test]
+    fn root_is_refused_in_the_folder_of_another_users_node() {
+        const OTHER: Option<u32> = Some(65_534);
+        let folder = tempfile::tempdir().unwrap();
+        let (data, key) = (folder.path(), folder.path().join("identity.key"));
+        check_owner(data).unwrap();
+        // Only root can give a folder away.
+        if chown(data, OTHER, None).is_err() {
+            return;
+        }
+        assert!(crate::runtime::lock(data).unwrap_err().to_string().contains("`sudo -u "));
+        assert_eq!(fs::read_dir(data).unwrap().count(), 0);
+        fs::write(&key, "").unwrap();
+        check_owner(data).unwrap();
+        chown(&key, OTHER, None).unwrap();
+        assert_eq!(check_owner(data).unwrap_err().user, "root");
+    }
+}
