@@ -301,7 +301,9 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
     let short = coel_at(data, ["ls"]).await;
     assert!(short.printed().contains(&id[..12]) && !short.printed().contains(id), "{short:#?}");
     assert!(coel_at(data, ["ls", "--verbose"]).await.printed().contains(id));
-    coel_at(data, ["rm", &id[..12]]).await.printed();
+    assert_eq!(Vec::from_iter(short.stdout.lines().filter_map(|line| line.split(' ').next())), ["model", "fixture"]);
+    coel_at(data, ["rm", "fixture", "other"]).await.refused(1, &["unknown model 'other'"]);
+    coel_at(data, ["rm", &id[..12], "fixture"]).await.printed();
     assert_eq!(coel_at(data, ["ls", "--json"]).await.printed(), "[]");
 
     for said in ["Stopped", "No node runs"] {

@@ -81,7 +81,8 @@ async fn an_unavailable_model_error_names_its_stopped_host() {
     let (status, refusal) = complete(&mesh, 1).await;
     assert!(status == 503 && refusal.to_string().contains("start laptop"), "{status} {refusal}");
     for command in [&["model", "ls"][..], &["doctor"]] {
-        let said = coel_at(&mesh.nodes()[1].data(), command).await.stdout;
+        let ended = coel_at(&mesh.nodes()[1].data(), command).await;
+        let said = format!("{}{}", ended.stdout, ended.stderr);
         assert!(said.contains("unavailable") && said.contains("laptop"), "{said}");
     }
 }

@@ -113,7 +113,7 @@ async fn models_are_loaded_named_selected_and_removed() {
     mesh.node(1).stop().await;
     let removed = printed_json(&a, "model rm other").await;
     assert_eq!(removed, json!({"id": loaded["id"], "name": "other", "absent": ["b"], "new_default": "tiny"}));
-    assert!(coel_at(&a, ["model", "ls"]).await.printed().contains("other: still on the disk of b"));
+    assert!(coel_at(&a, ["model", "ls"]).await.stderr.contains("other: still on the disk of b"));
     assert_eq!(printed_json(&a, "model alias").await, json!({}));
     mesh.node(1).start(&Start::Again).await.unwrap();
     eventually(&a, "status", |status| status["removals"] == json!([])).await;

@@ -19,7 +19,8 @@ const SLOW_DEVICE: &str = "emulated:1000:1000";
 
 /// A command's output, on one line.
 async fn words(data: &Path, command: &str) -> String {
-    coel_at(data, [command]).await.printed().split_whitespace().collect::<Vec<_>>().join(" ")
+    let ended = coel_at(data, [command]).await;
+    format!("{} {}", ended.printed(), ended.stderr).split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 async fn until_ps(data: &Path, wanted: impl Fn(&str) -> bool) {

@@ -53,7 +53,9 @@ async fn a_pull_and_a_transfer_are_shown_by_the_other_node() {
     let mut texts = vec![refusal.to_string(), get(&format!("{api}/readyz")).await.1];
     texts.push(coel_at(&b, ["chat", "Hello"]).await.stderr);
     for command in ["status", "ls", "ps"] {
-        texts.push(coel_at(&b, [command]).await.printed().split_whitespace().collect::<Vec<_>>().join(" "));
+        let ended = coel_at(&b, [command]).await;
+        let text = if command == "status" { ended.printed() } else { &ended.stderr };
+        texts.push(text.split_whitespace().collect::<Vec<_>>().join(" "));
     }
     assert!(texts.iter().all(|text| text.contains("coel/tiny: pulling weights on a, ")), "{texts:#?}");
 

@@ -339,6 +339,6 @@ fn list(adapters: &[AdapterStatus], output: Output) -> Result<(), Failure> {
     };
     let rows = adapters.iter().flat_map(|adapter| adapter.versions.iter().rev().map(move |one| row(adapter, one)));
     let header = ["adapter", "version", "model", "id", "rank", "size", "tokens", "copies", "published"];
-    writeln!(std::io::stdout(), "{}", print::table(&header, 4, rows))?;
+    writeln!(std::io::stdout(), "{}", super::listing::text(print::table(&header, 4, rows)))?;
     Ok(())
 }

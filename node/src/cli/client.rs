@@ -12,7 +12,7 @@ use humantime::format_duration;
 use super::console::note;
 use super::paths::{self, PullSource};
 use super::up::{self, Lifetime};
-use super::{ClientArgs, Failure, Pull, ScopedArgs, on_demand, print, stop, until_interrupted};
+use super::{ClientArgs, Failure, Pull, ScopedArgs, listing, on_demand, print, stop, until_interrupted};
 use crate::config::DataArgs;
 use crate::control::request::{self, Import};
 use crate::control::{ControlRequest, InviteInfo, NodeFile, Scope};
@@ -57,7 +57,7 @@ pub async fn invites(client: ClientArgs) -> Result<(), Failure> {
         };
         vec![invite.id, invite.uses_left.to_string(), valid]
     });
-    writeln!(std::io::stdout(), "{}", print::table(&["invite", "uses left", "valid for"], 3, rows))?;
+    writeln!(std::io::stdout(), "{}", listing::text(print::table(&["invite", "uses left", "valid for"], 3, rows)))?;
     Ok(())
 }
 

@@ -98,7 +98,7 @@ async fn list(client: ClientArgs) -> Result<(), Failure> {
         vec![key.name, allows.into(), roughly_ago(now.saturating_sub(key.created_at)), last_used]
     };
     let table = print::table(&["key", "allows", "created", "last used"], 2, listing.keys.into_iter().map(row));
-    writeln!(io::stdout(), "{table}")?;
+    writeln!(io::stdout(), "{}", super::listing::text(table))?;
     if !listing.absent.is_empty() {
         note(format_args!("{} did not reply, so uses there are not counted.", names(&listing.absent)));
     }

@@ -22,6 +22,7 @@ mod joined;
 mod key;
 mod kick;
 mod launch;
+mod listing;
 mod local;
 mod logs;
 mod model_arg;
@@ -112,7 +113,7 @@ enum Command {
         client: ClientArgs,
     },
     /// Remove a model. Short for `model rm`.
-    Rm(models::Named),
+    Rm(models::Remove),
     /// Join a mesh with an invite, and start a node.
     Join {
         /// The output of `coel invite`, or - to read it from standard input [default: `invite` in coel.toml].
@@ -312,7 +313,7 @@ enum Model {
     /// Remove a model and its adapters from the mesh once its requests have finished, and delete its weights on every node.
     ///
     /// An imported checkpoint, the Hugging Face cache, and weights that another model uses are never deleted.
-    Rm(models::Named),
+    Rm(models::Remove),
     /// Show or set the model that serves requests which name none.
     Default(models::SetDefault),
     /// List, set or remove other names for models.
@@ -513,7 +514,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Show(named) | Command::Model(Model::Show(named)) => block_on(named.show()),
         Command::Model(Model::Load(load)) => block_on(load.run()),
         Command::Model(Model::Unload(named)) => block_on(named.unload()),
-        Command::Rm(named) | Command::Model(Model::Rm(named)) => named.remove(),
+        Command::Rm(remove) | Command::Model(Model::Rm(remove)) => remove.run(),
         Command::Model(Model::Default(default)) => block_on(default.run()),
         Command::Model(Model::Alias(alias)) => block_on(alias.run()),
         Command::Model(Model::Template(template)) => block_on(template.run()),

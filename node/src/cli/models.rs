@@ -1,6 +1,6 @@
 //! `coel ps`, and `coel model ls`, `show`, `load`, `unload`, `rm`, `default` and `alias`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::Path;
 
@@ -12,7 +12,7 @@ use super::console::note;
 use super::joined::NOT_SYNCED;
 use super::on_demand::{self, Found, Models};
 use super::print::{self, Progress};
-use super::{ClientArgs, Failure, until_ctrl_c};
+use super::{ClientArgs, Failure, listing, until_ctrl_c};
 use crate::control::description::Description;
 use crate::control::models::{self, Removed};
 use crate::control::{ControlError, ControlRequest, Scope};
@@ -30,6 +30,16 @@ pub struct Named {
     pub(super) model: String,
     #[command(flatten)]
     pub(super) client: ClientArgs,
+}
+
+/// `coel model rm`.
+#[derive(Debug, Args)]
+pub struct Remove {
+    /// Names or ids of models, as shown by `coel model ls`.
+    #[arg(value_name = "MODEL", required = true)]
+    models: Vec<String>,
+    #[command(flatten)]
+    client: ClientArgs,
 }
 
 /// The arguments of `coel model ls`.
@@ -105,15 +115,23 @@ pub async fn list(List { client, verbose }: List) -> Result<(), Failure> {
         return print::json(&status.model_list());
     }
     let status = status.labelled();
-    let mut out = print::stdout();
     match &status.model_list()[..] {
         [] if !status.has_joined() => note(NOT_SYNCED),
         [] if status.any_import().is_some() => {}
         [] => note(format_args!("The mesh {NO_MODELS}.")),
-        models => print::models::list(&mut out, models, verbose)?,
+        models => print_list(models, verbose)?,
     }
-    print::models::progress(&mut out, &status.progress)?;
-    Ok(print::models::removals(&mut out, &status.removals)?)
+    print::models::progress(&mut remarks(), &status.progress)?;
+    Ok(print::models::removals(&mut remarks(), &status.removals)?)
+}
+
+fn print_list(models: &[ModelSummary], verbose: bool) -> std::io::Result<()> {
+    print::models::list(&mut print::stdout(), models, verbose)?;
+    print::models::problems(&mut remarks(), models)
+}
+
+fn remarks() -> impl Write {
+    listing::remarks(print::stdout())
 }
 
 fn list_stopped(models: &[ModelSummary], client: &ClientArgs, verbose: bool) -> Result<(), Failure> {
@@ -131,7 +149,7 @@ fn list_stopped(models: &[ModelSummary], client: &ClientArgs, verbose: bool) -> 
     if models.is_empty() {
         return Ok(());
     }
-    Ok(print::models::list(&mut print::stdout(), models, verbose)?)
+    Ok(print_list(models, verbose)?)
 }
 
 /// `coel ps`.
@@ -161,19 +179,22 @@ pub async fn running(client: ClientArgs) -> Result<(), Failure> {
         [] if status.any_import().is_some() => {}
         [] if status.models.is_empty() => note(format_args!("The mesh {NO_MODELS}.")),
         [] => note("No model is loaded. `coel ls` lists those that a request can load."),
+        models if listing::is_piped() => {
+            writeln!(print::stdout(), "{}", listing::text(print::models::brief_table(models, &status)))?;
+            print::models::problems(&mut remarks(), models)?;
+        }
         models => print::models::brief(&mut print::stdout(), models, &status)?,
     }
-    Ok(print::models::progress(&mut print::stdout(), &status.progress)?)
+    Ok(print::models::progress(&mut remarks(), &status.progress)?)
+}
+
+fn not_in_folder(model: &str, data: &Path) -> Failure {
+    Failure::new(format!("unknown model '{model}'; the data folder {} has no models", data.display()))
 }
 
 impl Named {
     async fn send<T: DeserializeOwned>(&self, request: ControlRequest) -> Result<T, Failure> {
         send(Scope::new(&self.client.data.dir, &self.model), request).await
-    }
-
-    fn not_in_folder(&self) -> Failure {
-        let data = self.client.data.dir.display();
-        Failure::new(format!("unknown model '{}'; the data folder {data} has no models", self.model))
     }
 
     /// `coel model show`.
@@ -182,7 +203,7 @@ impl Named {
         let model: Description = match Models::of(data).await? {
             Models::Running(_) => ask(Scope::new(data, &self.model), ControlRequest::ModelShow).await?,
             Models::Stopped { models, .. } => models.describe(&self.model)?,
-            Models::None => return Err(self.not_in_folder()),
+            Models::None => return Err(not_in_folder(&self.model, data)),
         };
         if self.client.output.json {
             return print::json(&model);
@@ -199,17 +220,38 @@ impl Named {
         note(format_args!("Unloaded {}.", single_line(&model.name)));
         Ok(())
     }
+}
 
-    /// `coel model rm`.
-    pub fn remove(self) -> Result<(), Failure> {
+impl Remove {
+    pub fn run(self) -> Result<(), Failure> {
         let data = &self.client.data.dir;
-        let origin = || if runtime::has_mesh(data) { Ok(Origin::Existing) } else { Err(self.not_in_folder()) };
-        on_demand::with_any_node(data, origin, self.remove_on_node())
+        let origin =
+            || if runtime::has_mesh(data) { Ok(Origin::Existing) } else { Err(not_in_folder(&self.models[0], data)) };
+        on_demand::with_any_node(data, origin, async {
+            for scope in self.distinct_models().await? {
+                self.remove(scope).await?;
+            }
+            Ok(())
+        })
     }
 
-    async fn remove_on_node(&self) -> Result<(), Failure> {
-        super::adapter_files::save_all(Scope::new(&self.client.data.dir, &self.model)).await?;
-        let removed: Removed = self.send(ControlRequest::ModelRemove).await?;
+    /// Looks up every name before the first removal, so that a mistyped one removes nothing. A repeated name could
+    /// otherwise match another model the second time.
+    async fn distinct_models(&self) -> Result<Vec<Scope<'_>>, Failure> {
+        let mut ids = BTreeSet::new();
+        let mut scopes = Vec::new();
+        for name in &self.models {
+            let scope = Scope::new(&self.client.data.dir, name);
+            if scope.status().await?.selected_model().is_none_or(|model| ids.insert(model.id.clone())) {
+                scopes.push(scope);
+            }
+        }
+        Ok(scopes)
+    }
+
+    async fn remove(&self, scope: Scope<'_>) -> Result<(), Failure> {
+        super::adapter_files::save_all(scope).await?;
+        let removed: Removed = send(scope, ControlRequest::ModelRemove).await?;
         if self.client.output.json {
             return print::json(&removed);
         }
@@ -281,7 +323,7 @@ impl Alias {
             _ if shown.is_empty() => note("The mesh has no aliases. `coel model alias ALIAS MODEL` adds one."),
             _ => {
                 let rows = shown.into_iter().map(|(alias, model)| vec![alias.clone(), model.clone()]);
-                writeln!(std::io::stdout(), "{}", print::table(&["alias", "model"], 2, rows))?;
+                writeln!(std::io::stdout(), "{}", listing::text(print::table(&["alias", "model"], 2, rows)))?;
             }
         }
         Ok(())

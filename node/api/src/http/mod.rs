@@ -68,6 +68,7 @@ use coel_os::process::open_files_max;
 use connections::Limits;
 pub use connections::bind;
 pub use cors::{BadOrigin, Cors};
+pub use openai::sampling::{BadSampling, check_sampling};
 use protection::Protection;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;

@@ -1,6 +1,7 @@
 //! Parses what a user types in the terminal chat: messages, text in `"""`, and commands. Pure.
 
-use serde_json::Value;
+use coel_api::http::{BadSampling, check_sampling};
+use serde_json::{Value, json};
 
 pub const HELP: &str = "\
 /set system TEXT           set the system message; without TEXT, remove it
@@ -73,13 +74,28 @@ pub enum BadCommand {
     Context,
     #[error("'{value}' is not {kind}")]
     Value { value: String, kind: &'static str },
+    #[error(transparent)]
+    Refused(#[from] BadSampling),
 }
 
 /// Whether `text` has opened [`QUOTES`] and not closed them, so that the next line belongs to it.
 pub fn is_unfinished(text: &str) -> bool {
     let text = text.trim();
     let argument = text.strip_prefix(SET_SYSTEM).map_or(text, str::trim_start);
-    argument.strip_prefix(QUOTES).is_some_and(|rest| !rest.contains(QUOTES))
+    argument.strip_prefix(QUOTES).is_some_and(|rest| !is_closed(rest))
+}
+
+/// Whether the text after opening [`QUOTES`] has closed them. Pairs of them, as in a docstring, belong to the text.
+fn is_closed(text: &str) -> bool {
+    let has_unpaired = |text: &str| !text.matches(QUOTES).count().is_multiple_of(2);
+    if text.lines().next().is_some_and(has_unpaired) {
+        return true;
+    }
+    match text.lines().next_back() {
+        // Alone on an indented line, they belong to code.
+        Some(last) if last.trim_start() == QUOTES => last == QUOTES,
+        _ => text.ends_with(QUOTES) && has_unpaired(text),
+    }
 }
 
 /// The text in [`QUOTES`], or else `text` itself.
@@ -135,7 +151,7 @@ fn setting(text: &str) -> Result<Setting<'_>, BadCommand> {
     })
 }
 
-/// Parses `NAME VALUE`. The node checks the value's range.
+/// Parses `NAME VALUE`, and checks the value as the node will.
 fn parameter(text: &str) -> Result<Setting<'static>, BadCommand> {
     let (name, value) = match first_word(text) {
         ("num_ctx", _) => return Err(BadCommand::Context),
@@ -155,9 +171,33 @@ fn parameter(text: &str) -> Result<Setting<'static>, BadCommand> {
     } else if INTEGERS.contains(&field) {
         Value::from(value.parse::<i64>().map_err(|_| wrong("a whole number"))?)
     } else {
-        Value::from_iter(value.split_whitespace())
+        Value::from(stop_strings(value).ok_or_else(|| wrong("a list of words or of strings in quotes"))?)
     };
+    check_sampling(json!({ field: value }))?;
     Ok(Setting::Parameter(field, Some(value)))
+}
+
+/// Splits `text` into words, strings in single quotes, and strings in double quotes, which have the escapes of JSON.
+fn stop_strings(mut text: &str) -> Option<Vec<String>> {
+    let mut strings = Vec::new();
+    while !text.is_empty() {
+        let (string, rest) = if text.starts_with('"') {
+            let mut values = serde_json::Deserializer::from_str(text).into_iter::<String>();
+            (values.next()?.ok()?, &text[values.byte_offset()..])
+        } else {
+            let (string, rest) = match text.strip_prefix('\'') {
+                Some(quoted) => quoted.split_once('\'')?,
+                None => text.split_at(text.find(char::is_whitespace).unwrap_or(text.len())),
+            };
+            (string.to_owned(), rest)
+        };
+        if rest.starts_with(|next: char| !next.is_whitespace()) {
+            return None;
+        }
+        strings.push(string);
+        text = rest.trim_start();
+    }
+    Some(strings)
 }
 
 fn topic(text: &str) -> Result<Topic, BadCommand> {
@@ -172,8 +212,6 @@ fn topic(text: &str) -> Result<Topic, BadCommand> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     fn typed(text: &str) -> Result<Typed<'_>, BadCommand> {
@@ -207,11 +245,25 @@ mod tests {
     }
 
     #[test]
+    fn a_docstring_does_not_end_a_message() {
+        let lines = [r#""""def a():"#, r#"    """One.""""#, r#"    """"#, "    Two.", r#"    """"#, r#"b = """c"#];
+        for count in 1..=lines.len() {
+            assert!(is_unfinished(&lines[..count].join("\n")), "{count}");
+        }
+        for (count, end) in [(2, "\nRight?\"\"\""), (5, "\n\"\"\""), (6, "\n\"\"\"")] {
+            let text = lines[..count].join("\n") + end;
+            assert!(!is_unfinished(&text), "{text}");
+            assert_eq!(typed(&text), Ok(Typed::Message(text[3..text.len() - 3].trim_end())));
+        }
+    }
+
+    #[test]
     fn parameters_have_a_known_name_and_a_value_of_its_type() {
         for (text, field, value) in [
             ("temperature 0.7", "temperature", Some(json!(0.7))),
             ("num_predict 20", "max_tokens", Some(json!(20))),
             ("stop a b", "stop", Some(json!(["a", "b"]))),
+            (r#"stop "User: " '\n' "\n\"" it's"#, "stop", Some(json!(["User: ", "\\n", "\n\"", "it's"]))),
             ("seed", "seed", None),
         ] {
             assert_eq!(parameter(text), Ok(Setting::Parameter(field, value)));
@@ -220,6 +272,10 @@ mod tests {
             ("/set parameter heat 1", "temperature"),
             ("/set parameter top_k 0.5", "whole number"),
             ("/set parameter top_p NaN", "not a number"),
+            ("/set parameter top_k -4", "top_k"),
+            ("/set parameter temperature 3", "from 0 to 2"),
+            ("/set parameter stop \"Paris", "strings in quotes"),
+            ("/set parameter stop \"a\", \"b\"", "strings in quotes"),
             ("/set parameter num_ctx 4096", "coel model context"),
             ("/set parameter", "NAME VALUE"),
             ("/show license", "template"),

@@ -157,7 +157,11 @@ async fn show(topic: Topic, session: &Session, data: &Path) -> Result<(), Failur
 async fn load(name: &str, conversation: &mut Conversation, data: &Path) -> Result<(), Failure> {
     let choose = async |model: Option<&str>, adapter: Option<&str>| {
         let scope = Scope { data, model };
-        choose_model(scope, Some(&scope.status().await?), adapter).await
+        let status = scope.status().await?;
+        if let Some(model) = status.selected_summary().filter(|model| !model.kind.generates()) {
+            return Err(Failure::new(format!("'{}' does not support chat", model.name)));
+        }
+        choose_model(scope, Some(&status), adapter).await
     };
     let Some(saved) = Session::load(data, name).map_err(Failure::new)? else {
         let not_found = |why: Failure| Failure::new(format!("no chat is saved as '{name}', and {}", why.message));

@@ -4,9 +4,10 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{anyhow, bail};
+use coel_api::http::check_sampling;
 use coel_os::access::{Open, create_private_folder, open_private};
 use coel_os::durable;
-use coel_weights::input::fault;
+use coel_weights::input::{self, fault};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -89,10 +90,11 @@ impl Session {
             Err(error) => bail!(fault::explain(&path, &error)),
         };
         let damaged = |why: &dyn std::fmt::Display| anyhow!("{} is not a saved chat: {why}", path.display());
-        let session: Self = serde_json::from_slice(&bytes).map_err(|error| damaged(&error))?;
+        let session: Self = input::json::parse(&bytes).map_err(|error| damaged(&error))?;
         if !session.messages.iter().all(is_message) {
             return Err(damaged(&"a message is malformed"));
         }
+        check_sampling(session.request()).map_err(|error| anyhow!("{}: {error}", path.display()))?;
         Ok(Some(session))
     }
 }
@@ -143,6 +145,11 @@ mod tests {
             assert!(session().save(data, name).is_err(), "{name}");
             assert_eq!(Session::load(data, name).unwrap(), None);
         }
+        let marked = format!("\u{feff}{}", json!(session()));
+        std::fs::write(&file, &marked).unwrap();
+        assert_eq!(Session::load(data, "trip.v2").unwrap(), Some(session()));
+        std::fs::write(&file, marked.replace("0.5", "5")).unwrap();
+        assert!(Session::load(data, "trip.v2").unwrap_err().to_string().contains("from 0 to 2"));
         std::fs::write(file, "{").unwrap();
         assert!(Session::load(data, "trip.v2").unwrap_err().to_string().contains("trip.v2.json is not a saved chat"));
     }

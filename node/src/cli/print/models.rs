@@ -7,7 +7,7 @@ use coel_placement::size::Size;
 use comfy_table::Table;
 
 use super::{line, narrow, table};
-use crate::cli::wrap::terminal_columns;
+use crate::cli::listing;
 use crate::mesh::view::progress::WorkStatus;
 use crate::monitor::status::{ModelState, ModelSummary, RemovalStatus, StatusDocument};
 
@@ -19,10 +19,10 @@ pub fn short_id(id: &str) -> String {
     id.chars().take(DIGITS).collect()
 }
 
-/// Prints the model table, and a line for each problem.
+/// Prints the model table.
 pub fn list(out: &mut impl Write, models: &[ModelSummary], verbose: bool) -> io::Result<()> {
     // A full id leaves a terminal no room for the other columns.
-    let is_table = !verbose || terminal_columns().is_none();
+    let is_table = !verbose || listing::is_piped();
     let detail = |text: String| if verbose { text } else { String::new() };
     let columns: [Column<'_>; 9] = [
         ("model", &name),
@@ -36,11 +36,10 @@ pub fn list(out: &mut impl Write, models: &[ModelSummary], verbose: bool) -> io:
         ("id", &|model| if verbose { model.id.clone() } else { short_id(&model.id) }),
     ];
     if is_table {
-        writeln!(out, "{}", model_table(&columns, "size", models))?;
+        writeln!(out, "{}", listing::text(model_table(&columns, "size", models)))
     } else {
-        paragraphs(out, &columns, models)?;
+        paragraphs(out, &columns, models)
     }
-    problems(out, models)
 }
 
 /// Prints each model as labelled lines, one for each of its cells that is not empty.
@@ -61,6 +60,12 @@ fn paragraphs(out: &mut impl Write, columns: &[Column<'_>], models: &[ModelSumma
 
 /// Prints a narrow table of each model's nodes and context length, and a line for each problem.
 pub fn brief(out: &mut impl Write, models: &[ModelSummary], status: &StatusDocument) -> io::Result<()> {
+    writeln!(out, "{}", narrow::fit(brief_table(models, status)))?;
+    narrow::wrapped(out, |out| problems(out, models))
+}
+
+/// The table of [`brief`], at its full width.
+pub fn brief_table(models: &[ModelSummary], status: &StatusDocument) -> Table {
     let memory = |bytes| if bytes > 0 { Size(bytes).to_string() } else { String::new() };
     let columns: [Column<'_>; 6] = [
         ("model", &name),
@@ -70,8 +75,7 @@ pub fn brief(out: &mut impl Write, models: &[ModelSummary], status: &StatusDocum
         ("context", &|model| status.context_tokens.get(&model.id).map(|tokens| tokens.to_string()).unwrap_or_default()),
         ("memory here", &|model| memory(model.memory_bytes)),
     ];
-    writeln!(out, "{}", narrow::fit(model_table(&columns, "context", models)))?;
-    narrow::wrapped(out, |out| problems(out, models))
+    model_table(&columns, "context", models)
 }
 
 /// Builds a table without the columns that are empty for every model. Columns from `first_number` on are right-aligned.
@@ -84,7 +88,8 @@ fn model_table(columns: &[Column<'_>], first_number: &str, models: &[ModelSummar
     table(&header, header.iter().position(|title| *title == first_number).unwrap_or(header.len()), rows)
 }
 
-fn problems(out: &mut impl Write, models: &[ModelSummary]) -> io::Result<()> {
+/// Prints a line for each model that has a problem.
+pub fn problems(out: &mut impl Write, models: &[ModelSummary]) -> io::Result<()> {
     for model in models {
         if let Some(problem) = &model.problem {
             writeln!(out, "problem   {}: {}", line(&model.name), line(problem))?;
@@ -161,7 +166,9 @@ mod tests {
         let stuck =
             ModelSummary { state: ModelState::Unloaded, problem: Some("no\nmemory".into()), ..model("a\x1b[2J") };
         let mut text = Vec::new();
-        list(&mut text, &[loading, stuck], true).unwrap();
+        let models = [loading, stuck];
+        list(&mut text, &models, true).unwrap();
+        problems(&mut text, &models).unwrap();
         let text = String::from_utf8(text).unwrap();
         let lines = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
         assert_eq!(

@@ -55,6 +55,17 @@ pub(in crate::http) fn read(fields: &mut Fields, seed: u64) -> Result<(GenerateP
     Ok((params, preferences))
 }
 
+/// A sampling or stop field that a request would be refused for.
+#[derive(Debug, PartialEq, thiserror::Error)]
+#[error("{0}")]
+pub struct BadSampling(String);
+
+/// Checks the sampling and stop fields of a chat request, without sending it.
+pub fn check_sampling(request: Value) -> Result<(), BadSampling> {
+    let checked = Fields::of_request(request).and_then(|mut fields| read(&mut fields, 0));
+    checked.map(drop).map_err(|error| BadSampling(error.message))
+}
+
 /// Reads a limit on the completion's length. As in other servers, -1 means no limit.
 pub(in crate::http) fn token_limit(fields: &mut Fields, name: &str) -> Result<Option<usize>, ApiError> {
     match fields.integer(name, -1, MAX_TOKENS_MAX)? {
