@@ -3,6 +3,7 @@
 //! At most one import runs at a time, and its progress is visible from start to finish.
 
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
@@ -48,15 +49,10 @@ impl std::fmt::Display for ImportProgress {
     }
 }
 
-/// Why an import cannot begin.
+/// The reports of work have ended while an import waited for its turn.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum BeginError {
-    /// An import from another source is running.
-    #[error("this node is importing another model ({0}); wait until that is done")]
-    Busy(ImportProgress),
-    #[error(transparent)]
-    Closed(#[from] watch::error::RecvError),
-}
+#[error(transparent)]
+pub(crate) struct BeginError(#[from] watch::error::RecvError);
 
 /// The imports of one node. Clones share them.
 #[derive(Debug, Clone, Default)]
@@ -217,24 +213,26 @@ impl Imports {
         Some(ImportProgress::of(source, &step))
     }
 
-    /// Begins an import from `source`. If one from the same source is running, waits for it and passes its progress to
-    /// `shown`. The new import then reuses its results.
+    /// Begins an import from `source`. It first waits for those that came earlier, and passes their progress to
+    /// `shown`. It reuses the results of one from the same source.
     pub(crate) async fn begin(
         &self,
         source: &str,
         mut shown: impl FnMut(&Step),
     ) -> Result<Arc<ImportGuard>, BeginError> {
         let mut changes = self.0.work.changes();
+        // One future for all rounds keeps this import's place in the queue.
+        let mut queued = pin!(self.0.turn.clone().lock_owned());
         loop {
             match self.running() {
                 Some((other, step)) if other != source => {
-                    return Err(BeginError::Busy(ImportProgress::of(other, &step)));
+                    shown(&Step { what: step.what.renamed(format!("waiting for {other}")), ..step });
                 }
                 Some((_, same)) => shown(&same),
                 None => {}
             }
             tokio::select! {
-                turn = self.0.turn.clone().lock_owned() => {
+                turn = &mut queued => {
                     let task = self.0.work.begin(Purpose::Import(source.to_owned()));
                     task.set(&Phase::new("reading the checkpoint's headers"), 0, 0);
                     return Ok(Arc::new(ImportGuard { task, _turn: turn }));
@@ -282,22 +280,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn concurrent_import_waits_for_the_same_source_and_fails_for_another() {
+    async fn concurrent_imports_wait_in_order_and_show_the_running_one() {
         let imports = Imports::default();
         let guard = imports.begin("/models/a", |_| ()).await.unwrap();
         guard.set(&Phase::bytes("cutting weights"), 1, 4);
         assert!(imports.is_running());
-        let other = imports.begin("/models/b", |_| ()).await.unwrap_err().to_string();
-        assert!(other.contains("/models/a: cutting weights, 25 %"), "{other}");
-        let mut seen = Vec::new();
+        let (mut seen_by_other, mut seen_by_same) = (Vec::new(), Vec::new());
         {
-            let again = imports.begin("/models/a", |progress| seen.push(progress.done));
-            tokio::pin!(again);
-            assert!(futures::poll!(&mut again).is_pending());
+            let mut other = pin!(imports.begin("/models/b", |step| seen_by_other.push(step.what.to_string())));
+            let mut same = pin!(imports.begin("/models/a", |step| seen_by_same.push(step.done)));
+            assert!(futures::poll!(&mut other).is_pending() && futures::poll!(&mut same).is_pending());
             drop(guard);
-            drop(again.await.unwrap());
+            assert!(futures::poll!(&mut same).is_pending());
+            drop(other.await.unwrap());
+            drop(same.await.unwrap());
         }
-        assert_eq!(seen.first(), Some(&1));
+        assert_eq!((seen_by_other[0].as_str(), seen_by_same[0]), ("waiting for /models/a, bytes", 1));
         assert!(!imports.is_running() && imports.progress().is_none());
     }
 

@@ -6,13 +6,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use clap::Args;
+use clap::{Arg, Args};
 use coel_os::access::{Open, create_private_folder, open_private};
 use coel_os::{child, durable};
 use coel_weights::input::fault;
 use tokio::time::sleep;
 
 use super::console::note;
+use super::up::Up;
 use super::{ERROR_PREFIX, Failure, telemetry, until_ctrl_c};
 use crate::control::{NodeFile, Scope};
 use crate::runtime;
@@ -71,27 +72,58 @@ pub async fn launch(
     args: DetachArgs,
     work: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
-    let mut node = Background::spawn(data, input)?;
-    node.output.keeps_routine = args.verbose;
-    node.output.is_plain = telemetry::is_plain();
-    let Some(started) = until_ctrl_c(node.started()).await else {
-        let _ = child::terminate_detached(&mut node.process);
-        return Err(Failure::new("interrupted; the node is stopping"));
-    };
-    started?;
+    let mut node = Background::start(data, Start::Rerun { input }, args).await?;
     let worked = work.await;
     // `started` fails if the node has exited. Report that error instead, since it is why `work` failed.
     if worked.is_err() {
         until_ctrl_c(node.started()).await.transpose()?;
     }
-    note(format_args!(
-        "The node runs in the background until `coel stop`. `coel logs` shows its log, {}",
-        node.log_path.display()
-    ));
+    node.announce();
     worked
 }
 
-struct Background<'a> {
+/// What the background process runs.
+#[derive(Clone, Copy)]
+pub(super) enum Start<'a> {
+    /// This process's command line, with this standard input.
+    Rerun { input: &'a str },
+    /// `coel up` with the data folder's settings alone.
+    Remembered,
+}
+
+impl Start<'_> {
+    fn command(self, program: &Path, data: &Path) -> Command {
+        let mut command = Command::new(program);
+        match self {
+            Self::Rerun { .. } => command.args(std::env::args_os().skip(1)),
+            Self::Remembered => {
+                let up = Up::augment_args(clap::Command::new("up"));
+                for variable in up.get_arguments().filter_map(Arg::get_env) {
+                    command.env_remove(variable);
+                }
+                command.args(["up", "--detach", "--data"]).arg(data)
+            }
+        };
+        command
+    }
+}
+
+/// Why a background node does not run.
+pub(super) enum NotStarted {
+    Interrupted,
+    Failed(Failure),
+}
+
+impl From<NotStarted> for Failure {
+    fn from(why: NotStarted) -> Self {
+        match why {
+            NotStarted::Interrupted => Self::new("interrupted; the node is stopping"),
+            NotStarted::Failed(failure) => failure,
+        }
+    }
+}
+
+pub(super) struct Background<'a> {
     data: &'a Path,
     process: Child,
     log_path: PathBuf,
@@ -100,18 +132,36 @@ struct Background<'a> {
 }
 
 impl<'a> Background<'a> {
-    fn spawn(data: &'a Path, input: &str) -> Result<Self, Failure> {
+    /// Starts the node, and waits until it accepts commands.
+    pub async fn start(data: &'a Path, start: Start<'_>, args: DetachArgs) -> Result<Self, NotStarted> {
+        let mut node = Self::spawn(data, start).map_err(NotStarted::Failed)?;
+        node.output.keeps_routine = args.verbose;
+        node.output.is_plain = telemetry::is_plain();
+        let Some(started) = until_ctrl_c(node.started()).await else {
+            let _ = child::terminate_detached(&mut node.process);
+            return Err(NotStarted::Interrupted);
+        };
+        started.map(|()| node).map_err(NotStarted::Failed)
+    }
+
+    pub fn announce(&self) {
+        note(format_args!(
+            "The node runs in the background until `coel stop`. `coel logs` shows its log, {}",
+            self.log_path.display()
+        ));
+    }
+
+    fn spawn(data: &'a Path, start: Start<'_>) -> Result<Self, Failure> {
         create_private_folder(data).map_err(fault::at(data))?;
         // Fail if a node already runs on this folder, so that its log is neither rotated nor appended to.
         drop(runtime::lock(data)?);
         let log_path = data.join(LOG_NAME);
         let (writer, log) = open_log(&log_path).map_err(fault::at(&log_path))?;
         let program = std::env::current_exe()?;
-        let mut command = Command::new(&program);
-        command.args(std::env::args_os().skip(1)).env(MARKER, "1");
-        command.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
+        let mut command = start.command(&program, data);
+        command.env(MARKER, "1").stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer);
         let mut process = child::spawn_detached(&mut command).map_err(fault::at(&program))?;
-        if let Some(mut stdin) = process.stdin.take() {
+        if let (Some(mut stdin), Start::Rerun { input }) = (process.stdin.take(), start) {
             // This fails only if the process has ended, which `started` reports.
             let _ = stdin.write_all(input.as_bytes());
         }

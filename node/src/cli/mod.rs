@@ -27,6 +27,7 @@ mod local;
 mod logs;
 mod model_arg;
 mod models;
+mod node_use;
 mod on_demand;
 pub mod paths;
 mod plan;

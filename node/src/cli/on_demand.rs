@@ -1,16 +1,18 @@
 //! Lets the everyday commands work whether or not a node runs: they read its folder, or start a temporary node.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use clap::Parser;
+use clap::{CommandFactory, Parser};
 use coel_store::drop_ballast;
 
+use super::node_use::NodeUse;
 use super::up::{self, Lifetime};
 use super::{Failure, arguments, provision};
-use crate::config::{StartArgs, stored_formats};
+use crate::config::{Settings, StartArgs, Startup, stored_formats};
 use crate::control::stopped::StoppedModels;
 use crate::control::{ControlError, LOCK_NAME, Scope};
 use crate::mesh::membership::data_folder::unusable_folder;
@@ -98,27 +100,61 @@ struct Variables {
     node: StartArgs,
 }
 
-/// Runs `work` beside the node on `data`. If none runs, starts one from `origin` for the duration of `work`.
+/// Runs `work` beside the node on `data`. If none runs, starts one from `origin`, for as long as commands use it.
 pub(super) fn with_any_node(
     data: &Path,
-    origin: impl FnOnce() -> Result<Origin, Failure>,
+    origin: impl Fn() -> Result<Origin, Failure>,
     work: impl Future<Output = Result<(), Failure>>,
 ) -> Result<(), Failure> {
     up::block_on(async {
-        if matches!(find(data).await?, Found::Running(_)) {
+        let node_use = NodeUse::claim(data, || origin().map(drop)).await?;
+        if node_use.is_running {
             return work.await;
         }
-        if let Some(why) = unusable_folder(data) {
-            return Err(Failure::new(why));
-        }
         let origin = origin()?;
-        let Variables { node } = arguments::parse(["coel".into()]).map_err(Failure::of_parser)?;
-        let mut startup = node.resolve(data).map_err(Failure::usage)?;
-        startup.avoid_taken_ports();
-        let work = async {
+        let startup = temporary_startup(data).map_err(redirect_advice)?;
+        let has_started = Cell::new(false);
+        let work = node_use.host(async {
+            has_started.set(true);
             provision::until_writable(data).await?;
             work.await
-        };
-        up::with_node(&startup, origin, Lifetime::Command, work).await
+        });
+        let ended = up::with_node(&startup, origin, Lifetime::Command, work).await;
+        if has_started.get() { ended } else { ended.map_err(redirect_advice) }
     })
+}
+
+/// The settings of a node that only adds or removes models.
+fn temporary_startup(data: &Path) -> Result<Startup, Failure> {
+    let Variables { node } = arguments::parse(["coel".into()]).map_err(Failure::of_parser)?;
+    let mut startup = node.resolve(data).map_err(Failure::usage)?;
+    startup.avoid_taken_ports();
+    startup.config.draft_source = None;
+    // Their list would advise `--reset`.
+    startup.restored = Settings::default();
+    Ok(startup)
+}
+
+/// Says where the node's flags go, if the failure of a start names one.
+fn redirect_advice(mut failure: Failure) -> Failure {
+    let command = Variables::command();
+    let is_node_flag = |name: &str| command.get_arguments().any(|flag| flag.get_long() == Some(name));
+    let words = failure.message.split(|c: char| !c.is_alphanumeric() && c != '-');
+    if words.filter_map(|word| word.strip_prefix("--")).any(is_node_flag) {
+        failure.message +=
+            "\nThis command does not take the node's flags. Pass them to `coel restart`, or set their COEL_* variables";
+    }
+    failure
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_about_a_flag_of_the_node_names_a_command_that_takes_it() {
+        let messages = ["pass `--reset tls-cert,tls-key`", "choose another with --api", "choose another with --data"];
+        let is_redirected = |message| redirect_advice(Failure::new(message)).message.contains("`coel restart`");
+        assert_eq!(messages.map(is_redirected), [true, true, false]);
+    }
 }

@@ -1,14 +1,19 @@
 //! `coel restart`: stops the node on a data folder, and starts it in the background with new flags.
 //!
-//! Invariant: the node is stopped only after the flags have been checked.
+//! Invariants: the node is stopped only after the flags have been checked; and if it fails with them all the same, it
+//! is started with its earlier settings.
+
+use std::net::TcpListener;
+use std::path::Path;
 
 use clap::Args;
 
 use super::console::note;
-use super::detach::{self, DetachArgs, Role};
+use super::detach::{Background, DetachArgs, NotStarted, Role, Start};
 use super::up::{self, Lifetime};
 use super::{Failure, logs, stop};
-use crate::config::{DataArgs, StartArgs, Startup};
+use crate::config::{DataArgs, NodeConfig, StartArgs, Startup};
+use crate::control::NodeFile;
 use crate::mesh::membership::former_member::FormerMember;
 use crate::runtime::{self, Origin, RunError};
 
@@ -35,16 +40,46 @@ impl Restart {
                 return up::with_node(&startup, Origin::Existing, Lifetime::UntilStopped, async { Ok(()) }).await;
             }
             check(&startup)?;
-            if stop::stop(data).await?.is_none() {
+            check_api(&startup.config)?;
+            let was_running = stop::stop(data).await?.is_some();
+            if !was_running {
                 note("No node was running.");
             }
             coel_model::serve::self_check::verdicts::forget_failed_verdicts();
-            detach::launch(data, "", detached, async { Ok(()) }).await.map_err(|failure| {
-                let advice = "The node is stopped. `coel up --detach` starts it with its earlier settings";
-                Failure { message: format!("{}\n{advice}", failure.message), ..failure }
-            })
+            match Background::start(data, Start::Rerun { input: "" }, detached).await {
+                Ok(node) => {
+                    node.announce();
+                    Ok(())
+                }
+                Err(NotStarted::Failed(failure)) if was_running => Err(revert(data, detached, failure).await),
+                Err(why) => Err(why.into()),
+            }
         })
     }
+}
+
+/// Starts the node with its earlier settings, and adds the outcome to the `failure` of the new ones.
+async fn revert(data: &Path, detached: DetachArgs, failure: Failure) -> Failure {
+    note("The node did not start. Returning to its earlier settings.");
+    let outcome = match Background::start(data, Start::Remembered, detached).await.map_err(Failure::from) {
+        Ok(_) => "The node runs in the background with its earlier settings".to_owned(),
+        Err(again) => format!("The node is stopped, because its earlier settings failed too: {}", again.message),
+    };
+    Failure { message: format!("{}\n{outcome}", failure.message), ..failure }
+}
+
+/// Refuses a certificate or an address with which the API cannot start.
+fn check_api(config: &NodeConfig) -> Result<(), Failure> {
+    if let Some(files) = config.tls.as_ref().filter(|files| !files.has_pipe()) {
+        files.load()?;
+    }
+    let address = config.api;
+    let is_own_port =
+        NodeFile::read(&config.data).is_some_and(|node| node.api.ends_with(&format!(":{}", address.port())));
+    if !is_own_port && let Err(source) = TcpListener::bind(address) {
+        return Err(RunError::Api { address, source }.into());
+    }
+    Ok(())
 }
 
 /// Refuses a restart that cannot work, or that would take the node from its service.

@@ -9,6 +9,7 @@ use coel_os::access::write_private;
 
 use super::chat::{self, ChatArgs};
 use super::console::note;
+use super::node_use::NodeUse;
 use super::provision::{self, Goal, WantedModel};
 use super::up::{self, Lifetime};
 use super::{Failure, draft, interruptible, models};
@@ -58,12 +59,13 @@ impl Run {
             chat::chat(Scope::new(data, &model.id), chat, api_key).await
         };
         up::block_on(async {
-            if interruptible(up::uses_running_node(data, &given)).await? {
+            let origin = || up::origin_for(wanted, data, Lifetime::Command);
+            let node_use = interruptible(NodeUse::claim(data, || origin().map(drop))).await?;
+            if node_use.is_running && interruptible(up::uses_running_node(data, &given)).await? {
                 return work(false).await;
             }
             startup.avoid_taken_ports();
-            let origin = up::origin_for(wanted, data, Lifetime::Command)?;
-            up::with_node(&startup, origin, Lifetime::Command, work(true)).await
+            up::with_node(&startup, origin()?, Lifetime::Command, node_use.host(work(true))).await
         })
     }
 }

@@ -50,6 +50,11 @@ impl TlsFiles {
         }
     }
 
+    /// Whether either is a pipe, which can be read only once. Opening it again may block.
+    pub fn has_pipe(&self) -> bool {
+        [&self.cert, &self.key].iter().any(|path| path.exists() && !path.is_file())
+    }
+
     pub fn load(&self) -> Result<Tls, TlsFileError> {
         let chain = read(CERT_FLAG, &self.cert)?;
         let key = read(KEY_FLAG, &self.key)?;

@@ -26,9 +26,7 @@ pub(super) async fn follow(files: TlsFiles, tls: Tls) {
         reported = problems;
         beat::sleep(READ_PERIOD).await;
         let files = files.clone();
-        // A pipe can be read only once, and opening it again may block.
-        let is_pipe = |files: &TlsFiles| [&files.cert, &files.key].iter().any(|path| path.exists() && !path.is_file());
-        unusable = match run_blocking(move || (!is_pipe(&files)).then(|| files.load())).await {
+        unusable = match run_blocking(move || (!files.has_pipe()).then(|| files.load())).await {
             Some(Ok(renewed)) => {
                 if tls.renew(&renewed) {
                     info!("serving the renewed certificate");
