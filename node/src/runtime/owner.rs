@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 
 use coel_os::access::{Ownership, acts_for_another, ownership};
 
+use crate::control::LOCK_NAME;
+
 /// This process would create files that the data folder's node cannot read.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "the data folder {} belongs to {owner}, who could not use the files that {user} creates in it; run this as {owner}, for example with `sudo -u {owner}`",
+    "the node in the data folder {} belongs to {owner}, who could not use the files that {user} creates in it; run this as {owner}, for example with `sudo -u {owner}`",
     data.display()
 )]
 pub struct OtherOwner {
@@ -19,8 +21,10 @@ pub struct OtherOwner {
 
 /// Fails unless this process may create files in `data`.
 pub(crate) fn check_owner(data: &Path) -> Result<(), OtherOwner> {
-    // A node's user need not own the folder itself, as with a container's volume.
-    let Ok(found) = fs::metadata(data.join("identity.key")).or_else(|_| fs::metadata(data)) else { return Ok(()) };
+    // The folder's own owner says nothing: a container's root may run a node in a folder of the host's user.
+    let Some(found) = ["identity.key", LOCK_NAME].iter().find_map(|name| fs::metadata(data.join(name)).ok()) else {
+        return Ok(());
+    };
     if acts_for_another(data, &found)
         && let Some(Ownership { user, owner, .. }) = ownership(&found)
     {
@@ -34,6 +38,7 @@ mod tests {
     use std::os::unix::fs::chown;
 
     use super::*;
+    use crate::runtime::lock;
 
     #[test]
     fn root_is_refused_in_the_folder_of_another_users_node() {
@@ -45,11 +50,19 @@ mod tests {
         if chown(data, OTHER, None).is_err() {
             return;
         }
-        assert!(crate::runtime::lock(data).unwrap_err().to_string().contains("`sudo -u "));
-        assert_eq!(fs::read_dir(data).unwrap().count(), 0);
+        // Root's first and second start.
+        drop(lock(data).unwrap());
         fs::write(&key, "").unwrap();
-        check_owner(data).unwrap();
-        chown(&key, OTHER, None).unwrap();
+        drop(lock(data).unwrap());
+
+        chown(data.join(LOCK_NAME), OTHER, None).unwrap();
+        fs::remove_file(&key).unwrap();
         assert_eq!(check_owner(data).unwrap_err().user, "root");
+
+        fs::remove_file(data.join(LOCK_NAME)).unwrap();
+        fs::write(&key, "").unwrap();
+        chown(&key, OTHER, None).unwrap();
+        assert!(lock(data).unwrap_err().to_string().contains("`sudo -u "));
+        assert_eq!(fs::read_dir(data).unwrap().count(), 1);
     }
 }
