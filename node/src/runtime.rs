@@ -76,7 +76,10 @@ const RESTART_PORT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The interval between attempts to bind a port that is in use.
 const PORT_RETRY: Duration = Duration::from_millis(250);
 /// Time to wait for a command such as `coel ls`, which locks the folder of a stopped node while it reads it.
-const READER_TIMEOUT: Duration = Duration::from_secs(3);
+const READER_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval between a node's attempts to lock its folder. It is far shorter than a reader's, so that readers which
+/// follow each other do not keep the node out.
+const LOCK_RETRY: Duration = Duration::from_millis(10);
 const BALLAST_PERIOD: Duration = Duration::from_secs(60);
 
 /// The way in which a node enters a mesh.
@@ -503,12 +506,12 @@ pub fn lock(data: &Path) -> Result<File, RunError> {
 }
 
 /// Like [`lock`], but waits briefly for a process that is not a node.
-async fn lock_after_readers(data: &Path) -> Result<File, RunError> {
+pub(crate) async fn lock_after_readers(data: &Path) -> Result<File, RunError> {
     let deadline = tokio::time::Instant::now() + READER_TIMEOUT;
     loop {
         match lock(data) {
             Err(RunError::InUse(_)) if tokio::time::Instant::now() < deadline && !is_served(data).await => {
-                tokio::time::sleep(PORT_RETRY).await;
+                tokio::time::sleep(LOCK_RETRY).await;
             }
             locked => return locked,
         }

@@ -134,7 +134,7 @@ pub(super) struct Background<'a> {
 impl<'a> Background<'a> {
     /// Starts the node, and waits until it accepts commands.
     pub async fn start(data: &'a Path, start: Start<'_>, args: DetachArgs) -> Result<Self, NotStarted> {
-        let mut node = Self::spawn(data, start).map_err(NotStarted::Failed)?;
+        let mut node = Self::spawn(data, start).await.map_err(NotStarted::Failed)?;
         node.output.keeps_routine = args.verbose;
         node.output.is_plain = telemetry::is_plain();
         let Some(started) = until_ctrl_c(node.started()).await else {
@@ -151,10 +151,10 @@ impl<'a> Background<'a> {
         ));
     }
 
-    fn spawn(data: &'a Path, start: Start<'_>) -> Result<Self, Failure> {
+    async fn spawn(data: &'a Path, start: Start<'_>) -> Result<Self, Failure> {
         create_private_folder(data).map_err(fault::at(data))?;
         // Fail if a node already runs on this folder, so that its log is neither rotated nor appended to.
-        drop(runtime::lock(data)?);
+        drop(runtime::lock_after_readers(data).await?);
         let log_path = data.join(LOG_NAME);
         let (writer, log) = open_log(&log_path).map_err(fault::at(&log_path))?;
         let program = std::env::current_exe()?;

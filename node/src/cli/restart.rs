@@ -74,9 +74,12 @@ fn check_api(config: &NodeConfig) -> Result<(), Failure> {
         files.load()?;
     }
     let address = config.api;
-    let is_own_port =
-        NodeFile::read(&config.data).is_some_and(|node| node.api.ends_with(&format!(":{}", address.port())));
-    if !is_own_port && let Err(source) = TcpListener::bind(address) {
+    let may_be_own_port = match NodeFile::read(&config.data) {
+        Some(node) => node.api.ends_with(&format!(":{}", address.port())),
+        // A node that is starting holds its port before it writes the file.
+        None => stop::is_in_use(&config.data),
+    };
+    if !may_be_own_port && let Err(source) = TcpListener::bind(address) {
         return Err(RunError::Api { address, source }.into());
     }
     Ok(())
