@@ -502,7 +502,8 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Plan(plan) => block_on(plan.run()),
         Command::History(history) => block_on(history.run()),
         Command::Chat { model, chat, data, api_key } => {
-            block_on(chat::chat(Scope { data: &data.dir, model: model.as_deref() }, chat, api_key))
+            let scope = Scope { data: &data.dir, model: model.as_deref() };
+            block_on(node_use::as_guest(scope.data, chat::chat(scope, chat, api_key)))
         }
         Command::Launch(launch) => block_on(launch.run()),
         Command::Model(Model::Import { dir, rungs, client, name, wait }) => {

@@ -1,4 +1,4 @@
-//! Lets `run`, `pull` and `rm` share a temporary node, which stops when the last of them has ended.
+//! Lets `run`, `chat`, `pull` and `rm` share a temporary node, which stops when the last of them has ended.
 //!
 //! A command holds a shared lock on the data folder while it uses another's node. The command that has the node holds
 //! the exclusive lock while the node starts and while it stops. Where a folder cannot be locked, nobody waits.
@@ -74,6 +74,13 @@ impl NodeUse {
         }
         worked
     }
+}
+
+/// Runs the `work` of a command that starts no node. A temporary node on `data` stays until it has ended.
+pub(super) async fn as_guest<T>(data: &Path, work: impl Future<Output = T>) -> T {
+    let lock = FolderLock::of(data);
+    lock.share().await;
+    work.await
 }
 
 struct FolderLock(Option<File>);

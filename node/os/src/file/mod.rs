@@ -9,7 +9,8 @@ use std::path::{Path, PathBuf};
 mod system;
 
 pub use system::{
-    FileExt, NULL, allocate, create, folder_lock, is_link_loop, link_file, link_folder, make_sparse, open, space,
+    FileExt, NULL, allocate, close_stdout, create, folder_lock, is_link_loop, link_file, link_folder, make_sparse,
+    open, space,
 };
 
 /// Distinguishes a file from its copies and from its earlier contents.

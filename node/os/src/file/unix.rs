@@ -1,7 +1,8 @@
 //! Files on Linux and macOS.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 pub use std::os::unix::fs::{FileExt, symlink as link_file, symlink as link_folder};
 use std::path::Path;
@@ -20,6 +21,15 @@ pub fn open(path: &Path) -> io::Result<File> {
 /// Like [`File::create`], but accepts `/dev/stdout` on every system.
 pub fn create(path: &Path) -> io::Result<File> {
     File::create(path)
+}
+
+/// Ends standard output, so that the reader of a pipe need not wait for this process. Later output is discarded.
+pub fn close_stdout() {
+    let _ = io::stdout().flush();
+    if let Ok(null) = File::create(NULL) {
+        // SAFETY: `null` is open, and descriptor 1 stays valid, since it is replaced atomically.
+        unsafe { libc::dup2(null.as_raw_fd(), libc::STDOUT_FILENO) };
+    }
 }
 
 /// Opens a file whose lock serves as the lock of `folder`. Nothing is created in the folder.

@@ -7,11 +7,12 @@ use std::os::windows::io::{AsHandle, AsRawHandle};
 use std::path::{Path, PathBuf};
 use std::ptr::{null, null_mut};
 
-use windows_sys::Win32::Foundation::ERROR_CANT_RESOLVE_FILENAME;
+use windows_sys::Win32::Foundation::{CloseHandle, ERROR_CANT_RESOLVE_FILENAME};
 use windows_sys::Win32::Storage::FileSystem::{
     BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO, FILE_FLAG_DELETE_ON_CLOSE, FILE_READ_ATTRIBUTES, FILE_STANDARD_INFO,
     FileBasicInfo, FileStandardInfo, GetDiskFreeSpaceExW, GetFileInformationByHandle, GetFileInformationByHandleEx,
 };
+use windows_sys::Win32::System::Console::{STD_OUTPUT_HANDLE, SetStdHandle};
 use windows_sys::Win32::System::{IO::DeviceIoControl, Ioctl::FSCTL_SET_SPARSE};
 
 use super::{Space, Stamp, Stat};
@@ -110,6 +111,19 @@ fn link_or<'a>(
     // success without making one.
     let linked = symlink(target.components().collect(), link).and_then(|()| link.symlink_metadata());
     linked.map(drop).or_else(|_| otherwise(&link.with_file_name(target)))
+}
+
+pub fn close_stdout() {
+    let _ = io::stdout().flush();
+    let handle = io::stdout().as_raw_handle();
+    if handle != io::stderr().as_raw_handle() {
+        // SAFETY: the standard library looks the handle up for each write, and discards the output if it is null.
+        unsafe {
+            if SetStdHandle(STD_OUTPUT_HANDLE, null_mut()) != 0 {
+                CloseHandle(handle);
+            }
+        }
+    }
 }
 
 /// Folders cannot be locked, so this opens a lock file in the user's temporary folder.
