@@ -422,6 +422,12 @@ impl Failure {
     fn lasting(message: impl ToString) -> Self {
         Self { message: message.to_string(), code: coel_os::service::final_exit_code() }
     }
+
+    /// Writes directly, because `note` may drop a message if the reader is slow.
+    fn print(&self) {
+        let message = without_errno(&self.message);
+        let _ = writeln!(std::io::stderr(), "{ERROR_PREFIX}{}", coel_base::text::message(&message));
+    }
 }
 
 impl<E: std::error::Error> From<E> for Failure {
@@ -446,12 +452,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         // Windows has no SIGPIPE to end `coel ... | head` quietly.
         Err(failure) if cfg!(windows) && failure.code == 1 && is_stdout_closed() => ExitCode::FAILURE,
         Err(failure) => {
-            // Write directly, because `note` may drop a message if the reader is slow.
-            let _ = writeln!(
-                std::io::stderr(),
-                "{ERROR_PREFIX}{}",
-                coel_base::text::message(&without_errno(&failure.message))
-            );
+            failure.print();
             ExitCode::from(failure.code)
         }
     }

@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use coel_os::access::create_private_folder;
-use coel_os::file::folder_lock;
+use coel_os::file::{close_output, folder_lock};
 use tokio::time::sleep;
 
 use super::console::note;
@@ -64,7 +64,12 @@ impl NodeUse {
         self.lock.release();
         let worked = work.await;
         if self.lock.is_shared_by_others() {
+            if let Err(failure) = &worked {
+                failure.print();
+            }
             note("Waiting for other commands that use this command's node. Ctrl-C stops it, and ends them too.");
+            // In `coel run A 2>&1 | coel run B`, the second uses this node until its input has ended.
+            close_output();
             let others_end = async {
                 while self.lock.is_shared_by_others() {
                     sleep(POLL_PERIOD).await;

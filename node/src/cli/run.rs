@@ -6,7 +6,6 @@ use clap::Args;
 use coel_api::service::ModelInfo;
 use coel_base::shell::shell_flag;
 use coel_os::access::write_private;
-use coel_os::file::close_stdout;
 
 use super::chat::{self, ChatArgs};
 use super::console::note;
@@ -66,13 +65,7 @@ impl Run {
                 return work(false).await;
             }
             startup.avoid_taken_ports();
-            let hosted = node_use.host(async {
-                let chatted = work(true).await;
-                // In `coel run A | coel run B`, the second uses this node until its input has ended.
-                close_stdout();
-                chatted
-            });
-            up::with_node(&startup, origin()?, Lifetime::Command, hosted).await
+            up::with_node(&startup, origin()?, Lifetime::Command, node_use.host(work(true))).await
         })
     }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 mod system;
 
 pub use system::{
-    FileExt, NULL, allocate, close_stdout, create, folder_lock, is_link_loop, link_file, link_folder, make_sparse,
+    FileExt, NULL, allocate, close_output, create, folder_lock, is_link_loop, link_file, link_folder, make_sparse,
     open, space,
 };
 

@@ -23,12 +23,14 @@ pub fn create(path: &Path) -> io::Result<File> {
     File::create(path)
 }
 
-/// Ends standard output, so that the reader of a pipe need not wait for this process. Later output is discarded.
-pub fn close_stdout() {
+/// Ends stdout and stderr, so that the reader of a pipe need not wait for this process. Later output is discarded.
+pub fn close_output() {
     let _ = io::stdout().flush();
     if let Ok(null) = File::create(NULL) {
-        // SAFETY: `null` is open, and descriptor 1 stays valid, since it is replaced atomically.
-        unsafe { libc::dup2(null.as_raw_fd(), libc::STDOUT_FILENO) };
+        for descriptor in [libc::STDOUT_FILENO, libc::STDERR_FILENO] {
+            // SAFETY: `null` is open, and the descriptor stays valid, since it is replaced atomically.
+            unsafe { libc::dup2(null.as_raw_fd(), descriptor) };
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use windows_sys::Win32::Storage::FileSystem::{
     BY_HANDLE_FILE_INFORMATION, FILE_BASIC_INFO, FILE_FLAG_DELETE_ON_CLOSE, FILE_READ_ATTRIBUTES, FILE_STANDARD_INFO,
     FileBasicInfo, FileStandardInfo, GetDiskFreeSpaceExW, GetFileInformationByHandle, GetFileInformationByHandleEx,
 };
-use windows_sys::Win32::System::Console::{STD_OUTPUT_HANDLE, SetStdHandle};
+use windows_sys::Win32::System::Console::{STD_ERROR_HANDLE, STD_OUTPUT_HANDLE, SetStdHandle};
 use windows_sys::Win32::System::{IO::DeviceIoControl, Ioctl::FSCTL_SET_SPARSE};
 
 use super::{Space, Stamp, Stat};
@@ -113,14 +113,17 @@ fn link_or<'a>(
     linked.map(drop).or_else(|_| otherwise(&link.with_file_name(target)))
 }
 
-pub fn close_stdout() {
+pub fn close_output() {
     let _ = io::stdout().flush();
-    let handle = io::stdout().as_raw_handle();
-    if handle != io::stderr().as_raw_handle() {
-        // SAFETY: the standard library looks the handle up for each write, and discards the output if it is null.
-        unsafe {
-            if SetStdHandle(STD_OUTPUT_HANDLE, null_mut()) != 0 {
-                CloseHandle(handle);
+    // The locks keep other threads from writing to a handle while it is closed.
+    let (stdout, stderr) = (io::stdout().lock(), io::stderr().lock());
+    let (output, errors) = (stdout.as_raw_handle(), stderr.as_raw_handle());
+    // SAFETY: the standard library looks the handle up for each write, and discards the output if it is null.
+    unsafe {
+        if SetStdHandle(STD_OUTPUT_HANDLE, null_mut()) != 0 && SetStdHandle(STD_ERROR_HANDLE, null_mut()) != 0 {
+            CloseHandle(output);
+            if errors != output {
+                CloseHandle(errors);
             }
         }
     }
