@@ -8,7 +8,7 @@ use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
-use crate::support::{POLL, STATE_LIMIT, coel_at, fixture, guarded, launcher, spec, turn};
+use crate::support::{POLL, QUESTION, STATE_LIMIT, coel_at, fixture, guarded, launcher, spec, turn};
 
 async fn json_of(mesh: &Mesh, index: usize, command: &str) -> Value {
     serde_json::from_str(coel_at(&mesh.nodes()[index].data(), [command, "--json"]).await.printed()).unwrap()
@@ -97,6 +97,8 @@ async fn roles_match_the_engines_while_nodes_join_and_stop() {
     mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("phone") }], &invite).await.unwrap();
     until_shown(&mesh, &["layers", "layers", "client"]).await;
     mesh.node(1).stop().await;
+    // A request ends the wait for its return.
+    coel_at(&data, ["chat", QUESTION]).await.printed();
     until_shown(&mesh, &["all_layers", "down", "client"]).await;
     let table = coel_at(&data, ["status"]).await;
     let row = |name: &str| table.printed().lines().rfind(|line| line.starts_with(name)).unwrap();

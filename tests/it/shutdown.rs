@@ -1,4 +1,4 @@
-//! A clean shutdown is announced, so a node that has the weights takes over without a grace period.
+//! After a clean shutdown, a request makes a node that has the weights take over.
 
 use coel_testnet::ask;
 
@@ -6,16 +6,15 @@ use crate::precision::{all_serve, is_settled};
 use crate::support::{MODEL, QUESTION, mesh, turn, until};
 
 #[tokio::test]
-async fn the_importer_takes_over_from_a_stopped_node_without_waiting_for_it() {
+async fn the_importer_takes_over_from_a_stopped_node_for_a_request() {
     let _turn = turn().await;
     let (mut mesh, _, _) = mesh(2, 60).await;
     let api = until(&mut mesh, 0, "both serve", |status| all_serve(status, 2)).await.api;
     assert!(mesh.node(1).stop().await);
-    ask::chat(&api, MODEL, QUESTION, |_| ()).await.unwrap();
+    let answer = ask::chat(&api, MODEL, QUESTION, |_| ()).await.unwrap();
     until(&mut mesh, 0, "it serves alone", |status| {
         status.readiness.ready && is_settled(status) && status.own.experts == status.placement.len()
     })
     .await;
-    let log = std::fs::read_to_string(mesh.nodes()[0].log()).unwrap();
-    assert!(!log.contains("waiting for members"), "{log}");
+    assert_eq!(answer.text, "The capital of France is Paris.");
 }

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use crate::dispatch::LayerReplicas;
 
-/// The maximum total wait of one request. The leader waits 30 s before it replans without an absent node, and the other
-/// nodes need about 30 s more to fetch and load its experts. This is twice the sum.
+/// The maximum total wait of one request. Other nodes need about 30 s to fetch and load the experts of an absent node,
+/// and after a clean shutdown the leader first waits as long. This is twice the sum.
 pub const WAIT_MAX: Duration = Duration::from_secs(120);
 /// The delay before retrying hosts that failed without going down.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -11,10 +11,10 @@ mod interim;
 mod placing;
 mod restart;
 mod rollout;
+mod soonest;
 mod staging;
 mod stall;
 mod steady_disks;
-mod takeover;
 mod target;
 pub(crate) mod unavailable;
 
@@ -31,7 +31,7 @@ use self::staging::{Hysteresis, Staging};
 use self::stall::Stall;
 use self::steady_disks::SteadyDisks;
 use self::target::Target;
-use self::unavailable::{Unavailable, unavailable};
+use self::unavailable::{Absences, Unavailable};
 use crate::cost::report::HomeReport;
 use crate::facts::inputs::{MembershipFacts, PlanFacts};
 use crate::facts::since::Since;
@@ -109,6 +109,7 @@ pub struct Leader {
     up_since: Since,
     down_since: Since,
     mute_since: Since,
+    absences: Absences,
     /// Members that were admitted but have not appeared. Unrelated to [`LeaderReport::awaited`].
     unseen_since: Since,
     /// The last inputs that yielded no proposal.
@@ -137,8 +138,9 @@ pub struct Leader {
 #[derive(Debug)]
 struct Idle {
     facts: PlanFacts,
-    waited_for: BTreeSet<NodeId>,
-    gone: BTreeSet<NodeId>,
+    unavailable: Unavailable,
+    /// Whether there are requests while a member is awaited.
+    is_urged: bool,
     reports_taken: Option<Instant>,
     hysteresis: Hysteresis,
     concurrency: Concurrency,
@@ -158,8 +160,8 @@ impl PartialEq for Idle {
     fn eq(&self, other: &Self) -> bool {
         self.is_for(&other.facts)
             && self.is_stalled == other.is_stalled
-            && self.waited_for == other.waited_for
-            && self.gone == other.gone
+            && self.unavailable == other.unavailable
+            && self.is_urged == other.is_urged
             && self.reports_taken == other.reports_taken
             && self.hysteresis == other.hysteresis
             && self.concurrency == other.concurrency
@@ -190,6 +192,7 @@ impl Leader {
             // Last, because reconciling voters is slow and would let the plan's facts go stale.
             decisions.effects.extend(membership);
         } else {
+            self.absences.observe(facts, now);
             self.settled = None;
             self.target = None;
             self.reports = Arc::default();
@@ -271,9 +274,9 @@ impl Leader {
 
     /// Advances a leader's timers, and returns the inputs that a plan depends on.
     fn observe(&mut self, facts: &PlanFacts, now: Instant) -> (Unavailable, Idle) {
-        let mut unavailable = unavailable(facts, &self.down_since, now);
+        let mut unavailable = self.absences.observe(facts, now);
         unavailable.gone.extend(self.mute_since.longer_than(OFFER_TIMEOUT, now));
-        self.restart.observe(facts, &unavailable.gone, now);
+        self.restart.observe(facts, &unavailable.all(), now);
         if !self.idle.as_ref().is_some_and(|idle| idle.is_for(facts)) {
             self.stall.observe(facts, now);
         }
@@ -294,8 +297,8 @@ impl Leader {
         let inputs = Idle {
             concurrency: self.staging.concurrency.clone(),
             facts: facts.clone(),
-            waited_for: unavailable.waited_for.clone(),
-            gone: unavailable.gone.clone(),
+            unavailable: unavailable.clone(),
+            is_urged: !unavailable.waited_for.is_empty() && facts.has_requests(),
             reports_taken: self.reports_taken,
             hysteresis: self.staging.hysteresis(facts, &self.reports, now),
             is_stalled: self.stall.is_stalled,

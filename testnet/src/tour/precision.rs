@@ -55,7 +55,7 @@ async fn rise_from_peer(mesh: &Mesh, cloud: &LocalCloud) -> Result<()> {
     ))
 }
 
-/// Kills the holder and forgets it, because the planner would otherwise wait half a minute for its return.
+/// Kills the holder and forgets it, because an idle mesh would otherwise wait half a minute for its return.
 async fn lose_holder(mesh: &mut Mesh) -> Result<()> {
     output::action("laptop is killed, and does not return.")?;
     mesh.node(ENTRY).kill();

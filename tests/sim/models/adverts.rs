@@ -225,6 +225,7 @@ impl Driver {
             };
             let running = advert.demand.get(&id).map(|demand| demand.running).filter(|count| *count > 0 && !is_down);
             facts.running.extend(running.map(|count| (node, count)));
+            facts.has_waiting_requests |= !is_down && advert.demand.get(&id).is_some_and(|demand| demand.waiting > 0);
             facts.stopped.extend((advert.is_stopping && is_down).then_some(node));
             let Some(ModelAdvert { mut offer, mut offering, allowance, .. }) = advert.models.get(&id).cloned() else {
                 continue;

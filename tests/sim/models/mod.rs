@@ -396,7 +396,6 @@ fn planted_bugs_in_the_handling_of_models_are_caught() {
         (Bug::KeepsBlobsAfterARestart, 6, "still on the disk"),
         (Bug::LeavesWithLastCopies, 11, "last copy"),
         (Bug::UsesPeersOnlyAfterAPin, 15, "on a joiner"),
-        (Bug::StopsUnannounced, 86, "after a clean shutdown"),
         (Bug::IgnoresPressure, 4, "under pressure"),
         (Bug::ReportsTheSmallestContext, 3, "context"),
         (Bug::TrustsALoadedModel, 122, "no reason is shown"),

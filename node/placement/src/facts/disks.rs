@@ -2,6 +2,7 @@
 
 use coel_store::{Holdings, Manifest, ModelId, Nesting, Precision, Slice};
 
+use super::inputs::{ModelFacts, PlanFacts};
 use crate::budget::Offer;
 use crate::budget::trunk_sources::precision;
 
@@ -13,6 +14,17 @@ pub(crate) struct Disks<'a> {
     pub has_origin: bool,
     /// The offer of each live member, if it has made one.
     pub offers: Vec<Option<&'a Offer>>,
+}
+
+impl PlanFacts {
+    /// The sources of `model` while the members that are down stay so.
+    pub(crate) fn live_disks<'a>(&'a self, model: &'a ModelFacts) -> Disks<'a> {
+        let down = self.down();
+        let live = self.state.members.keys().filter(|node| !down.contains(node));
+        let has_origin = self.state.registration(model.id).is_some_and(|registered| registered.source.is_some());
+        let offers = live.map(|node| self.offer(*node)).collect();
+        Disks { model: model.id, manifest: &model.manifest, has_origin, offers }
+    }
 }
 
 impl Disks<'_> {

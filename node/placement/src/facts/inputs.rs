@@ -123,6 +123,8 @@ pub struct PlanFacts {
     pub recent_context: Option<u32>,
     /// The number of requests that each live member has admitted, if it has any.
     pub running: BTreeMap<NodeId, u32>,
+    /// Whether a live member has requests that it has not admitted yet.
+    pub has_waiting_requests: bool,
 }
 
 impl PlanFacts {
@@ -169,6 +171,17 @@ impl PlanFacts {
     pub fn down(&self) -> BTreeSet<NodeId> {
         let is_down = |node: &NodeId| self.members.get(node).is_none_or(|facts| facts.liveness == Liveness::Down);
         self.state.members.keys().copied().filter(|node| *node != self.node && is_down(node)).collect()
+    }
+
+    /// Whether any request is open. If the model does not serve, all of them wait.
+    pub(crate) fn has_requests(&self) -> bool {
+        self.has_waiting_requests || !self.running.is_empty()
+    }
+
+    /// Whether the members that are not down can run every layer and every expert now.
+    pub(crate) fn is_served(&self, model: &ModelFacts) -> bool {
+        let placed = self.state.placement_of(model.id);
+        placed.is_some_and(|placed| is_serving(&model.sizes, self.state.deployment(model.id), placed, &self.down()))
     }
 
     /// The registration and the local facts of the model to serve; `None` until both are available.

@@ -5,18 +5,15 @@ use std::time::{Duration, Instant};
 
 use coel_store::NodeId;
 
-/// After this downtime, other nodes with free memory take over the experts that only the down node served. Not zero,
-/// since a restart is quicker than a download.
+/// After this downtime, a member that has announced nothing counts as absent. Not zero, since it may be a false alarm.
 pub(crate) const COVER_AFTER: Duration = Duration::from_secs(2);
-/// After this downtime, the mesh is planned without the node. This is about the time that other nodes need to fetch or
-/// slice its weights and load them (one thread slices 14 GB in 40 s, and reads and verifies them in less), so the
-/// outage lasts at most twice as long as with the best choice in hindsight. A process restart takes much less, and so
-/// does the reboot of a small machine.
+/// After this downtime, the best layout without the node is rolled out. A process restart takes much less, and so does
+/// the reboot of a small machine. Requests do not wait for this.
 pub(crate) const REPLACE_AFTER: Duration = Duration::from_secs(30);
 
 /// The time since which a condition has held for each member.
 #[derive(Debug, Default)]
-pub struct Since(BTreeMap<NodeId, Instant>);
+pub(crate) struct Since(BTreeMap<NodeId, Instant>);
 
 impl Since {
     /// Records the members for which the condition holds now.

@@ -1,9 +1,9 @@
-//! The weights that each live member has on its own disk, and the bytes that a layout has yet to download.
+//! The weights that each live member has on its own disk, and the bytes that a layout has yet to download and load.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use coel_store::{Bounds, ExpertId, Layout, NodeId, Precision};
+use coel_store::{Bounds, ExpertId, Layout, NodeId, Precision, Slot, Stages};
 
 use super::inputs::{ModelFacts, PlanFacts};
 use crate::budget::Offer;
@@ -31,6 +31,19 @@ impl Stored {
         let up_to = |highest| Bounds::new(Precision::Q4, highest);
         device.trunk = up_to(self.trunk).and_then(|stored| device.trunk.and(stored)).unwrap_or(device.trunk);
         device.accepts = device.accepts.and_then(|accepts| accepts.and(up_to(self.experts)?));
+    }
+}
+
+/// The bytes that a node has yet to download, and to load.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Backlog {
+    pub download_bytes: u64,
+    pub load_bytes: u64,
+}
+
+impl Backlog {
+    fn of_part(bytes: u64, is_stored: bool, is_loaded: bool) -> Self {
+        Self { download_bytes: if is_stored { 0 } else { bytes }, load_bytes: if is_loaded { 0 } else { bytes } }
     }
 }
 
@@ -94,43 +107,62 @@ impl PlanFacts {
         firsts.filter_map(|it| Some((it.slot.node, self.disk(model, it.slot.node)?.layers(it)?))).collect()
     }
 
-    /// The bytes of the parts of `layout` that none of their live hosts stores. `None` if a part has no live host. A
-    /// member that has not advertised its blobs is assumed to have them.
-    pub(crate) fn unstored_bytes(&self, model: &ModelFacts, layout: &Layout) -> Option<u64> {
+    /// The work that each node has left before `layout` serves. A part counts on the live host that is furthest with
+    /// it. `None` if a part has no live host. A member that has not advertised its blobs is assumed to have them.
+    pub(crate) fn backlogs(&self, model: &ModelFacts, layout: &Layout) -> Option<BTreeMap<NodeId, Backlog>> {
         let sizes = &model.sizes;
         let down = self.down();
         let live = self.state.members.keys().copied().filter(|node| !down.contains(node));
         let disks: BTreeMap<NodeId, _> = live.map(|node| (node, self.disk(model, node))).collect();
-        let mut bytes = 0;
-        // A node that is loading seldom advertises its blobs, but the log has its ready replicas.
+        let deployment = self.state.deployment(model.id);
         let placed = self.state.placement_of(model.id);
+        // A node whose layers change loads everything again.
+        let keeps_layers = |node: &NodeId| ranges(&deployment.stages, *node) == ranges(&layout.stages, *node);
+        let undisturbed: BTreeSet<NodeId> = disks.keys().copied().filter(keeps_layers).collect();
+        let mut backlogs = BTreeMap::<NodeId, Backlog>::new();
+        let mut add = |(part, node): (Backlog, NodeId)| {
+            let backlog = backlogs.entry(node).or_default();
+            backlog.download_bytes += part.download_bytes;
+            backlog.load_bytes += part.load_bytes;
+        };
         for (&expert, hosts) in &layout.replicas {
-            let is_ready = |node: &NodeId| placed.is_some_and(|it| it.hosts(expert).any(|(host, _)| host == *node));
-            let missing = hosts.iter().filter_map(|(node, &wanted)| {
-                let is_stored = disks.get(node)?.as_ref().is_none_or(|disk| disk.serves(disk.expert(expert), wanted));
-                Some(if is_stored || is_ready(node) { 0 } else { sizes.expert_bytes(expert, wanted) })
+            let on_hosts = hosts.iter().filter_map(|(&node, &wanted)| {
+                // A node that is loading seldom advertises its blobs, but the log has its ready replicas.
+                let is_ready = placed.is_some_and(|it| it.hosts(expert).any(|(host, _)| host == node));
+                let is_stored = disks.get(&node)?.as_ref().is_none_or(|disk| disk.serves(disk.expert(expert), wanted));
+                let is_loaded = is_ready && undisturbed.contains(&node);
+                Some((Backlog::of_part(sizes.expert_bytes(expert, wanted), is_stored || is_ready, is_loaded), node))
             });
-            bytes += missing.min()?;
+            add(on_hosts.min()?);
         }
         let trunks = LayerSizes::new(sizes);
+        let has_trunk = |node: NodeId| {
+            deployment.running.keys().any(|slot| slot.node == node)
+                || placed.is_some_and(|it| it.trunk_ready.contains(&node))
+        };
         for layer in 0..trunks.count() {
             let layers = layer..layer + 1;
-            let hosts = self.trunk_hosts(layout, layer as u16).into_iter();
-            let missing = hosts.filter_map(|(node, wanted)| {
+            let on_hosts = self.trunk_hosts(layout, layer as u16).into_iter().filter_map(|(node, wanted)| {
                 let is_stored = disks.get(&node)?.as_ref().is_none_or(|disk| disk.serves(disk.trunk(&layers), wanted));
-                Some(if is_stored { 0 } else { trunks.stored_bytes(&layers, wanted) })
+                let is_loaded = has_trunk(node) && undisturbed.contains(&node);
+                Some((Backlog::of_part(trunks.stored_bytes(&layers, wanted), is_stored, is_loaded), node))
             });
-            bytes += missing.min()?;
+            add(on_hosts.min()?);
         }
-        Some(bytes)
+        Some(backlogs)
     }
 
     /// The nodes that run `layer` in `layout`, with the precisions of their trunks.
-    fn trunk_hosts(&self, layout: &Layout, layer: u16) -> Vec<(NodeId, Precision)> {
+    pub(crate) fn trunk_hosts(&self, layout: &Layout, layer: u16) -> Vec<(NodeId, Precision)> {
         if layout.stages.is_empty() {
             return self.members.keys().filter_map(|&node| Some((node, self.offer(node)?.trunk?))).collect();
         }
         let stages = layout.stages.iter().filter(|(_, stage)| stage.layers.contains(&layer));
         stages.map(|(slot, stage)| (slot.node, stage.trunk)).collect()
     }
+}
+
+/// The layers of each of a node's devices.
+pub(crate) fn ranges(stages: &Stages, node: NodeId) -> Vec<(Slot, Range<u16>)> {
+    stages.iter().filter(|(slot, _)| slot.node == node).map(|(slot, stage)| (*slot, stage.layers.clone())).collect()
 }

@@ -1,25 +1,95 @@
-//! Serves from the weights on the live members' disks while the target layout downloads.
+//! Chooses the layout to deploy while the mesh does not serve.
 //!
-//! If neither the deployed layout nor the target can serve without a long download, the leader deploys the best stages
-//! that need none. The target is then prepared and deployed like any other change.
+//! The candidates are the deployed layout, the target, idle nodes' copies of absent stages, and *stand-ins*: the best
+//! stages that the live members can run from their own disks. The [soonest](super::soonest) wins. If that is not the
+//! target, the target is later prepared and deployed like any other change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use coel_store::{Layout, NodeId, Precision, Split, Stages};
+use coel_store::{Bounds, Layout, NodeId, Precision, Split, Stages};
 
 use super::placing::as_plan;
+use super::soonest::{Race, Start, expert_precisions};
 use super::staging::Aim;
+use super::unavailable::Unavailable;
 use crate::cost::report::HomeReport;
-use crate::facts::inputs::{ModelFacts, PlanFacts, is_serving};
+use crate::experts::frozen;
+use crate::facts::inputs::{ModelFacts, PlanFacts};
 use crate::facts::stored::Stored;
-use crate::stages::{StageInput, StagedPlan};
+use crate::plan::Plan;
+use crate::stages::{Device, StageInput, StagedPlan};
 
-/// A download is watched for this long to learn its rate. It is awaited if the rest takes no longer than that, since an
-/// interim layout has to be loaded too.
-const DOWNLOAD_WAIT: Duration = Duration::from_secs(10);
-/// A larger download is never awaited. It takes half a minute at 1 Gbit/s.
+/// A download is predicted from its link's rate until it has been watched for this long.
+const WATCH_FOR: Duration = Duration::from_secs(10);
+/// A first layout does not wait for the offers of members that would download more than this. It takes half a minute at
+/// 1 Gbit/s.
 const AWAITED_BYTES_MAX: u64 = 3_500_000_000;
+
+/// A model that may not be serving, and the devices that are left for it.
+pub(super) struct Outage<'a> {
+    facts: &'a PlanFacts,
+    model: &'a ModelFacts,
+    input: &'a StageInput<'a>,
+    deployed: Layout,
+}
+
+impl<'a> Outage<'a> {
+    pub fn new(facts: &'a PlanFacts, model: &'a ModelFacts, input: &'a StageInput<'a>) -> Self {
+        let mut stages = facts.state.deployment(model.id).stages.clone();
+        stages.retain(|slot, _| facts.state.members.contains_key(&slot.node));
+        let deployed = Layout::new(stages, as_plan(facts.state.placement_of(model.id)).replicas);
+        Self { facts, model, input, deployed }
+    }
+
+    /// Whether to look for a layout without the `awaited` members. One that has announced its absence is expected back,
+    /// so only requests call for that.
+    pub fn calls_for_takeover(&self, awaited: &BTreeSet<NodeId>) -> bool {
+        let facts = self.facts;
+        let is_announced = !awaited.is_disjoint(&facts.stopped) || !awaited.is_disjoint(&facts.incompatible);
+        (facts.has_requests() || !is_announced) && self.start_of_deployed().is_none_or(|start| start.download_bytes > 0)
+    }
+
+    /// `None` if the deployed stages have no route on the remaining devices.
+    fn start_of_deployed(&self) -> Option<Start> {
+        if self.input.serves(&self.deployed) { self.start_of(&self.deployed) } else { None }
+    }
+
+    fn start_of(&self, layout: &Layout) -> Option<Start> {
+        Start::of(self.facts, self.model, self.input, &self.deployed, layout)
+    }
+
+    /// The deployed layout with copies of the absent stages on idle nodes, if those complete a route.
+    fn cover(&self) -> Option<StagedPlan> {
+        let layout = self.input.cover(&self.deployed);
+        if layout == self.deployed || !self.input.serves(&layout) {
+            return None;
+        }
+        let experts = Plan { replicas: layout.replicas, ..Plan::default() };
+        Some(StagedPlan { stages: layout.stages, experts, candidates: Vec::new() })
+    }
+
+    /// The best stages on the `stored` layers: first at the deployed precisions, if need be by paging, and then at any.
+    fn search_disks(&self, stored: &BTreeMap<NodeId, Stored>, stages_min: usize) -> Vec<StagedPlan> {
+        let input = on_disks(self.input, stored);
+        let is_placed = self.facts.state.placement_of(self.model.id).is_some();
+        let as_precise = if is_placed { self.at_deployed_precisions(&input, stages_min) } else { None };
+        let helps =
+            |plan: &StagedPlan| plan.stages != self.deployed.stages && (self.model.is_sliced() || is_exact(plan));
+        as_precise.into_iter().chain(input.decide_stored(stages_min)).filter(helps).collect()
+    }
+
+    fn at_deployed_precisions(&self, input: &StageInput<'_>, stages_min: usize) -> Option<StagedPlan> {
+        let experts = frozen::restrict(input.experts.clone(), Some(&expert_precisions(&self.deployed)), Bounds::AUTO);
+        let mut pinned = StageInput { experts: &experts, ..input.clone() };
+        if let Some(trunk) = self.deployed.stages.values().map(|stage| stage.trunk).max() {
+            for device in &mut pinned.devices {
+                device.trunk = device.trunk.and(Bounds::only(trunk)).unwrap_or(device.trunk);
+            }
+        }
+        pinned.decide_stored(stages_min)
+    }
+}
 
 /// The leader's state for interim layouts.
 #[derive(Debug, Default)]
@@ -28,15 +98,16 @@ pub(super) struct Interim {
     waiting_since: Option<(Instant, u64)>,
     /// The stages that were last prepared, until they serve. Their nodes have fetched all that they have room for.
     prepared: Option<Stages>,
-    /// The stored weights for which the last search found nothing.
-    insufficient: Option<Weights>,
+    /// The inputs and the results of the last search for stand-ins.
+    searched: Option<(Weights, Vec<StagedPlan>)>,
     /// The interim stages that were proposed, and the target that they stand in for.
     bridge: Option<Bridge>,
 }
 
-/// The weights that can be loaded without waiting.
+/// The weights that can be loaded without waiting, and the devices to load them on.
 #[derive(Debug, PartialEq)]
 struct Weights {
+    devices: Vec<Device>,
     stored: BTreeMap<NodeId, Stored>,
     /// Whether the model's slices have been made.
     is_sliced: bool,
@@ -59,56 +130,73 @@ impl Interim {
         self.bridge = None;
     }
 
-    /// Forgets a failed search, because budgets, settings or stages may have changed.
+    /// Forgets the last search, because budgets, settings or stages may have changed.
     pub fn search_again(&mut self) {
-        self.insufficient = None;
+        self.searched = None;
+    }
+
+    /// Records that the mesh waits for no download.
+    pub fn stop_waiting(&mut self) {
+        self.waiting_since = None;
+        self.searched = None;
     }
 
     /// Whether time alone may make an interim layout due.
     pub fn has_deadline(&self) -> bool {
-        self.waiting_since.is_some() && self.insufficient.is_none()
+        self.waiting_since.is_some() && self.searched.as_ref().is_none_or(|(_, plans)| !plans.is_empty())
     }
 
-    /// Whether the mesh should not wait for the downloads of the deployed layout or of `aim`.
-    pub fn is_due(&mut self, facts: &PlanFacts, model: &ModelFacts, aim: &Aim, now: Instant) -> bool {
-        let Some(bytes) = self.awaited_bytes(facts, model, aim).filter(|bytes| *bytes > 0) else {
-            self.waiting_since = None;
-            self.insufficient = None;
-            return false;
-        };
-        let (since, initial_bytes) = *self.waiting_since.get_or_insert((now, bytes));
-        let elapsed = now - since;
-        let fetched_bytes = initial_bytes.saturating_sub(bytes);
-        let is_slow = bytes as f64 * elapsed.as_secs_f64() > fetched_bytes as f64 * DOWNLOAD_WAIT.as_secs_f64();
-        bytes > AWAITED_BYTES_MAX || (elapsed >= DOWNLOAD_WAIT && is_slow)
-    }
-
-    /// The bytes to download before the mesh serves. `None` if it serves, or if an interim layout cannot help.
-    fn awaited_bytes(&mut self, facts: &PlanFacts, model: &ModelFacts, aim: &Aim) -> Option<u64> {
-        let deployment = facts.state.deployment(model.id);
-        let placed = facts.state.placement_of(model.id);
-        let serves = placed.is_some_and(|placed| is_serving(&model.sizes, deployment, placed, &facts.down()));
-        match &deployment.pending {
+    /// Whether the mesh is without service, and a stand-in could end that. Call it at each step.
+    pub fn may_help(&mut self, facts: &PlanFacts, model: &ModelFacts) -> bool {
+        let serves = facts.is_served(model);
+        match &facts.state.deployment(model.id).pending {
             Some(pending) => self.prepared = Some(pending.layout.stages.clone()),
             None if serves => self.prepared = None,
             None => {}
         }
-        if serves || facts.state.settings.split == Split::Experts {
+        let may_help = !serves && facts.state.settings.split != Split::Experts;
+        if !may_help {
+            self.stop_waiting();
+        }
+        may_help
+    }
+
+    /// A stand-in that serves sooner than the downloads of the deployed layout or of `aim` allow.
+    pub fn stand_in(&mut self, outage: &Outage<'_>, aim: &Aim, now: Instant) -> Option<StagedPlan> {
+        let Some(course) = self.course(outage, aim).filter(|course| course.download_bytes > 0) else {
+            self.stop_waiting();
             return None;
-        }
-        let deployed = Layout::new(deployment.stages.clone(), as_plan(placed).replicas);
-        let of_deployed = placed.and_then(|_| facts.unstored_bytes(model, &deployed));
-        let is_prepared = of_deployed.is_some() && self.prepared.as_ref() == Some(&deployment.stages);
-        match aim {
-            _ if is_prepared => None,
-            Aim::Problem(_) => None,
-            Aim::Experts => of_deployed,
-            Aim::Layout { plan, can_wait } => {
-                let of_target = facts.unstored_bytes(model, &plan.layout())?;
-                let is_kept = *can_wait || plan.stages == deployment.stages;
-                Some(of_deployed.filter(|_| is_kept).map_or(of_target, |bytes| bytes.min(of_target)))
-            }
-        }
+        };
+        let race = self.race(outage.facts, Some(course), now);
+        let plan = race.winner(Some(course), self.stand_ins(outage, aim).into_iter())?;
+        Some(self.begin(plan, aim))
+    }
+
+    /// The layout that serves soonest without the awaited members, unless that is the deployed one. `aim` is the best
+    /// layout without them. While nobody waits, only layouts that hold the deployed precisions in memory qualify.
+    pub fn takeover(
+        &mut self,
+        outage: &Outage<'_>,
+        aim: &Aim,
+        unavailable: &Unavailable,
+        now: Instant,
+    ) -> Option<StagedPlan> {
+        let facts = outage.facts;
+        let course = outage.start_of_deployed();
+        let race = self.race(facts, course, now);
+        let target = match aim {
+            Aim::Layout { plan, .. } if plan.stages != outage.deployed.stages => Some(plan.clone()),
+            _ => None,
+        };
+        let lasting = outage.cover().into_iter().chain(target);
+        let lasting = lasting.filter_map(|plan| Some((outage.start_of(&plan.layout())?, plan)));
+        let may_download = unavailable.restarting.is_empty() && facts.live_disks(outage.model).is_obtainable();
+        let qualifies = |(start, plan): &(Start, StagedPlan)| {
+            let costs_nothing = !start.changes_precision && plan.experts.paged_bytes.is_empty();
+            (may_download || start.download_bytes == 0) && (race.has_requests || costs_nothing)
+        };
+        let plan = race.winner(course, lasting.chain(self.stand_ins(outage, aim)).filter(qualifies))?;
+        Some(self.begin(plan, aim))
     }
 
     /// A first layout from the members that have made their offers, while others still fetch the model's files or start
@@ -127,37 +215,72 @@ impl Interim {
         }
         let resources = facts.resources(model, &(absent | &facts.mute()), facts.state.precision().bounds)?;
         let loss = facts.expected_loss();
-        self.plan(facts, model, &facts.stage_input(model, &resources, &loss, reports), &Aim::Experts)
+        let input = facts.stage_input(model, &resources, &loss, reports);
+        let (_, plan) = self.stand_ins(&Outage::new(facts, model, &input), &Aim::Experts).pop()?;
+        Some(self.begin(plan, &Aim::Experts))
     }
 
-    /// The best stages that the devices of `input` can run from their disks, in place of `aim`.
-    pub fn plan(
-        &mut self,
-        facts: &PlanFacts,
-        model: &ModelFacts,
-        input: &StageInput<'_>,
-        aim: &Aim,
-    ) -> Option<StagedPlan> {
-        let stored = facts.stored_layers(model, &input.devices);
-        let is_sliced = model.is_sliced();
-        let weights = Weights { stored, is_sliced };
-        if self.insufficient.as_ref() == Some(&weights) {
-            return None;
+    /// The work that the rollout of `aim` leaves before the mesh serves. `None` if a stand-in cannot help.
+    fn course(&self, outage: &Outage<'_>, aim: &Aim) -> Option<Start> {
+        let Outage { facts, model, deployed, .. } = outage;
+        let of_deployed = facts.state.placement_of(model.id).and_then(|_| outage.start_of(deployed));
+        let is_prepared = of_deployed.is_some() && self.prepared.as_ref() == Some(&deployed.stages);
+        match aim {
+            _ if is_prepared => None,
+            Aim::Problem(_) => None,
+            Aim::Experts => of_deployed,
+            Aim::Layout { plan, can_wait } => {
+                let of_target = outage.start_of(&plan.layout())?;
+                let is_kept = *can_wait || plan.stages == deployed.stages;
+                of_deployed.filter(|_| is_kept).into_iter().chain([of_target]).min_by_key(|start| start.download_bytes)
+            }
         }
-        let target = match aim {
-            Aim::Layout { plan, .. } => plan.stages.clone(),
-            _ => Stages::new(),
+    }
+
+    /// Follows the download of the present `course`.
+    fn race(&mut self, facts: &PlanFacts, course: Option<Start>, now: Instant) -> Race {
+        let bytes = course.map_or(0, |course| course.download_bytes);
+        self.waiting_since = course.map(|_| self.waiting_since.unwrap_or((now, bytes)));
+        let watched = self.waiting_since.filter(|(since, _)| now >= *since + WATCH_FOR);
+        let observed_bytes_s = watched
+            .map(|(since, initial_bytes)| initial_bytes.saturating_sub(bytes) as f64 / (now - since).as_secs_f64());
+        Race { has_requests: facts.has_requests(), observed_bytes_s }
+    }
+
+    /// The stand-ins for `aim`. `--split experts` has none.
+    fn stand_ins(&mut self, outage: &Outage<'_>, aim: &Aim) -> Vec<(Start, StagedPlan)> {
+        let Outage { facts, model, input, .. } = *outage;
+        if input.split == Split::Experts {
+            return Vec::new();
+        }
+        let weights = Weights {
+            devices: input.devices.clone(),
+            stored: facts.stored_layers(model, &input.devices),
+            is_sliced: model.is_sliced(),
         };
-        let is_forced = input.split == Split::Layers && target.values().any(|stage| stage.layers.start > 0);
-        let stages_min = if is_forced { 2 } else { 1 };
-        let deployed = &facts.state.deployment(model.id).stages;
-        let helps = |plan: &StagedPlan| plan.stages != *deployed && (is_sliced || is_exact(plan));
-        let plan = on_disks(input, &weights.stored).decide_stored(stages_min).filter(helps);
-        match &plan {
-            Some(plan) => self.bridge = Some(Bridge { stages: plan.stages.clone(), target }),
-            None => self.insufficient = Some(weights),
-        }
+        self.searched.take_if(|(known, _)| *known != weights);
+        let (_, plans) = self.searched.get_or_insert_with(|| {
+            let is_forced = input.split == Split::Layers && stages_of(aim).values().any(|stage| stage.layers.start > 0);
+            let plans = outage.search_disks(&weights.stored, if is_forced { 2 } else { 1 });
+            (weights, plans)
+        });
+        let start_of = |plan: &StagedPlan| Some(Start { is_stand_in: true, ..outage.start_of(&plan.layout())? });
+        plans.iter().filter_map(|plan| Some((start_of(plan)?, plan.clone()))).collect()
+    }
+
+    /// Records that `plan` is about to be deployed on the way to `aim`.
+    fn begin(&mut self, plan: StagedPlan, aim: &Aim) -> StagedPlan {
+        let target = stages_of(aim);
+        self.bridge = (plan.stages != target).then(|| Bridge { stages: plan.stages.clone(), target });
+        self.stop_waiting();
         plan
+    }
+}
+
+fn stages_of(aim: &Aim) -> Stages {
+    match aim {
+        Aim::Layout { plan, .. } => plan.stages.clone(),
+        Aim::Experts | Aim::Problem(_) => Stages::new(),
     }
 }
 

@@ -26,6 +26,8 @@ pub(super) struct PlanInputs {
     loads: Loads,
     leaving: BTreeSet<NodeId>,
     awaited: BTreeSet<NodeId>,
+    /// An awaited member may be back before a copy of its experts has been downloaded.
+    is_restarting: bool,
     placement: Option<Placement>,
     reports: Arc<BTreeMap<NodeId, HomeReport>>,
 }
@@ -67,6 +69,7 @@ impl Leader {
             goal: Goal { model: model.id, experts, candidates, copies, routing, settings, is_stalled, disks },
             leaving: leaving.chain(unavailable.gone.iter().copied()).collect(),
             awaited: unavailable.waited_for,
+            is_restarting: !unavailable.restarting.is_empty(),
             placement: facts.state.placement_of(model.id).cloned(),
             reports: self.reports.clone(),
         };
@@ -84,6 +87,10 @@ impl Leader {
         }
         self.proposed = None;
         let (wanted, moves) = match placed {
+            Some(_) if inputs.is_restarting => {
+                self.settled = Some(inputs);
+                return None;
+            }
             Some(placed) if !inputs.awaited.is_empty() => {
                 let popularity = Popularity::new(registered.popularity.clone());
                 self.cover_awaited(placed, &inputs, &absent, &popularity)

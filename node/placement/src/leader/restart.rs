@@ -1,5 +1,5 @@
-//! Remembers the layout from before a clean shutdown, so that a returning node is assigned the weights that it already
-//! has on disk.
+//! Remembers the layout from before an absence, so that a returning node is assigned the weights that it already has on
+//! disk.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -10,7 +10,7 @@ use crate::facts::inputs::PlanFacts;
 use crate::facts::since::REPLACE_AFTER;
 use crate::plan::Current;
 
-/// The nodes that were replaced after a clean shutdown, and the layout that they were part of.
+/// The absent nodes, and the layout that they were part of.
 #[derive(Debug, Default)]
 pub(super) struct Restart {
     nodes: BTreeSet<NodeId>,
@@ -22,17 +22,17 @@ pub(super) struct Restart {
 }
 
 impl Restart {
-    pub fn observe(&mut self, facts: &PlanFacts, gone: &BTreeSet<NodeId>, now: Instant) {
+    pub fn observe(&mut self, facts: &PlanFacts, absent: &BTreeSet<NodeId>, now: Instant) {
         self.nodes.retain(|node| facts.state.members.contains_key(node));
-        let are_all_gone = self.nodes.is_subset(gone);
-        self.back_at = if are_all_gone { None } else { Some(self.back_at.unwrap_or(now)) };
+        let are_all_absent = self.nodes.is_subset(absent);
+        self.back_at = if are_all_absent { None } else { Some(self.back_at.unwrap_or(now)) };
         if self.back_at.is_some_and(|at| now >= at + REPLACE_AFTER) {
             *self = Self::default();
         }
         let Some(placed) = facts.state.placement() else { return };
         let deployment = facts.state.deployment(placed.model);
         let holds = |node: &NodeId| placed.of(*node).next().is_some() || deployment.stages_of(*node).next().is_some();
-        let nodes: BTreeSet<_> = facts.stopped.intersection(gone).copied().filter(holds).collect();
+        let nodes: BTreeSet<_> = absent.iter().copied().filter(holds).collect();
         if !nodes.is_subset(&self.nodes) {
             *self = Self { nodes, stages: deployment.stages.clone(), replicas: placed.replicas.clone(), back_at: None };
         }

@@ -7,16 +7,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use coel_store::{Assignment, Cause, Command, Deployment, Layout, Move, NodeId, Placement, Precision, Stages, Update};
+use coel_store::{Assignment, Command, Deployment, Layout, Move, NodeId, Placement, Precision, Stages, Update};
 
 use super::Effect;
 use super::causes::Reason;
 use super::placing::as_plan;
 use super::staging::Aim;
 use crate::experts::safe_step::{is_assigned, next_safe_step};
-use crate::facts::inputs::{ModelFacts, PlanFacts, is_serving};
+use crate::facts::inputs::{ModelFacts, PlanFacts};
+use crate::facts::stored::ranges;
 use crate::plan::Plan;
-use crate::stages::{StageInput, StagedPlan};
+use crate::stages::StagedPlan;
 
 /// The base timeout for downloading a pending layout. It grows by one second per [`FETCH_BYTES_S_MIN`] bytes of the
 /// largest download of any node.
@@ -103,13 +104,11 @@ impl Rollout {
         };
         let keeps_stages = plan.stages == deployment.stages;
         // A placement that neither serves nor will serve again is replaced at once.
-        let is_usable = |placed: &&Placement| {
-            keeps_stages || can_wait || is_serving(&model.sizes, deployment, placed, &facts.down())
-        };
+        let is_usable = keeps_stages || can_wait || facts.is_served(model);
         // An interim layout counts as serving while it loads.
         let needs_preparing =
             |placed: &Placement| (is_interim && !keeps_stages) || interrupts(facts, deployment, placed, &plan.stages);
-        let mut action = match facts.state.placement_of(model.id).filter(is_usable) {
+        let mut action = match facts.state.placement_of(model.id).filter(|_| is_usable) {
             None => self.deploy(facts, model, deployment, plan, plan.layout(), reason),
             Some(placed) if keeps_stages && withdrawal.is_none() && self.is_done(plan, placed) => Action::default(),
             Some(placed) if needs_preparing(placed) => match self.prepare(facts, model, deployment, plan, now) {
@@ -147,28 +146,6 @@ impl Rollout {
     /// The reason that the latest layout was withdrawn, until it is retried.
     pub fn failure(&self) -> Option<&String> {
         self.failed.as_ref().map(|failed| &failed.why)
-    }
-
-    /// Assigns the layers of absent nodes to idle nodes, and changes nothing else.
-    pub fn cover(
-        facts: &PlanFacts,
-        model: &ModelFacts,
-        input: &StageInput<'_>,
-        absent: &BTreeSet<NodeId>,
-    ) -> RolloutStep {
-        let mut stages = facts.state.deployment(model.id).stages.clone();
-        let before = as_plan(facts.state.placement_of(model.id));
-        stages.retain(|slot, _| facts.state.members.contains_key(&slot.node));
-        let deployed = Layout::new(stages, before.replicas.clone());
-        let layout = input.cover(&deployed);
-        if layout == deployed {
-            return Action::default().into();
-        }
-        let reason = Reason::Nodes(absent.iter().map(|&node| (node, Cause::Down)).collect());
-        let after = Plan { replicas: layout.replicas.clone(), ..Plan::default() };
-        let moves = reason.stage_moves((&deployed.stages, &before), (&layout.stages, &after));
-        let update = Some(Update::Deploy { expect: facts.state.epoch(), model: model.id, layout });
-        Action { update, moves, ..Action::default() }.into()
     }
 
     /// The step to take while `plan` is being downloaded; `None` once every node has its weights.
@@ -275,9 +252,6 @@ impl Rollout {
 
 /// Whether deploying `stages` would restart the engines of a node that is serving.
 fn interrupts(facts: &PlanFacts, deployment: &Deployment, placed: &Placement, stages: &Stages) -> bool {
-    let ranges = |stages: &Stages, node: NodeId| -> Vec<_> {
-        stages.iter().filter(|(slot, _)| slot.node == node).map(|(slot, stage)| (*slot, stage.layers.clone())).collect()
-    };
     let serves = |node: NodeId| {
         placed.trunk_ready.contains(&node)
             || deployment.running.keys().any(|slot| slot.node == node)

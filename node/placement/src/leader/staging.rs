@@ -19,12 +19,12 @@ use coel_store::{Cause, Deployment, Layout, MeshState, NodeId, Slot, Split, Stag
 
 use self::goal::{LayoutGoal, first_reason};
 use self::unstaging::without_stages;
+use super::HOUR;
 use super::causes::Reason;
-use super::interim::Interim;
+use super::interim::{Interim, Outage};
 use super::placing::as_plan;
-use super::rollout::{Rollout, RolloutStep};
+use super::rollout::{Action, Rollout, RolloutStep};
 use super::unavailable::Unavailable;
-use super::{HOUR, takeover};
 use crate::budget::StageTimes;
 use crate::budget::disk_rate::DiskRates;
 use crate::budget::speed_report::SpeedReport;
@@ -212,23 +212,48 @@ impl Staging {
         };
         let loss = facts.expected_loss().with_stall(is_stalled);
         let situation = Situation { facts, model, deployment, reports, former, absent, loss, now };
-        if let Some(step) = situation.cover(&resources, &unavailable.waited_for) {
-            return step;
-        }
         let goal = LayoutGoal::new(facts, model.id, resources, is_stalled);
+        if !unavailable.waited_for.is_empty() {
+            return self.take_over(&situation, goal, unavailable);
+        }
         let seen = self.observe(&situation);
         if !self.target.as_ref().is_some_and(|target| target.is_current(&goal, &seen, deployment)) {
             let Some(target) = self.replan(&situation, goal, seen) else { return RolloutStep::Wait };
             self.target = Some(target);
         }
         let Some(LayoutTarget { aim, reason, goal, .. }) = &self.target else { return RolloutStep::Wait };
-        if self.interim.is_due(facts, model, aim, now)
-            && let Some(plan) = self.interim.plan(facts, model, &situation.stage_input(&goal.resources), aim)
-        {
-            return self.rollout.deploy(facts, model, deployment, &plan, plan.layout(), reason).into();
+        if self.interim.may_help(facts, model) {
+            let input = situation.stage_input(&goal.resources);
+            if let Some(plan) = self.interim.stand_in(&Outage::new(facts, model, &input), aim, now) {
+                return self.rollout.deploy(facts, model, deployment, &plan, plan.layout(), reason).into();
+            }
         }
         let is_interim = self.interim.target(&deployment.stages).is_some();
         self.rollout.step(facts, model, aim, reason, is_interim, now)
+    }
+
+    /// The step while members are awaited: if the mesh does not serve, the layout that does so soonest without them.
+    /// Unless one is deployed, the target stays, so that their return moves nothing.
+    fn take_over(&mut self, situation: &Situation<'_>, goal: LayoutGoal, unavailable: &Unavailable) -> RolloutStep {
+        let Situation { facts, model, deployment, now, .. } = *situation;
+        let input = situation.stage_input(&goal.resources);
+        let outage = Outage::new(facts, model, &input);
+        if facts.is_served(model) || !outage.calls_for_takeover(&unavailable.waited_for) {
+            self.interim.stop_waiting();
+            return Action::default().into();
+        }
+        if goal.has_down_node(facts) {
+            return RolloutStep::Wait;
+        }
+        let aim = self.adopt(situation, &goal, &input, input.decide_under(&goal.pressure));
+        let Some(plan) = self.interim.takeover(&outage, &aim, unavailable, now) else {
+            return Action::default().into();
+        };
+        let reason = Reason::Nodes(unavailable.waited_for.iter().map(|&node| (node, Cause::Down)).collect());
+        let action = self.rollout.deploy(facts, model, deployment, &plan, plan.layout(), &reason);
+        let seen = self.observe(situation);
+        self.target = Some(LayoutTarget { goal, seen, aim, reason, queue_routes: 0 });
+        action.into()
     }
 
     /// Whether time alone may change the next step.
@@ -270,8 +295,7 @@ impl Staging {
     /// Plans a new target. `None` if the plan has to wait.
     fn replan(&mut self, situation: &Situation<'_>, goal: LayoutGoal, seen: Observations) -> Option<LayoutTarget> {
         let Situation { facts, now, .. } = *situation;
-        // Wait: within seconds, a node that has just gone down either returns or counts as absent.
-        if !goal.nodes().is_disjoint(&facts.down()) {
+        if goal.has_down_node(facts) {
             return None;
         }
         self.interim.search_again();
@@ -515,19 +539,6 @@ impl Staging {
 impl Situation<'_> {
     fn stage_input<'a>(&'a self, resources: &'a Resources) -> StageInput<'a> {
         self.facts.stage_input(self.model, resources, &self.loss, self.reports)
-    }
-
-    /// The step that covers for the `awaited` members without replanning. `None` if there are none, or if a takeover
-    /// is due.
-    fn cover(&self, resources: &Resources, awaited: &BTreeSet<NodeId>) -> Option<RolloutStep> {
-        if awaited.is_empty() {
-            return None;
-        }
-        let input = self.stage_input(resources);
-        if takeover::is_due(self.facts, self.model, &input, awaited) {
-            return None;
-        }
-        Some(Rollout::cover(self.facts, self.model, &input, awaited))
     }
 
     /// Whether the deployed layout is complete and fits its nodes.

@@ -2,30 +2,36 @@
 //!
 //! Most members that go down return soon, after a process restart or a brief link failure. Replanning without one makes
 //! the others fetch, slice and load its weights, at lower precision if memory is short, and its return costs as much
-//! again. So the mesh waits first. Invariants: while it waits, no placed replica moves or changes precision; an expert
-//! without a live replica gets another only if it fits at its current precision.
+//! again. So a mesh that serves, or has no requests, waits first. Requests end the wait of a mesh without stages, and
+//! one with stages deploys a [takeover](super::interim) meanwhile. Invariants: while a mesh without stages waits, no
+//! placed replica moves or changes precision; an expert without a live replica gets another only if it fits at its
+//! current precision.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use coel_store::{Assignment, ExpertId, NodeId, Placement, Precision, Split};
 
+use crate::budget::layers::LayerSizes;
 use crate::budget::{ExpertSizes, Offer};
+use crate::cost::speed::Speeds;
 use crate::experts::planner::exchange_bytes;
-use crate::facts::disks::Disks;
-use crate::facts::inputs::PlanFacts;
+use crate::facts::inputs::{ModelFacts, PlanFacts};
 use crate::facts::since::{COVER_AFTER, REPLACE_AFTER, Since};
 use crate::plan::Candidate;
 use crate::usage::popularity::Popularity;
 
 /// Members that are down or otherwise unusable.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Unavailable {
     /// Members that are expected back.
     pub waited_for: BTreeSet<NodeId>,
     /// Members that are no longer waited for.
     pub gone: BTreeSet<NodeId>,
+    /// The awaited members in whose place nothing is downloaded. They have announced their shutdown, and either nobody
+    /// waits, or they have been away for less time than a transfer of their parts would take.
+    pub restarting: BTreeSet<NodeId>,
 }
 
 impl Unavailable {
@@ -43,59 +49,121 @@ impl Since {
         let mut gone = self.longer_than(REPLACE_AFTER, now);
         let (waited_for, others) = down.difference(&gone).copied().partition::<BTreeSet<_>, _>(holds);
         gone.extend(others);
-        Unavailable { waited_for, gone }
+        Unavailable { waited_for, gone, restarting: BTreeSet::new() }
     }
 }
 
-/// The members that a model's plans wait for, and those that they exclude. Both the leader and each node's choice of
-/// trunk follow this. `down_since` tracks the down members, except those that are listed as down only because they run
-/// another release.
-pub fn unavailable(facts: &PlanFacts, down_since: &Since, now: Instant) -> Unavailable {
-    let placed = facts.state.placement();
-    let without_share = facts.without_share();
-    let down = facts.down();
-    let holds = |node: &NodeId| {
-        let Some(placed) = placed else { return false };
-        if without_share.contains(node) {
-            return false;
-        }
-        let mut stages = facts.state.deployment(placed.model).stages_of(*node);
-        // If the last node that runs all layers is down, replacement stages have no other source of weights.
-        let is_last_whole = facts.has_stages()
-            && facts.state.settings.split != Split::Experts
-            && placed.trunk_ready.contains(node)
-            && placed.trunk_ready.is_subset(&down);
-        placed.of(*node).next().is_some() || stages.next().is_some() || is_last_whole
-    };
-    let mut unavailable = down_since.unavailable_if(holds, now);
-    let stopped = &(&facts.stopped & &down) - &facts.incompatible;
-    // Members that have announced their shutdown are given up at once, if replacing them needs no download.
-    if !stopped.is_subset(&unavailable.gone) && can_replace_from_disk(facts) {
-        unavailable.waited_for.retain(|node| !stopped.contains(node));
-        unavailable.gone.extend(stopped);
-    }
-    for &node in &facts.incompatible {
-        if holds(&node) {
-            unavailable.waited_for.insert(node);
-        } else {
-            unavailable.gone.insert(node);
-        }
-    }
-    unavailable
+/// The outages of a model's members. Both the leader and each node's choice of trunk follow them.
+#[derive(Debug, Default)]
+pub struct Absences {
+    /// Excludes the members that are listed as down only because they run another release.
+    down_since: Since,
+    /// The down members that have had a part during their outage, and the time that a transfer of it would take.
+    transfers: BTreeMap<NodeId, Duration>,
+    /// The down members whose wait was ended by requests.
+    given_up: BTreeSet<NodeId>,
 }
 
-/// Whether the live members can take over without a download, and by a rough estimate have the memory.
-fn can_replace_from_disk(facts: &PlanFacts) -> bool {
-    let Some((registered, model)) = facts.served() else { return false };
-    let down = facts.down();
-    let without_share = facts.without_share();
+impl Absences {
+    /// Advances the timers, and returns the members that plans wait for and those that they exclude.
+    pub fn observe(&mut self, facts: &PlanFacts, now: Instant) -> Unavailable {
+        let down = &facts.down() - &facts.incompatible;
+        self.track(facts, &down, now);
+        let is_staged = facts.state.record().deployment.is_staged();
+        let without_share = facts.without_share();
+        // A takeover of its stage does not end the wait for a member.
+        let is_expected = |node: &NodeId| {
+            !without_share.contains(node)
+                && (has_part(facts, *node) || (is_staged && self.transfers.contains_key(node)))
+        };
+        let mut unavailable = self.down_since.unavailable_if(is_expected, now);
+        // An announced shutdown is no false alarm.
+        for &node in facts.stopped.intersection(&down) {
+            let transfer = self.transfers.get(&node).copied().unwrap_or_default();
+            let is_recent = !self.down_since.longer_than(transfer, now).contains(&node);
+            if !is_expected(&node) {
+                unavailable.gone.insert(node);
+            } else if is_recent || !unavailable.gone.contains(&node) {
+                unavailable.gone.remove(&node);
+                unavailable.waited_for.insert(node);
+                unavailable.restarting.extend((is_recent || !facts.has_requests()).then_some(node));
+            }
+        }
+        let (outdated, idle): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
+            facts.incompatible.iter().copied().partition(is_expected);
+        if !is_staged && !unavailable.waited_for.is_empty() && is_wait_in_the_way(facts) {
+            self.given_up.extend(&unavailable.waited_for - &unavailable.restarting);
+        }
+        unavailable.waited_for = &(&unavailable.waited_for - &self.given_up) | &outdated;
+        unavailable.gone.extend(&self.given_up | &idle);
+        unavailable
+    }
+
+    fn track(&mut self, facts: &PlanFacts, down: &BTreeSet<NodeId>, now: Instant) {
+        self.down_since.update(down, now);
+        self.transfers.retain(|node, _| down.contains(node));
+        self.given_up.retain(|node| down.contains(node));
+        let Some((_, model)) = facts.served() else { return };
+        for &node in down.iter().filter(|node| has_part(facts, **node)) {
+            self.transfers.entry(node).or_insert_with(|| transfer_time(facts, model, node));
+        }
+    }
+}
+
+/// Whether the deployed layout relies on `node`.
+fn has_part(facts: &PlanFacts, node: NodeId) -> bool {
+    let Some(placed) = facts.state.placement() else { return false };
+    // If the last node that runs all layers is down, replacement stages have no other source of weights.
+    let is_last_whole = facts.has_stages()
+        && facts.state.settings.split != Split::Experts
+        && placed.trunk_ready.contains(&node)
+        && placed.trunk_ready.is_subset(&facts.down());
+    placed.of(node).next().is_some()
+        || facts.state.deployment(placed.model).stages_of(node).next().is_some()
+        || is_last_whole
+}
+
+/// The time that another member would need to download the part of `node`. Zero if no plan makes any download.
+fn transfer_time(facts: &PlanFacts, model: &ModelFacts, node: NodeId) -> Duration {
+    if facts.live_disks(model).need_no_download(hosts(facts).into_iter()) {
+        return Duration::ZERO;
+    }
     let sizes = &model.sizes;
-    let live = facts.state.members.iter().filter(|(node, _)| !down.contains(node));
+    let placed = facts.state.placement_of(model.id).into_iter().flat_map(|placed| placed.of(node));
+    let expert_bytes: u64 = placed.map(|(expert, replica)| sizes.expert_bytes(expert, replica.precision)).sum();
+    let deployment = facts.state.deployment(model.id);
+    let layers = LayerSizes::new(sizes);
+    let trunk_bytes: u64 = if deployment.is_staged() {
+        let stages = deployment.stages_of(node).filter(|(_, stage)| usize::from(stage.layers.end) <= layers.count());
+        let ranges = stages.map(|(_, it)| (usize::from(it.layers.start)..usize::from(it.layers.end), it.trunk));
+        ranges.map(|(range, trunk)| layers.stored_bytes(&range, trunk)).sum()
+    } else {
+        facts.offer(node).and_then(|offer| offer.trunk).map_or(0, |trunk| sizes.stored_trunk_bytes(trunk))
+    };
+    let bytes_s = Speeds::measured([], &facts.reports).fetch_bytes_s(node, &Vec::from_iter(facts.up()));
+    Duration::try_from_secs_f64((expert_bytes + trunk_bytes) as f64 / bytes_s).unwrap_or(REPLACE_AFTER)
+}
+
+/// The offers of the live members that may hold a part, as far as they have made them.
+fn hosts(facts: &PlanFacts) -> Vec<Option<&Offer>> {
+    let excluded = &facts.down() | &facts.without_share();
+    let members = facts.state.members.iter().filter(|(node, member)| !member.leaving && !excluded.contains(node));
+    members.map(|(node, _)| facts.offer(*node)).filter(|offer| offer.is_none_or(|offer| !offer.store_only)).collect()
+}
+
+/// Whether requests wait for a model that the live members could serve.
+fn is_wait_in_the_way(facts: &PlanFacts) -> bool {
+    let Some((_, model)) = facts.served() else { return false };
+    facts.has_requests()
+        && !facts.is_served(model)
+        && facts.live_disks(model).is_obtainable()
+        && have_memory(facts, model)
+}
+
+/// Whether the live members have the memory for `model`, by a rough estimate.
+fn have_memory(facts: &PlanFacts, model: &ModelFacts) -> bool {
+    let sizes = &model.sizes;
     let shrunk = facts.with_trunks_down_to(Precision::Q4);
-    let offers = live.clone().map(|(node, _)| facts.offer(*node)).collect();
-    let disks = Disks { model: model.id, manifest: &model.manifest, has_origin: registered.source.is_some(), offers };
-    let hosts = live.filter(|(node, member)| !member.leaving && !without_share.contains(node));
-    let hosts = hosts.map(|(node, _)| shrunk.offer(*node)).filter(|offer| offer.is_none_or(|offer| !offer.store_only));
     // The fraction of the model that a host's memory holds. A host that pages needs no memory for experts.
     let fraction_held = |offer: &Offer| {
         let lowest =
@@ -104,7 +172,7 @@ fn can_replace_from_disk(facts: &PlanFacts) -> bool {
         let fixed = sizes.fixed_bytes_with(offer.kv_tokens as usize, offer.kv.unwrap_or_default(), Precision::Q4);
         offer.memory_bytes as f64 / fixed.saturating_add(experts) as f64
     };
-    hosts.clone().flatten().map(fraction_held).sum::<f64>() >= 1.0 && disks.need_no_download(hosts)
+    hosts(&shrunk).into_iter().flatten().map(fraction_held).sum::<f64>() >= 1.0
 }
 
 /// The current placement, plus a replica of each expert whose holders are all `unavailable`. Popular experts come
@@ -169,8 +237,6 @@ impl ExpertCapacity {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use coel_store::{Bounds, Epoch, ModelId, Replica};
 
     use super::*;
@@ -223,7 +289,7 @@ mod tests {
 
     /// The placement at `now`, computed as the leader does.
     fn step(down: &Since, placement: &Placement, candidates: &[Candidate], now: Instant) -> Assignment {
-        let Unavailable { waited_for, gone } = down.unavailable_if(holds_in(placement), now);
+        let Unavailable { waited_for, gone, .. } = down.unavailable_if(holds_in(placement), now);
         let away: BTreeSet<_> = waited_for.union(&gone).copied().collect();
         let there: Vec<_> = candidates.iter().filter(|c| !away.contains(&c.node)).cloned().collect();
         if waited_for.is_empty() {
@@ -250,13 +316,10 @@ mod tests {
         down.update(&set(&[B, C]), start);
         let away = |seconds| down.unavailable_if(holds_in(&placement), at(start, seconds));
         assert_eq!(away(1), Unavailable::default());
-        assert_eq!(away(2), Unavailable { waited_for: set(&[B]), gone: set(&[C]) });
+        assert_eq!(away(2), Unavailable { waited_for: set(&[B]), gone: set(&[C]), ..Unavailable::default() });
         assert_eq!(away(29), away(2));
-        assert_eq!(away(30), Unavailable { waited_for: set(&[]), gone: set(&[B, C]) });
-        assert_eq!(
-            down.unavailable_if(|_| false, at(start, 2)),
-            Unavailable { waited_for: set(&[]), gone: set(&[B, C]) }
-        );
+        assert_eq!(away(30), Unavailable { gone: set(&[B, C]), ..Unavailable::default() });
+        assert_eq!(down.unavailable_if(|_| false, at(start, 2)), away(30));
     }
 
     #[test]

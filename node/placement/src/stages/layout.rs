@@ -6,7 +6,7 @@ use coel_common::PAGED_CHUNK_ROWS_MAX;
 use coel_store::{Layout, NodeId, Precision, Slot, Stage, Stages};
 
 use super::StageInput;
-use super::capacity::{EPSILON, Fitted, Level, Planner, nearest};
+use super::capacity::{EPSILON, Fitted, Planner, nearest};
 use super::contenders::Chain;
 use super::levels::FILL_MAX;
 use super::timing::{Timing, Work};
@@ -182,29 +182,6 @@ impl StageInput<'_> {
         let stages: Vec<Fitted> = observed.map(|(stage, _)| stage).collect();
         // Only the existence of a route matters, so the costs and the entry device are arbitrary.
         !stages.is_empty() && planner.route(&stages, &vec![Work::default(); stages.len()], 0).is_some()
-    }
-
-    /// Whether some chain holds the model in memory with the precision and the reserved context of `layout`.
-    pub fn fits_quality_of(&self, layout: &Layout) -> bool {
-        if self.devices.is_empty() {
-            return false;
-        }
-        let context_tokens = layout.stages.values().map(|stage| stage.reserved_tokens as usize).min().unwrap_or(0);
-        let planner = Planner::new(self);
-        let trunk = layout.stages.values().map(|stage| stage.trunk).max().unwrap_or(Precision::Exact);
-        let expert_bytes: u64 = layout
-            .replicas
-            .iter()
-            .filter_map(|(expert, hosts)| Some(self.experts.get(expert)?.nearest(*hosts.values().max()?)))
-            .sum();
-        let fills = planner.levels().map(|level| level.fill);
-        // The lowest fill that has as many bytes of experts as the layout.
-        let fill = fills.filter(|fill| planner.levels.expert_bytes(*fill) >= expert_bytes).fold(FILL_MAX, f64::min);
-        let level = Level::new(trunk, fill);
-        // Above the lowest precision, the context is reserved in memory.
-        let is_lowest = planner.levels.expert_bytes(fill) <= planner.levels.expert_bytes(0.0);
-        let pool_tokens = if is_lowest { 0 } else { context_tokens };
-        !planner.promising(context_tokens).reserving(pool_tokens).fresh(level, 1).is_empty()
     }
 
     /// A layout in which idle devices also run the stages of absent nodes, for layers that have no other live stage.

@@ -13,6 +13,7 @@ mod paging;
 pub(crate) mod refusals;
 mod rollout;
 mod space;
+mod takeover;
 mod timed;
 mod worlds;
 

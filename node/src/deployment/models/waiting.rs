@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use coel_api::service::submitted::RequestError;
 use coel_api::service::{LOAD_SILENCE, Readiness, ServiceError};
 
-/// The timeout without progress while there is a known problem. It must exceed the 30 s that the leader waits, at each
-/// load, before it plans around an absent host.
+/// The timeout without progress while there is a known problem. It must exceed the 30 s for which an absent host may
+/// keep its share of the memory.
 const TROUBLED_MAX: Duration = Duration::from_secs(60);
 /// A request is refused only once the reason has persisted for this long, because this node learns with a delay that a
 /// pin or a training run has ended, or that a voter is back. The period ends well before a response stream begins, so

@@ -206,6 +206,7 @@ impl ModelView {
             facts.trunk_accepts.extend(advert.trunk_accepts.map(|bounds| (node, bounds)));
             if is_live {
                 facts.running.extend((advert.demand.running > 0).then_some((node, advert.demand.running)));
+                facts.has_waiting_requests |= advert.demand.waiting > 0;
                 demands.push(advert.demand);
             }
         }

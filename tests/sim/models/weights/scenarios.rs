@@ -229,3 +229,49 @@ fn an_importer_serves_from_its_disk_until_a_slow_peer_has_its_part() {
         run.serves(&nodes[0], model, 30, "after the switch").await
     });
 }
+
+impl Run {
+    /// Splits the sparse model over two machines, of which the first has imported it.
+    async fn form_two_stages(&mut self, budget_mib: u64) -> Result<(Driver, ModelId), String> {
+        let [importer, _] = self.form_of([budget_mib; 2], &[SPARSE]).await?;
+        importer.operate(vec![Update::Split(Split::Layers)]);
+        let model = self.import_on(&importer, Kind::Sparse).await?;
+        self.serves(&importer, model, REST_S, "at first").await?;
+        self.becomes_quiet(35).await?;
+        assert_eq!(importer.whole().deployment(model).stages.len(), 2);
+        Ok((importer, model))
+    }
+}
+
+#[test]
+fn a_request_waits_only_for_the_detection_of_a_death_and_a_load_from_disk() {
+    /// The simulated seconds for the detection, the load and the log's entries.
+    const WAIT_MAX_S: u64 = 15;
+    guard(&[], async |run| {
+        // The survivor cannot hold the exact weights in memory.
+        let (importer, model) = run.form_two_stages(350).await?;
+        run.world.kill(1);
+        run.sleep(1500).await?;
+        run.serves(&importer, model, WAIT_MAX_S, "soon after a death").await
+    });
+}
+
+#[test]
+fn a_node_that_restarts_every_few_minutes_keeps_its_stage() {
+    guard(&[(Bug::StopsUnannounced, "has moved layers")], async |run| {
+        let (importer, model) = run.form_two_stages(1200).await?;
+        let stages = || importer.whole().deployment(model).stages.clone();
+        let before = stages();
+        for _ in 0..3 {
+            run.shut_down(1).await;
+            run.sleep(10_000).await?;
+            let while_away = stages();
+            run.world.start(1);
+            run.sleep(120_000).await?;
+            if while_away != before || stages() != before {
+                return Err("a restart has moved layers".into());
+            }
+        }
+        run.serves(&importer, model, 5, "after restarts").await
+    });
+}

@@ -36,8 +36,13 @@ impl LayoutGoal {
         }
     }
 
-    pub(super) fn nodes(&self) -> BTreeSet<NodeId> {
+    fn nodes(&self) -> BTreeSet<NodeId> {
         self.resources.devices.iter().map(|device| device.slot.node).collect()
+    }
+
+    /// Whether one of its nodes has just gone down. Within seconds, that node either returns or counts as absent.
+    pub(super) fn has_down_node(&self, facts: &PlanFacts) -> bool {
+        !self.nodes().is_disjoint(&facts.down())
     }
 
     /// Whether both have the same devices, budgets and settings, apart from the allowed precisions.

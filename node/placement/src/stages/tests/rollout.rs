@@ -286,10 +286,11 @@ fn an_offer_is_recorded_once_the_plan_for_it_is_deployed() {
 }
 
 #[test]
-fn stopped_node_is_replaced_at_once_from_disk_and_its_restart_restores_the_layout() {
+fn for_a_request_a_stopped_node_is_replaced_at_once_from_disk_and_its_restart_restores_the_layout() {
     for (shape, split) in [(SMALL, Split::Auto), (DENSE, Split::Auto), (SMALL, Split::Experts)] {
         let mut mesh = Mesh::new(shape, vec![holding(shape, 0.7); 2]).with(split, 2);
         let before = mesh.layout();
+        mesh.facts.has_waiting_requests = true;
         mesh.set(2, Liveness::Down);
         mesh.facts.stopped.insert(NodeId(2));
         assert!(!mesh.settle().is_empty() && mesh.layout().nodes().all(|node| node.0 == 1));
@@ -301,7 +302,7 @@ fn stopped_node_is_replaced_at_once_from_disk_and_its_restart_restores_the_layou
 }
 
 #[test]
-fn stopped_node_is_awaited_if_others_would_download_or_are_too_small() {
+fn stopped_node_is_awaited_while_nobody_waits() {
     for nodes in [vec![holding(DENSE, 0.55); 3], vec![holding(DENSE, 0.25); 2]] {
         let mut mesh = Mesh::new(DENSE, nodes).with(Split::Layers, 1);
         assert_eq!(mesh.staged_nodes().len(), mesh.nodes.len());
@@ -341,7 +342,7 @@ fn stages_below_the_best_precision_take_over_if_they_can_keep_theirs() {
 }
 
 #[test]
-fn a_failed_node_is_awaited_if_a_takeover_would_lower_precision() {
+fn while_nobody_waits_a_failed_node_is_awaited_if_a_takeover_would_lower_precision() {
     let mut mesh = halves(SMALL, 2);
     mesh.set(2, Liveness::Down);
     assert!([mesh.settle(), mesh.after(29)].concat().is_empty());

@@ -31,7 +31,7 @@ mod victims;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use coel_placement::{ModelFacts, Since, unavailable};
+use coel_placement::{Absences, ModelFacts};
 use coel_store::{Epoch, MeshState, NodeId, Precision};
 use tracing::{info, warn};
 
@@ -107,7 +107,7 @@ pub struct Machine {
     setup: Setup,
     around: Surroundings,
     now: Instant,
-    down_since: Since,
+    absences: Absences,
     tracker: Tracker,
     /// The goal as last observed.
     latest: Goal,
@@ -163,7 +163,7 @@ impl Machine {
             setup,
             around,
             now,
-            down_since: Since::default(),
+            absences: Absences::default(),
             tracker: Tracker::default(),
             latest: Goal::default(),
             goal: Goal::default(),
@@ -217,8 +217,7 @@ impl Machine {
     fn observe_goal(&mut self) -> Goal {
         let now = self.now;
         let Surroundings { facts, adapter_bytes, encoders, .. } = &self.around;
-        self.down_since.update(&(&facts.down() - &facts.incompatible), now);
-        let gone = unavailable(facts, &self.down_since, now).gone;
+        let gone = self.absences.observe(facts, now).gone;
         let allowance = facts.allowances.get(&facts.node).copied().unwrap_or_default();
         let limit = Limit {
             adapter_bytes: *adapter_bytes,

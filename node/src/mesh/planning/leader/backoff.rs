@@ -44,6 +44,7 @@ fn are_alike(one: &PlanFacts, other: &PlanFacts) -> bool {
         && one.has_same_offers(other)
         && one.recent_context == other.recent_context
         && one.running == other.running
+        && one.has_waiting_requests == other.has_waiting_requests
         && one.reports.keys().eq(other.reports.keys())
         && one.reports.values().zip(other.reports.values()).all(|(before, report)| !report.is_news_after(before))
         && one.round_trips_us.keys().eq(other.round_trips_us.keys())

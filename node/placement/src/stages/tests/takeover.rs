@@ -1,0 +1,97 @@
+//! The layouts that serve requests while a member is awaited.
+
+use super::*;
+
+/// Two stages that hold the exact model only together, on nodes with this disk budget.
+fn pair(disk_bytes: Option<u64>) -> Mesh {
+    let mesh = Mesh::new(SMALL, vec![Node { disk_bytes, ..holding(SMALL, 0.6) }; 2]).with(Split::Layers, 1);
+    assert_eq!((mesh.staged_nodes(), mesh.precisions()), ([1, 2].into(), [Precision::Exact].into()));
+    mesh
+}
+
+/// Two dense stages that cannot be merged, and an idle third node that has no weights.
+fn pair_with_empty_spare() -> Mesh {
+    let half = Node { accepts: Bounds::only(Precision::Exact), ..holding(DENSE, 0.6) };
+    let mut mesh = Mesh::new(DENSE, vec![half.clone(); 2]).with(Split::Auto, 1);
+    mesh.start(3, Node { speed: 0.1, ..half });
+    let holds = coel_store::Holdings::of(MODEL, &mesh.facts.model.as_ref().unwrap().manifest, |_| false);
+    Arc::make_mut(mesh.facts.members.get_mut(&NodeId(3)).unwrap().offer.as_mut().unwrap()).holds = holds;
+    assert_eq!((mesh.settle(), mesh.staged_nodes()), (vec![], [1, 2].into()));
+    mesh
+}
+
+impl Mesh {
+    fn stop(&mut self, id: u64) {
+        self.set(id, Liveness::Down);
+        self.facts.stopped.insert(NodeId(id));
+    }
+}
+
+#[test]
+fn a_request_ends_the_wait_for_a_failed_node_even_at_a_lower_precision() {
+    for split in [Split::Auto, Split::Experts] {
+        let mut mesh = Mesh::new(SMALL, vec![holding(SMALL, 0.6); 2]).with(split, 1);
+        mesh.set(2, Liveness::Down);
+        mesh.settle();
+        mesh.after(5);
+        assert!(mesh.layout().nodes().any(|node| node.0 == 2), "{split}: nobody waits");
+        mesh.facts.has_waiting_requests = true;
+        mesh.settle();
+        assert!(mesh.layout().nodes().all(|node| node.0 == 1), "{split}");
+        assert!(mesh.precisions().first() < Some(&Precision::Exact), "{split}");
+    }
+}
+
+#[test]
+fn a_survivor_pages_to_keep_the_precision_until_the_wait_ends() {
+    let mut mesh = pair(Some(100 * GB));
+    mesh.facts.has_waiting_requests = true;
+    mesh.set(2, Liveness::Down);
+    assert_eq!([mesh.settle(), mesh.after(1), mesh.after(1)], [vec![], vec![], vec!["deploy"]]);
+    assert_eq!((mesh.stages(), mesh.precisions()), (vec![(1, 0..8)], [Precision::Exact].into()));
+    assert_eq!((mesh.after(27), mesh.report.awaited.clone()), (vec![], [NodeId(2)].into()));
+    mesh.after(1);
+    assert!(mesh.precisions().first() < Some(&Precision::Exact), "the best layout holds everything in memory");
+}
+
+#[test]
+fn a_stopped_nodes_part_is_downloaded_once_it_has_been_away_for_as_long_as_that_takes() {
+    let mut mesh = pair_with_empty_spare();
+    mesh.facts.has_waiting_requests = true;
+    mesh.stop(2);
+    // Its 230 MB take 2 s.
+    assert_eq!([mesh.settle(), mesh.after(1), mesh.after(2)], [vec![], vec![], vec!["deploy"]]);
+    assert!(mesh.staged_nodes().contains(&3));
+}
+
+#[test]
+fn a_takeover_that_is_under_way_outlasts_the_wait_for_the_failed_node() {
+    let mut mesh = pair_with_empty_spare();
+    mesh.facts.has_waiting_requests = true;
+    mesh.stuck.insert(NodeId(3));
+    mesh.set(2, Liveness::Down);
+    assert_eq!([mesh.settle(), mesh.after(2)], [vec![], vec!["deploy"]]);
+    let taken_over = mesh.stages();
+    for _ in 0..6 {
+        mesh.after(10);
+        assert_eq!(mesh.stages(), taken_over);
+    }
+}
+
+#[test]
+fn a_node_that_restarts_every_few_minutes_moves_nothing() {
+    let pooled = Mesh::new(SMALL, vec![holding(SMALL, 0.7); 2]).with(Split::Experts, 1);
+    for mut mesh in [pair(None), pair_with_empty_spare(), pooled] {
+        let before = (mesh.log.len(), mesh.layout());
+        for _ in 0..5 {
+            mesh.stop(2);
+            mesh.settle();
+            mesh.after(20);
+            mesh.facts.stopped.clear();
+            mesh.set(2, Liveness::Up);
+            mesh.settle();
+            mesh.after(180);
+        }
+        assert_eq!((mesh.log.len(), mesh.layout()), before);
+    }
+}
