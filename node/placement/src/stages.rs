@@ -20,6 +20,7 @@ mod further;
 mod layout;
 mod levels;
 mod load;
+mod movement;
 mod pooled;
 mod quality;
 mod replicas;

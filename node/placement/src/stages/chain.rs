@@ -155,7 +155,8 @@ impl<'a> Search<'a> {
         }
         let both_ways = |order: Vec<usize>| {
             let reversed: Vec<usize> = order.iter().rev().copied().collect();
-            self.fastest(self.cut(&order).into_iter().chain(self.cut(&reversed)))
+            let chains = self.cut(&order).into_iter().chain(self.cut(&reversed));
+            planner.least_moving(chains.map(|chain| (self.cost(&chain), chain)).collect())
         };
         let best = both_ways(ring.clone()).or_else(|| {
             // The ends also hold the embeddings and the head, so they may need the two largest devices.

@@ -7,7 +7,8 @@
 //! 4. If any layout gains quality, the longest context wins, and then the highest precision.
 //! 5. A layout that spares users a distant link or a long queue goes before the rest.
 //! 6. Several nodes must be much faster than one.
-//! 7. The fastest of the rest wins, unless an incumbent is nearly as fast and lacks no failover that it has.
+//! 7. The fastest of the rest wins, unless an incumbent is nearly as fast and lacks no failover that it has. Among
+//!    equals, the one that [moves least](super::movement) wins.
 
 use std::collections::BTreeSet;
 
@@ -90,7 +91,7 @@ impl Planner<'_> {
         if self.input.split == Split::Layers { self.pick(self.chains(2)) } else { None }
     }
 
-    /// The best contender. Ties go to the first.
+    /// The best contender. Remaining ties go to the first.
     pub fn pick(&self, mut all: Vec<Contender>) -> Option<Contender> {
         prefer(&mut all, |one| self.input.is_held && one.is_incumbent);
         let baseline = self.baseline(&all);
@@ -325,7 +326,9 @@ impl Planner<'_> {
             let fetch_penalty = if one.is_incumbent { 1.0 } else { one.fetching };
             one.cost_s * precision_penalty * fetch_penalty
         };
-        let cheaper = |a: &&Contender, b: &&Contender| cost_s(a).total_cmp(&cost_s(b));
+        let moved = |one: &Contender| one.chain().map_or(0, |chain| self.moved_layers(&chain.stages));
+        let cheaper =
+            |a: &&Contender, b: &&Contender| cost_s(a).total_cmp(&cost_s(b)).then_with(|| moved(a).cmp(&moved(b)));
         let best = all.iter().min_by(cheaper)?;
         let incumbent = all.iter().filter(|it| it.is_incumbent).min_by(cheaper);
         let stays = |incumbent: &&Contender| cost_s(incumbent) <= cost_s(best) * self.gain_needed(incumbent, best);

@@ -125,8 +125,7 @@ impl Planner<'_> {
         let fitting = self.devices().filter_map(|device| self.copy(device, layers.clone(), chain, taken));
         let useful = fitting.filter(|replica| self.is_useful(chain, std::slice::from_ref(replica), 1.0));
         let request_s = |replica: &Fitted| self.chain_timing(&via(chain, std::slice::from_ref(replica))).request_s();
-        let timed = useful.map(|replica| (request_s(&replica), replica));
-        timed.min_by(|(a, _), (b, _)| a.total_cmp(b)).map(|(_, replica)| replica)
+        self.least_moving(useful.map(|replica| (request_s(&replica), vec![replica])).collect())?.pop()
     }
 
     /// A replica of `stage` on several smaller devices.

@@ -356,3 +356,21 @@ fn a_plan_has_no_download_for_a_node_whose_disk_has_the_model() {
     let downloads = Vec::from_iter(proposal.homes.iter().map(|home| (home.node.0, home.fetch_bytes > 0)));
     assert_eq!(downloads, [(1, false), (2, true)], "node 1 has imported the model");
 }
+
+#[test]
+fn a_new_chain_and_its_replicas_stay_on_the_halves_that_their_nodes_run() {
+    let mesh = Mesh::new(SMALL, vec![holding(SMALL, 0.6); 4]).with(Split::Layers, 2);
+    let model = mesh.facts.model.as_ref().unwrap();
+    let resources = mesh.facts.resources(model, &BTreeSet::new(), Bounds::AUTO).unwrap();
+    let loss = mesh.facts.expected_loss();
+    let mut input = mesh.facts.stage_input(model, &resources, &loss, &mesh.facts.reports);
+    let stage = |node, layers| (Slot::new(NodeId(node), 0), coel_store::Stage::new(layers, Precision::Exact));
+    for (front, back) in [([1, 3], [2, 4]), ([2, 4], [1, 3]), ([1, 4], [2, 3])] {
+        // Five layers do not fit at this precision, so the cut has to change.
+        let fronts = front.map(|node| stage(node, 0..3));
+        input.incumbents = vec![fronts.into_iter().chain(back.map(|node| stage(node, 3..8))).collect()];
+        let Mode::Staged(plan) = input.decide().unwrap().mode else { panic!("the split is forced") };
+        let starting = plan.stages.iter().filter(|(_, stage)| stage.layers.start == 0);
+        assert_eq!(Vec::from_iter(starting.map(|(slot, _)| slot.node.0)), front);
+    }
+}
