@@ -2,9 +2,9 @@
 //!
 //! Only the work that is left counts, so a layout that is under way is dropped only for one that overtakes it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::{ExpertId, Layout, Precision};
+use coel_store::{ExpertId, Layout, NodeId, Precision};
 
 use crate::facts::inputs::{ModelFacts, PlanFacts};
 use crate::stages::StageInput;
@@ -44,8 +44,8 @@ impl Start {
         let nodes = Vec::from_iter(facts.up());
         let disks = facts.disk_rates();
         let is_placed = facts.state.placement_of(model.id).is_some();
-        let changes_precision =
-            is_placed && Precisions::of(facts, model, layout) != Precisions::of(facts, model, deployed);
+        let before = Precisions::of(facts, model, deployed, &BTreeSet::new());
+        let changes_precision = is_placed && Precisions::of(facts, model, layout, &facts.down()) != before;
         let mut start = Self { changes_precision, ..Self::default() };
         for (node, backlog) in facts.backlogs(model, layout)? {
             // A node that pages loads only what its memory holds.
@@ -68,9 +68,13 @@ struct Precisions {
 }
 
 impl Precisions {
-    fn of(facts: &PlanFacts, model: &ModelFacts, layout: &Layout) -> Self {
+    /// Ignores the trunks of `absent` members, whose offers outlive them.
+    fn of(facts: &PlanFacts, model: &ModelFacts, layout: &Layout, absent: &BTreeSet<NodeId>) -> Self {
         let layers = 0..model.sizes.spec().layers().len() as u16;
-        let trunk = |layer| facts.trunk_hosts(layout, layer).into_iter().map(|(_, precision)| precision).max();
+        let trunk = |layer| {
+            let hosts = facts.trunk_hosts(layout, layer).into_iter();
+            hosts.filter(|(node, _)| !absent.contains(node)).map(|(_, precision)| precision).max()
+        };
         Self { trunk: layers.map(trunk).collect(), experts: expert_precisions(layout) }
     }
 }
