@@ -1,6 +1,7 @@
 //! The role that status, history and the dashboard show for a node is what that node's engines hold.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use coel_store::Split;
 use coel_testnet::ask::local_client;
@@ -97,7 +98,11 @@ async fn roles_match_the_engines_while_nodes_join_and_stop() {
     mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("phone") }], &invite).await.unwrap();
     until_shown(&mesh, &["layers", "layers", "client"]).await;
     mesh.node(1).stop().await;
-    // A request ends the wait for its return.
+    // A crash would move its layers after 2 s. After a clean shutdown, only a request does.
+    let epoch = async || mesh.nodes()[0].status().await.unwrap().epoch;
+    let before = epoch().await;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(epoch().await, before, "the shutdown was taken for a crash");
     coel_at(&data, ["chat", QUESTION]).await.printed();
     until_shown(&mesh, &["all_layers", "down", "client"]).await;
     let table = coel_at(&data, ["status"]).await;
