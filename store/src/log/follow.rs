@@ -16,8 +16,8 @@ use crate::disk::FullDisk;
 use crate::ids::NodeId;
 use crate::runtime;
 use coel_os::sync::lock;
-use openraft::ServerState;
-use openraft::error::Fatal;
+use openraft::errors::Fatal;
+use openraft::{Instant, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice;
 use std::sync::{Arc, Mutex};
@@ -135,7 +135,7 @@ fn known_leader(metrics: &Metrics, timing: Timing, links: &Mutex<Links>) -> Opti
     }
     // Also check `links`, because openraft does not see the replies to the extra heartbeats that `Heartbeats` sends.
     let voters = metrics.membership_config.membership().get_joint_config();
-    let has_quorum = metrics.millis_since_quorum_ack.is_some_and(|age| age <= timing.election_max_ms)
+    let has_quorum = metrics.last_quorum_acked.is_some_and(|sent| sent.elapsed() <= timing.election_max())
         || lock(links).has_quorum(&metrics.vote, voters, runtime::now());
     (metrics.state == ServerState::Leader && has_quorum).then_some(leader)
 }

@@ -2,13 +2,12 @@
 //!
 //! Accepted input has passed the same checks as in [`calls`](super::calls).
 
-use openraft::CommittedLeaderId;
 use openraft::entry::RaftEntry;
-use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use openraft::raft::AppendEntriesRequest;
 
-use super::raft::rpc::{Envelope, RpcReply, RpcRequest, check_append, check_vote};
+use super::raft::rpc::{Candidacy, Envelope, RpcReply, RpcRequest, check_append, check_vote};
 use super::raft::state_machine;
-use super::raft::types::{Entry, LogId, Payload, Vote};
+use super::raft::types::{Entry, Payload, Vote, entry_id};
 use crate::ids::{ExpertId, MeshId, ModelId, NodeId, Peer, TokenHash};
 use crate::ladder::{Ladder, Ranges, Rung};
 use crate::precision::Precision;
@@ -42,14 +41,14 @@ pub fn accepts_snapshot(bytes: &[u8]) -> bool {
 
 /// Sample requests.
 pub fn calls() -> Vec<Vec<u8>> {
-    let log_id = |index| LogId::new(CommittedLeaderId::new(1, NodeId(1)), index);
+    let log_id = |index| entry_id(1, NodeId(1), index);
     let vote = Vote::new_committed(1, NodeId(1));
     let leave = Command::Leave { node: NodeId(3) };
     let entries = vec![Entry::new_blank(log_id(5)), Entry::new(log_id(6), Payload::Normal(leave.clone()), None)];
     let append = AppendEntriesRequest { vote, prev_log_id: Some(log_id(4)), entries, leader_commit: Some(log_id(5)) };
     let requests = [
         RpcRequest::Append(append),
-        RpcRequest::Vote(VoteRequest::new(Vote::new(2, NodeId(2)), Some(log_id(6)))),
+        RpcRequest::Vote(Candidacy { vote: Vote::new(2, NodeId(2)), last_log_id: Some(log_id(6)) }),
         RpcRequest::Propose { command: leave, wait_ms: 7 },
         RpcRequest::PreVote { last: Some(log_id(6)) },
         RpcRequest::Knows(Peer(vec![7; 38])),

@@ -14,7 +14,7 @@ use super::folder::{self, close, mark, open_fresh, open_member};
 use super::follow::{Sources, follow};
 use super::lag::Timeline;
 use super::local::LocalMember;
-use super::raft::heartbeats::Heartbeats;
+use super::raft::heartbeats::{Heartbeats, pace};
 use super::raft::links::Links;
 use super::raft::network::{RaftNetwork, Transport};
 use super::raft::sled_log::{Identity, SledLog};
@@ -200,14 +200,13 @@ impl Log {
     /// rollback query.
     pub(crate) async fn start(
         disk: Disk,
-        mut store: SledLog,
+        store: SledLog,
         identity: Identity,
         is_new_mesh: bool,
         transport: Arc<dyn Transport>,
         timing: Timing,
     ) -> Result<Self, LogError> {
         let config = timing.config()?;
-        store.resign().await?;
         let history = Arc::default();
         let (machine, published) = StateMachine::open(disk.clone(), Arc::clone(&history), timing.digests_kept)?;
         let rollback = RollbackDetector::new(store.clone(), is_new_mesh, history)?;
@@ -258,6 +257,7 @@ impl Log {
             transport,
             links,
             timeline: Arc::default(),
+            incoming_snapshot: Mutex::default(),
             identity,
             timing,
             state: published.applied(),
@@ -274,6 +274,7 @@ impl Log {
             rollback,
             full,
         });
+        runtime::spawn(pace(Arc::downgrade(&local)));
         runtime::spawn(heartbeats.run(local.raft.metrics()));
         runtime::spawn(note_applied(local.raft.metrics(), Arc::clone(&local.timeline)));
         runtime::spawn(recall::persist_records(Arc::downgrade(&local)));

@@ -2,10 +2,12 @@
 
 use super::calls::admission_cache::AdmissionCache;
 use super::lag::Timeline;
+use super::raft::chunks::Assembly;
 use super::raft::links::Links;
 use super::raft::network::Transport;
 use super::raft::published::Subscription;
 use super::raft::sled_log::{Identity, SledLog};
+use super::raft::state_machine::StateMachine;
 use super::raft::types::{LogId, TypeConfig, Vote};
 use super::rollback::recall::RollbackDetector;
 use super::rollback::standing::{Contradiction, Electors, votes_alone};
@@ -27,12 +29,13 @@ use tokio::sync::watch;
 
 /// This node's Raft instance and its associated state.
 pub(super) struct LocalMember {
-    pub raft: Raft<TypeConfig>,
+    pub raft: Raft<TypeConfig, StateMachine>,
     /// Taken at shutdown.
     pub disk: Mutex<Option<Disk>>,
     pub transport: Arc<dyn Transport>,
     pub links: Arc<Mutex<Links>>,
     pub timeline: Arc<Mutex<Timeline>>,
+    pub incoming_snapshot: Mutex<Assembly>,
     pub identity: Identity,
     pub timing: Timing,
     /// The replicated state. It is published here first, so it is at least as new as any state that a subscriber has
@@ -130,7 +133,7 @@ impl LocalMember {
     }
 
     /// The full disk that is blocking writes, if any. openraft stalls at its next write: it then sends nothing, and
-    /// queues incoming requests without bound.
+    /// only queues incoming requests.
     pub fn full_disk(&self) -> Option<FullDisk> {
         self.full.borrow().clone()
     }

@@ -138,9 +138,10 @@ impl RetainedEntry {
         };
         let content = match entry.payload {
             Payload::Blank => Content::Elected,
-            Payload::Membership(group) => {
-                Content::Group { voters: group.get_joint_config().clone(), learners: group.learner_ids().collect() }
-            }
+            Payload::Membership(group) => Content::Group {
+                voters: group.get_joint_config().clone(),
+                learners: group.non_write_voter_ids().collect(),
+            },
             Payload::Normal(command) => Content::Command(command),
             Payload::Update(update) => Content::Update(update),
         };

@@ -1,6 +1,7 @@
-//! Single-node tests of the log: openraft's storage suite, power cuts, corruption, replay and published status.
+//! Single-node tests of the log: openraft's storage suite, encodings, power cuts, corruption, replay and status.
 
 mod damage;
+mod encodings;
 mod follow;
 mod power_cut;
 mod reader;

@@ -7,6 +7,10 @@ use openraft::SnapshotPolicy;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// openraft's leader lease, in milliseconds. A leader refuses writes unless a quorum has acknowledged a message that is
+/// younger, so it must exceed any round trip. Votes are subject to [`Timing::lease_ms`] instead.
+const WRITE_LEASE_MS: u64 = 3_600_000;
+
 /// The log's timeouts and retention limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
@@ -73,18 +77,18 @@ impl Timing {
         let config = openraft::Config {
             cluster_name: "coel".into(),
             heartbeat_interval: self.heartbeat_ms,
-            // Elections are triggered by `voting::election` instead. openraft's minimum timeout is then unused, and its
-            // maximum timeout acts as the leader lease.
+            // `raft::heartbeats` triggers the heartbeats, and `voting::elections` the elections, also after a restart.
+            enable_tick: false,
             enable_elect: false,
-            election_timeout_min: self.lease_ms() - 1,
-            election_timeout_max: self.lease_ms(),
-            install_snapshot_timeout: self.snapshot_chunk_ms,
+            enable_leader_restore: Some(false),
+            election_timeout_min: WRITE_LEASE_MS - 1,
+            election_timeout_max: WRITE_LEASE_MS,
+            // A member that has lost its log, or whose disk was put back, is sent what it lacks.
+            allow_log_reversion: Some(true),
+            // In a burst of writes, each append is replicated before the next one waits for the disk.
+            broadcast_submitted_on_append: Some(true),
             max_payload_entries: 64,
-            // A member further behind gets the snapshot. The threshold must exceed the entries kept, or a snapshot
-            // would not help.
-            replication_lag_threshold: self.snapshot_after + self.entries_kept,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after),
-            snapshot_max_chunk_size: 1 << 20,
             max_in_snapshot_log_to_keep: self.entries_kept,
             ..openraft::Config::default()
         };

@@ -58,8 +58,8 @@ type SharedSleep = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
 static SHARED_TIMER: OnceLock<fn(Duration) -> SharedSleep> = OnceLock::new();
 
 /// Makes this process's logs schedule their periodic work on a coarse timer that is shared with other tasks. The timer
-/// must fire once per openraft tick, which is 1.5 heartbeat intervals. `sleep` must return at the timer's last firing
-/// within the given duration, or at the next firing if none falls within it.
+/// must fire once per round of the leader's heartbeats, which is 1.5 heartbeat intervals. `sleep` must return at
+/// the timer's last firing within the given duration, or at the next firing if none falls within it.
 pub fn share_timer(sleep: fn(Duration) -> SharedSleep) {
     SHARED_TIMER.get_or_init(|| sleep);
 }

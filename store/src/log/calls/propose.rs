@@ -14,7 +14,7 @@ use crate::log::raft::types::{EntryOutcome, Operation, Proposal};
 use crate::log::timing::transfer_time;
 use crate::runtime::{self, timeout, timeout_at};
 use crate::state::labels::NodeLabels;
-use openraft::error::RaftError;
+use openraft::errors::RaftError;
 use rand::seq::IteratorRandom;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -239,8 +239,7 @@ async fn write_here(local: &LocalMember, operation: &Operation, until: Instant, 
         biased;
         written = timeout_at(until, local.raft.client_write(proposal)) => written,
         full = local.until_disk_full() => return Attempt::Persistent(ProposeError::Full(full)),
-        // A deposed leader never gets a result for an entry that its successor's snapshot has replaced, so stop
-        // waiting.
+        // A deposed leader gets no result until its successor's log reaches this entry, so stop waiting.
         () = until_replaced(local, local.identity.node) => return Attempt::Elsewhere(None),
     };
     match written {

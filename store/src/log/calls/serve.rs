@@ -9,18 +9,21 @@ use super::admission::admits;
 use super::propose::accept;
 use crate::ids::{NodeId, Peer};
 use crate::log::local::LocalMember;
+use crate::log::raft::chunks::Chunk;
 use crate::log::raft::network::call;
-use crate::log::raft::rpc::{Chunk, Envelope, RpcRefusal, RpcReply, RpcRequest, check_append, check_vote};
+use crate::log::raft::rpc::{
+    AppendReply, Candidacy, Envelope, RpcRefusal, RpcReply, RpcRequest, check_append, check_vote,
+};
 use crate::log::raft::state_machine::SNAPSHOT_BYTES_MAX;
 use crate::log::raft::types::{Operation, TypeConfig};
 use crate::log::rollback::standing::Memory;
-use crate::log::voting::elections::credited;
+use crate::log::voting::elections::{self, credited};
 use crate::log::voting::{attendance, handover};
 use crate::runtime::{self, timeout};
 use crate::state::Applied;
 use coel_os::sync::lock;
-use openraft::error::{InstallSnapshotError, RaftError};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, VoteRequest};
+use openraft::LogIdOptionExt;
+use openraft::raft::{AppendEntriesRequest, AppendError, SnapshotResponse};
 use std::time::Duration;
 
 /// Timeout for asking the leader whether its snapshot extends this node's log.
@@ -87,9 +90,11 @@ fn check_claimed_vote(local: &LocalMember, from: &Peer, request: &RpcRequest) ->
 fn check_payload(request: &RpcRequest) -> Result<(), RpcRefusal> {
     match request {
         RpcRequest::Append(request) => check_append(request),
-        // Bound the offset: openraft seeks to it before writing, which allocates that much memory.
         RpcRequest::Snapshot(chunk) if chunk.end() > SNAPSHOT_BYTES_MAX as u64 => {
             Err(RpcRefusal::Nonsense(format!("a snapshot beyond {SNAPSHOT_BYTES_MAX} bytes")))
+        }
+        RpcRequest::Snapshot(chunk) if chunk.covers().is_some_and(|last| last.leader_id > chunk.vote().leader_id) => {
+            Err(RpcRefusal::Nonsense("a snapshot from a later term than its sender's".into()))
         }
         _ => Ok(()),
     }
@@ -137,10 +142,10 @@ async fn answer(local: &LocalMember, from: &Peer, request: RpcRequest) -> RpcRep
     }
 }
 
-async fn vote(local: &LocalMember, mut request: VoteRequest<NodeId>) -> RpcReply {
+async fn vote(local: &LocalMember, mut request: Candidacy) -> RpcReply {
     request.last_log_id = credited(local, request.last_log_id).await;
     let started = runtime::now();
-    match local.raft.vote(request).await {
+    match elections::vote(local, request).await {
         Ok(response) => {
             if response.vote_granted {
                 local.elections.voted(local, runtime::now() - started);
@@ -159,15 +164,14 @@ async fn append(local: &LocalMember, request: AppendEntriesRequest<TypeConfig>) 
         lock(&local.links).heard(request.vote.leader_id.node_id, runtime::now());
         local.elections.leader_heard(local);
     }
-    match local.raft.append_entries(request).await {
-        Ok(response) => {
-            if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                local.elections.leader_heard(local);
-            }
-            RpcReply::Append(response)
-        }
-        Err(error) => RpcReply::Failed(error.to_string()),
-    }
+    let reply = match local.raft.append_entries(request).await {
+        Ok(Ok(_)) => AppendReply::Success,
+        Ok(Err(AppendError::Conflict { .. })) => AppendReply::Conflict,
+        Ok(Err(AppendError::HigherVote(ours))) => return RpcReply::Append(AppendReply::HigherVote(ours)),
+        Err(error) => return RpcReply::Failed(error.to_string()),
+    };
+    local.elections.leader_heard(local);
+    RpcReply::Append(reply)
 }
 
 /// This node's record of `node`, for the rollback detection of the member `from`.
@@ -213,20 +217,32 @@ async fn extends_applied_log(local: &LocalMember, from: &Peer, chunk: &Chunk) ->
     }
 }
 
+/// Collects a leader's chunk, and installs the snapshot once it is complete. A stale leader gets the higher vote back.
 async fn install(local: &LocalMember, chunk: Chunk) -> RpcReply {
-    let request = InstallSnapshotRequest::from(chunk);
-    let vote = request.vote;
-    match local.raft.install_snapshot(request).await {
-        Ok(response) => {
-            // A stale leader gets a higher vote in the response.
-            if response.vote == vote {
-                local.elections.leader_heard(local);
-            }
-            RpcReply::Snapshot(response)
-        }
-        Err(RaftError::APIError(InstallSnapshotError::SnapshotMismatch(mismatch))) => {
-            RpcReply::SnapshotRestart { expect: mismatch.expect, got: mismatch.got }
-        }
-        Err(error) => RpcReply::Failed(error.to_string()),
+    let vote = *chunk.vote();
+    let position = local.raft.with_raft_state(|state| (*state.vote_ref(), state.local_committed().copied()));
+    let (ours, committed) = match position.await {
+        Ok(position) => position,
+        Err(error) => return RpcReply::Failed(error.to_string()),
+    };
+    if ours > vote {
+        return RpcReply::Snapshot(SnapshotResponse::new(ours));
     }
+    // A later entry has a higher index, unless the logs have diverged.
+    if chunk.covers() > committed && chunk.covers().index() <= committed.index() {
+        return diverged_reply();
+    }
+    let assembled = lock(&local.incoming_snapshot).add(chunk);
+    let response = match assembled {
+        Ok(None) => SnapshotResponse::new(ours),
+        Ok(Some(snapshot)) => match local.raft.install_full_snapshot(vote, snapshot).await {
+            Ok(response) => response,
+            Err(error) => return RpcReply::Failed(error.to_string()),
+        },
+        Err(gap) => return RpcReply::SnapshotRestart(gap),
+    };
+    if response.vote == vote {
+        local.elections.leader_heard(local);
+    }
+    RpcReply::Snapshot(response)
 }

@@ -12,13 +12,12 @@ use crate::ids::{MeshId, NodeId, Peer};
 use crate::log::error::LogError;
 use crate::log::raft::sled_log::{Identity, SledLog, StoreError};
 use crate::log::raft::state_machine::{apply_entry, replace, snapshot, snapshot_bytes};
-use crate::log::raft::types::{LogId, Membership, RaftNode, SnapshotMeta, StoredMembership, Vote};
+use crate::log::raft::types::{LogId, Membership, RaftNode, SnapshotMeta, StoredMembership, Vote, entry_id};
 use crate::log::rollback::history::History;
 use crate::state::mesh::MeshState;
 use coel_os::access::create_private_folder;
 use coel_os::durable;
-use openraft::CommittedLeaderId;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -76,7 +75,7 @@ impl Survivor {
         let Self { identity, state: mut next, term, last } = self;
         next.recover(identity.node, peer, mesh);
         // The recovery counts as one more entry, in a new term. The new log is a snapshot that ends at that entry.
-        let at = LogId::new(CommittedLeaderId::new(term + 1, identity.node), last.index + 1);
+        let at = entry_id(term + 1, identity.node, last.index + 1);
         next.applied = next.applied.then(at.index, &mesh.0, &[]);
         let identity = Identity { mesh, ..identity };
         let mut batch = WriteBatch::default();
@@ -144,14 +143,9 @@ impl Recovery {
 
 /// Metadata of a snapshot that ends at `at`, with every member as a voter.
 fn snapshot_meta(at: LogId, state: &MeshState) -> SnapshotMeta {
-    let voters: BTreeSet<NodeId> = state.members.keys().copied().collect();
     let nodes = state.members.iter().map(|(node, member)| (*node, RaftNode { peer: member.peer.clone() }));
-    let membership = Membership::new(vec![voters], nodes.collect::<BTreeMap<_, _>>());
-    SnapshotMeta {
-        last_log_id: Some(at),
-        last_membership: StoredMembership::new(Some(at), membership),
-        snapshot_id: at.to_string(),
-    }
+    let membership = Membership::from(nodes.collect::<BTreeMap<_, _>>());
+    SnapshotMeta { last_log_id: Some(at), last_membership: StoredMembership::new(Some(at), membership) }
 }
 
 /// Backs up the log of `mesh` in the data folder `dir`. The copy gets its final name only once it is complete and

@@ -1,61 +1,19 @@
 //! Adapts [`crate::runtime`] to openraft's `AsyncRuntime`.
-//!
-//! openraft cancels an append after one heartbeat interval and a vote after the minimum election timeout, and neither
-//! limit can be configured separately. A call wrapped in [`without_timeout`] is exempt; all other timeouts apply as
-//! usual.
 
-use crate::runtime::{self, Elapsed, JoinError, JoinHandle, Sleep};
-use futures::FutureExt;
-use openraft::TokioRuntime;
-use openraft::async_runtime::AsyncRuntime;
-use std::cell::Cell;
-use std::future::{Future, poll_fn};
+use super::watch::LogWatch;
+use crate::runtime::{self, Elapsed, JoinError, JoinHandle, Sleep, Timeout};
+use openraft::rt::{AsyncRuntime, OptionalSend};
+use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot, TokioRuntime};
+use rand::rngs::ThreadRng;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
-use std::pin::{Pin, pin};
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 /// Sleeps of at least this length use the coarse timer. They are openraft's backoffs for an unreachable member, which
 /// may be offline for days.
 const BACKOFF_MIN: Duration = Duration::from_millis(400);
 
-thread_local! {
-    /// Set during a poll by [`without_timeout`], and read by the enclosing [`Timeout`] before that poll returns.
-    static EXEMPT: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Runs `call`, which must have its own deadline, to completion even if openraft's timeout around it expires.
-pub(super) async fn without_timeout<F: Future>(call: F) -> F::Output {
-    let mut call = pin!(call);
-    poll_fn(|context| {
-        let polled = call.as_mut().poll(context);
-        EXEMPT.set(polled.is_pending());
-        polled
-    })
-    .await
-}
-
-/// A timeout that does not expire while its future is inside [`without_timeout`].
-pub struct Timeout<F> {
-    future: Pin<Box<F>>,
-    sleep: Sleep,
-}
-
-impl<F: Future> Future for Timeout<F> {
-    type Output = Result<F::Output, Elapsed>;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        EXEMPT.set(false);
-        match self.future.poll_unpin(context) {
-            Poll::Ready(output) => Poll::Ready(Ok(output)),
-            Poll::Pending if EXEMPT.take() => Poll::Pending,
-            Poll::Pending => self.sleep.poll_unpin(context).map(|()| Err(Elapsed)),
-        }
-    }
-}
-
 /// The runtime of the log's tasks.
-#[derive(Debug, Default, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct LogRuntime;
 
 /// An instant on the clock of [`runtime::now`].
@@ -65,6 +23,14 @@ pub struct Instant(std::time::Instant);
 impl openraft::Instant for Instant {
     fn now() -> Self {
         Self(runtime::now())
+    }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_sub(duration).map(Self)
     }
 }
 
@@ -106,21 +72,30 @@ impl Sub for Instant {
 
 impl AsyncRuntime for LogRuntime {
     type JoinError = JoinError;
-    type JoinHandle<T: Send + 'static> = JoinHandle<T>;
+    type JoinHandle<T: OptionalSend + 'static> = JoinHandle<T>;
     type Sleep = Sleep;
     type Instant = Instant;
     type TimeoutError = Elapsed;
-    type Timeout<R, F: Future<Output = R> + Send> = Timeout<F>;
-    // Does not affect determinism: elections are triggered explicitly, and openraft's timeout range has one value.
-    type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
-    type OneshotSender<T: Send> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
-    type OneshotReceiver<T: Send> = <TokioRuntime as AsyncRuntime>::OneshotReceiver<T>;
-    type OneshotReceiverError = <TokioRuntime as AsyncRuntime>::OneshotReceiverError;
+    type Timeout<R, F: Future<Output = R> + OptionalSend> = Timeout<F>;
+    // Does not affect determinism: openraft draws only its election timeout, whose range has one value.
+    type ThreadLocalRng = ThreadRng;
+    type Mpsc = TokioMpsc;
+    type Watch = LogWatch;
+    type Oneshot = TokioOneshot;
+    type Mutex<T: OptionalSend + 'static> = TokioMutex<T>;
+
+    fn new(_threads: usize) -> Self {
+        Self
+    }
+
+    fn block_on<F: Future<Output = T>, T>(&mut self, future: F) -> T {
+        TokioRuntime::run(future)
+    }
 
     fn spawn<F>(future: F) -> JoinHandle<F::Output>
     where
-        F: Future + Send + 'static,
-        F::Output: Send + 'static,
+        F: Future + OptionalSend + 'static,
+        F::Output: OptionalSend + 'static,
     {
         runtime::spawn(future)
     }
@@ -131,42 +106,22 @@ impl AsyncRuntime for LogRuntime {
     }
 
     fn sleep_until(deadline: Instant) -> Sleep {
-        // Only openraft's tick calls this.
-        runtime::sleep_near(deadline.0)
+        runtime::sleep_until(deadline.0)
     }
 
-    fn timeout<R, F: Future<Output = R> + Send>(duration: Duration, future: F) -> Timeout<F> {
-        Self::timeout_at(Instant(runtime::now() + duration), future)
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Timeout<F> {
+        runtime::timeout(duration, future)
     }
 
-    fn timeout_at<R, F: Future<Output = R> + Send>(deadline: Instant, future: F) -> Timeout<F> {
-        Timeout { future: Box::pin(future), sleep: runtime::sleep_until(deadline.0) }
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Instant, future: F) -> Timeout<F> {
+        runtime::timeout_at(deadline.0, future)
     }
 
     fn is_panic(error: &JoinError) -> bool {
         error.is_panic()
     }
 
-    fn thread_rng() -> Self::ThreadLocalRng {
-        TokioRuntime::thread_rng()
-    }
-
-    fn oneshot<T: Send>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {
-        TokioRuntime::oneshot()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::runtime::simulation::Simulation;
-
-    #[test]
-    fn only_calls_wrapped_in_without_timeout_outlive_the_timeout() {
-        Simulation::new(1).run(async {
-            let (limit, call) = (Duration::from_millis(250), || LogRuntime::sleep(Duration::from_secs(1)));
-            assert_eq!(LogRuntime::timeout(limit, without_timeout(call())).await, Ok(()));
-            assert_eq!(LogRuntime::timeout(limit, call()).await, Err(Elapsed));
-        });
+    fn thread_rng() -> ThreadRng {
+        rand::rng()
     }
 }

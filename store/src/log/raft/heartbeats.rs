@@ -1,7 +1,7 @@
-//! Extra heartbeats from the leader, for the times when openraft sends none: while it awaits a member's reply, and
-//! while it waits for its own disk.
+//! The leader's heartbeats: [`pace`] triggers openraft's, and [`Heartbeats`] sends extra ones while openraft awaits the
+//! reply to its last one or waits for its own disk.
 //!
-//! Each heartbeat is an AppendEntries with no previous entry, no entries and no commit index, so it cannot change a
+//! An extra heartbeat is an AppendEntries with no previous entry, no entries and no commit index, so it cannot change a
 //! log.
 //!
 //! Invariant: a heartbeat is sent only after openraft's main loop has run or a write has completed. A leader whose
@@ -9,17 +9,35 @@
 
 use super::links::Links;
 use super::network::{Transport, call};
-use super::rpc::{RpcReply, RpcRequest};
+use super::rpc::{AppendReply, RpcReply, RpcRequest};
 use super::types::{Metrics, Vote};
 use crate::ids::{MeshId, NodeId, Peer};
+use crate::log::local::LocalMember;
 use crate::log::rollback::standing::Durable;
 use crate::log::timing::Timing;
 use crate::runtime::{self, timeout, timeout_near};
 use coel_os::sync::lock;
 use openraft::ServerState;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
-use std::sync::{Arc, Mutex};
+use openraft::raft::AppendEntriesRequest;
+use std::sync::{Arc, Mutex, Weak};
 use tokio::sync::watch;
+
+/// Triggers openraft's heartbeats while this node leads, until the log stops. openraft's own timer needs exact
+/// deadlines, so it would wake an idle node between the firings of the [shared timer](runtime::share_timer).
+pub(in crate::log) async fn pace(member: Weak<LocalMember>) {
+    let Some(mut metrics) = member.upgrade().map(|local| local.raft.metrics()) else { return };
+    while metrics.wait_for(leads).await.is_ok() {
+        let Some(local) = member.upgrade() else { return };
+        // A leader whose disk is full falls silent, so that another node takes over.
+        let has_room = local.full_disk().is_none();
+        if has_room && local.raft.trigger().heartbeat().await.is_err() {
+            return;
+        }
+        let next = runtime::now() + local.timing.heartbeat() * 3 / 2;
+        drop(local);
+        runtime::sleep_near(next).await;
+    }
+}
 
 /// Sends the extra heartbeats of one node.
 pub(in crate::log) struct Heartbeats {
@@ -68,7 +86,7 @@ impl Heartbeats {
             let request = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
             let sent = runtime::now();
             let reply = timeout(useful_for, call(&*transport, mesh, to, peer, RpcRequest::Append(request))).await;
-            if matches!(reply, Ok(Ok(RpcReply::Append(AppendEntriesResponse::Success)))) {
+            if matches!(reply, Ok(Ok(RpcReply::Append(AppendReply::Success)))) {
                 lock(&links).acknowledged(to, vote, sent, runtime::now());
             }
         });

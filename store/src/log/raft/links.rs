@@ -23,6 +23,8 @@ const DOUBLINGS_MAX: u32 = 4;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::log) enum Kind {
     Append,
+    /// One of openraft's heartbeats, which it sends alongside the appends.
+    Heartbeat,
     Snapshot,
     Vote,
 }
@@ -63,11 +65,13 @@ struct Ack {
 struct Link {
     /// The number of calls that have not ended.
     outstanding: usize,
+    /// The number of those that are heartbeats.
+    outstanding_heartbeats: usize,
     /// The number of appends begun so far.
     appends: u64,
     /// How many times the allowed transfer time has been doubled.
     doublings: u32,
-    /// When the last call began.
+    /// When the last of openraft's heartbeats began.
     called: Option<Instant>,
     /// When the last extra heartbeat was sent.
     heartbeat: Option<Instant>,
@@ -99,13 +103,17 @@ impl Links {
         let link = self.links.entry(to).or_default();
         link.outstanding += 1;
         link.appends += u64::from(kind == Kind::Append);
-        link.called = Some(now);
+        if kind == Kind::Heartbeat {
+            link.outstanding_heartbeats += 1;
+            link.called = Some(now);
+        }
         Call { to, kind, bytes, sent: now, appends: link.appends }
     }
 
     pub fn end(&mut self, call: &Call, is_answered: bool) {
         let Some(link) = self.links.get_mut(&call.to) else { return };
         link.outstanding -= 1;
+        link.outstanding_heartbeats -= usize::from(call.kind == Kind::Heartbeat);
         if is_answered && call.bytes >= LARGE_BYTES {
             link.doublings = 0;
         }
@@ -125,12 +133,12 @@ impl Links {
         let transfer = transfer_time(call.bytes) * (1 << link.doublings);
         let timeout = match call.kind {
             Kind::Snapshot => Duration::from_millis(self.timing.snapshot_chunk_ms) + transfer,
-            Kind::Append | Kind::Vote => CALL_TIMEOUT + transfer,
+            Kind::Append | Kind::Heartbeat | Kind::Vote => CALL_TIMEOUT + transfer,
         };
         // A member handles appends in order. If it has acknowledged a much later heartbeat, this call or its reply was
         // lost. The three round trips allow for opening a stream and for a retransmission.
         let overtakes = |ack: Ack| ack.sent >= call.sent + transfer + self.timing.heartbeat() + 3 * ack.round_trip;
-        let why = if call.kind == Kind::Append && link.ack.is_some_and(overtakes) {
+        let why = if matches!(call.kind, Kind::Append | Kind::Heartbeat) && link.ack.is_some_and(overtakes) {
             Abandoned::Lost
         } else if now >= call.sent + timeout {
             Abandoned::TimedOut(timeout)
@@ -152,13 +160,13 @@ impl Links {
         }
     }
 
-    /// Whether to send `node` an extra heartbeat now. openraft sends none while it awaits the member's reply, or while
-    /// it waits for the disk (`is_writing`).
+    /// Whether to send `node` an extra heartbeat now. openraft sends none while it awaits the reply to its last one,
+    /// or while it waits for the disk (`is_writing`).
     pub fn takes_heartbeat(&mut self, node: NodeId, is_writing: bool, now: Instant) -> bool {
         let period = self.timing.heartbeat();
         let link = self.links.entry(node).or_default();
         let is_older = |at: Option<Instant>, age| at.is_none_or(|at| now >= at + age);
-        let is_raft_blocked = is_writing || link.outstanding > 0;
+        let is_raft_blocked = is_writing || link.outstanding_heartbeats > 0;
         let is_due = is_raft_blocked && is_older(link.called, period / 2) && is_older(link.heartbeat, period);
         if is_due {
             link.heartbeat = Some(now);
@@ -224,6 +232,7 @@ mod tests {
             (Kind::Append, 100, 1, Some(Abandoned::Lost)),
             (Kind::Append, 100, 600, None),
             (Kind::Append, 500_000, 1, None),
+            (Kind::Heartbeat, 40, 1, Some(Abandoned::Lost)),
             (Kind::Snapshot, 100, 1, None),
         ] {
             let (mut links, at) = setup();
@@ -236,10 +245,10 @@ mod tests {
     #[test]
     fn a_newer_append_or_a_shutdown_ends_a_call() {
         let (mut links, at) = setup();
-        let [old, snapshot, new] =
-            [Kind::Append, Kind::Snapshot, Kind::Append].map(|kind| links.begin(PEER, kind, 100, at(0)));
-        let found = [old, snapshot, new].map(|call| links.abandons(&call, at(1)));
-        assert_eq!(found, [Some(Abandoned::Superseded), None, None]);
+        let [old, snapshot, new, heartbeat] = [Kind::Append, Kind::Snapshot, Kind::Append, Kind::Heartbeat]
+            .map(|kind| links.begin(PEER, kind, 100, at(0)));
+        let found = [old, snapshot, new, heartbeat].map(|call| links.abandons(&call, at(1)));
+        assert_eq!(found, [Some(Abandoned::Superseded), None, None, None]);
         links.close();
         assert_eq!(links.abandons(&new, at(1)), Some(Abandoned::Closed));
     }
@@ -247,7 +256,8 @@ mod tests {
     #[test]
     fn extra_heartbeats_are_sent_only_while_openraft_is_waiting() {
         let (mut links, at) = setup();
-        let call = links.begin(PEER, Kind::Append, 100, at(0));
+        links.begin(PEER, Kind::Append, 100, at(0));
+        let call = links.begin(PEER, Kind::Heartbeat, 40, at(0));
         let due = [10, 375, 400, 750].map(|ms| links.takes_heartbeat(PEER, false, at(ms)));
         assert_eq!(due, [false, true, false, true]);
         links.end(&call, true);

@@ -3,28 +3,28 @@
 //! Wraps each request in an envelope and translates the reply. An unreachable member or an invalid reply makes openraft
 //! back off.
 //!
-//! A call lasts until its reply arrives or [`Links`] abandons it, regardless of openraft's timeouts. openraft therefore
-//! sees each reply as the result of the request that caused it.
+//! A call lasts until its reply arrives or [`Links`] abandons it. openraft's own time limits only make it log a
+//! warning.
 
-use super::async_runtime::without_timeout;
+use super::chunks::{Chunk, split};
 use super::links::{Call, Kind, Links};
-use super::rpc::{Envelope, RpcReply, RpcRequest, check_vote};
-use super::types::{RaftNode, TypeConfig, Vote};
+use super::rpc::{AppendReply, Candidacy, Envelope, RpcReply, RpcRequest, check_vote};
+use super::types::{RaftNode, Snapshot, TypeConfig, Vote};
 use crate::ids::{MeshId, NodeId, Peer};
 use crate::runtime;
 use coel_os::sync::lock;
 use futures::future::BoxFuture;
-use openraft::RaftNetworkFactory;
-use openraft::error::{
-    InstallSnapshotError, NetworkError, PayloadTooLarge, RPCError, RaftError, RemoteError, SnapshotMismatch,
-};
-use openraft::network::RPCOption;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
-    VoteResponse,
-};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError};
+use openraft::network::{Backoff, RPCOption};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+
+/// Delay before replication to an unreachable member is tried again.
+const BACKOFF: Duration = Duration::from_millis(500);
+/// Number of times that a lost chunk is resent before the whole snapshot is.
+const CHUNK_RETRIES: usize = 4;
 
 /// A member could not be called: there is no connection, or it broke before the whole reply arrived.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -69,6 +69,8 @@ pub(in crate::log) struct PeerClient {
     network: RaftNetwork,
     to: NodeId,
     peer: Peer,
+    /// The kind of its appends. openraft has a separate client for heartbeats.
+    append_kind: Kind,
 }
 
 /// Keeps a call registered with [`Links`] until it is dropped.
@@ -88,37 +90,31 @@ impl RaftNetworkFactory<TypeConfig> for RaftNetwork {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: NodeId, node: &RaftNode) -> PeerClient {
-        PeerClient { network: self.clone(), to: target, peer: node.peer.clone() }
+        PeerClient { network: self.clone(), to: target, peer: node.peer.clone(), append_kind: Kind::Append }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &RaftNode) -> PeerClient {
+        PeerClient { append_kind: Kind::Heartbeat, ..self.new_client(target, node).await }
     }
 }
 
-/// Rejects a reply whose term is implausibly far ahead of ours.
-fn check_term(theirs: &Vote, ours: &Vote) -> Result<(), Unreachable> {
-    check_vote(theirs, ours.leader_id.term).map_err(|error| Unreachable(error.to_string()))
-}
+type Failure = RPCError<TypeConfig>;
 
-type Failure<E = openraft::error::Infallible> = RPCError<NodeId, RaftNode, RaftError<NodeId, E>>;
-
-#[allow(clippy::result_large_err, reason = "openraft defines the error")]
 impl PeerClient {
-    async fn call<E: std::error::Error>(&self, kind: Kind, request: RpcRequest) -> Result<RpcReply, Failure<E>> {
-        let envelope = Envelope { mesh: self.network.mesh, to: self.to, request };
+    async fn call(&self, kind: Kind, request: RpcRequest) -> Result<RpcReply, Failure> {
+        let RaftNetwork { transport, mesh, links, check_period } = &self.network;
+        let envelope = Envelope { mesh: *mesh, to: self.to, request };
         let bytes = envelope.encode().map_err(|error| self.back_off(Unreachable(error.to_string())))?;
-        self.send(kind, bytes).await
-    }
-
-    async fn send<E: std::error::Error>(&self, kind: Kind, bytes: Vec<u8>) -> Result<RpcReply, Failure<E>> {
-        let RaftNetwork { transport, links, check_period, .. } = &self.network;
         let call = lock(links).begin(self.to, kind, bytes.len(), runtime::now());
         let mut outstanding = Outstanding { links, call, is_answered: false };
         let mut pending = transport.call(self.peer.clone(), self.to, bytes);
         let reply = loop {
-            if let Ok(reply) = without_timeout(runtime::timeout(*check_period, &mut pending)).await {
+            if let Ok(reply) = runtime::timeout(*check_period, &mut pending).await {
                 break reply.map_err(|error| self.back_off(error))?;
             }
             if let Some(why) = lock(links).abandons(&call, runtime::now()) {
                 tracing::debug!(node = %self.to, ?kind, %why, "abandoned a call");
-                // openraft retries a network error without backoff.
+                // openraft retries the first few network errors without backoff.
                 return Err(RPCError::Network(NetworkError::new(&why)));
             }
         };
@@ -128,13 +124,45 @@ impl PeerClient {
             .map_err(|error| self.back_off(Unreachable(format!("reply of node {}: {error}", self.to))))
     }
 
-    /// Logs `error`, and wraps it in the failure that makes openraft wait before its next call.
-    fn back_off<E: std::error::Error>(&self, error: Unreachable) -> Failure<E> {
-        tracing::debug!(node = %self.to, %error, "cannot call a member");
-        RPCError::Unreachable(openraft::error::Unreachable::new(&error))
+    /// Sends all chunks of a snapshot, unless the member replies with a higher vote.
+    async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> Result<SnapshotResponse<TypeConfig>, Failure> {
+        let mut theirs = vote;
+        for chunk in split(vote, snapshot) {
+            theirs = match self.send_chunk(chunk).await? {
+                RpcReply::Snapshot(response) => response.vote,
+                RpcReply::SnapshotRestart(gap) => return Err(RPCError::Network(NetworkError::new(&gap))),
+                other => return Err(self.unexpected(other)),
+            };
+            self.check_term(&theirs, &vote)?;
+            if theirs > vote {
+                break;
+            }
+        }
+        Ok(SnapshotResponse::new(theirs))
     }
 
-    fn unexpected<E: std::error::Error>(&self, reply: RpcReply) -> Failure<E> {
+    async fn send_chunk(&self, chunk: Chunk) -> Result<RpcReply, Failure> {
+        for _ in 0..CHUNK_RETRIES {
+            match self.call(Kind::Snapshot, RpcRequest::Snapshot(chunk.clone())).await {
+                Err(RPCError::Network(_)) => {}
+                ended => return ended,
+            }
+        }
+        self.call(Kind::Snapshot, RpcRequest::Snapshot(chunk)).await
+    }
+
+    /// Rejects a reply whose term is implausibly far ahead of ours.
+    fn check_term(&self, theirs: &Vote, ours: &Vote) -> Result<(), Failure> {
+        check_vote(theirs, ours.leader_id.term).map_err(|error| self.back_off(Unreachable(error.to_string())))
+    }
+
+    /// Logs `error`, and wraps it in the failure that makes openraft wait before its next call.
+    fn back_off(&self, error: Unreachable) -> Failure {
+        tracing::debug!(node = %self.to, %error, "cannot call a member");
+        RPCError::Unreachable(openraft::errors::Unreachable::new(&error))
+    }
+
+    fn unexpected(&self, reply: RpcReply) -> Failure {
         self.back_off(Unreachable(match reply {
             RpcReply::Refused(refusal) => format!("node {} refused: {refusal}", self.to),
             RpcReply::Failed(why) => format!("node {} failed: {why}", self.to),
@@ -143,63 +171,64 @@ impl PeerClient {
     }
 }
 
-impl openraft::RaftNetwork<TypeConfig> for PeerClient {
+impl RaftNetworkV2<TypeConfig> for PeerClient {
+    type SnapshotData = Vec<u8>;
+
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         _option: RPCOption,
-    ) -> Result<AppendEntriesResponse<NodeId>, Failure> {
-        let vote = rpc.vote;
-        let entries = rpc.entries.len() as u64;
-        let envelope = Envelope { mesh: self.network.mesh, to: self.to, request: RpcRequest::Append(rpc) };
-        let bytes = match envelope.encode() {
-            Ok(bytes) => bytes,
-            // The request is too large, so ask openraft to send half as many entries.
-            Err(_) if entries > 1 => return Err(PayloadTooLarge::new_entries_hint(entries / 2).into()),
-            Err(error) => return Err(RPCError::Network(NetworkError::new(&error))),
-        };
+    ) -> Result<AppendResult<TypeConfig>, Failure> {
+        let (vote, previous, last) = (rpc.vote, rpc.prev_log_id, rpc.last_log_id());
+        let is_heartbeat = rpc.entries.is_empty();
         let sent = runtime::now();
-        match self.send(Kind::Append, bytes).await? {
-            RpcReply::Append(response) => {
-                if let AppendEntriesResponse::HigherVote(theirs) = &response {
-                    check_term(theirs, &vote).map_err(|error| self.back_off(error))?;
-                } else if entries == 0 {
-                    // An append without entries is a heartbeat.
-                    lock(&self.network.links).acknowledged(self.to, vote, sent, runtime::now());
-                }
-                Ok(response)
+        let result = match (self.call(self.append_kind, RpcRequest::Append(rpc)).await?, previous) {
+            (RpcReply::Append(AppendReply::Success), _) => Ok(last),
+            (RpcReply::Append(AppendReply::Conflict), Some(log_id)) => {
+                Err(AppendError::Conflict { log_id, hint: None })
             }
-            other => Err(self.unexpected(other)),
+            (RpcReply::Append(AppendReply::HigherVote(theirs)), _) => {
+                self.check_term(&theirs, &vote)?;
+                return Ok(Err(AppendError::HigherVote(theirs)));
+            }
+            (other, _) => return Err(self.unexpected(other)),
+        };
+        if is_heartbeat {
+            lock(&self.network.links).acknowledged(self.to, vote, sent, runtime::now());
         }
+        Ok(result)
     }
 
-    async fn install_snapshot(
+    async fn full_snapshot(
         &mut self,
-        rpc: InstallSnapshotRequest<TypeConfig>,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
-    ) -> Result<InstallSnapshotResponse<NodeId>, Failure<InstallSnapshotError>> {
-        let vote = rpc.vote;
-        match self.call(Kind::Snapshot, RpcRequest::Snapshot(rpc.into())).await? {
-            RpcReply::Snapshot(response) => {
-                check_term(&response.vote, &vote).map_err(|error| self.back_off(error))?;
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        tokio::select! {
+            biased;
+            closed = cancel => Err(StreamingError::Closed(closed)),
+            sent = self.send_snapshot(vote, snapshot) => sent.map_err(StreamingError::from),
+        }
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<TypeConfig>,
+        _option: RPCOption,
+    ) -> Result<VoteResponse<TypeConfig>, Failure> {
+        let candidacy = Candidacy { vote: rpc.vote, last_log_id: rpc.last_log_id };
+        match self.call(Kind::Vote, RpcRequest::Vote(candidacy)).await? {
+            RpcReply::Vote(response) => {
+                self.check_term(&response.vote, &candidacy.vote)?;
                 Ok(response)
-            }
-            RpcReply::SnapshotRestart { expect, got } => {
-                let mismatch = InstallSnapshotError::SnapshotMismatch(SnapshotMismatch { expect, got });
-                Err(RPCError::RemoteError(RemoteError::new(self.to, RaftError::APIError(mismatch))))
             }
             other => Err(self.unexpected(other)),
         }
     }
 
-    async fn vote(&mut self, rpc: VoteRequest<NodeId>, _option: RPCOption) -> Result<VoteResponse<NodeId>, Failure> {
-        let vote = rpc.vote;
-        match self.call(Kind::Vote, RpcRequest::Vote(rpc)).await? {
-            RpcReply::Vote(response) => {
-                check_term(&response.vote, &vote).map_err(|error| self.back_off(error))?;
-                Ok(response)
-            }
-            other => Err(self.unexpected(other)),
-        }
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(BACKOFF)))
     }
 }

@@ -6,7 +6,8 @@
 //!
 //! Invariant: decoding never panics. The length is checked first, and every fault is a typed error.
 
-use super::types::TypeConfig;
+use super::chunks::{Chunk, Gap};
+use super::types::{LogId, TypeConfig, Vote};
 use crate::cbor::{self, CborError};
 use crate::ids::{MeshId, NodeId, Peer};
 use crate::log::rollback::history::Comparison;
@@ -14,11 +15,7 @@ use crate::log::rollback::standing::Memory;
 use crate::state::Applied;
 use crate::state::command::{Command, Outcome};
 use crate::state::extensions::{Update, UpdateRefusal};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, InstallSnapshotRequest, InstallSnapshotResponse, VoteRequest,
-    VoteResponse,
-};
-use openraft::{LogId, SnapshotMeta, SnapshotSegmentId, Vote};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteResponse};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -45,7 +42,7 @@ pub(crate) struct Envelope {
 /// A request between members. Variant names are part of the wire format.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RpcRequest {
-    Vote(VoteRequest<NodeId>),
+    Vote(Candidacy),
     #[serde(rename = "A")]
     Append(#[serde(with = "append")] AppendEntriesRequest<TypeConfig>),
     Snapshot(Chunk),
@@ -62,7 +59,7 @@ pub(crate) enum RpcRequest {
     },
     /// Asks whether the receiver would vote for the sender, whose log ends at `last`.
     PreVote {
-        last: Option<LogId<NodeId>>,
+        last: Option<LogId>,
     },
     /// Asks for the progress that the receiver has recorded for this node id, to detect a rollback.
     Recall(NodeId),
@@ -74,6 +71,23 @@ pub(crate) enum RpcRequest {
     RollCall,
     /// To the leader: the sender is shutting down. Move the votes if the quorum depends on it.
     Release,
+}
+
+/// A candidate's request for a vote.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Candidacy {
+    pub vote: Vote,
+    pub last_log_id: Option<LogId>,
+}
+
+/// A member's reply to an append. It names no entry, because the sender knows which ones it sent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AppendReply {
+    /// All entries are durable.
+    Success,
+    /// The member's log lacks the previous entry.
+    Conflict,
+    HigherVote(Vote),
 }
 
 /// A member's status in a roll call.
@@ -99,7 +113,7 @@ impl RollReply {
 /// most of an idle mesh's traffic.
 mod append {
     use super::{AppendEntriesRequest, LogId, NodeId, TypeConfig, Vote};
-    use openraft::CommittedLeaderId;
+    use crate::log::raft::types::entry_id;
     use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
     use serde::de::{MapAccess, SeqAccess, Visitor};
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -118,12 +132,12 @@ mod append {
         #[serde(default, skip_serializing_if = "Option::is_none")] Option<[Option<PackedLogId>; 1]>,
     );
 
-    fn pack(id: LogId<NodeId>) -> PackedLogId {
+    fn pack(id: LogId) -> PackedLogId {
         (id.leader_id.term, id.leader_id.node_id, id.index)
     }
 
-    fn unpack((term, leader, index): PackedLogId) -> LogId<NodeId> {
-        LogId::new(CommittedLeaderId::new(term, leader), index)
+    fn unpack((term, leader, index): PackedLogId) -> LogId {
+        entry_id(term, leader, index)
     }
 
     pub fn serialize<S: Serializer>(
@@ -168,64 +182,13 @@ mod append {
     }
 }
 
-/// A piece of a snapshot: openraft's request with its data as a byte string.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Chunk {
-    vote: Vote<NodeId>,
-    meta: SnapshotMeta<NodeId, super::types::RaftNode>,
-    pub offset: u64,
-    #[serde(with = "serde_bytes")]
-    data: Vec<u8>,
-    done: bool,
-}
-
-impl Chunk {
-    /// The vote of the leader that sends it.
-    pub fn vote(&self) -> &Vote<NodeId> {
-        &self.vote
-    }
-
-    /// The last entry that the snapshot covers.
-    pub fn covers(&self) -> Option<LogId<NodeId>> {
-        self.meta.last_log_id
-    }
-
-    /// Whether it is the last piece.
-    pub fn is_last(&self) -> bool {
-        self.done
-    }
-
-    /// The offset after this piece, in bytes.
-    pub fn end(&self) -> u64 {
-        self.offset.saturating_add(self.data.len() as u64)
-    }
-}
-
-impl From<InstallSnapshotRequest<TypeConfig>> for Chunk {
-    fn from(request: InstallSnapshotRequest<TypeConfig>) -> Self {
-        let InstallSnapshotRequest { vote, meta, offset, data, done } = request;
-        Self { vote, meta, offset, data, done }
-    }
-}
-
-impl From<Chunk> for InstallSnapshotRequest<TypeConfig> {
-    fn from(chunk: Chunk) -> Self {
-        let Chunk { vote, meta, offset, data, done } = chunk;
-        Self { vote, meta, offset, data, done }
-    }
-}
-
 /// A reply between members. Variant names are part of the wire format.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RpcReply {
-    Vote(VoteResponse<NodeId>),
-    Append(AppendEntriesResponse<NodeId>),
-    Snapshot(InstallSnapshotResponse<NodeId>),
-    /// The chunk does not follow the last one received. The sender must restart the snapshot.
-    SnapshotRestart {
-        expect: SnapshotSegmentId,
-        got: SnapshotSegmentId,
-    },
+    Vote(VoteResponse<TypeConfig>),
+    Append(AppendReply),
+    Snapshot(SnapshotResponse<TypeConfig>),
+    SnapshotRestart(Gap),
     /// Whether the node would grant its vote.
     PreVote(bool),
     /// The recorded progress of the requested node.
@@ -327,7 +290,7 @@ impl RpcReply {
 /// Rejects entries that are not contiguous with each other and with `prev_log_id`. openraft assumes both, so a peer
 /// must not be able to violate them.
 pub(crate) fn check_append(request: &AppendEntriesRequest<TypeConfig>) -> Result<(), RpcRefusal> {
-    let mut before: Option<LogId<NodeId>> = request.prev_log_id;
+    let mut before: Option<LogId> = request.prev_log_id;
     for entry in &request.entries {
         let next = before.map_or(0, |before| before.index.saturating_add(1));
         let in_order = before.is_none_or(|before| entry.log_id.leader_id >= before.leader_id);
@@ -347,7 +310,7 @@ pub(crate) fn check_append(request: &AppendEntriesRequest<TypeConfig>) -> Result
 const TERMS_AHEAD_MAX: u64 = 1 << 48;
 
 /// Rejects a term that is implausibly far beyond `known`. Exhausting the terms would prevent any further election.
-pub(crate) fn check_vote(vote: &Vote<NodeId>, known: u64) -> Result<(), RpcRefusal> {
+pub(crate) fn check_vote(vote: &Vote, known: u64) -> Result<(), RpcRefusal> {
     let term = vote.leader_id.term;
     if term > known.saturating_add(TERMS_AHEAD_MAX) {
         return Err(RpcRefusal::Nonsense(format!("term {term} cannot follow term {known}")));
@@ -360,13 +323,13 @@ mod tests {
     use std::assert_matches;
 
     use super::*;
-    use crate::log::raft::types::Entry;
-    use openraft::CommittedLeaderId;
+    use crate::log::raft::chunks::split;
+    use crate::log::raft::types::{Entry, Snapshot, SnapshotMeta, entry_id};
     use openraft::entry::RaftEntry;
     use proptest::prelude::*;
 
     fn entry(term: u64, index: u64) -> Entry {
-        Entry::new_blank(LogId::new(CommittedLeaderId::new(term, NodeId(1)), index))
+        Entry::new_blank(entry_id(term, NodeId(1), index))
     }
 
     fn append(prev: Option<(u64, u64)>, entries: &[(u64, u64)]) -> AppendEntriesRequest<TypeConfig> {
@@ -432,13 +395,8 @@ mod tests {
 
     #[test]
     fn a_snapshot_chunk_is_encoded_as_a_byte_string() {
-        let chunk = Chunk {
-            vote: Vote::new_committed(3, NodeId(1)),
-            meta: SnapshotMeta::default(),
-            offset: 0,
-            data: vec![200; 100_000],
-            done: true,
-        };
+        let snapshot = Snapshot { meta: SnapshotMeta::default(), snapshot: vec![200; 100_000] };
+        let chunk = split(Vote::new_committed(3, NodeId(1)), snapshot).next().unwrap();
         assert!(envelope(RpcRequest::Snapshot(chunk)).encode().unwrap().len() < 101_000);
     }
 
@@ -453,7 +411,7 @@ mod tests {
         fn damaged_requests_never_panic(at in any::<prop::sample::Index>(), to: u8, prev: u64) {
             for request in [
                 RpcRequest::Append(append(Some((1, prev)), &[(1, prev.wrapping_add(1)), (2, prev.wrapping_add(2))])),
-                RpcRequest::Vote(VoteRequest::new(Vote::new(3, NodeId(2)), None)),
+                RpcRequest::Vote(Candidacy { vote: Vote::new(3, NodeId(2)), last_log_id: None }),
                 RpcRequest::Knows(Peer(vec![7; 38])),
             ] {
                 let mut bytes = envelope(request).encode().unwrap();

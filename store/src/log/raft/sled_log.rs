@@ -7,19 +7,20 @@
 //! Invariant: the indices are contiguous and the last entry is complete. Both are checked when a member's log is
 //! opened.
 
-use super::types::{Entry, LogId, StorageError, StorageIOError, TypeConfig, Vote};
+use super::types::{Entry, LogId, TypeConfig, Vote};
 use crate::cbor;
 use crate::disk::{Disk, DiskError, WriteBatch};
 use crate::ids::{MeshId, NodeId, Peer};
 use crate::log::rollback::others::StoredRecords;
 use crate::log::rollback::standing::{Durable, Standing};
 use coel_os::sync::lock;
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{AnyError, LogIdOptionExt, LogState, OptionalSend, RaftLogReader};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{LogIdOptionExt, LogState, OptionalSend, RaftLogReader};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::io;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::{Arc, Mutex};
 
@@ -83,13 +84,9 @@ pub(crate) enum StoreError {
     SnapshotLost,
 }
 
-impl StoreError {
-    pub fn reading(self) -> StorageError {
-        StorageIOError::read(AnyError::new(&self)).into()
-    }
-
-    pub fn writing(self) -> StorageError {
-        StorageIOError::write(AnyError::new(&self)).into()
+impl From<StoreError> for io::Error {
+    fn from(error: StoreError) -> Self {
+        Self::other(error)
     }
 }
 
@@ -168,23 +165,19 @@ impl SledLog {
         Ok(bytes.map(|bytes| cbor::from_slice(&bytes, OTHERS_BYTES_MAX)).transpose()?.unwrap_or_default())
     }
 
-    /// Gives up any leadership from before the restart. Otherwise openraft would resume it in the same term without an
-    /// election.
-    pub async fn resign(&mut self) -> Result<(), StoreError> {
-        let Some(mut vote) = self.meta::<Vote>(VOTE)?.filter(|vote| vote.committed) else { return Ok(()) };
-        let node = vote.leader_id.node_id;
-        if self.identity()?.is_some_and(|own| own.node == node) {
-            vote.committed = false;
-            self.put_vote(&vote).await?;
-        }
-        Ok(())
-    }
-
     async fn put_vote(&self, vote: &Vote) -> Result<(), StoreError> {
         let mut batch = WriteBatch::default();
         batch.put(VOTE, &cbor::to_vec(vote)?);
         self.disk.write(batch).await?;
         lock(&self.durable).term = vote.leader_id.term;
+        Ok(())
+    }
+
+    /// Syncs a batch with which the log reaches `index`.
+    async fn write_reaching(&self, batch: WriteBatch, index: u64) -> Result<(), StoreError> {
+        self.disk.write(batch).await?;
+        let mut durable = lock(&self.durable);
+        durable.index = durable.index.max(index);
         Ok(())
     }
 
@@ -324,7 +317,7 @@ impl RaftLogReader<TypeConfig> for SledLog {
     async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
         &mut self,
         range: RB,
-    ) -> Result<Vec<Entry>, StorageError> {
+    ) -> io::Result<Vec<Entry>> {
         let start = match range.start_bound() {
             Bound::Included(start) => *start,
             Bound::Excluded(before) => before.saturating_add(1),
@@ -338,51 +331,49 @@ impl RaftLogReader<TypeConfig> for SledLog {
         if start >= end {
             return Ok(Vec::new());
         }
-        self.entries(start, end, usize::MAX).map_err(StoreError::reading)
+        Ok(self.entries(start, end, usize::MAX)?)
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
-        self.entries(start, end, READ_BYTES_MAX).map_err(StoreError::reading)
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        Ok(self.entries(start, end, READ_BYTES_MAX)?)
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.meta(VOTE)?)
     }
 }
 
 impl RaftLogStorage<TypeConfig> for SledLog {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
-        self.log_state().map_err(StoreError::reading)
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
+        Ok(self.log_state()?)
     }
 
     async fn get_log_reader(&mut self) -> Self {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        self.put_vote(vote).await.map_err(StoreError::writing)
-    }
-
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        self.meta(VOTE).map_err(StoreError::reading)
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        Ok(self.put_vote(vote).await?)
     }
 
     // Do not wait for the fdatasync: the stored commit index only saves a restarted node from waiting for a leader.
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        let save = async {
-            let mut batch = WriteBatch::default();
-            match committed {
-                Some(log_id) => batch.put(COMMITTED, &cbor::to_vec(&log_id)?),
-                None => batch.remove_range(COMMITTED, &[COMMITTED, &[0xff]].concat()),
-            }
-            Ok(self.disk.write_then(batch, Box::new(|_| ())).await?)
-        };
-        save.await.map_err(StoreError::writing)
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
+        let mut batch = WriteBatch::default();
+        match committed {
+            Some(log_id) => batch.put(COMMITTED, &cbor::to_vec(&log_id).map_err(StoreError::from)?),
+            None => batch.remove_range(COMMITTED, &[COMMITTED, &[0xff]].concat()),
+        }
+        Ok(self.disk.write_then(batch, Box::new(|_| ())).await.map_err(StoreError::from)?)
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        self.meta(COMMITTED).map_err(StoreError::reading)
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        Ok(self.meta(COMMITTED)?)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), StorageError>
+    // Returning before the sync would let a leader commit, and keep leading, on its followers' disks alone.
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -391,44 +382,27 @@ impl RaftLogStorage<TypeConfig> for SledLog {
         let mut last = 0;
         for entry in entries {
             last = entry.log_id.index;
-            let bytes = cbor::to_vec(&entry).map_err(|error| StoreError::from(error).writing())?;
-            batch.put(&entry_key(entry.log_id.index), &bytes);
+            batch.put(&entry_key(last), &cbor::to_vec(&entry).map_err(StoreError::from)?);
         }
-        let durable = Arc::clone(&self.durable);
-        let on_synced = Box::new(move |result: Result<(), DiskError>| {
-            if result.is_ok() {
-                let mut durable = lock(&durable);
-                durable.index = durable.index.max(last);
-            }
-            callback.log_io_completed(result.map_err(std::io::Error::other));
-        });
-        self.disk.write_then(batch, on_synced).await.map_err(|error| StoreError::from(error).writing())
+        self.write_reaching(batch, last).await?;
+        callback.io_completed(Ok(()));
+        Ok(())
     }
 
-    async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let truncate = async {
-            let mut batch = WriteBatch::default();
-            batch.remove_range(&entry_key(log_id.index), ENTRIES_END);
-            {
-                let mut durable = lock(&self.durable);
-                durable.index = durable.index.min(log_id.index.saturating_sub(1));
-            }
-            Ok(self.disk.write(batch).await?)
-        };
-        truncate.await.map_err(StoreError::writing)
-    }
-
-    async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        let purge = async {
-            let mut batch = WriteBatch::default();
-            batch.put(PURGED, &cbor::to_vec(&log_id)?);
-            let end = entry_key(log_id.index.saturating_add(1));
-            batch.remove_range(&entry_key(0), &end);
-            self.disk.write(batch).await?;
+    async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
+        let mut batch = WriteBatch::default();
+        batch.remove_range(&entry_key(last_kept.next_index()), ENTRIES_END);
+        {
             let mut durable = lock(&self.durable);
-            durable.index = durable.index.max(log_id.index);
-            Ok(())
-        };
-        purge.await.map_err(StoreError::writing)
+            durable.index = durable.index.min(last_kept.index().unwrap_or(0));
+        }
+        Ok(self.disk.write(batch).await.map_err(StoreError::from)?)
+    }
+
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
+        let mut batch = WriteBatch::default();
+        batch.put(PURGED, &cbor::to_vec(&log_id).map_err(StoreError::from)?);
+        batch.remove_range(&entry_key(0), &entry_key(log_id.index.saturating_add(1)));
+        Ok(self.write_reaching(batch, log_id.index).await?)
     }
 }

@@ -14,7 +14,9 @@
 use super::inline_details;
 use super::published::Published;
 use super::sled_log::StoreError;
-use super::types::{Entry, EntryOutcome, LogId, Payload, SnapshotMeta, StorageError, StoredMembership, TypeConfig};
+use super::types::{
+    Entry, EntryOutcome, LogId, Payload, Snapshot, SnapshotHeader, SnapshotMeta, StoredMembership, TypeConfig,
+};
 use crate::cbor::{self, CborError};
 use crate::disk::{Disk, WriteBatch};
 use crate::log::rollback::history::History;
@@ -24,10 +26,11 @@ use crate::state::extensions::UpdateRefusal;
 use crate::state::legacy::snapshot::{StoredExtensions, StoredState, upgrade};
 use crate::state::mesh::MeshState;
 use coel_os::sync::lock;
-use openraft::storage::RaftStateMachine;
-use openraft::{OptionalSend, RaftSnapshotBuilder, Snapshot};
+use futures::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{OptionalSend, RaftSnapshotBuilder};
 use serde::{Deserialize, Serialize};
-use std::io::Cursor;
+use std::io;
 use std::sync::Arc;
 use tokio::sync::Mutex;
 
@@ -46,7 +49,7 @@ const RECORD_BYTES_MAX: usize = 1 << 20;
 /// The current snapshot's metadata and storage slot.
 #[derive(Clone, Serialize, Deserialize)]
 struct SnapshotRecord {
-    meta: SnapshotMeta,
+    meta: SnapshotHeader,
     slot: u64,
 }
 
@@ -80,7 +83,7 @@ impl StateMachine {
             let (stored_state, stored_history) = contents(&bytes, record.meta.last_log_id)?;
             state = stored_state;
             *lock(&history) = stored_history;
-            meta = record.meta;
+            meta = record.meta.into();
         }
         let publish = Published::new(state);
         let machine = Self {
@@ -129,7 +132,7 @@ pub(in crate::log) fn replace(
     // Remove the bytes in every earlier slot.
     batch.remove_range(b"S", b"T");
     batch.put(&slot_key(slot), bytes);
-    batch.put(RECORD_KEY, &cbor::to_vec(&SnapshotRecord { meta: meta.clone(), slot })?);
+    batch.put(RECORD_KEY, &cbor::to_vec(&SnapshotRecord { meta: meta.clone().into(), slot })?);
     Ok(())
 }
 
@@ -216,30 +219,35 @@ fn advance(applied: Applied, entry: &Entry) -> Applied {
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
+    type SnapshotData = Vec<u8>;
     type SnapshotBuilder = SnapshotBuilder;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<EntryOutcome>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
+        let entries: Vec<EntryResponder<TypeConfig>> = entries.try_collect().await?;
         let mut next = MeshState::clone(&self.publish.get());
-        let mut outcomes = Vec::new();
-        for entry in entries {
+        let mut replies = Vec::new();
+        for (entry, proposer) in entries {
             self.applied = Some(entry.log_id);
             let outcome = apply_entry(&mut next, &entry);
             lock(&self.history).push(next.applied, self.digests_kept);
             if let Payload::Membership(membership) = entry.payload {
                 self.membership = StoredMembership::new(Some(entry.log_id), membership);
             }
-            outcomes.push(outcome);
+            replies.extend(proposer.map(|proposer| (proposer, outcome)));
         }
+        // Publish first, so that a proposer finds its change in the state.
         self.publish.set(next);
-        Ok(outcomes)
+        for (proposer, outcome) in replies {
+            proposer.send(outcome);
+        }
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -253,22 +261,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Cursor<Vec<u8>>>, StorageError> {
-        Ok(Box::default())
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        snapshot: Box<Cursor<Vec<u8>>>,
-    ) -> Result<(), StorageError> {
-        let bytes = snapshot.into_inner();
-        let install = async {
-            let contents = contents(&bytes, meta.last_log_id)?;
-            save(&self.disk, &self.saving, meta, &bytes).await?;
-            Ok(contents)
-        };
-        let (state, history) = install.await.map_err(StoreError::writing)?;
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, bytes: Vec<u8>) -> io::Result<()> {
+        let (state, history) = contents(&bytes, meta.last_log_id).map_err(StoreError::from)?;
+        save(&self.disk, &self.saving, meta, &bytes).await?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         *lock(&self.history) = history;
@@ -276,9 +271,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
-        let loaded = load(&self.disk).map_err(StoreError::reading)?;
-        Ok(loaded.map(|(record, bytes)| Snapshot { meta: record.meta, snapshot: Box::new(Cursor::new(bytes)) }))
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        Ok(load(&self.disk)?.map(|(record, bytes)| Snapshot { meta: record.meta.into(), snapshot: bytes }))
     }
 }
 
@@ -293,21 +287,13 @@ pub(crate) struct SnapshotBuilder {
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
-    async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
-        let applied = self.applied.map_or_else(|| "none".into(), |log_id| log_id.to_string());
-        let meta = SnapshotMeta {
-            last_log_id: self.applied,
-            last_membership: self.membership.clone(),
-            // The same log always yields the same snapshot bytes, so the last log id identifies the snapshot.
-            snapshot_id: applied,
-        };
-        let build = async {
-            let bytes = snapshot_bytes(&self.state, &self.history)?;
-            save(&self.disk, &self.saving, &meta, &bytes).await?;
-            Ok(bytes)
-        };
-        let bytes = build.await.map_err(StoreError::writing)?;
-        Ok(Snapshot { meta, snapshot: Box::new(Cursor::new(bytes)) })
+    type SnapshotData = Vec<u8>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
+        let bytes = snapshot_bytes(&self.state, &self.history).map_err(StoreError::from)?;
+        save(&self.disk, &self.saving, &meta, &bytes).await?;
+        Ok(Snapshot { meta, snapshot: bytes })
     }
 }
 
@@ -315,18 +301,18 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 mod tests {
     use super::*;
     use crate::ids::{ModelId, NodeId};
+    use crate::log::raft::types::entry_id;
     use crate::log::rollback::history::Comparison;
     use crate::precision::{Bounds, Precision, Preference};
     use crate::state::Model;
     use crate::state::command::Command;
     use crate::state::extensions::Update;
     use crate::state::legacy::snapshot::downgrade;
-    use openraft::CommittedLeaderId;
     use serde_cbor::Value;
     use std::collections::BTreeMap;
 
     fn log_id(index: u64) -> LogId {
-        LogId::new(CommittedLeaderId::new(2, NodeId(1)), index)
+        entry_id(2, NodeId(1), index)
     }
 
     /// Decodes an entry that was stored with only its id and this field.

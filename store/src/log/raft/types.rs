@@ -8,12 +8,11 @@ use crate::cbor::{self, CborError};
 use crate::ids::{NodeId, Peer};
 use crate::state::command::{Command, Origin, Outcome};
 use crate::state::extensions::{Update, UpdateRefusal};
-use openraft::entry::{FromAppData, RaftEntry, RaftPayload};
-use openraft::log_id::RaftLogId;
+use openraft::EntryPayload;
+use openraft::entry::RaftEntry;
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use std::fmt;
-use std::io::Cursor;
 
 /// The format of new entries. Each earlier format also lacks what the later ones added:
 ///
@@ -55,6 +54,15 @@ pub struct Proposal {
     pub author: NodeId,
     /// The proposed change.
     pub operation: Operation,
+}
+
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.operation {
+            Operation::Command(command) => write!(f, "{} by node {}", command.name(), self.author),
+            Operation::Update(update) => write!(f, "{} by node {}", update.name(), self.author),
+        }
+    }
 }
 
 /// One entry of the log.
@@ -160,47 +168,53 @@ impl fmt::Display for Entry {
     }
 }
 
-impl RaftPayload<NodeId, RaftNode> for Entry {
-    fn is_blank(&self) -> bool {
-        matches!(self.payload, Payload::Blank)
+impl RaftEntry for Entry {
+    type CommittedLeaderId = LeaderId;
+    type Payload = EntryPayload<Proposal, Membership>;
+
+    fn new(log_id: LogId, content: EntryPayload<Proposal, Membership>) -> Self {
+        let (payload, author) = match content {
+            EntryPayload::Blank => (Payload::Blank, None),
+            EntryPayload::Membership(membership) => (Payload::Membership(membership), None),
+            EntryPayload::Normal(Proposal { author, operation }) => match operation {
+                Operation::Command(command) => (Payload::Normal(command), Some(author)),
+                Operation::Update(update) => (Payload::Update(update), Some(author)),
+            },
+        };
+        Entry::new(log_id, payload, author)
     }
 
-    fn get_membership(&self) -> Option<&Membership> {
+    fn log_id_parts(&self) -> (&LeaderId, u64) {
+        (&self.log_id.leader_id, self.log_id.index)
+    }
+
+    fn get_membership(&self) -> Option<Membership> {
         match &self.payload {
-            Payload::Membership(membership) => Some(membership),
+            Payload::Membership(membership) => Some(membership.clone()),
             Payload::Blank | Payload::Normal(_) | Payload::Update(_) => None,
         }
     }
 }
 
-impl RaftLogId<NodeId> for Entry {
-    fn get_log_id(&self) -> &LogId {
-        &self.log_id
-    }
+/// A snapshot's metadata on disk and on the wire.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SnapshotHeader {
+    pub last_log_id: Option<LogId>,
+    last_membership: StoredMembership,
+    /// Names the snapshot by its last entry.
+    pub snapshot_id: String,
+}
 
-    fn set_log_id(&mut self, log_id: &LogId) {
-        self.log_id = *log_id;
+impl From<SnapshotMeta> for SnapshotHeader {
+    fn from(SnapshotMeta { last_log_id, last_membership }: SnapshotMeta) -> Self {
+        let name = |last: LogId| format!("T{}-N{}-{}", last.leader_id.term, last.leader_id.node_id, last.index);
+        Self { last_log_id, last_membership, snapshot_id: last_log_id.map_or_else(|| "none".into(), name) }
     }
 }
 
-impl RaftEntry<NodeId, RaftNode> for Entry {
-    fn new_blank(log_id: LogId) -> Self {
-        Self::new(log_id, Payload::Blank, None)
-    }
-
-    fn new_membership(log_id: LogId, membership: Membership) -> Self {
-        Self::new(log_id, Payload::Membership(membership), None)
-    }
-}
-
-impl FromAppData<Proposal> for Entry {
-    fn from_app_data(Proposal { author, operation }: Proposal) -> Self {
-        let payload = match operation {
-            Operation::Command(command) => Payload::Normal(command),
-            Operation::Update(update) => Payload::Update(update),
-        };
-        // openraft assigns the real log id afterwards. The encoded body does not contain it.
-        Self::new(LogId::default(), payload, Some(author))
+impl From<SnapshotHeader> for SnapshotMeta {
+    fn from(SnapshotHeader { last_log_id, last_membership, .. }: SnapshotHeader) -> Self {
+        Self { last_log_id, last_membership }
     }
 }
 
@@ -212,77 +226,41 @@ openraft::declare_raft_types!(
         NodeId = NodeId,
         Node = RaftNode,
         Entry = Entry,
-        SnapshotData = Cursor<Vec<u8>>,
-        Responder = openraft::impls::OneshotResponder<TypeConfig>,
         AsyncRuntime = super::async_runtime::LogRuntime,
 );
 
+pub(crate) type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;
+pub(crate) type LogId = openraft::LogId<LeaderId>;
+pub(crate) type Vote = openraft::Vote<LeaderId>;
 pub(crate) type Membership = openraft::Membership<NodeId, RaftNode>;
-pub(crate) type LogId = openraft::LogId<NodeId>;
-pub(crate) type Vote = openraft::Vote<NodeId>;
-pub(crate) type StorageError = openraft::StorageError<NodeId>;
-pub(crate) type StorageIOError = openraft::StorageIOError<NodeId>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<NodeId, RaftNode>;
-pub(crate) type StoredMembership = openraft::StoredMembership<NodeId, RaftNode>;
-pub(crate) type Metrics = openraft::RaftMetrics<NodeId, RaftNode>;
+pub(crate) type StoredMembership = openraft::StoredMembership<LeaderId, Membership>;
+pub(crate) type SnapshotMeta = openraft::SnapshotMeta<LeaderId, Membership>;
+pub(crate) type Snapshot = openraft::Snapshot<LeaderId, Membership, Vec<u8>>;
+pub(crate) type Metrics = openraft::RaftMetrics<TypeConfig>;
+
+/// The id of the entry that node `leader` appended at `index` in `term`.
+pub(crate) fn entry_id(term: u64, leader: NodeId, index: u64) -> LogId {
+    LogId::new(LeaderId { term, node_id: leader }, index)
+}
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use openraft::CommittedLeaderId;
-    use std::collections::BTreeSet;
 
-    openraft::declare_raft_types!(
-        /// The types of a build whose entries had no author.
-        FormerConfig:
-            D = Command,
-            R = Outcome,
-            NodeId = NodeId,
-            Node = RaftNode,
-            Entry = openraft::Entry<FormerConfig>,
-            SnapshotData = Cursor<Vec<u8>>,
-            Responder = openraft::impls::OneshotResponder<FormerConfig>,
-            AsyncRuntime = openraft::TokioRuntime,
-    );
-
-    type FormerEntry = openraft::Entry<FormerConfig>;
-
-    fn decoded<T: serde::de::DeserializeOwned>(value: &impl Serialize) -> T {
-        let bytes = cbor::to_vec(value).unwrap();
+    fn round_trip(entry: &Entry) -> Entry {
+        let bytes = cbor::to_vec(entry).unwrap();
         cbor::from_slice(&bytes, bytes.len()).unwrap()
-    }
-
-    fn log_id() -> LogId {
-        LogId::new(CommittedLeaderId::new(3, NodeId(2)), 17)
-    }
-
-    #[test]
-    fn entries_of_older_builds_decode_without_an_author() {
-        let command = Command::Leaving { node: NodeId(4), leaving: true };
-        let membership = Membership::new(vec![BTreeSet::from([NodeId(1)])], ());
-        for (former, payload) in [
-            (openraft::EntryPayload::Blank, Payload::Blank),
-            (openraft::EntryPayload::Normal(command.clone()), Payload::Normal(command)),
-            (openraft::EntryPayload::Membership(membership.clone()), Payload::Membership(membership)),
-        ] {
-            let former = FormerEntry { log_id: log_id(), payload: former };
-            let entry = Entry { log_id: log_id(), payload, author: None, body: None };
-            assert_eq!(decoded::<Entry>(&former), entry);
-            assert_eq!(entry.origin(), None);
-            assert_eq!(cbor::to_vec(&entry).unwrap(), cbor::to_vec(&former).unwrap(), "equal without an author");
-        }
     }
 
     #[test]
     fn an_entry_keeps_its_author_in_both_formats() {
         let command = Command::Leave { node: NodeId(4) };
-        let mut entry =
-            Entry::from_app_data(Proposal { author: NodeId(4), operation: Operation::Command(command.clone()) });
-        entry.set_log_id(&log_id());
-        assert_eq!(decoded::<Entry>(&entry), entry);
+        let proposal = Proposal { author: NodeId(4), operation: Operation::Command(command.clone()) };
+        let entry = Entry::new_normal(entry_id(3, NodeId(2), 17), proposal);
+        assert_eq!(round_trip(&entry), entry);
         assert_eq!(entry.origin(), Some(Origin { author: NodeId(4), leader: NodeId(2) }));
         let format_1 = Entry { body: None, ..entry };
-        assert_eq!(decoded::<Entry>(&format_1), format_1);
+        assert_eq!(round_trip(&format_1), format_1);
         assert_eq!(format_1.payload, Payload::Normal(command));
     }
 }

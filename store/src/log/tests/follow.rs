@@ -3,13 +3,12 @@
 use crate::disk::Disk;
 use crate::ids::{MeshId, NodeId, Peer};
 use crate::log::raft::sled_log::{Identity, SledLog};
-use crate::log::raft::types::{Entry, LogId, Membership, Payload, RaftNode};
+use crate::log::raft::types::{Entry, Membership, Payload, RaftNode, entry_id};
 use crate::log::{Log, ProposeError, Timing, Transport, Unreachable};
 use crate::state::MemberInfo;
 use crate::state::command::Command;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use openraft::CommittedLeaderId;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,8 +37,8 @@ async fn voters(configurations: &[&[&[u64]]], agreed: usize) -> [BTreeSet<NodeId
     store.begin(identity, &BTreeMap::new()).await.unwrap();
     let nodes: BTreeMap<_, _> = (1..=3).map(|id| (NodeId(id), RaftNode { peer: Peer(vec![id as u8]) })).collect();
     let membership = |(index, halves): (u64, &&[&[u64]])| {
-        let membership = Membership::new(halves.iter().map(|half| set(half)).collect(), nodes.clone());
-        Entry::new(LogId::new(CommittedLeaderId::new(1, NodeId(2)), index), Payload::Membership(membership), None)
+        let membership = Membership::new(halves.iter().map(|half| set(half)).collect(), nodes.clone()).unwrap();
+        Entry::new(entry_id(1, NodeId(2), index), Payload::Membership(membership), None)
     };
     let entries: Vec<_> = (0..).zip(configurations).map(membership).collect();
     store.blocking_append(entries.clone()).await.unwrap();
@@ -73,7 +72,7 @@ async fn an_openraft_panic_is_reported_and_keeps_the_state_readable() {
     let (mut leader, mut state) = (log.leader(), log.state());
     let agreed = state.borrow_and_update().clone();
     assert_eq!(log.fault(), None);
-    log.0.raft.external_request(|_| panic!("on purpose"));
+    log.0.raft.external_request(|_| panic!("on purpose")).await.unwrap();
     leader.wait_for(Option::is_none).await.expect("the log is not closed");
     let refused = log.propose(Command::Leave { node: NodeId(1) }, Duration::from_secs(60)).await.unwrap_err();
     let ProposeError::Fatal(why) = &refused else { panic!("{refused}") };

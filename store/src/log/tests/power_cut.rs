@@ -7,10 +7,10 @@ use crate::disk::{Disk, SyncFile, WriteBatch};
 use crate::ids::NodeId;
 use crate::log::raft::sled_log::SledLog;
 use crate::log::raft::state_machine::StateMachine;
-use crate::log::raft::types::{Entry, LogId, Payload, Vote};
+use crate::log::raft::types::{Entry, LogId, Payload, Vote, entry_id};
 use crate::state::command::Command;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
-use openraft::{CommittedLeaderId, RaftLogReader, RaftSnapshotBuilder};
+use openraft::{RaftLogReader, RaftSnapshotBuilder};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::fs;
@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex};
 pub(super) const PAGE: usize = 4096;
 
 fn log_id(term: u64, index: u64) -> LogId {
-    LogId::new(CommittedLeaderId::new(term, NodeId(1)), index)
+    entry_id(term, NodeId(1), index)
 }
 
 /// An entry of about `bytes` bytes that contains its own term and index.
@@ -140,13 +140,13 @@ pub(super) async fn live(disk: Disk, steps: u64, rng: &mut StdRng, mut between: 
                 next -= 2;
                 known.entries.retain(|entry| entry.log_id.index < next);
                 between(&known);
-                log.truncate(log_id(term, next)).await.unwrap();
+                log.truncate_after(Some(log_id(term, next - 1))).await.unwrap();
             }
             7 if known.entries.len() > 6 => {
                 let half = known.entries.len() / 2;
                 let applied: Vec<_> = known.entries.drain(..half).collect();
                 let last = applied.last().map(|entry| entry.log_id);
-                machine.apply(applied).await.unwrap();
+                machine.apply(futures::stream::iter(applied.into_iter().map(|entry| Ok((entry, None))))).await.unwrap();
                 let mut builder = machine.get_snapshot_builder().await;
                 builder.build_snapshot().await.unwrap();
                 known.snapshot = last;

@@ -1,12 +1,11 @@
 //! Replays seeded histories with every kind of entry. The results must match release 8d6fda7, from any snapshot.
 
 use crate::log::raft::state_machine::{apply_entry, contents, snapshot_bytes};
-use crate::log::raft::types::{Entry, LogId, Payload};
+use crate::log::raft::types::{Entry, Payload, entry_id};
 use crate::log::rollback::history::History;
 use crate::state::legacy::snapshot::{StoredExtensions, downgrade};
 use crate::state::mesh::MeshState;
 use crate::*;
-use openraft::CommittedLeaderId;
 use std::sync::Arc;
 
 const MODELS: [ModelId; 3] = [ModelId([1; 32]), ModelId([2; 32]), ModelId([3; 32])];
@@ -126,7 +125,7 @@ fn entry(state: &MeshState, dice: &mut Dice, seed: u64, index: u64) -> Entry {
         1 => Some(other),
         _ => Some(node),
     };
-    Entry::new(LogId::new(CommittedLeaderId::new(1, node), index), payload, author)
+    Entry::new(entry_id(1, node, index), payload, author)
 }
 
 /// A hash of every entry's outcome and of the state after it in snapshot format 5, which includes the log's digest.

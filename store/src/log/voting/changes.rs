@@ -8,11 +8,11 @@ use crate::ids::NodeId;
 use crate::log::calls::probe::roll_call;
 use crate::log::error::LogError;
 use crate::log::local::LocalMember;
-use crate::log::raft::types::RaftNode;
+use crate::log::raft::types::{RaftNode, TypeConfig};
 use crate::runtime;
 use coel_os::sync::lock;
 use openraft::ChangeMembers;
-use openraft::error::{ClientWriteError, RaftError};
+use openraft::errors::{ClientWriteError, RaftError};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -101,7 +101,7 @@ async fn unavailable(local: &LocalMember, target: &BTreeSet<NodeId>) -> Option<N
 
 /// Makes a change, and returns whether it is committed.
 pub(super) async fn apply(local: &LocalMember, change: Change) -> Result<bool, LogError> {
-    // A leader that has removed itself steps down only at openraft's next tick. Until then, another change would panic.
+    // A leader that has removed itself steps down a moment later, and makes no further change.
     if local.raft.metrics().borrow().membership_config.membership().get_node(&local.identity.node).is_none() {
         return Ok(false);
     }
@@ -121,7 +121,7 @@ pub(super) async fn apply(local: &LocalMember, change: Change) -> Result<bool, L
         let entry = local.raft.change_membership(changes, true).await?.log_id;
         // The next change is based on the metrics, which may lag behind the reply.
         let _ = local.raft.metrics().wait_for(|seen| *seen.membership_config.log_id() >= Some(entry)).await;
-        Ok::<_, RaftError<NodeId, ClientWriteError<NodeId, RaftNode>>>(())
+        Ok::<_, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>(())
     };
     match runtime::timeout(CHANGE_TIMEOUT, changed).await {
         Ok(Ok(())) => return Ok(true),

@@ -260,6 +260,11 @@ impl Election {
         let is_electing = self.electing_until.is_some_and(|until| now < until);
         !group.leads && !hears_leader && !is_electing && !behind
     }
+
+    /// Whether a leader was heard so recently that no other node gets a vote.
+    pub fn is_leased(&self, now: Instant) -> bool {
+        now < self.heard + self.times.lease
+    }
 }
 
 #[cfg(test)]
@@ -305,6 +310,13 @@ mod tests {
 
     fn answer(round: u64, from: u64, granted: bool) -> Input {
         Input::Answer { round, from: NodeId(from), granted, took: ms(1) }
+    }
+
+    #[test]
+    fn the_lease_runs_from_the_last_message_of_a_leader() {
+        let mut world = World::new(&[&[1, 2, 3]]);
+        world.at(1000, Input::LeaderHeard);
+        assert_eq!([1399, 1400].map(|at| world.election.is_leased(world.start + ms(at))), [true, false]);
     }
 
     #[test]

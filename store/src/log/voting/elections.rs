@@ -1,14 +1,14 @@
 //! Drives [`Election`]: feeds it events, sends pre-votes and triggers openraft's elections.
 //!
-//! openraft's own election timer is disabled.
+//! openraft's own election timer and pre-vote are disabled, and [`Election`] decides when a leader's lease ends.
 
 use super::election::{Effect, Election, Electorate, Input, Times};
 use crate::ids::NodeId;
 use crate::log::local::LocalMember;
 use crate::log::raft::network::call;
-use crate::log::raft::rpc::{RpcReply, RpcRequest};
+use crate::log::raft::rpc::{Candidacy, RpcReply, RpcRequest};
 use crate::log::raft::sled_log::SledLog;
-use crate::log::raft::types::{LogId, Vote};
+use crate::log::raft::types::{LogId, TypeConfig, Vote};
 use crate::log::timing::Timing;
 use crate::runtime::{self, sleep_until, timeout};
 use coel_os::sync::lock;
@@ -16,7 +16,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt};
 use openraft::ServerState;
-use openraft::raft::VoteRequest;
+use openraft::errors::RaftError;
+use openraft::raft::{VoteRequest, VoteResponse};
 use rand::RngExt;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, Weak};
@@ -106,9 +107,28 @@ fn electorate(local: &LocalMember) -> Electorate {
     }
 }
 
+type Voted = Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>>;
+
+/// Decides on a candidate's request for this node's vote, and stores the vote.
+pub(in crate::log) async fn vote(local: &LocalMember, candidacy: Candidacy) -> Voted {
+    let is_leased = lock(&local.elections.election).is_leased(runtime::now());
+    if is_leased {
+        local.raft.vote(VoteRequest::new(candidacy.vote, candidacy.last_log_id)).await
+    } else {
+        vote_without_lease(local, candidacy).await
+    }
+}
+
+/// Votes regardless of openraft's lease, which is far longer than a failover may take. openraft waives it for a
+/// transfer from the current leader. That is safe, because no read relies on the lease.
+async fn vote_without_lease(local: &LocalMember, Candidacy { vote, last_log_id }: Candidacy) -> Voted {
+    let current = local.raft.with_raft_state(|state| *state.vote_ref()).await?;
+    local.raft.vote(VoteRequest { vote, last_log_id, leadership_transfer_from: Some(current) }).await
+}
+
 /// The log position to use for a candidate whose log ends at `last`, when deciding on a vote.
 ///
-/// A change of voters consists of a joint entry and a final entry. A demoted node that has the final entry cannot
+/// A change of voters consists of a joint entry and a final entry. A demoted node that has the final entry does not
 /// become a candidate, yet a candidate that lacks that entry still needs the demoted node's vote. A demoted node
 /// therefore treats a candidate as up to date if the candidate's log is a prefix of its own and contains the joint
 /// entry. This is safe because the candidate also needs a majority of the new voters, and no later entry was committed
@@ -129,7 +149,7 @@ pub(in crate::log) async fn credited(local: &LocalMember, last: Option<LogId>) -
         let next = state.membership_state.effective();
         let was_voter = joint.voter_ids().any(|voter| voter == node);
         let is_voter = next.voter_ids().any(|voter| voter == node);
-        was_voter && !is_voter && *joint.log_id() <= last
+        joint.get_joint_config().len() > 1 && was_voter && !is_voter && *joint.log_id() <= last
     });
     if is_being_demoted.await.unwrap_or(false) { own } else { last }
 }
@@ -146,9 +166,6 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
         if local.has_ended() {
             return;
         }
-        // Disable heartbeats while the disk is full, so that another node takes over as the leader. openraft stops them
-        // by itself only if the blocked write is its own.
-        local.raft.runtime_config().heartbeat(full.borrow_and_update().is_none());
         for effect in elections.handle(input, &local) {
             match effect {
                 Effect::Stand => {
@@ -157,7 +174,7 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
                         skip_terms(&local).await;
                     }
                     // An error means that the log has stopped.
-                    let _ = local.raft.trigger().elect().await;
+                    let _ = local.raft.trigger().elect(false).await;
                     let raft = local.raft.clone();
                     let started = runtime::now();
                     let saved = async move {
@@ -193,9 +210,9 @@ pub(in crate::log) async fn drive(member: Weak<LocalMember>, elections: Arc<Elec
 async fn skip_terms(local: &LocalMember) {
     let term = local.raft.metrics().borrow().current_term;
     let term = term + runtime::rng().random_range(1..TERMS_SKIPPED_MAX);
-    let last = local.last_log_id().flatten();
+    let last_log_id = local.last_log_id().flatten();
     // An error means that the log has stopped.
-    let _ = local.raft.vote(VoteRequest::new(Vote::new(term, NOBODY), last)).await;
+    let _ = vote_without_lease(local, Candidacy { vote: Vote::new(term, NOBODY), last_log_id }).await;
 }
 
 fn ask(local: &LocalMember, reply_timeout: Duration, round: u64, voters: BTreeSet<NodeId>, answers: &Answers) {

@@ -126,7 +126,7 @@ impl Group {
         }
         let former_members = &self.nodes - members;
         let mut gone = &former_members - &self.voters;
-        // In a joint configuration, openraft appends each change twice, which a leader cannot do once it is removed.
+        // A leader that is removed steps down, so it stays until the joint configuration is complete.
         gone.retain(|node| !self.joint || Some(*node) != self.leader);
         (!gone.is_empty()).then_some(Change::Remove(gone))
     }
