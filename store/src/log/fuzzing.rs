@@ -5,7 +5,7 @@
 use openraft::entry::RaftEntry;
 use openraft::raft::AppendEntriesRequest;
 
-use super::raft::rpc::{Candidacy, Envelope, RpcReply, RpcRequest, check_append, check_vote};
+use super::raft::rpc::{Candidacy, Envelope, RpcReply, RpcRequest, check_append, check_chunk, check_vote};
 use super::raft::state_machine;
 use super::raft::types::{Entry, Payload, Vote, entry_id};
 use crate::ids::{ExpertId, MeshId, ModelId, NodeId, Peer, TokenHash};
@@ -25,6 +25,7 @@ pub fn accepts_call(bytes: &[u8]) -> bool {
     match &request {
         RpcRequest::Append(request) => check_append(request).is_ok() && check_vote(&request.vote, 1).is_ok(),
         RpcRequest::Vote(request) => check_vote(&request.vote, 1).is_ok(),
+        RpcRequest::Snapshot(chunk) => check_chunk(chunk).is_ok() && check_vote(chunk.vote(), 1).is_ok(),
         _ => true,
     }
 }

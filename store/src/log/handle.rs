@@ -408,7 +408,7 @@ impl Log {
         self.0.settled_voters.borrow().clone()
     }
 
-    /// The voter sets that each need a majority, according to this node's log: two during joint consensus.
+    /// The voter sets that each need a majority, according to this node's log: several during joint consensus.
     pub fn electorates(&self) -> Vec<BTreeSet<NodeId>> {
         self.0.raft.metrics().borrow().membership_config.membership().get_joint_config().clone()
     }

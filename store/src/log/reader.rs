@@ -53,7 +53,7 @@ pub struct Replay {
 pub enum Content {
     /// A leader begins its term.
     Elected,
-    /// The Raft group changes. There are two sets of voters during joint consensus.
+    /// The Raft group changes. There are several sets of voters during joint consensus.
     Group {
         voters: Vec<BTreeSet<NodeId>>,
         learners: BTreeSet<NodeId>,

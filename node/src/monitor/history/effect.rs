@@ -39,7 +39,7 @@ impl<'a> Describer<'a> {
         self.before.and_then(|state| state.implied.or(state.default))
     }
 
-    /// Describes a change of the Raft group. During joint consensus, `voters` has both the old set and the new one.
+    /// Describes a change of the Raft group. During joint consensus, `voters` has every set, oldest first.
     pub fn group(&self, voters: &[BTreeSet<NodeId>], learners: &BTreeSet<NodeId>) -> String {
         let list = |nodes: &BTreeSet<NodeId>| self.labels.list(nodes.iter().copied());
         let verb = if voters.len() > 1 { "changes the voters from" } else { "sets the voters to" };

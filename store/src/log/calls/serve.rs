@@ -12,9 +12,8 @@ use crate::log::local::LocalMember;
 use crate::log::raft::chunks::Chunk;
 use crate::log::raft::network::call;
 use crate::log::raft::rpc::{
-    AppendReply, Candidacy, Envelope, RpcRefusal, RpcReply, RpcRequest, check_append, check_vote,
+    AppendReply, Candidacy, Envelope, RpcRefusal, RpcReply, RpcRequest, check_append, check_chunk, check_vote,
 };
-use crate::log::raft::state_machine::SNAPSHOT_BYTES_MAX;
 use crate::log::raft::types::{Operation, TypeConfig};
 use crate::log::rollback::standing::Memory;
 use crate::log::voting::elections::{self, credited};
@@ -90,12 +89,7 @@ fn check_claimed_vote(local: &LocalMember, from: &Peer, request: &RpcRequest) ->
 fn check_payload(request: &RpcRequest) -> Result<(), RpcRefusal> {
     match request {
         RpcRequest::Append(request) => check_append(request),
-        RpcRequest::Snapshot(chunk) if chunk.end() > SNAPSHOT_BYTES_MAX as u64 => {
-            Err(RpcRefusal::Nonsense(format!("a snapshot beyond {SNAPSHOT_BYTES_MAX} bytes")))
-        }
-        RpcRequest::Snapshot(chunk) if chunk.covers().is_some_and(|last| last.leader_id > chunk.vote().leader_id) => {
-            Err(RpcRefusal::Nonsense("a snapshot from a later term than its sender's".into()))
-        }
+        RpcRequest::Snapshot(chunk) => check_chunk(chunk),
         _ => Ok(()),
     }
 }

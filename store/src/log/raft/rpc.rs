@@ -7,6 +7,7 @@
 //! Invariant: decoding never panics. The length is checked first, and every fault is a typed error.
 
 use super::chunks::{Chunk, Gap};
+use super::state_machine::SNAPSHOT_BYTES_MAX;
 use super::types::{LogId, TypeConfig, Vote};
 use crate::cbor::{self, CborError};
 use crate::ids::{MeshId, NodeId, Peer};
@@ -299,10 +300,26 @@ pub(crate) fn check_append(request: &AppendEntriesRequest<TypeConfig>) -> Result
         }
         before = Some(entry.log_id);
     }
-    if before.is_some_and(|last| last.index == u64::MAX) {
-        return Err(RpcRefusal::Nonsense("the last possible index is in use".into()));
+    check_leader(&request.vote, before)
+}
+
+/// Rejects a chunk of a snapshot that is too large, or that no leader could have sent.
+pub(crate) fn check_chunk(chunk: &Chunk) -> Result<(), RpcRefusal> {
+    if chunk.end() > SNAPSHOT_BYTES_MAX as u64 {
+        return Err(RpcRefusal::Nonsense(format!("a snapshot beyond {SNAPSHOT_BYTES_MAX} bytes")));
     }
-    Ok(())
+    check_leader(chunk.vote(), chunk.covers())
+}
+
+/// Checks that `vote` is that of a leader whose log can reach `last`. openraft may panic otherwise.
+fn check_leader(vote: &Vote, last: Option<LogId>) -> Result<(), RpcRefusal> {
+    let why = match last {
+        _ if !vote.committed => "the sender has not been elected",
+        Some(last) if last.leader_id > vote.leader_id => "an entry from a later leader than its sender",
+        Some(last) if last.index == u64::MAX => "the last possible index is in use",
+        _ => return Ok(()),
+    };
+    Err(RpcRefusal::Nonsense(why.into()))
 }
 
 /// Maximum plausible difference between two members' terms. A sole voter skips up to 2^24 of the 2^64 terms at each
@@ -354,6 +371,20 @@ mod tests {
         assert!(check_append(&append(None, &[(1, 1)])).is_err());
         assert!(check_append(&append(Some((2, 4)), &[(1, 5)])).is_err());
         assert!(check_append(&append(Some((1, u64::MAX)), &[])).is_err());
+    }
+
+    #[test]
+    fn only_an_elected_leader_sends_entries_or_snapshots_and_none_from_a_later_term() {
+        let (leader, candidate) = (Vote::new_committed(3, NodeId(1)), Vote::new(3, NodeId(1)));
+        for (vote, term, index, is_valid) in
+            [(leader, 3, 7, true), (candidate, 3, 7, false), (leader, 4, 7, false), (leader, 3, u64::MAX, false)]
+        {
+            let request = AppendEntriesRequest { vote, ..append(Some((1, index - 1)), &[(term, index)]) };
+            assert_eq!(check_append(&request).is_ok(), is_valid, "{vote} appends {term}-{index}");
+            let meta = SnapshotMeta { last_log_id: Some(entry_id(term, NodeId(1), index)), ..SnapshotMeta::default() };
+            let chunk = split(vote, Snapshot { meta, snapshot: Vec::new() }).next().unwrap();
+            assert_eq!(check_chunk(&chunk).is_ok(), is_valid, "{vote} sends a snapshot up to {term}-{index}");
+        }
     }
 
     #[test]

@@ -93,7 +93,7 @@ pub struct Electors {
     /// Orders views by recency: the index after the last applied entry, or the index of the configuration's own entry
     /// if that is higher.
     pub index: u64,
-    /// The voters: two sets during joint consensus.
+    /// The voters: several sets during joint consensus.
     pub voters: Vec<BTreeSet<NodeId>>,
     /// The network identities of the Raft group's nodes.
     pub peers: BTreeMap<NodeId, Peer>,

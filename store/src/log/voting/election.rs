@@ -38,7 +38,7 @@ pub(in crate::log) struct Electorate {
     pub leads: bool,
     /// Whether it may stand for election.
     pub may_stand: bool,
-    /// The voters: two sets during joint consensus.
+    /// The voters: several sets during joint consensus.
     pub voters: Vec<BTreeSet<NodeId>>,
 }
 

@@ -73,7 +73,7 @@ pub(crate) struct Group {
     pub leader: Option<NodeId>,
     /// All nodes that the log is replicated to.
     pub nodes: BTreeSet<NodeId>,
-    /// The voters, from both halves of a joint configuration.
+    /// The voters, from every set of a joint configuration.
     pub voters: BTreeSet<NodeId>,
     /// Whether a joint configuration is in effect.
     pub joint: bool,
@@ -135,7 +135,7 @@ impl Group {
 /// The members' availability during a shutdown.
 #[derive(Debug)]
 pub(crate) struct Turnout {
-    /// The voters: two sets during a change.
+    /// The voters: several sets during a change.
     pub electorates: Vec<BTreeSet<NodeId>>,
     /// Whether the membership entry that defines `electorates` is committed.
     pub is_committed: bool,
