@@ -468,7 +468,7 @@ async fn restart_applies_new_flags_and_leaves_the_node_running_if_it_refuses() {
     coel_at(data, ["up", "--memory", "300MiB"]).await.refused(1, &["is in use", "`coel restart`"]);
     coel_at(data, ["restart", "--kv-tokens", "0", "--api-key", "hunter2"]).await.refused(2, &["--kv-tokens"]);
     coel_at(data, ["restart", "--tls-cert", "gone.pem", "--tls-key", "gone.pem"]).await.refused(1, &["gone.pem"]);
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
     coel_at(data, ["restart", "--api", &address.to_string()]).await.refused(1, &["cannot listen"]);
     assert_eq!(pid(), first);
