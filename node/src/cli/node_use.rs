@@ -61,15 +61,18 @@ impl NodeUse {
 
     /// Runs `work` beside the node that this command has started, and then waits for the node's other users.
     pub async fn host(&self, work: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+        self.host_with(work, finish_output).await
+    }
+
+    async fn host_with(
+        &self,
+        work: impl Future<Output = Result<(), Failure>>,
+        before_waiting: fn(Option<&Failure>),
+    ) -> Result<(), Failure> {
         self.lock.release();
         let worked = work.await;
         if self.lock.is_shared_by_others() {
-            if let Err(failure) = &worked {
-                failure.print();
-            }
-            note("Waiting for other commands that use this command's node. Ctrl-C stops it, and ends them too.");
-            // In `coel run A 2>&1 | coel run B`, the second uses this node until its input has ended.
-            close_output();
+            before_waiting(worked.as_ref().err());
             let others_end = async {
                 while self.lock.is_shared_by_others() {
                     sleep(POLL_PERIOD).await;
@@ -79,6 +82,16 @@ impl NodeUse {
         }
         worked
     }
+}
+
+/// Prints a command's last lines, and ends its output. In `coel run A 2>&1 | coel run B`, the second command uses the
+/// first one's node until its input has ended.
+fn finish_output(failure: Option<&Failure>) {
+    if let Some(failure) = failure {
+        failure.print();
+    }
+    note("Waiting for other commands that use this command's node. Ctrl-C stops it, and ends them too.");
+    close_output();
 }
 
 /// Runs the `work` of a command that starts no node. A temporary node on `data` stays until it has ended.
@@ -140,10 +153,11 @@ mod tests {
         let first = NodeUse::claim(&data, || Ok(())).await.unwrap();
         let second = FolderLock::of(&data);
         assert!(!first.is_running && !second.try_with(File::try_lock_shared));
-        let mut hosted = pin!(first.host(async {
+        let work = async {
             assert!(second.try_with(File::try_lock_shared));
             Ok(())
-        }));
+        };
+        let mut hosted = pin!(first.host_with(work, |failure| assert!(failure.is_none())));
         assert!(futures::poll!(&mut hosted).is_pending());
         second.release();
         hosted.await.unwrap();
