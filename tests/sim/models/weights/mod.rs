@@ -310,17 +310,6 @@ fn a_host_that_cannot_store_its_next_trunk_is_planned_around() {
 }
 
 #[test]
-fn a_helper_that_leaves_during_a_pull_hands_over_its_share() {
-    assert_eq!(history(5472, None).0.violation, None);
-    assert_caught(history, Bug::LeavesDuringAPull, 5472, "left with the last copy");
-}
-
-#[test]
-fn a_pull_that_starts_during_a_departure_is_handed_over() {
-    assert_eq!(history(4682, None).0.violation, None);
-}
-
-#[test]
 fn a_leader_that_has_removed_itself_makes_no_further_change() {
     assert_eq!(history(9413, None).0.violation, None);
 }

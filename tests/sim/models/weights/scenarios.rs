@@ -11,6 +11,7 @@ use crate::models::rest::REST_S;
 use crate::models::{Bug, Driver, Run, play};
 
 const SPARSE: Home = Home { source: Source::Sparse, machine: 0 };
+const HUB: Home = Home { source: Source::Hub, machine: 0 };
 
 impl Run {
     async fn form_of<const N: usize>(&mut self, budgets_mib: [u64; N], homes: &[Home]) -> Result<[Driver; N], String> {
@@ -92,7 +93,7 @@ fn a_request_on_a_node_that_slept_through_an_update_moves_to_the_new_version() {
 #[test]
 fn an_abandoned_pull_of_once_promised_blobs_can_be_freed() {
     guard(&[(Bug::KeepsStalePromises, "cannot be freed")], async |run| {
-        let [node] = run.form_of([600], &[Home { source: Source::Hub, machine: 0 }]).await?;
+        let [node] = run.form_of([600], &[HUB]).await?;
         let model = run.import_on(&node, Kind::Pulled).await?;
         for file in node.disk(|disk| disk.files()) {
             node.guards().promised.make(&file.id, true, node.now());
@@ -157,6 +158,58 @@ fn a_restarted_founder_may_leave_while_a_member_that_knows_the_others_is_off() {
         run.sleep(10_000).await?;
         run.driver(0).expect("it has restarted").leave();
         run.within(30, "after a restart", |run| run.world.is_running(0).then(|| "leaving is refused".into())).await
+    });
+}
+
+impl Run {
+    /// Forms a mesh of two nodes, in which a pull takes four seconds.
+    async fn form_for_a_pull(&mut self) -> Result<[Driver; 2], String> {
+        let nodes = self.form_of([600; 2], &[HUB]).await?;
+        // Each node downloads four parts, which must end within the timeout of a call.
+        self.scene.truth().download_time = Duration::from_secs(1);
+        Ok(nodes)
+    }
+
+    /// Waits until `machine` has left, and checks that the mesh has the pulled model. The invariant for departures is
+    /// not enough, since it covers only the models that are registered by then.
+    async fn keeps_the_pull_without(&mut self, machine: usize) -> Result<(), String> {
+        self.within(60, "during a pull", |run| run.world.is_running(machine).then(|| "leaving is refused".into()))
+            .await?;
+        let (model, truth) = (Kind::Pulled.model(0), self.scene.truth());
+        let is_lost = |id| truth.machines[machine].disk.is_valid(id) && !truth.can_supply(model, id);
+        if catalog::parts(model).any(|part| is_lost(&part.exact.id)) {
+            return Err(format!("machine {machine} left with the last copy of a part of the pull"));
+        }
+        if truth.latest.models.contains_key(&model) { Ok(()) } else { Err("the pull is not registered".into()) }
+    }
+}
+
+#[test]
+fn a_helper_that_leaves_during_a_pull_hands_over_its_share() {
+    guard(&[(Bug::LeavesDuringAPull, "left with the last copy")], async |run| {
+        let [importer, helper] = run.form_for_a_pull().await?;
+        importer.add(Import::of(Kind::Pulled));
+        run.sleep(1500).await?;
+        assert!(helper.disk(|disk| disk.files()).iter().any(|file| file.is_whole));
+        assert!(importer.whole().models.is_empty());
+        helper.leave();
+        run.keeps_the_pull_without(1).await
+    });
+}
+
+#[test]
+fn a_pull_that_starts_during_a_departure_is_handed_over() {
+    guard(&[(Bug::LeavesDuringAPull, "the pull")], async |run| {
+        let [_, leaver] = run.form_for_a_pull().await?;
+        leaver.leave();
+        // The last handover begins once the node is marked as leaving, and takes only one round trip to the leader.
+        let began = leaver.now();
+        while leaver.is_staying(leaver.log.node_id()) {
+            assert!(leaver.now() - began < Duration::from_secs(5), "the departure has not begun");
+            leaver.sleep(Duration::from_micros(100)).await;
+        }
+        leaver.add(Import::of(Kind::Pulled));
+        run.keeps_the_pull_without(1).await
     });
 }
 
