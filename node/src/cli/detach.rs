@@ -87,20 +87,22 @@ pub async fn launch(
 pub(super) enum Start<'a> {
     /// This process's command line, with this standard input.
     Rerun { input: &'a str },
-    /// `coel up` with the data folder's settings alone.
+    /// `up` with the data folder's settings alone, in place of this process's `restart` and its flags.
     Remembered,
 }
 
 impl Start<'_> {
     fn command(self, program: &Path, data: &Path) -> Command {
         let mut command = Command::new(program);
+        let arguments = std::env::args_os().skip(1);
         match self {
-            Self::Rerun { .. } => command.args(std::env::args_os().skip(1)),
+            Self::Rerun { .. } => command.args(arguments),
             Self::Remembered => {
                 let up = Up::augment_args(clap::Command::new("up"));
                 for variable in up.get_arguments().filter_map(Arg::get_env) {
                     command.env_remove(variable);
                 }
+                command.args(arguments.take_while(|argument| argument != "restart"));
                 command.args(["up", "--detach", "--data"]).arg(data)
             }
         };

@@ -398,7 +398,7 @@ fn planted_bugs_in_the_handling_of_models_are_caught() {
         (Bug::UsesPeersOnlyAfterAPin, 15, "on a joiner"),
         (Bug::IgnoresPressure, 4, "under pressure"),
         (Bug::ReportsTheSmallestContext, 3, "context"),
-        (Bug::TrustsALoadedModel, 122, "no reason is shown"),
+        (Bug::TrustsALoadedModel, 220, "no reason is shown"),
     ] {
         assert_caught(history, bug, first, says);
     }

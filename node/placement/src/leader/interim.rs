@@ -22,8 +22,8 @@ use crate::stages::{Device, StageInput, StagedPlan};
 
 /// A download is predicted from its link's rate until it has been watched for this long.
 const WATCH_FOR: Duration = Duration::from_secs(10);
-/// A first layout does not wait for the offers of members that would download more than this. It takes half a minute at
-/// 1 Gbit/s.
+/// A larger download is not watched first, and a first layout does not wait for the offers of members that would need
+/// one. It takes half a minute at 1 Gbit/s.
 const AWAITED_BYTES_MAX: u64 = 3_500_000_000;
 
 /// A model that may not be serving, and the devices that are left for it.
@@ -168,6 +168,10 @@ impl Interim {
             return None;
         };
         let race = self.race(outage.facts, Some(course), now);
+        // While nobody waits, there is time to learn the rate of a download that may be short.
+        if !race.has_requests && race.observed_bytes_s.is_none() && course.download_bytes <= AWAITED_BYTES_MAX {
+            return None;
+        }
         let plan = race.winner(Some(course), self.stand_ins(outage, aim).into_iter())?;
         Some(self.begin(plan, aim))
     }
