@@ -4,6 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use coel_os::access::{Ownership, acts_for_another, ownership};
+use coel_os::file::temporary;
 
 use crate::control::LOCK_NAME;
 
@@ -25,7 +26,7 @@ pub(crate) fn check_owner(data: &Path) -> Result<(), OtherOwner> {
     let Some(found) = ["identity.key", LOCK_NAME].iter().find_map(|name| fs::metadata(data.join(name)).ok()) else {
         return Ok(());
     };
-    if acts_for_another(data, &found)
+    if acts_for_another(&found, || temporary(data))
         && let Some(Ownership { user, owner, .. }) = ownership(&found)
     {
         return Err(OtherOwner { data: data.to_owned(), owner, user });
@@ -33,7 +34,8 @@ pub(crate) fn check_owner(data: &Path) -> Result<(), OtherOwner> {
     Ok(())
 }
 
-#[cfg(all(test, unix))]
+#[cfg(unix)]
+#[cfg(test)]
 mod tests {
     use std::os::unix::fs::chown;
 

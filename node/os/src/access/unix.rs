@@ -45,10 +45,10 @@ pub fn ownership(found: &Metadata) -> Option<Ownership> {
     Some(Ownership { user: name(Uid::effective()), owner: name(found.uid().into()), mode: found.mode() & 0o7777 })
 }
 
-/// Whether this process is root, and its new files in `folder` would not belong to the owner of `found`.
-pub fn acts_for_another(folder: &Path, found: &Metadata) -> bool {
+/// Whether this process is root, and a file that it can `create` does not belong to the owner of `found`.
+pub fn acts_for_another(found: &Metadata, create: impl FnOnce() -> io::Result<File>) -> bool {
     // Some file systems assign owners themselves, such as exFAT, or NFS for root.
-    let new_owner = || crate::file::temporary(folder).and_then(|file| file.metadata()).map(|new| new.uid());
+    let new_owner = || create().and_then(|file| file.metadata()).map(|new| new.uid());
     Uid::effective().is_root() && found.uid() != 0 && new_owner().is_ok_and(|owner| owner != found.uid())
 }
 

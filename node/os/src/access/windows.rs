@@ -123,7 +123,7 @@ pub fn ownership(_: &Metadata) -> Option<Ownership> {
     None
 }
 
-pub fn acts_for_another(_: &Path, _: &Metadata) -> bool {
+pub fn acts_for_another(_: &Metadata, _: impl FnOnce() -> io::Result<File>) -> bool {
     false
 }
 
