@@ -170,7 +170,7 @@ async fn a_flipped_bit_is_found_and_named() {
 #[ignore = "slow; run by .ci/full slow"]
 async fn a_flipped_bit_is_named_by_the_importer_too() {
     let _turn = turn().await;
-    let alone = testnet(["--once", "--nodes", "1", "--fault", "flip-bit"]).await;
+    let alone = testnet(["--once", "--nodes", "1", "--budget", "120", "--fault", "flip-bit"]).await;
     alone.refused(1, &["an imported checkpoint cannot be used: expert 5.23 cannot be read"]);
 }
 

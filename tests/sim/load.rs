@@ -76,6 +76,7 @@ async fn bursts(world: &mut World, outside: &Outside, load: Use, minutes: u64) {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn thirty_minutes_of_bursts_move_nothing() {
     hold(2, async |world| {
         let outside = mesh(world).await;

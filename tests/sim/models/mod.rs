@@ -362,6 +362,7 @@ fn the_lifecycle_of_models_survives_any_fault() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn rare_histories_keep_every_invariant() {
     for (seed, what) in [
         (4872, "pressure ends on a node whose budget has shrunk"),

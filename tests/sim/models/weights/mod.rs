@@ -321,6 +321,7 @@ fn a_slow_eviction_keeps_a_download_that_became_the_last_copy() {
 }
 
 #[test]
+#[ignore = "slow; run by .ci/full slow"]
 fn a_seed_with_disks_replays_exactly() {
     crate::seeds(8).for_each(|seed| assert_eq!(history(seed, None), history(seed, None)));
 }
