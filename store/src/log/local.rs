@@ -184,6 +184,11 @@ impl LocalMember {
         group.voter_ids().any(|voter| group.get_node(&voter).is_some_and(|node| node.peer == *peer))
     }
 
+    /// Whether this node has not applied its own admission yet. Its state may then list only former members.
+    pub fn is_joining(&self) -> bool {
+        self.identity.node.0 >= self.state.borrow().next_node_id
+    }
+
     /// Whether this node has just joined, so that its state is still empty.
     pub fn is_empty(&self) -> bool {
         self.state.borrow().members.is_empty()

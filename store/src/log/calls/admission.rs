@@ -2,8 +2,8 @@
 //!
 //! After being offline, a node may be contacted by a leader that joined in the meantime, and rejecting that leader
 //! would lock the node out permanently. An unknown peer is therefore admitted if a known member confirms its
-//! membership, and the result is cached for a few seconds. A node that has just joined and has no state yet admits any
-//! peer that knows the mesh id.
+//! membership, and the result is cached for a few seconds. A node that has not applied its own admission yet admits
+//! any peer that knows the mesh id, because the leader may be missing from the part of the log that it has.
 //!
 //! Invariant: each unknown peer triggers at most one round of queries at a time.
 
@@ -23,7 +23,7 @@ const MEMBERSHIP_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 pub(in crate::log) async fn admits(local: &LocalMember, peer: &Peer) -> bool {
     // A removed member may still be a voter, and must be able to hand over its vote. A removed learner is refused, so
     // that it learns of its removal.
-    if local.knows(peer) || local.has_voter(peer) || local.is_empty() {
+    if local.knows(peer) || local.has_voter(peer) || local.is_joining() {
         return true;
     }
     if let Some(verdict) = local.admissions.verdict(peer, runtime::now()) {

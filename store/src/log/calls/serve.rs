@@ -61,7 +61,7 @@ async fn is_authorized(local: &LocalMember, from: &Peer, request: &RpcRequest) -
         // forever.
         RpcRequest::Knows(_) => local.knows(from),
         // A node that has just joined has no member list to check the sender against.
-        RpcRequest::RollCall => local.replicates_with(from) || local.knows(from) || local.is_empty(),
+        RpcRequest::RollCall => local.replicates_with(from) || local.knows(from) || local.is_joining(),
         RpcRequest::Propose { .. } | RpcRequest::Update { .. } => admits(local, from).await,
         // A former member asks whether it is still a voter.
         RpcRequest::Recall(node) if local.is_former_member(*node) => true,
