@@ -82,7 +82,7 @@ pub async fn launch(
     worked
 }
 
-/// What the background process runs.
+/// The command line of the background process.
 #[derive(Clone, Copy)]
 pub(super) enum Start<'a> {
     /// This process's command line, with this standard input.

@@ -40,7 +40,7 @@ const PARAMETERS: [(&str, &str); 13] = [
     ("tfs_z", "tfs_z"),
     ("typical_p", "typical_p"),
 ];
-/// What a command says about a model that has a `TEMPLATE`.
+/// The notice for a model that has a `TEMPLATE`.
 pub(crate) const TEMPLATE_NOTICE: &str = "chats use the GGUF file's chat template, and not the Modelfile's TEMPLATE";
 /// The number of tokens that Ollama's penalties count by default.
 const REPEAT_LAST_N: u32 = 64;

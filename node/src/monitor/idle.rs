@@ -34,7 +34,7 @@ struct Usage {
     lowest: Option<Precision>,
 }
 
-/// What is known about an unused member. By default, nothing speaks against it.
+/// Facts about an unused member. The default gives no reason to leave it unused.
 #[derive(Default)]
 struct Standing {
     is_in_next_layout: bool,

@@ -269,7 +269,7 @@ impl ModelInfo {
 }
 
 impl Readiness {
-    /// What requests wait for. `None` if they would be served.
+    /// The reason that requests wait. `None` if they would be served.
     pub fn reason(&self) -> Option<String> {
         (!self.ready).then(|| self.to_string())
     }

@@ -18,7 +18,7 @@ const PRECISION_DELAY_MAX: f64 = 2.0;
 const STAND_IN_GAIN_S: f64 = 1.0;
 const IDLE_STAND_IN_GAIN_S: f64 = 10.0;
 
-/// What a layout has yet to do before it serves.
+/// The work that remains before a layout serves.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Start {
     /// The downloads of all nodes.

@@ -336,7 +336,7 @@ fn refusal(body: &Value) -> ReplyError {
 struct EventReader {
     pending: Vec<u8>,
     has_finish_reason: bool,
-    /// What the latest event reported.
+    /// The latest event's report.
     delay: Option<Delay>,
     finished: Finished,
 }

@@ -19,7 +19,7 @@ const COLUMNS_ASSUMED: usize = 80;
 const ERASE_ROW: &str = "\r\x1b[K";
 const ROW_UP: &str = "\x1b[A";
 
-/// What a keep-alive reports.
+/// The report in a keep-alive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Delay {
     /// The node's reason that it cannot serve.

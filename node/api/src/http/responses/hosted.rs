@@ -16,7 +16,7 @@ const RESULTS: [&str; 5] = ["output", "outputs", "result", "results", "error"];
 /// Fields that are part of neither a call's arguments nor its result.
 const LABELS: [&str; 5] = ["id", "caller", "created_by", "execution", "fingerprint"];
 
-/// What an item holds.
+/// The content of an item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
     /// A call that another item answers.
