@@ -324,7 +324,7 @@ mod tests {
             let mut how = Attend::new(0.2);
             how.latent = Some(DIM);
             let out = MatmulInput { words: queue.empty(q.len()), int8_at: 0 };
-            attend(queue, &[Source::new(cache, 0, &SPANS, None)], how, &q, &out, Language::Wgsl);
+            attend(queue, &[Source::new(cache, 0, &SPANS, None)], how, &q, None, &out, Language::Wgsl);
             out.words
         });
     }

@@ -152,6 +152,20 @@ macro_rules! operations {
                 $crate::operations::unsupported("attend")
             };
 
+            /// `attend`, and then `sigmoid_gate` with `gate`.
+            fn attend_gated(
+                self: &mut Self,
+                q: handle![Rows],
+                cache: &handle![Cache],
+                layer: usize,
+                spans: &[Span<'_>],
+                how: Attend<'_, handle![Vector]>,
+                gate: &handle![Rows]
+            ) -> handle![Rows] {
+                let mixed = self.attend(q, cache, layer, spans, how);
+                self.sigmoid_gate(mixed, gate)
+            };
+
             /// An empty cache that stores keys only, and so takes half the memory of `cache`. It has one key head,
             /// whose `head_dim` values are the latent vector followed by the rotary key.
             fn latent_cache(self: &Self, _shape: CacheShape) -> handle![Cache] {

@@ -16,7 +16,7 @@ use cubecl::prelude::*;
 use super::{
     dot::{Language, cuda_half_to_f32},
     hints::unroll_next,
-    numbers::{exp, half_to_f32, tree},
+    numbers::{exp, half_to_f32, sigmoid, tree},
     quantize::{self, emit},
 };
 
@@ -546,11 +546,13 @@ pub fn fold(earlier: f32, next: f32, factors: &Factors) -> f32 {
 
 /// Folds the runs of rows `first..end` and quantizes the result, with one thread per value. A head has at most `runs`
 /// partial results, and at least one of the first view. If `has_sinks`, its softmax has one extra logit without a value.
+/// If `gated`, each value is multiplied by the sigmoid of its `gate`.
 #[cube(launch_unchecked)]
 pub fn combine(
     parts: &Array<f32>,
     spans: &Array<u32>,
     sinks: &Array<f32>,
+    gate: &Array<f32>,
     out: &mut Array<u32>,
     views: &Sequence<View>,
     int8_at: u32,
@@ -559,6 +561,7 @@ pub fn combine(
     heads: u32,
     runs: u32,
     #[comptime] has_sinks: bool,
+    #[comptime] gated: bool,
     #[comptime] dim: usize,
 ) {
     let width = heads as usize * dim;
@@ -567,6 +570,10 @@ pub fn combine(
     let value = min(thread, (end - first) as usize * width - 1usize);
     let seen = spans[2usize * (first as usize + value / width)];
     let head_at = value / dim * runs as usize * part_words;
+    let mut own_gate = 0.0f32;
+    if comptime!(gated) {
+        own_gate = gate[first as usize * width + value];
+    }
     let mut highest = parts[head_at + dim];
     let mut sum = parts[head_at + dim + 1usize];
     let mut mixed = parts[head_at + value % dim];
@@ -590,5 +597,9 @@ pub fn combine(
         sum = fold(sum, 1.0f32, &factors);
         mixed = fold(mixed, 0.0f32, &factors);
     }
-    emit(mixed * (1.0f32 / sum), first as usize * width + thread, end as usize * width, out, int8_at);
+    mixed *= 1.0f32 / sum;
+    if comptime!(gated) {
+        mixed *= sigmoid(own_gate);
+    }
+    emit(mixed, first as usize * width + thread, end as usize * width, out, int8_at);
 }

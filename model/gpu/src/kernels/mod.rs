@@ -43,11 +43,7 @@ use crate::{
     cache::{Contents, GpuCache},
     copier::{Api, Copier, Target},
     cuda,
-    device::{
-        elementwise, indexer, memory, norm,
-        product::LINEAR,
-        quantize::{self, GROUP_WORDS},
-    },
+    device::{elementwise, indexer, memory, norm, product::LINEAR, quantize::GROUP_WORDS},
     hardware::WGPU_API,
     kv_cache::{self, AttentionKernel, IndexQueries, LatentTransform, PagedCache, Source},
     launch::{NormArg, launch},
@@ -59,6 +55,7 @@ use crate::{
 };
 
 mod joined;
+mod pointwise;
 mod products;
 mod recurrent;
 mod rotation;
@@ -232,31 +229,20 @@ impl<R: CubeRuntime> GpuKernels<R> {
         (NormArg { weight: weight.words.arg(), weight_rows, width: width as u32, eps, int8_at }, out)
     }
 
-    fn attend_to(&self, q: &Rows<R>, sources: &[Source<'_>], how: Attend<'_, GpuVector>) -> Rows<R> {
+    fn attend_to(
+        &self,
+        q: &Rows<R>,
+        sources: &[Source<'_>],
+        how: Attend<'_, GpuVector>,
+        gate: Option<&Rows<R>>,
+    ) -> Rows<R> {
         let CacheShape { heads, head_dim, .. } = sources[0].shape();
         assert_eq!(q.dims()[1], heads * head_dim);
         let dims = [q.dims()[0], heads * how.latent.unwrap_or(head_dim)];
         let out = self.operand(dims);
-        kv_cache::attend(&self.queue, sources, how, &floats(q), &out, self.instructions.language);
+        let gate = gate.map(floats);
+        kv_cache::attend(&self.queue, sources, how, &floats(q), gate.as_ref(), &out, self.instructions.language);
         self.rows(out.words, dims)
-    }
-
-    /// Launches one of the functions of [`elementwise::apply`], writing to `out`. For a function without a gate,
-    /// callers pass `x` as a placeholder.
-    fn apply(&self, x: &Rows<R>, gate: &Rows<R>, function: u32, constant: f32, out: MatmulInput) -> Rows<R> {
-        assert_eq!(x.dims(), gate.dims());
-        let values = floats(x).len();
-        // SAFETY: all three buffers have `values` values.
-        unsafe {
-            launch!(
-                elementwise::apply::Apply,
-                self.queue,
-                cubes(values.div_ceil(quantize::THREADS)),
-                quantize::THREADS,
-                [words(x).arg(), words(gate).arg(), out.words.arg(), out.int8_at, values as u32, function, constant]
-            );
-        }
-        self.rows(out.words, x.dims())
     }
 }
 
@@ -467,7 +453,19 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         spans: &[Span<'_>],
         how: Attend<'_, GpuVector>,
     ) -> Rows<R> {
-        self.attend_to(&q, &[Source::new(cache.pages(), layer, spans, how.window)], how)
+        self.attend_to(&q, &[Source::new(cache.pages(), layer, spans, how.window)], how, None)
+    }
+
+    fn attend_gated(
+        &mut self,
+        q: Rows<R>,
+        cache: &GpuCache,
+        layer: usize,
+        spans: &[Span<'_>],
+        how: Attend<'_, GpuVector>,
+        gate: &Rows<R>,
+    ) -> Rows<R> {
+        self.attend_to(&q, &[Source::new(cache.pages(), layer, spans, how.window)], how, Some(gate))
     }
 
     fn latent_cache(&self, shape: CacheShape) -> GpuCache {
@@ -516,22 +514,7 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
     }
 
     fn columns(&mut self, x: &Rows<R>, run: usize, first: usize, count: usize) -> Rows<R> {
-        let [n, width] = x.dims();
-        assert!(width.is_multiple_of(run) && count > 0 && first + count <= run);
-        let dims = [n, width / run * count];
-        let MatmulInput { words: out, int8_at } = self.operand(dims);
-        let values = n * dims[1];
-        // SAFETY: the selected columns are within each chunk of `run` values.
-        unsafe {
-            launch!(
-                elementwise::columns::Columns,
-                self.queue,
-                cubes(values.div_ceil(quantize::THREADS)),
-                quantize::THREADS,
-                [words(x).arg(), out.arg(), int8_at, values as u32, run as u32, first as u32, count as u32]
-            );
-        }
-        self.rows(out, dims)
+        self.copy_columns(x, run, first, count)
     }
 
     fn elementwise(&mut self, x: Rows<R>, function: Elementwise) -> Rows<R> {
@@ -645,10 +628,10 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
             // The groups come from a second cache, which has one row per group.
             Some((pooled_cache, pooled_layer, pooled_spans)) => {
                 let groups = Source::new(pooled_cache.pages(), pooled_layer, pooled_spans, None);
-                self.attend_to(&q, &[main, groups.grouped(ratio, 1, chosen)], how)
+                self.attend_to(&q, &[main, groups.grouped(ratio, 1, chosen)], how, None)
             }
             // The groups come from the main cache, where each has `ratio` rows.
-            None => self.attend_to(&q, &[main.grouped(ratio, ratio, chosen)], how),
+            None => self.attend_to(&q, &[main.grouped(ratio, ratio, chosen)], how, None),
         }
     }
 

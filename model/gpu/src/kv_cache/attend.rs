@@ -92,13 +92,14 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Attention of `q` over `sources` with one softmax, written to `out` as f32 and int8. The first source has the layer's
-/// main cache.
+/// Attention of `q` over `sources` with one softmax, times the sigmoid of any `gate`, written to `out` as f32 and int8.
+/// The first source has the layer's main cache.
 pub(crate) fn attend<R: Runtime>(
     queue: &Queue<R>,
     sources: &[Source<'_>],
     Attend { scale, sinks, latent, .. }: Attend<'_, GpuVector>,
     q: &Words,
+    gate: Option<&Words>,
     out: &MatmulInput,
     language: Language,
 ) {
@@ -110,6 +111,7 @@ pub(crate) fn attend<R: Runtime>(
     let n = rows(spans);
     assert!(q.len() == n * heads * head_dim && value_dim <= head_dim);
     assert!(sinks.is_none_or(|sinks| sinks.values.len() == heads));
+    assert!(gate.is_none_or(|gate| gate.len() == n * heads * value_dim));
     let positions = |span: &Span<'_>| (span.past, span.rows);
     for source in sources {
         let shape = source.cache.shape;
@@ -141,7 +143,7 @@ pub(crate) fn attend<R: Runtime>(
         for index in 0..sources.len() {
             call.launch_runs(queue, index, first_tile..end_tile, q, scale, language);
         }
-        call.combine(queue, first_tile..end_tile, sinks, out);
+        call.combine(queue, first_tile..end_tile, sinks, gate, out);
         first_tile = end_tile;
     }
 }
@@ -262,13 +264,20 @@ impl Call<'_> {
     }
 
     /// Merges the parts of all sources into `out`, for the tiles in `chunk`.
-    fn combine<R: Runtime>(&self, queue: &Queue<R>, chunk: Range<usize>, sinks: Option<&GpuVector>, out: &MatmulInput) {
+    fn combine<R: Runtime>(
+        &self,
+        queue: &Queue<R>,
+        chunk: Range<usize>,
+        sinks: Option<&GpuVector>,
+        gate: Option<&Words>,
+        out: &MatmulInput,
+    ) {
         let Self { sources, tables, all_runs, tiles, parts, value_dim, .. } = *self;
         let heads = sources[0].cache.shape.heads;
         let chunk_rows = (tiles[chunk.end] - tiles[chunk.start]) as usize;
         let [table, _] = &tables[0];
         let views: Many<attention::View, _> = (0..sources.len()).map(|index| self.view(index)).collect();
-        // SAFETY: `launch_runs` has written every part that these rows see.
+        // SAFETY: `launch_runs` has written every part that these rows see. Placeholders are not read.
         unsafe {
             launch!(
                 attention::combine::Combine,
@@ -279,6 +288,7 @@ impl Call<'_> {
                     parts.arg(),
                     table.arg(),
                     sinks.map_or(table, |sinks| &sinks.words).arg(),
+                    gate.unwrap_or(table).arg(),
                     out.words.arg(),
                     views,
                     out.int8_at,
@@ -287,7 +297,7 @@ impl Call<'_> {
                     heads as u32,
                     all_runs as u32
                 ],
-                [sinks.is_some(), value_dim]
+                [sinks.is_some(), gate.is_some(), value_dim]
             );
         }
     }

@@ -94,12 +94,19 @@ impl Attention {
 
     pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, mut of: Sequences<'_>) -> DeviceRows {
         let (q, gate, chosen) = self.append(kernels, x, self.gate.as_ref(), &mut of);
+        let image_parts = causal_parts(of.spans, of.images, self.window);
+        let options = |scale, window| Attend { window, sinks: self.sinks.as_ref(), ..Attend::new(scale) };
+        if let Some((gate, scale)) = gate.as_ref().zip(self.scale)
+            && self.indexer.is_none()
+            && image_parts.is_none()
+        {
+            let gated = kernels.attend_gated(q, of.cache, of.slot, of.spans, options(scale, self.window), gate);
+            return self.output.apply(kernels, &gated, of.adapted);
+        }
         let attend = |kernels: &mut dyn DynKernels, q, window, spans: &[Span<'_>]| match self.scale {
             None => kernels.attention(q, of.cache, of.slot, window, spans),
             Some(scale) => {
-                let mut how = Attend::new(scale);
-                how.window = window;
-                how.sinks = self.sinks.as_ref();
+                let how = options(scale, window);
                 match &self.indexer {
                     None => kernels.attend(q, of.cache, of.slot, spans, how),
                     Some(indexer) => {
@@ -109,7 +116,7 @@ impl Attention {
                 }
             }
         };
-        let mut mixed = match causal_parts(of.spans, of.images, self.window) {
+        let mut mixed = match image_parts {
             None => attend(kernels, q, self.window, of.spans),
             // Bidirectional images need several causal calls, whose rows are joined on the host.
             Some(parts) => {
