@@ -17,6 +17,17 @@ pub(crate) struct StatePool {
     layers: Vec<Words>,
 }
 
+/// A recurrence whose outputs still need their gate and norm.
+pub(crate) struct Advanced<'a> {
+    pub(crate) outputs: Words,
+    /// The convolution's input, the table of its rows, and the layer's slots.
+    pub(crate) unconvolved: Words,
+    pub(crate) rows: Words,
+    pub(crate) pool: &'a Words,
+    /// The convolution's taps if [`delta::gated_norm`] must still move its window, or else zero.
+    pub(crate) pending_taps: usize,
+}
+
 fn slot_values(shape: DeltaShape) -> usize {
     shape.window_values() + shape.matrix_values()
 }
@@ -125,7 +136,7 @@ impl StatePool {
         (&self.layers[layer..=layer], slot_values(self.shape.delta))
     }
 
-    /// Advances the state of `spans` in `layer`, and returns the outputs before their gate and norm.
+    /// Advances the state of `spans` in `layer`.
     pub(crate) fn advance<R: Runtime>(
         &self,
         queue: &Queue<R>,
@@ -134,7 +145,7 @@ impl StatePool {
         [qkv, b, a]: [Words; 3],
         weights: &DeltaNet<'_, GpuVector>,
         shuffles: bool,
-    ) -> Words {
+    ) -> Advanced<'_> {
         let shape = self.shape.delta;
         let DeltaShape { key_heads, value_heads, key_dim, value_dim, taps, .. } = shape;
         let n = spans.iter().map(|span| span.rows).sum::<usize>();
@@ -148,35 +159,40 @@ impl StatePool {
         let [rows, bounds] = tables(spans, self.shape);
         let [rows, bounds] = queue.tables([&rows, &bounds]);
         let pool = &self.layers[layer];
-        let convolved = queue.empty(qkv.len());
+        // With more rows, the work that each cube would repeat costs more than a launch.
+        let pending_taps = if n == 1 && rule != delta::STATE_SPACE { taps } else { 0 };
+        let convolved = (pending_taps == 0).then(|| queue.empty(qkv.len()));
         let outputs = queue.empty(n * value_heads * value_dim);
         let division = delta::Division::new(key_dim);
         let head_cubes = value_dim.div_ceil(division.columns());
         // SAFETY: all lengths and slots were checked above. The placeholder for a missing bias is not read.
         unsafe {
-            launch!(
-                delta::convolve::Convolve,
-                queue,
-                CubeCount::new_2d(channels.div_ceil(delta::THREADS) as u32, n as u32),
-                delta::THREADS,
-                [
-                    qkv.arg(),
-                    weights.convolution.words.arg(),
-                    bias.unwrap_or(weights.convolution).words.arg(),
-                    rows.arg(),
-                    pool.arg(),
-                    convolved.arg(),
-                    channels as u32
-                ],
-                [taps, bias.is_some()]
-            );
+            if let Some(convolved) = &convolved {
+                launch!(
+                    delta::convolve::Convolve,
+                    queue,
+                    CubeCount::new_2d(channels.div_ceil(delta::THREADS) as u32, n as u32),
+                    delta::THREADS,
+                    [
+                        qkv.arg(),
+                        weights.convolution.words.arg(),
+                        bias.unwrap_or(weights.convolution).words.arg(),
+                        rows.arg(),
+                        pool.arg(),
+                        convolved.arg(),
+                        channels as u32
+                    ],
+                    [taps, bias.is_some()]
+                );
+            }
             launch!(
                 delta::delta_rule::DeltaRule,
                 queue,
                 CubeCount::Static(head_cubes as u32, value_heads as u32, spans.len() as u32),
                 delta::THREADS,
                 [
-                    convolved.arg(),
+                    convolved.as_ref().unwrap_or(&qkv).arg(),
+                    weights.convolution.words.arg(),
                     rates(decay_factors.as_ref().unwrap_or(&a), b, weights),
                     rows.arg(),
                     bounds.arg(),
@@ -187,9 +203,9 @@ impl StatePool {
                     value_dim as u32,
                     u32::from(weights.tiled)
                 ],
-                [rule, division, shuffles]
+                [rule, division, shuffles, pending_taps]
             );
         }
-        outputs
+        Advanced { outputs, unconvolved: qkv, rows, pool, pending_taps }
     }
 }

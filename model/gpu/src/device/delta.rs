@@ -3,6 +3,9 @@
 //! A layer's pool is `[slots, slot_values]`. A slot holds the convolution's window `[taps - 1, channels]`, then the
 //! matrices `[value_heads, key_dim, value_dim]`. Every token takes the same operations on an f32 state, so results are
 //! bit-identical however a sequence is split into spans.
+//!
+//! A single row of a delta rule needs no [`convolve`]. Each cube of [`delta_rule`] convolves the channels that it reads.
+//! Several cubes read the window of a key head, so it moves in the next launch, which is [`gated_norm`].
 
 use cubecl::prelude::*;
 
@@ -160,6 +163,11 @@ impl Division {
         self.key_dim / self.lanes
     }
 
+    /// The channels that a cube reads of a row, rounded up so that all threads have equally many.
+    fn channels(self) -> usize {
+        (2 * self.key_dim + self.columns()).next_multiple_of(THREADS)
+    }
+
     /// The tokens in shared memory at a time.
     fn tokens(self) -> usize {
         (STAGED_MAX / self.key_dim).clamp(1, self.columns().min(16))
@@ -186,6 +194,8 @@ struct Staged {
     values: SharedMemory<f32>,
     /// `[tokens, FACTORS]`
     factors: SharedMemory<f32>,
+    /// The key, the query and the cube's values of a single row, from [`convolve_row`].
+    convolved: SharedMemory<f32>,
 }
 
 /// A token's factors: of the old state, of the update, of its key, and of its output. Queries and keys are not
@@ -205,6 +215,57 @@ struct Channels {
     value: usize,
     last_value: usize,
     count: usize,
+}
+
+/// Channel `channel` of row `tap` of the window in the slot at `read`. Without a slot, it is zero.
+#[cube]
+fn window_value(pool: &Array<f32>, read: u32, channels: usize, channel: usize, #[comptime] tap: usize) -> f32 {
+    // The first slot stands in for a missing one, so that the load waits for no branch.
+    let slot = select(read == NONE, 0u32, read) as usize;
+    select(read == NONE, 0.0f32, pool[slot + tap * channels + channel])
+}
+
+/// Computes this cube's channels of the single row `x` as [`convolve`] does without a bias. It has no barrier.
+#[cube]
+fn convolve_row(
+    x: &Array<f32>,
+    weights: &Array<f32>,
+    pool: &Array<f32>,
+    read: u32,
+    channels: &Channels,
+    convolved: &mut SharedMemory<f32>,
+    #[comptime] division: Division,
+    #[comptime] taps: usize,
+) {
+    let key_dim = comptime!(division.key_dim);
+    let values_at = comptime!(2 * key_dim);
+    #[unroll]
+    for turn in 0..comptime!(division.channels() / THREADS) {
+        let index = UNIT_POS as usize + comptime!(turn * THREADS);
+        let head_channel = select(index < key_dim, channels.key, channels.query) + index % key_dim;
+        let value_channel = min(channels.value + max(index, values_at) - values_at, channels.last_value);
+        let channel = select(index < values_at, head_channel, value_channel);
+        let mut sum = 0.0f32;
+        #[unroll]
+        for tap in 0..comptime!(taps - 1) {
+            let value = window_value(pool, read, channels.count, channel, tap);
+            sum = fma(weights[tap * channels.count + channel], value, sum);
+        }
+        sum = fma(weights[comptime!(taps - 1) * channels.count + channel], x[channel], sum);
+        convolved[index] = silu(sum);
+    }
+}
+
+/// A result of the convolution: value `at` of `x`, or value `own_at` of `convolved` if this cube `convolves`.
+#[cube]
+fn convolution(
+    x: &Array<f32>,
+    at: usize,
+    convolved: &SharedMemory<f32>,
+    own_at: usize,
+    #[comptime] convolves: bool,
+) -> f32 {
+    if comptime!(convolves) { convolved[own_at] } else { x[at] }
 }
 
 /// The sum of `part` over the `lanes` threads of a column. Shuffles and shared memory give the same bits.
@@ -239,6 +300,7 @@ fn stage(
     #[comptime] rule: u32,
     #[comptime] division: Division,
     #[comptime] shuffles: bool,
+    #[comptime] convolves: bool,
 ) {
     let lanes = comptime!(division.lanes);
     let count = comptime!(division.values());
@@ -256,8 +318,10 @@ fn stage(
     let mut query_squares = 0.0f32;
     #[unroll]
     for index in 0..count {
-        keys[index] = x[from + channels.key + lane + comptime!(index * lanes)];
-        queries[index] = x[from + channels.query + lane + comptime!(index * lanes)];
+        let within = lane + comptime!(index * lanes);
+        let own_query = within + comptime!(division.key_dim);
+        keys[index] = convolution(x, from + channels.key + within, &staged.convolved, within, convolves);
+        queries[index] = convolution(x, from + channels.query + within, &staged.convolved, own_query, convolves);
         key_squares = fma(keys[index], keys[index], key_squares);
         query_squares = fma(queries[index], queries[index], query_squares);
     }
@@ -277,7 +341,9 @@ fn stage(
     for turn in 0..value_turns {
         let index = UNIT_POS as usize + comptime!(turn * THREADS);
         let channel = min(channels.value + index % columns, channels.last_value);
-        values[turn] = x[min(first + index / columns, last) * channels.count + channel];
+        let at = min(first + index / columns, last) * channels.count + channel;
+        let own_at = index % columns + comptime!(2 * division.key_dim);
+        values[turn] = convolution(x, at, &staged.convolved, own_at, convolves);
     }
     factors[KEY_SCALE] = 1.0f32 / f32::sqrt(column_sum(key_squares, lanes, shuffles) + L2_EPS);
     query_squares = column_sum(query_squares, lanes, shuffles);
@@ -389,12 +455,14 @@ const EXCHANGED: usize = 16;
 const EXCHANGE_WORDS: usize = THREADS + 32;
 
 /// The recurrence `rule` over span `CUBE_POS_Z` in value head `CUBE_POS_Y`. `x` is the output of [`convolve`].
+/// Unless `taps` is zero, it is instead a single row of that kernel's input, and `weights` are the convolution's.
 ///
 /// Columns of a head's matrix are independent, so [`column_lanes`] threads of a warp keep one in registers for the
 /// whole span. They take its values in turn.
 #[cube(launch_unchecked)]
 pub fn delta_rule(
     x: &Array<f32>,
+    weights: &Array<f32>,
     rates: &Rates,
     rows: &Array<u32>,
     spans: &Array<u32>,
@@ -407,7 +475,9 @@ pub fn delta_rule(
     #[comptime] rule: u32,
     #[comptime] division: Division,
     #[comptime] shuffles: bool,
+    #[comptime] taps: usize,
 ) {
+    let convolves = comptime!(taps > 0);
     let key_dim = comptime!(division.key_dim);
     let lanes = comptime!(division.lanes);
     let columns = comptime!(division.columns());
@@ -419,6 +489,7 @@ pub fn delta_rule(
         queries: SharedMemory::<f32>::new_aligned(comptime!(tokens * division.token_words()), 16usize),
         values: SharedMemory::<f32>::new(comptime!((tokens * columns).next_multiple_of(THREADS))),
         factors: SharedMemory::<f32>::new_aligned(comptime!(tokens * FACTORS), 16usize),
+        convolved: SharedMemory::<f32>::new(comptime!(division.channels())),
     };
     let heads = CUBE_COUNT_Y as usize;
     let key_heads = key_heads as usize;
@@ -459,12 +530,15 @@ pub fn delta_rule(
             state[index] = pool[read as usize + copied_at + comptime!(index * lanes) * value_dim];
         }
     }
+    if comptime!(convolves) {
+        convolve_row(x, weights, pool, read, &channels, &mut staged.convolved, division, taps);
+    }
     exchange(&mut state, &mut staged.keys, copied_place, own_place, count);
 
     let column = first_column + thread / lanes;
     let mut first_staged = first;
     while first_staged <= last {
-        stage(x, rates, &channels, first_staged, last, &mut staged, rule, division, shuffles);
+        stage(x, rates, &channels, first_staged, last, &mut staged, rule, division, shuffles, convolves);
         for token in 0..min(last + 1usize - first_staged, tokens) {
             let at = (first_staged + token) * heads + head;
             let output = advance(&staged, rates, token, at, &mut state, rule, division, shuffles);
@@ -484,9 +558,72 @@ pub fn delta_rule(
     }
 }
 
+/// Writes `channel` of the window that follows the single row `x`, whose entry is the first of `rows`.
+#[cube]
+fn move_window(
+    x: &Array<f32>,
+    rows: &Array<u32>,
+    pool: &mut Array<f32>,
+    channels: usize,
+    channel: usize,
+    #[comptime] taps: usize,
+) {
+    let read = rows[1usize];
+    let write = rows[2usize] as usize;
+    let mut values = Array::<f32>::new(taps);
+    #[unroll]
+    for tap in 0..comptime!(taps - 1) {
+        values[tap] = 0.0f32;
+        if read != NONE {
+            values[tap] = pool[read as usize + tap * channels + channel];
+        }
+    }
+    values[comptime!(taps - 1)] = x[channel];
+    #[unroll]
+    for tap in 1..taps {
+        pool[write + comptime!(tap - 1) * channels + channel] = values[tap];
+    }
+}
+
 /// Writes the norm of each head of `x` times `silu(z)` or `sigmoid(z)` as f32 and int8, with one thread per value.
+///
+/// Unless `taps` is zero, further cubes move the window of a single row, with one thread for each of the `channels` of
+/// `unconvolved`.
 #[cube(launch_unchecked)]
 pub fn gated_norm(
+    x: &Array<f32>,
+    z: &Array<f32>,
+    weight: &Array<f32>,
+    unconvolved: &Array<f32>,
+    rows: &Array<u32>,
+    pool: &mut Array<f32>,
+    out: &mut Array<u32>,
+    int8_at: u32,
+    values: u32,
+    channels: u32,
+    eps: f32,
+    #[comptime] dim: usize,
+    #[comptime] sigmoid_gate: bool,
+    #[comptime] taps: usize,
+) {
+    let norm_cubes = (values as usize + (quantize::THREADS - 1)) / quantize::THREADS;
+    if CUBE_POS < norm_cubes {
+        norm_heads(x, z, weight, out, int8_at, values, eps, dim, sigmoid_gate);
+    }
+    if comptime!(taps > 0) {
+        if CUBE_POS >= norm_cubes {
+            let channel = (CUBE_POS - norm_cubes) * quantize::THREADS + UNIT_POS as usize;
+            await_inputs();
+            if channel < channels as usize {
+                move_window(unconvolved, rows, pool, channels as usize, channel, taps);
+            }
+        }
+    }
+}
+
+/// This cube's values of [`gated_norm`].
+#[cube]
+fn norm_heads(
     x: &Array<f32>,
     z: &Array<f32>,
     weight: &Array<f32>,

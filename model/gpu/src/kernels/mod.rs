@@ -509,8 +509,8 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
     ) -> Rows<R> {
         let pool = cache.state();
         let shuffles = self.instructions.shuffles && self.tensor_cores != TensorCores::Emulated;
-        let outputs = pool.advance(&self.queue, layer, spans, [&qkv, &b, &a].map(floats), &weights, shuffles);
-        self.gate_and_norm(outputs, &z, pool.shape(), &weights)
+        let advanced = pool.advance(&self.queue, layer, spans, [&qkv, &b, &a].map(floats), &weights, shuffles);
+        self.gate_and_norm(advanced, &z, pool.shape(), &weights)
     }
 
     fn columns(&mut self, x: &Rows<R>, run: usize, first: usize, count: usize) -> Rows<R> {

@@ -9,7 +9,8 @@ use crate::{
     device::{delta, elementwise, norm, quantize},
     launch::launch,
     matrix::GpuVector,
-    queue::{MatmulInput, Words, cubes},
+    queue::{MatmulInput, cubes},
+    state_pool::Advanced,
 };
 
 impl<R: CubeRuntime> GpuKernels<R> {
@@ -42,10 +43,10 @@ impl<R: CubeRuntime> GpuKernels<R> {
         self.rows(out, [n, width])
     }
 
-    /// Applies the gate `z` and the norm to the outputs `y` of a recurrence, in the order of its rule.
+    /// Applies the gate `z` and the norm to the outputs of a recurrence, in the order of its rule.
     pub(super) fn gate_and_norm(
         &self,
-        y: Words,
+        Advanced { outputs: y, unconvolved, rows, pool, pending_taps }: Advanced<'_>,
         z: &Rows<R>,
         shape: DeltaShape,
         weights: &DeltaNet<'_, GpuVector>,
@@ -73,15 +74,28 @@ impl<R: CubeRuntime> GpuKernels<R> {
         // The delta rules norm each value head first, and then gate it.
         assert_eq!(weights.norm.values.len(), shape.value_dim);
         let MatmulInput { words: out, int8_at } = self.operand([n, width]);
+        let moved_channels = if pending_taps > 0 { shape.channels() } else { 0 };
         // SAFETY: all lengths were checked above.
         unsafe {
             launch!(
                 delta::gated_norm::GatedNorm,
                 self.queue,
-                cubes(y.len().div_ceil(quantize::THREADS)),
+                cubes(y.len().div_ceil(quantize::THREADS) + moved_channels.div_ceil(quantize::THREADS)),
                 quantize::THREADS,
-                [y.arg(), words(z).arg(), weights.norm.words.arg(), out.arg(), int8_at, y.len() as u32, weights.eps],
-                [shape.value_dim, weights.sigmoid_gate]
+                [
+                    y.arg(),
+                    words(z).arg(),
+                    weights.norm.words.arg(),
+                    unconvolved.arg(),
+                    rows.arg(),
+                    pool.arg(),
+                    out.arg(),
+                    int8_at,
+                    y.len() as u32,
+                    moved_channels as u32,
+                    weights.eps
+                ],
+                [shape.value_dim, weights.sigmoid_gate, pending_taps]
             );
         }
         self.rows(out, [n, width])

@@ -155,6 +155,11 @@ fn check_recurrences(layers: &[(DeltaShape, Recurrence)]) {
         vec![span(3, 2, Some(2), 2), span(4, 6, Some(1), 1)],
         vec![span(5, 4, Some(2), 2), span(10, 1, Some(1), 1)],
         vec![span(9, 3, Some(2), 2), span(11, 1, Some(1), 1)],
+        // Single rows start a sequence and continue it in place, and a batch reads their window.
+        vec![span(0, 1, None, 3)],
+        vec![span(1, 1, Some(3), 3)],
+        vec![span(2, 1, Some(3), 3)],
+        vec![span(3, 2, Some(3), 0)],
     ];
     for &(shape, recurrence) in layers {
         let [found, expected] =

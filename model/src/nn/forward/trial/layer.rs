@@ -139,7 +139,10 @@ impl LayerTrial<'_> {
         let mut on_cpu = KvCache::with_context(&*cpu, spec, layers.clone(), sizes, kv, rng.clone());
         let mut past = context(spec, layers.clone()) - ROWS_BEFORE;
         let pages = Vec::from_iter(CONTEXT_PAGES.cycle().take(past / PAGE_TOKENS).chain(WRITTEN_PAGES));
-        for (&(phase, rows), step) in phases(device).iter().zip(0..) {
+        // A single row writes a recurrent state in its own way, and only a further row reads that state.
+        let is_recurrent = matches!(spec.layers()[layer].cache, CacheKind::Recurrent);
+        let second_decode = is_recurrent.then_some(("second decode", 1));
+        for ((phase, rows), step) in phases(device).iter().copied().chain(second_decode).zip(0..) {
             // The first phase is the prefill, the only one with both sequences.
             let short_rows = if step == 0 { SHORT_ROWS } else { 0 };
             let long_rows = rows - short_rows;
