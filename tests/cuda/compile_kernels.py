@@ -40,6 +40,7 @@ MMA = "mma.sync.aligned.m16n8k32.row.col.s32"
 INSTRUCTIONS = {
     "sliced": [WIDE_LOAD],
     "packed": [WIDE_LOAD, "dp4a.s32.s32"],
+    "gate_up": [WIDE_LOAD, "dp4a.s32.s32"],
     "mma": [WIDE_LOAD, f"{MMA}.u8.s8.s32"],
     "packed_mma": [WIDE_LOAD, f"{MMA}.s8.s8.s32"],
     "run_mma": ["mma.sync.aligned.m16n8k16.row.col.f32.f16.f16.f32"],

@@ -94,6 +94,8 @@ pub(crate) struct Table<W> {
     /// Entries per expert.
     pub(crate) parts: usize,
     pub(crate) launches: Vec<Launch>,
+    /// Whether each expert that is present has two matrices of block types, in one piece each and in the same launch.
+    pub(crate) is_paired: bool,
 }
 
 impl<W> Table<W> {
@@ -157,12 +159,18 @@ impl Table<Vec<u32>> {
                 }
             }
         }
-        Self { words, parts, launches }
+        let is_pair = |(entries, words): (&Vec<Entry<'_>>, &[u32])| {
+            let is_whole = |entry: &Entry<'_>| entry.matrix.form == Form::Packed && entry.pieces().count() == 1;
+            entries.is_empty()
+                || (entries.len() == 2 && entries.iter().all(is_whole) && words[LAUNCH] == words[ENTRY + LAUNCH])
+        };
+        let is_paired = parts == 2 && experts.iter().zip(words.chunks(parts * ENTRY)).all(is_pair);
+        Self { words, parts, launches, is_paired }
     }
 
     /// The same table with `words` as its storage.
     pub(crate) fn at<W>(self, words: W) -> Table<W> {
-        Table { words, parts: self.parts, launches: self.launches }
+        Table { words, parts: self.parts, launches: self.launches, is_paired: self.is_paired }
     }
 }
 

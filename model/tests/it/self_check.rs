@@ -271,7 +271,7 @@ fn a_draft_model_moves_when_its_gpu_fails() {
 const KERNELS: &[(&str, &str)] = &[
     ("families/mixtral", "copy join select exact rms_norm add_norm append run combine activate"),
     ("families/mixtral", "route plan mix shortlist add_term add_terms"),
-    (MXFP4, "packed quantize"),
+    (MXFP4, "packed gate_up quantize"),
     ("../fixture", "sliced"),
     ("families/deepseek-v3", "append_latent columns"),
     ("families/qwen3_5", "convolve delta_rule gated_norm combine"),

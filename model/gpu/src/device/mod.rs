@@ -30,6 +30,7 @@ pub(crate) mod delta;
 pub(crate) mod dot;
 pub(crate) mod elementwise;
 pub(crate) mod exact;
+pub(crate) mod gate_up;
 pub(crate) mod hints;
 pub(crate) mod indexer;
 pub(crate) mod low_bit;
@@ -68,6 +69,7 @@ pub(crate) const SOURCES: &[&str] = &[
     include_str!("dot.rs"),
     include_str!("elementwise.rs"),
     include_str!("exact.rs"),
+    include_str!("gate_up.rs"),
     include_str!("hints.rs"),
     include_str!("indexer.rs"),
     include_str!("low_bit.rs"),

@@ -36,6 +36,7 @@ const PORTABLE_BYTES: usize = 640;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Shape {
     pub rows: usize,
+    threads: usize,
     /// The threads of an output.
     lanes: usize,
     /// The most spans of a round.
@@ -46,53 +47,79 @@ impl Shape {
     /// With one row, a specialized kernel takes matrix rows of up to 6,144 `columns` in one round.
     pub fn new(rows: usize, columns: usize, decoder: Decoder) -> Self {
         if rows > 1 {
-            return Self { rows: ROWS, lanes: SPAN, spans: BATCH_SPANS };
+            return Self { rows: ROWS, threads: THREADS, lanes: SPAN, spans: BATCH_SPANS };
         }
         if !decoder.is_specialized() {
-            return Self { rows, lanes: SPAN, spans: PORTABLE_SPANS };
+            return Self { rows, threads: THREADS, lanes: SPAN, spans: PORTABLE_SPANS };
         }
         let groups = columns / GROUP;
         let lanes = groups.div_ceil(THREAD_GROUPS_MAX).next_power_of_two().clamp(SPAN, 32);
         let thread_groups = groups.div_ceil(lanes).next_multiple_of(2).min(ROUND_GROUPS_MAX / lanes);
-        Self { rows, lanes, spans: thread_groups * lanes / SPAN }
+        Self { rows, threads: THREADS, lanes, spans: thread_groups * lanes / SPAN }
+    }
+
+    /// For one row and a group of outputs.
+    pub fn of_group(spans: usize) -> Self {
+        Self { rows: 1, threads: GROUP * SPAN, lanes: SPAN, spans }
     }
 
     pub fn outputs(self) -> usize {
-        THREADS / self.lanes
+        self.threads / self.lanes
     }
 
-    fn groups(self) -> usize {
+    pub fn groups(self) -> usize {
         self.spans * SPAN
     }
 
     /// The words between the terms of two outputs. The padding avoids bank conflicts.
-    fn term_words(self) -> usize {
+    pub fn term_words(self) -> usize {
         self.groups() + 4
     }
 
+    /// The portable kernel's most bytes per output. With twice the threads, a span of any type still fits.
+    fn portable_bytes(self) -> usize {
+        PORTABLE_BYTES * THREADS / self.threads
+    }
+
     /// The words of shared memory for an output's blocks, which may start at any byte of a quad.
-    fn block_words(self, decoder: Decoder) -> usize {
+    pub fn block_words(self, decoder: Decoder) -> usize {
         match decoder {
-            Decoder::Portable => PORTABLE_BYTES / 4 + 5,
+            Decoder::Portable => self.portable_bytes() / 4 + 5,
             Decoder::Specialized(common) => common.held_words(self.spans),
         }
     }
 }
 
-/// A round in shared memory.
+/// The operands of a round in shared memory.
 #[derive(CubeType)]
-struct Round {
+pub struct Round {
     /// `[outputs, block_words]`
     blocks: SharedMemory<u32>,
     /// `[rows, groups, GROUP_WORDS]`
     x: SharedMemory<u32>,
-    /// `[rows, outputs, term_words]`
-    terms: SharedMemory<f32>,
+}
+
+#[cube]
+pub fn new_round(#[comptime] shape: Shape, #[comptime] decoder: Decoder) -> Round {
+    Round {
+        blocks: SharedMemory::<u32>::new_aligned(comptime!(shape.outputs() * shape.block_words(decoder)), 16usize),
+        x: SharedMemory::<u32>::new_aligned(comptime!(shape.rows * shape.groups() * GROUP_WORDS), 16usize),
+    }
+}
+
+/// The most groups of a round.
+#[cube]
+pub fn round_groups(layout: &Layout, #[comptime] shape: Shape, #[comptime] decoder: Decoder) -> usize {
+    let mut groups = min(comptime!(shape.portable_bytes()) / layout.span_bytes, comptime!(shape.spans)) * SPAN;
+    if comptime!(decoder.is_specialized()) {
+        groups = comptime!(shape.groups());
+    }
+    groups
 }
 
 /// Starts to load `count` groups of this thread's output, from group `first` on.
 #[cube]
-fn load_blocks(
+pub fn load_blocks(
     product: &Product,
     tile: &Tile,
     layout: &Layout,
@@ -122,10 +149,9 @@ fn load_blocks(
     }
 }
 
-/// Loads `count` groups of inputs from word `from` on, and waits for the round's blocks. The threads of the cube are
-/// divided among the rows.
+/// Starts to load `count` groups of inputs from word `from` on. The threads of the cube are divided among the rows.
 #[cube]
-fn load_inputs(
+pub fn load_inputs(
     product: &Product,
     from: usize,
     count: usize,
@@ -133,7 +159,7 @@ fn load_inputs(
     #[comptime] shape: Shape,
     #[comptime] decoder: Decoder,
 ) {
-    let threads = comptime!(THREADS / shape.rows);
+    let threads = comptime!(shape.threads / shape.rows);
     let row_words = comptime!(shape.groups() * GROUP_WORDS);
     let lane = UNIT_POS as usize % threads;
     let to = UNIT_POS as usize / threads * row_words;
@@ -146,8 +172,6 @@ fn load_inputs(
                 copies::start(source + 4u64 * u64::cast_from(word), &mut round.x, to + word);
             }
         }
-        copies::commit();
-        copies::finish(0usize);
     } else {
         for step in 0..(count * GROUP_WORDS + threads - 1usize - lane) / threads {
             round.x[to + step * threads + lane] = product.x[from + step * threads + lane];
@@ -192,14 +216,16 @@ fn term(
 }
 
 /// Computes this thread's terms among the round's `count` groups. Its output's blocks start at byte `start` of a quad.
+/// `terms` is `[rows, outputs, term_words]`.
 #[cube]
-fn compute_terms(
+pub fn compute_terms(
     tile: &Tile,
     layout: &Layout,
     codebooks: &Array<u32>,
     start: usize,
     count: usize,
-    round: &mut Round,
+    round: &Round,
+    terms: &mut SharedMemory<f32>,
     #[comptime] shape: Shape,
     #[comptime] language: Language,
     #[comptime] decoder: Decoder,
@@ -222,7 +248,7 @@ fn compute_terms(
                 if row < tile.rows {
                     let at = lane_x + (row * comptime!(shape.groups()) + turn * lanes) * GROUP_WORDS;
                     let to = lane_terms + row * comptime!(shape.outputs() * shape.term_words()) + turn * lanes;
-                    round.terms[to] = term(&levels, &constants, layout.encoding, &round.x, at, language, decoder);
+                    terms[to] = term(&levels, &constants, layout.encoding, &round.x, at, language, decoder);
                 }
             }
         }
@@ -231,7 +257,7 @@ fn compute_terms(
 
 /// `sum` plus the first `count` terms of this thread's output and row.
 #[cube]
-fn add_terms(sum: f32, round: &Round, count: usize, #[comptime] shape: Shape) -> f32 {
+pub fn add_terms(sum: f32, round: &Round, terms: &SharedMemory<f32>, count: usize, #[comptime] shape: Shape) -> f32 {
     let terms_at = bounded_shared(UNIT_POS as usize * comptime!(shape.term_words()));
     let row = UNIT_POS as usize / comptime!(shape.outputs());
     let x_at = bounded_shared(row * comptime!(shape.groups() * GROUP_WORDS) + STEP);
@@ -247,12 +273,12 @@ fn add_terms(sum: f32, round: &Round, count: usize, #[comptime] shape: Shape) ->
             let group = comptime!(span * SPAN + position);
             let step = f32::reinterpret(round.x[x_at + comptime!(group * GROUP_WORDS)]);
             let before = if comptime!(position == 0) { total } else { with_span };
-            with_span = fma(round.terms[terms_at + group], step, before);
+            with_span = fma(terms[terms_at + group], step, before);
         }
         total = select(spans > span, with_span, total);
     }
     for group in spans * SPAN..count {
-        total = fma(round.terms[terms_at + group], f32::reinterpret(round.x[x_at + group * GROUP_WORDS]), total);
+        total = fma(terms[terms_at + group], f32::reinterpret(round.x[x_at + group * GROUP_WORDS]), total);
     }
     total
 }
@@ -271,19 +297,15 @@ pub fn packed(
     let outputs = comptime!(shape.outputs());
     let tile = locate_early(product, rows, outputs);
     if tile.rows > 0usize {
-        let mut round = Round {
-            blocks: SharedMemory::<u32>::new_aligned(comptime!(outputs * shape.block_words(decoder)), 16usize),
-            x: SharedMemory::<u32>::new_aligned(comptime!(rows * shape.groups() * GROUP_WORDS), 16usize),
-            terms: SharedMemory::<f32>::new_aligned(comptime!(rows * outputs * shape.term_words()), 16usize),
-        };
+        let mut round = new_round(shape, decoder);
+        let mut terms = SharedMemory::<f32>::new_aligned(comptime!(rows * outputs * shape.term_words()), 16usize);
         let thread = UNIT_POS as usize;
         let first_output = CUBE_POS_X as usize * outputs;
         let layout = layout(product, &tile, first_output + thread / comptime!(shape.lanes), thread % SPAN, decoder);
         let groups = field(product, &tile, COLUMNS) / GROUP;
-        let mut round_groups = min(PORTABLE_BYTES / layout.span_bytes, comptime!(shape.spans)) * SPAN;
+        let step = round_groups(&layout, shape, decoder);
         if comptime!(decoder.is_specialized()) {
             announce(comptime!(decoder.common()));
-            round_groups = comptime!(shape.groups());
         }
         let source = int8_input(product, &tile, min(thread / comptime!(THREADS / rows), tile.rows - 1usize));
         // The first threads each add up one output of one row.
@@ -299,18 +321,22 @@ pub fn packed(
         let mut sum = 0.0f32;
         let mut first = 0usize;
         while first < groups {
-            let count = min(groups - first, round_groups);
+            let count = min(groups - first, step);
             load_blocks(product, &tile, &layout, first, count, &mut round, shape, decoder);
             await_inputs();
             load_inputs(product, source + first * GROUP_WORDS, count, &mut round, shape, decoder);
+            if comptime!(decoder.is_specialized()) {
+                copies::commit();
+                copies::finish(0usize);
+            }
             sync_cube();
             let start = quad_offset(&layout, first, decoder);
-            compute_terms(&tile, &layout, codebooks, start, count, &mut round, shape, language, decoder);
+            compute_terms(&tile, &layout, codebooks, start, count, &round, &mut terms, shape, language, decoder);
             sync_cube();
             if is_adding {
-                sum = add_terms(sum, &round, count, shape);
+                sum = add_terms(sum, &round, &terms, count, shape);
             }
-            first += round_groups;
+            first += step;
             if first < groups {
                 sync_cube();
             }

@@ -111,6 +111,18 @@ pub fn locate(product: &Product, #[comptime] rows: usize, #[comptime] outputs: u
 /// table and the weights.
 #[cube]
 pub fn locate_early(product: &Product, #[comptime] rows: usize, #[comptime] outputs: usize) -> Tile {
+    locate_part(product, CUBE_POS_Z as usize, CUBE_COUNT_Z as usize, rows, outputs)
+}
+
+/// Like [`locate_early`], for entry `part` among the `parts` of an expert.
+#[cube]
+pub fn locate_part(
+    product: &Product,
+    part: usize,
+    parts: usize,
+    #[comptime] rows: usize,
+    #[comptime] outputs: usize,
+) -> Tile {
     // A kernel may have written the experts' plan.
     if product.stage != LINEAR {
         await_inputs();
@@ -133,7 +145,7 @@ pub fn locate_early(product: &Product, #[comptime] rows: usize, #[comptime] outp
         first = unit_at + UNIT_HEAD + skipped;
         listed = true;
     }
-    let entry = entries(&product.table, expert, CUBE_COUNT_Z as usize * ENTRY) + CUBE_POS_Z as usize * ENTRY;
+    let entry = entries(&product.table, expert, parts * ENTRY) + part * ENTRY;
     let has_outputs = CUBE_POS_X as usize * outputs < product.table[entry + OUTPUTS] as usize;
     let has_work = has_outputs && product.table[entry + LAUNCH] == product.launch;
     let tile_rows = select(has_work, min(count, rows), 0usize);

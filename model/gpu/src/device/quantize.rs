@@ -112,9 +112,27 @@ pub const CLAMPED_SILU: u32 = 3;
 /// Ignores the gate outputs, which are undefined.
 pub const RELU2: u32 = 4;
 
+/// The hidden value for the outputs `gate` and `up`. Only [`CLAMPED_SWIGLU`] reads `alpha`, and only the clamped kinds
+/// read `limit`.
+#[cube]
+pub fn activated(gate: f32, up: f32, alpha: f32, limit: f32, #[comptime] kind: u32) -> f32 {
+    if comptime!(kind == SILU) {
+        silu(gate) * up
+    } else if comptime!(kind == GELU_TANH) {
+        // (1 + tanh(y)) / 2 is the sigmoid of 2 y.
+        gate * sigmoid(1.595_769f32 * (gate + 0.044_715f32 * (gate * gate * gate))) * up
+    } else if comptime!(kind == RELU2) {
+        select(up < 0.0f32, 0.0f32, up * up)
+    } else {
+        // Unlike `min` and `clamp`, these keep a NaN.
+        let gate = select(gate > limit, limit, gate);
+        let up = select(up > limit, limit, select(up < -limit, -limit, up));
+        if comptime!(kind == CLAMPED_SILU) { silu(gate) * up } else { gate * sigmoid(alpha * gate) * (up + 1.0f32) }
+    }
+}
+
 /// Writes the hidden values `first..end` as f32 and int8. `first` must start a group. `gates_ups` has `values` gate
-/// outputs, followed by as many up outputs. Only [`CLAMPED_SWIGLU`] reads `alpha`, and only the clamped kinds read
-/// `limit`.
+/// outputs, followed by as many up outputs.
 #[cube(launch_unchecked)]
 pub fn activate(
     gates_ups: &Array<f32>,
@@ -131,18 +149,5 @@ pub fn activate(
     let from = min(at, end - 1usize);
     let gate = gates_ups[from];
     let up = gates_ups[values as usize + from];
-    let hidden = if comptime!(kind == SILU) {
-        silu(gate) * up
-    } else if comptime!(kind == GELU_TANH) {
-        // (1 + tanh(y)) / 2 is the sigmoid of 2 y.
-        gate * sigmoid(1.595_769f32 * (gate + 0.044_715f32 * (gate * gate * gate))) * up
-    } else if comptime!(kind == RELU2) {
-        select(up < 0.0f32, 0.0f32, up * up)
-    } else {
-        // Unlike `min` and `clamp`, these keep a NaN.
-        let gate = select(gate > limit, limit, gate);
-        let up = select(up > limit, limit, select(up < -limit, -limit, up));
-        if comptime!(kind == CLAMPED_SILU) { silu(gate) * up } else { gate * sigmoid(alpha * gate) * (up + 1.0f32) }
-    };
-    emit(hidden, at, end, out, values);
+    emit(activated(gate, up, alpha, limit, kind), at, end, out, values);
 }

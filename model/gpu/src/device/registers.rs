@@ -12,7 +12,7 @@ const BLOCKS_MAX: u32 = 16;
 fn budget(kernel: &str) -> u32 {
     match kernel {
         // These wait for memory, so they need resident threads. Attention (`run`) also spills if it is allowed 128.
-        "sliced" | "run" => 80,
+        "sliced" | "gate_up" | "run" => 80,
         // A tile's sums take 64, and some types spill if they are allowed 168.
         "wide_mma" => 255,
         // They keep queries and their sums, or a whole row, in registers. Only the largest take them all.

@@ -1,8 +1,8 @@
 //! Launches the matmuls of projections and experts.
 //!
 //! Any number of projections of the same rows take one launch. All experts of a layer take three: gate and up,
-//! activation, and down. A matmul needs one more launch for each additional [`Form`] among its matrices, and
-//! on CUDA for each additional common block type.
+//! activation, and down. With block types and single rows, the first two are one. A matmul needs one more launch for each
+//! additional [`Form`] among its matrices, and on CUDA for each additional common block type.
 
 use std::ops::Range;
 
@@ -19,7 +19,7 @@ use super::{
 use crate::{
     device::{
         dot::Language,
-        exact, mma, packed,
+        exact, gate_up, mma, packed,
         product::{BLOCK, DOWN, GATE_UP, LINEAR},
         quantize, sliced,
         specialized::Decoder,
@@ -92,9 +92,24 @@ pub(super) struct RowAssignment {
 /// The kind of a matmul, and the rows that it reads.
 #[derive(Clone, Copy)]
 enum Stage<'a> {
-    Linear { rows: usize },
+    Linear {
+        rows: usize,
+    },
     GateUp(&'a RowAssignment),
+    /// Gate and up with their activation, for a paired table and units of one row.
+    Hidden(&'a RowAssignment, Activation),
     Down(&'a RowAssignment),
+}
+
+/// The kind, the alpha and the limit that [`quantize::activated`] takes for `activation`.
+fn activation_arguments(activation: Activation) -> (u32, f32, f32) {
+    match activation {
+        Activation::Silu => (quantize::SILU, 0.0, 0.0),
+        Activation::GeluTanh => (quantize::GELU_TANH, 0.0, 0.0),
+        Activation::ClampedSwiglu { alpha, limit } => (quantize::CLAMPED_SWIGLU, alpha, limit),
+        Activation::ClampedSilu { limit } => (quantize::CLAMPED_SILU, 0.0, limit),
+        Activation::Relu2 => (quantize::RELU2, 0.0, 0.0),
+    }
 }
 
 /// The tables of `experts` over rows of `d` values.
@@ -128,6 +143,13 @@ impl<R: CubeRuntime> GpuKernels<R> {
     /// Whether `launch` has [`wide`] tiles.
     fn is_wide(&self, launch: &Launch) -> bool {
         launch.decoder.is_specialized() && self.tensor_cores == TensorCores::Auto
+    }
+
+    /// The decoder of `launch` without tensor cores.
+    fn packed_decoder(&self, launch: &Launch) -> Decoder {
+        // Turning subgroups off is how the self-check falls back to the portable kernels.
+        let is_portable = !self.instructions.shuffles || self.tensor_cores == TensorCores::Emulated;
+        if is_portable { Decoder::Portable } else { launch.decoder }
     }
 
     /// Rows per unit, when a matrix of `table` gets up to `rows` rows, and `usual_rows` on average. A unit should hold all
@@ -256,7 +278,6 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let values = plan.pairs.hidden;
         // In this order, the outputs can later take the place of the gate and up values, and the memory after them.
         let hidden = self.operand([1, values]);
-        let gates_ups = self.queue.empty(2 * values);
         // `matrix` is 0 for the gate, 1 for up and 2 for down.
         let add_terms = |matrix: usize, stage, x: &MatmulInput, out: &Words, offset| {
             for ExpertTerms { expert, pairs, at } in terms {
@@ -266,17 +287,27 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 }
             }
         };
-        let input = self.input(x, gate_up);
-        self.multiply(gate_up, Stage::GateUp(plan), &input, &gates_ups, 2 * values * x.dims()[1]);
-        add_terms(0, GATE_UP, &input, &gates_ups, 0);
-        add_terms(1, GATE_UP, &input, &gates_ups, values);
-        drop(input);
-        let mut first = 0;
-        for (activation, count) in activations.iter().filter(|(_, count)| *count > 0) {
-            self.activate(*activation, &gates_ups, &hidden.words, first..first + count);
-            first += count;
+        let work = 2 * values * x.dims()[1];
+        // LoRA terms are added between the matmul and the activation.
+        if let [(activation, _)] = activations
+            && gate_up.is_paired
+            && plan.unit_rows == 1
+            && terms.is_empty()
+        {
+            self.multiply(gate_up, Stage::Hidden(plan, *activation), &self.input(x, gate_up), &hidden.words, work);
+        } else {
+            let gates_ups = self.queue.empty(2 * values);
+            let input = self.input(x, gate_up);
+            self.multiply(gate_up, Stage::GateUp(plan), &input, &gates_ups, work);
+            add_terms(0, GATE_UP, &input, &gates_ups, 0);
+            add_terms(1, GATE_UP, &input, &gates_ups, values);
+            drop(input);
+            let mut first = 0;
+            for (activation, count) in activations.iter().filter(|(_, count)| *count > 0) {
+                self.activate(*activation, &gates_ups, &hidden.words, first..first + count);
+                first += count;
+            }
         }
-        drop(gates_ups);
         let outputs = self.queue.empty(plan.pairs.pair_count() * x.dims()[1]);
         self.multiply(down, Stage::Down(plan), &hidden, &outputs, values * x.dims()[1]);
         add_terms(2, DOWN, &hidden, &outputs, 0);
@@ -285,13 +316,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
 
     /// Writes the hidden values in `range` to `hidden`, as f32 and int8.
     fn activate(&self, activation: Activation, gates_ups: &Words, hidden: &Words, range: Range<usize>) {
-        let (kind, alpha, limit) = match activation {
-            Activation::Silu => (quantize::SILU, 0.0, 0.0),
-            Activation::GeluTanh => (quantize::GELU_TANH, 0.0, 0.0),
-            Activation::ClampedSwiglu { alpha, limit } => (quantize::CLAMPED_SWIGLU, alpha, limit),
-            Activation::ClampedSilu { limit } => (quantize::CLAMPED_SILU, 0.0, limit),
-            Activation::Relu2 => (quantize::RELU2, 0.0, 0.0),
-        };
+        let (kind, alpha, limit) = activation_arguments(activation);
         let values = gates_ups.len() / 2;
         assert!(range.end <= values);
         // SAFETY: both buffers were allocated for `values` hidden values.
@@ -342,7 +367,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         // An expert's units may be partly empty, so a launch covers more `rows` than the `used_rows` that cost work.
         let (rows, used_rows, unit_rows) = match stage {
             Stage::Linear { rows } => (rows, rows, self.unit_rows(rows, rows, table)),
-            Stage::GateUp(plan) | Stage::Down(plan) => {
+            Stage::GateUp(plan) | Stage::Hidden(plan, _) | Stage::Down(plan) => {
                 (plan.units * plan.unit_rows, plan.pairs.pair_count(), plan.unit_rows)
             }
         };
@@ -370,7 +395,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
     ) {
         let (code, plan, stride) = match stage {
             Stage::Linear { rows } => (LINEAR, None, rows),
-            Stage::GateUp(plan) => (GATE_UP, Some(plan), plan.pairs.hidden),
+            Stage::GateUp(plan) | Stage::Hidden(plan, _) => (GATE_UP, Some(plan), plan.pairs.hidden),
             Stage::Down(plan) => (DOWN, Some(plan), 0),
         };
         let arena = self.arena.borrow();
@@ -417,6 +442,19 @@ impl<R: CubeRuntime> GpuKernels<R> {
                             [kind, tile, cube_outputs]
                         );
                     }
+                    Form::Packed if let Stage::Hidden(_, activation) = stage => {
+                        let (kind, alpha, limit) = activation_arguments(activation);
+                        let decoder = self.packed_decoder(launch);
+                        let shape = gate_up::shape_for(decoder);
+                        launch!(
+                            gate_up::gate_up::GateUp,
+                            self.queue,
+                            CubeCount::new_2d(outputs.div_ceil(GROUP) as u32, rows.len() as u32),
+                            gate_up::THREADS,
+                            [product, self.codebooks.arg(), out, alpha, limit],
+                            [kind, shape, self.instructions.language, decoder]
+                        );
+                    }
                     Form::Packed if unit_rows > 1 && self.is_wide(launch) => {
                         let shape = self.wide_shape(launch, unit_rows, rows.len());
                         launch!(
@@ -439,9 +477,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
                         );
                     }
                     Form::Packed => {
-                        // Turning subgroups off is how the self-check falls back to the portable kernel.
-                        let is_portable = !self.instructions.shuffles || emulated;
-                        let decoder = if is_portable { Decoder::Portable } else { *decoder };
+                        let decoder = self.packed_decoder(launch);
                         let shape = packed::Shape::new(tile, *columns, decoder);
                         launch!(
                             packed::packed::Packed,

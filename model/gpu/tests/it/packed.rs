@@ -305,6 +305,35 @@ fn experts_apply_their_biases_and_activations_in_any_mix_of_types() {
 }
 
 #[test]
+fn a_single_row_is_activated_within_its_matmul_with_the_bits_of_a_batch() {
+    let Some(mut kernels) = gpu() else { return };
+    // There are several rounds, and the last is partial. So is the last group of the second expert's hidden values.
+    let d = 5 * 256;
+    let mut rng = rng(37);
+    let x = rows(3, d, &mut rng);
+    for encoding in [Encoding::Q4_K, Encoding::MXFP4, Encoding::Q3_K] {
+        let layer = [64, 50].map(|width| {
+            let [gate, up] = [1, 2].map(|seed| {
+                let matrix = Weight::from(Matrix::random(encoding, width, d, seed).unwrap());
+                matrix.with_bias(rows(1, width, &mut rng)).unwrap()
+            });
+            let down = if width == 64 {
+                packed(Encoding::Q8_0, d, width)
+            } else {
+                weight(Precision::Exact, d, width, &mut rng)
+            };
+            Gated { gate: gate.with_activation(SWIGLU), up, down }
+        });
+        let together = experts(&mut *kernels, &x, &layer, &[(0, vec![0, 1, 2]), (1, vec![2])]);
+        let before = kernels.routing().unwrap().counts();
+        let alone = experts(&mut *kernels, &x, &layer, &[(0, vec![2]), (1, vec![2])]);
+        check(&alone.concat(), &together[2..].concat(), &encoding.to_string());
+        let launches = (kernels.routing().unwrap().counts() - before).launches;
+        assert_eq!(launches, 4, "the int8 form of x, the hidden values, and two forms of down");
+    }
+}
+
+#[test]
 fn ungated_experts_match_the_cpu_and_keep_their_empty_gate() {
     let Some(mut kernels) = gpu() else { return };
     let (mut rng, d) = (rng(33), 256);
