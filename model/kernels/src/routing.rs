@@ -57,6 +57,16 @@ pub struct Scoring<'a> {
     /// Preselected experts for hash routing, `[n, top_k]`, distinct within a row and in any order. The scores then only
     /// weight them.
     pub chosen: Option<&'a [u16]>,
+    /// The [`Scored::logits`] of the router with its bias, and then of the shared expert's gate, if they are known.
+    pub logits: Option<&'a [DeviceRows]>,
+}
+
+/// The results of [`Routing::norm_and_score`].
+pub struct Scored {
+    /// The sum, and its norm.
+    pub rows: [DeviceRows; 2],
+    /// The outputs of each matrix.
+    pub logits: Vec<DeviceRows>,
 }
 
 impl Default for Scoring<'_> {
@@ -73,6 +83,7 @@ impl Default for Scoring<'_> {
             expert_scales: None,
             square_step_min: None,
             chosen: None,
+            logits: None,
         }
     }
 }
@@ -157,6 +168,16 @@ impl Sub for QueueCounts {
 pub trait Routing {
     /// Routes the rows `x [n, d]`, the norm of `residual`. `None` if the router is too large for the device's kernel.
     fn route(&mut self, x: &DeviceRows, residual: &DeviceRows, router: Router<'_>) -> Option<Routes>;
+
+    /// `add_norm` of the two `terms`, and `linears` of the normed rows with a router's `matrices`, with the bits of those
+    /// operations. `None` if the device cannot do that faster than one after the other.
+    fn norm_and_score(
+        &mut self,
+        terms: [&DeviceRows; 2],
+        norm: &DeviceVector,
+        eps: f32,
+        matrices: &[(&DeviceMatrix, Option<&DeviceVector>)],
+    ) -> Option<Scored>;
 
     /// Like [`route`](Self::route), with custom `scoring`. `None` if unsupported; the host then routes the rows.
     fn scored_route(

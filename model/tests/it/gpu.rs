@@ -175,14 +175,14 @@ pub fn counts_of_a_token(engine: &Engine) -> QueueCounts {
 }
 
 #[test]
-fn a_token_takes_twelve_launches_a_layer_and_one_round_trip() {
+fn a_token_takes_eleven_launches_a_layer_without_block_types_and_one_round_trip() {
     if gpu().is_none() {
         return;
     }
     let [q4, _, exact] = Precision::ALL;
     // A shared expert whose precision differs from the routed experts' needs two extra launches.
-    let bundled = [(q4, q4, 12), (exact, exact, 12), (exact, q4, 14)].map(|case| (whole::fixture(), case));
-    let others = ["qwen3-moe", "olmoe", "mixtral"].map(|name| (families::family(name), (exact, exact, 12)));
+    let bundled = [(q4, q4, 11), (exact, exact, 11), (exact, q4, 13)].map(|case| (whole::fixture(), case));
+    let others = ["qwen3-moe", "olmoe", "mixtral"].map(|name| (families::family(name), (exact, exact, 11)));
     for (dir, (trunk, experts, of_layer)) in bundled.into_iter().chain(others) {
         let settings = LocalSettings { device: device(), trunk, experts, ..LocalSettings::default() };
         let engine = LocalModel::load(&dir, &settings, Purpose::Any).unwrap().engine;

@@ -270,7 +270,7 @@ fn a_draft_model_moves_when_its_gpu_fails() {
 /// Models, and the kernels that are broken under each in turn.
 const KERNELS: &[(&str, &str)] = &[
     ("families/mixtral", "copy join select exact rms_norm add_norm append run combine activate"),
-    ("families/mixtral", "route plan mix shortlist add_term add_terms"),
+    ("families/mixtral", "norm_and_score route plan mix shortlist add_term add_terms"),
     (MXFP4, "packed gate_up quantize"),
     ("../fixture", "sliced"),
     ("families/deepseek-v3", "append_latent columns"),

@@ -19,11 +19,11 @@ use super::{
 };
 
 /// Partial sums of an output.
-const LANES: usize = 16;
+pub const LANES: usize = 16;
 /// Stride of the outputs' partial sums in shared memory, padded to avoid bank conflicts.
-const STRIDE: usize = LANES + 1;
+pub const STRIDE: usize = LANES + 1;
 /// Threads per output.
-const SHARE: usize = LANES / 2;
+pub const SHARE: usize = LANES / 2;
 /// Threads per cube.
 pub const THREADS: usize = BLOCK * SHARE;
 
@@ -105,6 +105,34 @@ fn load_inputs(
     }
 }
 
+/// Adds `steps` products to each of this thread's two partial `sums` of every row of `x [rows, columns]`. Its output's
+/// weights begin at word `weights_at`.
+#[cube]
+pub fn add_products(
+    words: &SharedMemory<u32>,
+    weights_at: usize,
+    x: &SharedMemory<f32>,
+    steps: usize,
+    sums: &mut Array<f32>,
+    #[comptime] kind: u32,
+    #[comptime] rows: usize,
+    #[comptime] columns: usize,
+) {
+    let share = UNIT_POS as usize % SHARE;
+    unroll_next();
+    for step in 0..steps {
+        let column = step * LANES + 2usize * share;
+        let even = weight(words, weights_at, column, 0u32, kind);
+        let odd = weight(words, weights_at, column, 1u32, kind);
+        #[unroll]
+        for row in 0..rows {
+            let at = row * columns + column;
+            sums[2usize * row] = fma(x[at], even, sums[2usize * row]);
+            sums[2usize * row + 1usize] = fma(x[at + 1usize], odd, sums[2usize * row + 1usize]);
+        }
+    }
+}
+
 /// The matmul kernel, with tiles of `rows` rows and `outputs` outputs.
 #[cube(launch_unchecked)]
 pub fn exact(
@@ -176,18 +204,7 @@ pub fn exact(
             sync_cube();
             // Rows beyond the tile repeat its last one, and are not stored.
             let steps = bounded_shared(select(is_multiplying, count / LANES, 0usize));
-            unroll_next();
-            for step in 0..steps {
-                let column = step * LANES + 2usize * share;
-                let even = weight(&words, weights_at, column, 0u32, kind);
-                let odd = weight(&words, weights_at, column, 1u32, kind);
-                #[unroll]
-                for row in 0..rows {
-                    let at = row * round_columns + column;
-                    sums[2usize * row] = fma(x[at], even, sums[2usize * row]);
-                    sums[2usize * row + 1usize] = fma(x[at + 1usize], odd, sums[2usize * row + 1usize]);
-                }
-            }
+            add_products(&words, weights_at, &x, steps, &mut sums, kind, rows, round_columns);
             sync_cube();
             first += round_columns;
         }

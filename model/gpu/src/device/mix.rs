@@ -149,7 +149,7 @@ pub fn mix(
         let value = select(is_on_device[top_k], routed + shared * weights[top_k], routed);
         values[turn] = select(has_residual != 0u32, value + values[turn], value);
     }
-    store_row(&values, norm, sum, count);
+    store_row(&values, row * width, norm, sum, count);
     if comptime!(normed) {
         norm_row(&values, &norm_weights, norm, out, count);
     }

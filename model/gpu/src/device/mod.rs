@@ -45,6 +45,7 @@ pub(crate) mod product;
 pub(crate) mod quantize;
 pub(crate) mod registers;
 pub(crate) mod route;
+pub(crate) mod scores;
 pub(crate) mod shortlist;
 pub(crate) mod side;
 pub(crate) mod sliced;
@@ -84,6 +85,7 @@ pub(crate) const SOURCES: &[&str] = &[
     include_str!("quantize.rs"),
     include_str!("registers.rs"),
     include_str!("route.rs"),
+    include_str!("scores.rs"),
     include_str!("shortlist.rs"),
     include_str!("side.rs"),
     include_str!("sliced.rs"),

@@ -15,7 +15,7 @@ use super::{
 /// Threads per cube.
 pub const THREADS: usize = 256;
 /// Values of a row in shared memory at a time, and a thread's share of them.
-const HELD: usize = PUT_MAX;
+pub const HELD: usize = PUT_MAX;
 const HELD_TURNS: usize = HELD / THREADS;
 const LANES: usize = 16;
 
@@ -59,14 +59,14 @@ pub fn load_row(x: &Array<f32>, from: usize, norm: &Norm, #[comptime] count: usi
     values
 }
 
-/// Writes this thread's `count` values to row `CUBE_POS_X`.
+/// Writes this thread's `count` values to the row at `from`.
 #[cube]
-pub fn store_row(values: &Array<f32>, norm: &Norm, x: &mut Array<f32>, #[comptime] count: usize) {
+pub fn store_row(values: &Array<f32>, from: usize, norm: &Norm, x: &mut Array<f32>, #[comptime] count: usize) {
     #[unroll]
     for turn in 0..count {
         let column = UNIT_POS as usize + comptime!(turn * THREADS);
         if column < norm.width as usize {
-            x[(CUBE_POS_X * norm.width) as usize + column] = values[turn];
+            x[from + column] = values[turn];
         }
     }
 }
@@ -123,8 +123,88 @@ pub fn inverse_rms(x: &Array<f32>, from: usize, width: usize, eps: f32) -> f32 {
     1.0f32 / f32::sqrt(mean_square(x, from, width) + eps)
 }
 
-/// Writes `weights * values / sqrt(mean(values^2) + eps)` to row `CUBE_POS_X`, as f32 and int8. A thread has `count` of
-/// each.
+/// Shared memory for a *piece* of a row, which is [`HELD`] values, with room to [`spread`] them.
+#[cube]
+pub fn piece_memory() -> SharedMemory<f32> {
+    SharedMemory::<f32>::new(HELD + HELD / GROUP)
+}
+
+/// Copies those of this thread's `count` values that are in `piece` to `held`.
+#[cube]
+pub fn hold_piece(
+    values: &Array<f32>,
+    held: &mut SharedMemory<f32>,
+    #[comptime] piece: usize,
+    #[comptime] count: usize,
+) {
+    #[unroll]
+    for turn in 0..comptime!(HELD_TURNS.min(count - piece * HELD_TURNS)) {
+        held[UNIT_POS as usize + comptime!(turn * THREADS)] = values[comptime!(piece * HELD_TURNS + turn)];
+    }
+}
+
+/// The pieces of a row of which a thread has `count` values.
+pub fn piece_count(count: usize) -> usize {
+    count.div_ceil(HELD_TURNS)
+}
+
+/// `weights * values / sqrt(mean(values^2) + eps)`. A thread has `count` of each. It overwrites `held`, and has a barrier
+/// after its last read of it.
+#[cube]
+pub fn normed_values(
+    values: &Array<f32>,
+    weights: &Array<f32>,
+    norm: &Norm,
+    held: &mut SharedMemory<f32>,
+    #[comptime] count: usize,
+) -> Array<f32> {
+    let mut lanes = SharedMemory::<f32>::new(LANES);
+    let width = norm.width as usize;
+    let pieces = comptime!(piece_count(count));
+    #[unroll]
+    for piece in 0..pieces {
+        hold_piece(values, held, piece, count);
+        add_squares(held, min(width - comptime!(piece * HELD), HELD), comptime!(piece == 0).runtime(), &mut lanes);
+    }
+    let scale = 1.0f32 / f32::sqrt(tree(&lanes, 0usize) / f32::cast_from(norm.width) + norm.eps);
+    let mut normed = Array::<f32>::new(count);
+    #[unroll]
+    for turn in 0..count {
+        normed[turn] = weights[turn] * (values[turn] * scale);
+    }
+    normed
+}
+
+/// Writes this thread's `count` values to the row at `from`, as f32 and int8. It overwrites `held`.
+#[cube]
+pub fn emit_row(
+    values: &Array<f32>,
+    from: usize,
+    norm: &Norm,
+    held: &mut SharedMemory<f32>,
+    out: &mut Array<u32>,
+    #[comptime] count: usize,
+) {
+    let thread = UNIT_POS as usize;
+    let width = norm.width as usize;
+    let pieces = comptime!(piece_count(count));
+    #[unroll]
+    for piece in 0..pieces {
+        let first = comptime!(piece * HELD);
+        #[unroll]
+        for turn in 0..comptime!(HELD_TURNS.min(count - piece * HELD_TURNS)) {
+            let index = thread + comptime!(turn * THREADS);
+            let value = values[comptime!(piece * HELD_TURNS + turn)];
+            held[spread(index)] = value;
+            if first + index < width {
+                out[from + first + index] = u32::reinterpret(value);
+            }
+        }
+        put(held, from + first, min(width - first, HELD), out, norm.int8_at);
+    }
+}
+
+/// Writes the [norm](normed_values) of `values` to row `CUBE_POS_X`, as f32 and int8.
 #[cube]
 pub fn norm_row(
     values: &Array<f32>,
@@ -133,36 +213,9 @@ pub fn norm_row(
     out: &mut Array<u32>,
     #[comptime] count: usize,
 ) {
-    let mut held = SharedMemory::<f32>::new(HELD + HELD / GROUP);
-    let mut lanes = SharedMemory::<f32>::new(LANES);
-    let thread = UNIT_POS as usize;
-    let width = norm.width as usize;
-    let from = CUBE_POS_X as usize * width;
-    let pieces = comptime!(count.div_ceil(HELD_TURNS));
-    #[unroll]
-    for piece in 0..pieces {
-        #[unroll]
-        for turn in 0..comptime!(HELD_TURNS.min(count - piece * HELD_TURNS)) {
-            held[thread + comptime!(turn * THREADS)] = values[comptime!(piece * HELD_TURNS + turn)];
-        }
-        add_squares(&held, min(width - comptime!(piece * HELD), HELD), comptime!(piece == 0).runtime(), &mut lanes);
-    }
-    let scale = 1.0f32 / f32::sqrt(tree(&lanes, 0usize) / f32::cast_from(norm.width) + norm.eps);
-    #[unroll]
-    for piece in 0..pieces {
-        let first = comptime!(piece * HELD);
-        #[unroll]
-        for turn in 0..comptime!(HELD_TURNS.min(count - piece * HELD_TURNS)) {
-            let index = thread + comptime!(turn * THREADS);
-            let own = comptime!(piece * HELD_TURNS + turn);
-            let value = weights[own] * (values[own] * scale);
-            held[spread(index)] = value;
-            if first + index < width {
-                out[from + first + index] = u32::reinterpret(value);
-            }
-        }
-        put(&held, from + first, min(width - first, HELD), out, norm.int8_at);
-    }
+    let mut held = piece_memory();
+    let normed = normed_values(values, weights, norm, &mut held, count);
+    emit_row(&normed, CUBE_POS_X as usize * norm.width as usize, norm, &mut held, out, count);
 }
 
 /// The norm of each row of `x`. `count` is its [`thread_values`], as in the kernels below.
@@ -192,7 +245,7 @@ pub fn add_norm(
     for turn in 0..count {
         values[turn] += b[from + column(norm, turn)];
     }
-    store_row(&values, norm, sum, count);
+    store_row(&values, from, norm, sum, count);
     norm_row(&values, &weights, norm, out, count);
 }
 

@@ -16,7 +16,7 @@ fn budget(kernel: &str) -> u32 {
         // A tile's sums take 64, and some types spill if they are allowed 168.
         "wide_mma" => 255,
         // They keep queries and their sums, or a whole row, in registers. Only the largest take them all.
-        "run_mma" | "run_split" | "rms_norm" | "add_norm" | "gate_then_norm" | "mix" => 255,
+        "run_mma" | "run_split" | "rms_norm" | "add_norm" | "norm_and_score" | "gate_then_norm" | "mix" => 255,
         _ => 128,
     }
 }

@@ -4,7 +4,7 @@
 //! activation, and down. With block types and single rows, the first two are one. A matmul needs one more launch for each
 //! additional [`Form`] among its matrices, and on CUDA for each additional common block type.
 
-use std::ops::Range;
+use std::{ops::Range, sync::Arc};
 
 use burn_cubecl::CubeRuntime;
 use coel_kernels::{ExpertWork, Gated, low_rank::GatedPairs};
@@ -42,7 +42,7 @@ const NARROW_OUTPUTS_MAX: usize = 4096;
 /// The most threads that exchange values by shuffles.
 const SHUFFLED_THREADS: usize = 8;
 /// The two slab counts that a launch can bind. There are only two, because each count compiles a separate kernel.
-const SLABS_FEW: usize = 2;
+pub(super) const SLABS_FEW: usize = 2;
 const SLABS_MANY: usize = SEQUENCE_MAX;
 /// The most bindings of a matmul apart from its slabs.
 const OTHER_BINDINGS: usize = 6;
@@ -65,6 +65,14 @@ impl Instructions {
 
 /// The gate and up table, and the down table.
 pub(super) type ExpertTables = [Table<Words>; 2];
+
+/// Matrices that read the same rows, and the memory for their outputs.
+pub(super) struct Projection {
+    pub(super) table: Arc<Table<Words>>,
+    pub(super) out: Words,
+    /// Each matrix's part of `out`.
+    pub(super) outputs: Vec<Words>,
+}
 
 /// The result of [`tables::pairs`], on the device.
 #[derive(Clone)]
@@ -195,6 +203,19 @@ impl<R: CubeRuntime> GpuKernels<R> {
         heads: usize,
     ) -> Vec<Words> {
         let [rows, width] = x.dims();
+        let Projection { table, out, outputs } = self.projection(x.dims(), matrices, heads);
+        let multiply_adds = out.len() * width / heads;
+        self.multiply(&table, Stage::Linear { rows }, &self.input(x, &table), &out, multiply_adds);
+        outputs
+    }
+
+    /// Prepares [`Self::project`] for an input of these dimensions.
+    pub(super) fn projection(
+        &mut self,
+        [rows, width]: [usize; 2],
+        matrices: &[(&GpuMatrix, Option<&GpuVector>)],
+        heads: usize,
+    ) -> Projection {
         let mut entries = Vec::new();
         let mut offset = 0;
         for (matrix, bias) in matrices {
@@ -214,9 +235,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
             let words = self.queue.keep(&table.words);
             table.at(words)
         });
-        let multiply_adds = rows * out_width * width / heads;
-        self.multiply(&table, Stage::Linear { rows }, &self.input(x, &table), &out, multiply_adds);
-        outputs
+        Projection { table, out, outputs }
     }
 
     /// Runs experts on rows that the host has assigned, with outputs in the order of `work`. `adapted` is empty or has

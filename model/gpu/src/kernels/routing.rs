@@ -1,14 +1,14 @@
-//! [`Routing`] on a GPU. A layer's MoE block takes six launches, plus one to plan a batch of several rows.
+//! [`Routing`] on a GPU. A layer's MoE block takes up to six launches, plus one to plan a batch of several rows.
 
 use std::sync::Arc;
 
 use burn_cubecl::CubeRuntime;
 use coel_kernels::{
-    DeviceExpert, DeviceRows, DeviceVector, Gated,
+    DeviceExpert, DeviceMatrix, DeviceRows, DeviceVector, Gated,
     kv::KvPrecision,
     low_rank::AdaptedRows,
     routing::{
-        PendingRead, QueueCounts, RoutedOutputs, Router, Routes, Routing, Scoring, Shortlists, summing::Summing,
+        PendingRead, QueueCounts, RoutedOutputs, Router, Routes, Routing, Scored, Scoring, Shortlists, summing::Summing,
     },
     variant::Variant,
 };
@@ -29,6 +29,7 @@ use crate::{
     tables::{self, Division},
 };
 
+mod scores;
 mod sums;
 
 /// The most experts whose scores fit in shared memory.
@@ -201,6 +202,20 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         self.scored_route(x, residual, router, Scoring::default())
     }
 
+    fn norm_and_score(
+        &mut self,
+        terms: [&DeviceRows; 2],
+        norm: &DeviceVector,
+        eps: f32,
+        matrices: &[(&DeviceMatrix, Option<&DeviceVector>)],
+    ) -> Option<Scored> {
+        self.tag.check(&(terms, (norm, matrices)));
+        let matrices =
+            matrices.iter().map(|(matrix, bias)| (matrix.get::<Self>(), bias.map(DeviceVector::get::<Self>)));
+        let terms = terms.map(|rows| rows.as_tensor::<Self>());
+        self.scored_sum(terms, norm.get::<Self>(), eps, &Vec::from_iter(matrices))
+    }
+
     fn scored_route(
         &mut self,
         x: &DeviceRows,
@@ -228,7 +243,11 @@ impl<R: CubeRuntime> Routing for GpuKernels<R> {
         let gate = shared_gate.map(|gate| (gate.get::<Self>(), None));
         let mut matrices = vec![(matrix.get::<Self>(), logit_bias)];
         matrices.extend(gate);
-        let logits = self.project(x.as_tensor::<Self>(), &matrices, 1);
+        let logits = match scoring.logits {
+            Some(known) => self.buffers(&Vec::from_iter(known)),
+            None => self.project(x.as_tensor::<Self>(), &matrices, 1),
+        };
+        assert!(logits.iter().map(Words::len).eq(matrices.iter().map(|(matrix, _)| n * matrix.rows)));
 
         // One kernel argument holds either the experts that the caller has chosen, or the selection bias.
         let given = scoring.chosen.map(|chosen| {

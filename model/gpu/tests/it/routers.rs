@@ -8,7 +8,7 @@ use coel_weights::{matrix::DType, slices::Precision};
 
 use crate::{
     device::gpu,
-    kernels::{distance, exact},
+    kernels::{check, distance, exact},
     support::{experts, rng, rows, weight},
 };
 
@@ -67,6 +67,29 @@ fn expert_scales_change_only_weights_and_a_step_can_follow_the_mean_square() {
         let (chosen, step) = routes.row(&words, row);
         let chosen = Vec::from_iter(chosen.map(|(expert, weight)| (expert, (1e4 * weight).round())));
         assert_eq!((chosen, step), (vec![(0, 1e4), (2, 1.5e4)], expected));
+    }
+}
+
+#[test]
+fn a_row_is_normed_and_scored_at_once_with_the_bits_of_both_operations() {
+    let Some(mut kernels) = gpu() else { return };
+    let mut rng = rng(38);
+    // The wide row has a partial second piece, and the last cube of the router is half empty.
+    for (width, dtype) in [(2880, DType::F32), (96, DType::BF16)] {
+        let [router, gate] =
+            [5, 1].map(|outputs| kernels.matrix(exact(&rows(outputs, width, &mut rng), dtype, outputs)));
+        let [norm, bias] = [width, 5].map(|count| kernels.vector(rows(1, count, &mut rng)));
+        let [a, b] = [(); 2].map(|()| kernels.upload(rows(1, width, &mut rng), width));
+        let reads_int8 = kernels.matrix(weight(Precision::Q8, 3, width, &mut rng));
+        let matrices = [(&router, Some(&bias)), (&gate, None)];
+        let scored = kernels.routing().unwrap().norm_and_score([&a, &b], &norm, 1e-6, &matrices).unwrap();
+        let apart = kernels.add_norm(&a, b, &norm, 1e-6);
+        let logits = kernels.linears(&apart[1], &matrices);
+        let [found, expected] = [(scored.rows, scored.logits), (apart, logits)].map(|(rows, logits)| {
+            let product = kernels.linear(&rows[1], &reads_int8, None);
+            Vec::from_iter(rows.into_iter().chain(logits).chain([product]).flat_map(|rows| kernels.download(rows)))
+        });
+        check(&found, &expected, &format!("{width} columns"));
     }
 }
 

@@ -48,11 +48,13 @@ pub(crate) struct Stream {
     pub(crate) input: DeviceRows,
     /// With several streams, the weights with which the next block's output is added to them.
     pub(crate) gates: Option<DeviceRows>,
+    /// The outputs of the router and of the shared expert's gate, if the device computed them together with `input`.
+    pub(crate) logits: Option<Vec<DeviceRows>>,
 }
 
 impl From<[DeviceRows; 2]> for Stream {
     fn from([residual, input]: [DeviceRows; 2]) -> Self {
-        Self { residual, input, gates: None }
+        Self { residual, input, gates: None, logits: None }
     }
 }
 

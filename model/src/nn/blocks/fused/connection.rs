@@ -96,7 +96,7 @@ impl Connection {
             Self::Mixed(mixed) => mixed.read(kernels, &residual),
             Self::Unread(_) => (residual.clone(), None),
         };
-        Stream { residual, input, gates }
+        Stream { residual, input, gates, logits: None }
     }
 
     /// Adds the previous block's `output` to `stream`, and computes this block's input from the sum.

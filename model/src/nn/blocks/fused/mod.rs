@@ -341,6 +341,9 @@ impl Blocks for Fused {
             output = norm.apply(kernels, &output);
         }
         let Some(block) = feed_forward else { return self.after(layer).add_and_read(kernels, stream, output) };
+        if let Some(scored) = block.add_and_score(kernels, stream, &output) {
+            return scored;
+        }
         let stream = block.input.add_and_read(kernels, stream, output);
         block.narrow(kernels, stream, adapted)
     }

@@ -81,7 +81,7 @@ struct Values {
 }
 
 impl Side<'_> {
-    fn read(&mut self, Stream { residual, input, gates }: Stream) -> Values {
+    fn read(&mut self, Stream { residual, input, gates, .. }: Stream) -> Values {
         let all = vec![residual, input.clone(), gates.unwrap_or(input)];
         let [residual, input, gates]: [Vec<f32>; 3] =
             download_all(self.pass.kernels, all).try_into().expect("three tensors");

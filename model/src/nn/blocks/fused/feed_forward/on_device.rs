@@ -4,7 +4,7 @@ use coel_common::sums::{FINER_BITS, NORMED_MARGIN_BITS, SumStep};
 use coel_kernels::{
     DeviceExpert, DeviceRows, DynKernels,
     low_rank::AdaptedRows,
-    routing::{RoutedOutputs, Router, Routes, Routing, Scoring},
+    routing::{RoutedOutputs, Router, Routes, Routing, Scored, Scoring},
 };
 use coel_weights::config;
 
@@ -29,12 +29,32 @@ impl FeedForward {
         self.sparse()?.shared.as_ref()
     }
 
+    /// Adds the mixer's `output` to `stream`, and computes this block's input together with its logits. `None` if the
+    /// router does not read a plain norm of that sum, or the device has no such operation for these rows.
+    pub(in super::super) fn add_and_score(
+        &self,
+        kernels: &mut dyn DynKernels,
+        stream: &Stream,
+        output: &DeviceRows,
+    ) -> Option<Stream> {
+        let device = kernels.routing()?;
+        let Connection::Single(norm) = &self.input else { return None };
+        let Sparse { router, router_norm: None, latent: None, .. } = self.sparse()? else { return None };
+        let mut matrices = vec![(&router.matrix, router.bias.as_ref())];
+        if let Some(SharedExpert { join: Join::Gated(gate), .. }) = self.shared() {
+            matrices.push((gate, None));
+        }
+        let Scored { rows, logits } =
+            device.norm_and_score([&stream.residual, output], &norm.weight, norm.eps, &matrices)?;
+        Some(Stream { logits: Some(logits), ..Stream::from(rows) })
+    }
+
     /// Routes the rows on the device. `None` if the device does not support this router, or cannot finish this kind of
     /// layer itself. For a hashed router, `chosen` must hold each row's experts, `[n, top_k]`.
     pub(crate) fn route_on(
         &self,
         kernels: &mut dyn DynKernels,
-        Stream { residual, input: x, .. }: &Stream,
+        Stream { residual, input: x, logits, .. }: &Stream,
         chosen: Option<&[u16]>,
     ) -> Option<Routes> {
         kernels.routing()?;
@@ -64,6 +84,7 @@ impl FeedForward {
             Some(Join::Added) => scoring.ungated_shared = latent.is_none(),
             None => {}
         }
+        scoring.logits = logits.as_deref();
         scoring.logit_bias = bias.as_ref();
         scoring.selection_bias = selection_bias.as_ref();
         scoring.expert_scales = expert_scales.as_ref();
@@ -75,7 +96,7 @@ impl FeedForward {
         let is_top_softmax = spec.scoring == config::Scoring::Softmax && !spec.hashed;
         let has_options = !is_top_softmax || scoring.ungated_shared || spec.groups.is_some() || spec.scale != 1.0;
         let has_vectors = bias.is_some() || selection_bias.is_some() || expert_scales.is_some();
-        if !has_options && !has_vectors && router_norm.is_none() {
+        if !has_options && !has_vectors && router_norm.is_none() && logits.is_none() {
             return routing(kernels).route(x, residual, router);
         }
         let normed = router_norm.as_ref().map(|norm| norm.apply(kernels, residual));
