@@ -96,6 +96,8 @@ pub(crate) struct Table<W> {
     pub(crate) launches: Vec<Launch>,
     /// Whether each expert that is present has two matrices of block types, in one piece each and in the same launch.
     pub(crate) is_paired: bool,
+    /// Whether one kernel can run the first two launches for single rows. See [`Table::join_launches`].
+    pub(crate) is_joined: bool,
 }
 
 impl<W> Table<W> {
@@ -165,12 +167,38 @@ impl Table<Vec<u32>> {
                 || (entries.len() == 2 && entries.iter().all(is_whole) && words[LAUNCH] == words[ENTRY + LAUNCH])
         };
         let is_paired = parts == 2 && experts.iter().zip(words.chunks(parts * ENTRY)).all(is_pair);
-        Self { words, parts, launches, is_paired }
+        Self { words, parts, launches, is_paired, is_joined: false }
+    }
+
+    /// Gives the first two launches of a projection the same bindings, if they are specialized for two types and one launch
+    /// can bind the slabs of both. Files such as Q4_K_M have two types among the matrices that read a layer's input.
+    pub(crate) fn join_launches(&mut self, division: Division) {
+        let [first, second, ..] = &mut self.launches[..] else { return };
+        let added = second.slabs.iter().filter(|slab| !first.slabs.contains(slab));
+        let slabs = Vec::from_iter(first.slabs.iter().chain(added).copied());
+        let are_specialized = first.decoder.is_specialized() && second.decoder.is_specialized();
+        if !are_specialized || first.decoder == second.decoder || slabs.len() > division.slabs_max {
+            return;
+        }
+        let entries = self.words.as_chunks_mut::<ENTRY>().0.iter_mut().take(self.parts);
+        for entry in entries.filter(|entry| entry[LAUNCH] == 1) {
+            let slab = second.slabs[entry[SLAB] as usize];
+            entry[SLAB] = slabs.iter().position(|bound| *bound == slab).expect("all slabs are bound") as u32;
+        }
+        first.slabs.clone_from(&slabs);
+        second.slabs = slabs;
+        self.is_joined = true;
     }
 
     /// The same table with `words` as its storage.
     pub(crate) fn at<W>(self, words: W) -> Table<W> {
-        Table { words, parts: self.parts, launches: self.launches, is_paired: self.is_paired }
+        Table {
+            words,
+            parts: self.parts,
+            launches: self.launches,
+            is_paired: self.is_paired,
+            is_joined: self.is_joined,
+        }
     }
 }
 
@@ -230,6 +258,7 @@ pub(crate) fn unit_words(unit_rows: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::device::blocks::{Q4_K, Q6_K};
 
     #[test]
     fn a_launch_takes_one_form_and_as_many_slabs_as_it_can_bind() {
@@ -238,6 +267,23 @@ mod tests {
         let matrices = [(q4, 5), (q4, 7), (q8, 5), (q4, 9), (q4, 7), (q4, 1)];
         let bound = matrices.map(|(form, slab)| bind(&mut launches, form, Decoder::Portable, slab, 2));
         assert_eq!(bound, [(0, 0), (0, 1), (1, 0), (2, 0), (0, 1), (2, 1)]);
+    }
+
+    #[test]
+    fn joined_launches_bind_the_same_slabs() {
+        let [first, second] = [Q6_K, Q4_K].map(|encoding| Decoder::Specialized(Common::of(encoding).unwrap()));
+        let launch = |decoder, slabs| Launch { form: Form::Packed, decoder, slabs, outputs: 1, columns: 256 };
+        let mut words = vec![0; 3 * ENTRY];
+        words[ENTRY + LAUNCH] = 1;
+        words[2 * ENTRY + LAUNCH] = 1;
+        words[2 * ENTRY + SLAB] = 1;
+        let launches = vec![launch(first, vec![5]), launch(second, vec![7, 5])];
+        let mut table = Table { words, parts: 3, launches, is_paired: false, is_joined: false };
+        table.join_launches(Division { slabs_max: 1, specializes: true });
+        assert!(!table.is_joined);
+        table.join_launches(Division { slabs_max: 2, specializes: true });
+        assert!(table.is_joined && table.launches.iter().all(|launch| launch.slabs == [5, 7]));
+        assert_eq!([0, 1, 2].map(|entry| table.words[entry * ENTRY + SLAB]), [0, 1, 0]);
     }
 
     #[test]

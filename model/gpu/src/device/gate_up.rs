@@ -102,8 +102,8 @@ pub fn gate_up(
     #[comptime] decoder: Decoder,
 ) {
     // For experts, this also awaits the inputs.
-    let gate = locate_part(product, 0usize, 2usize, 1usize, GROUP);
-    let up = locate_part(product, 1usize, 2usize, 1usize, GROUP);
+    let gate = locate_part(product, 0usize, 2usize, false, 1usize, GROUP);
+    let up = locate_part(product, 1usize, 2usize, false, 1usize, GROUP);
     if gate.rows > 0usize {
         let mut gate_round = new_round(shape, decoder);
         let mut up_round = new_round(shape, decoder);

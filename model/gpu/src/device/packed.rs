@@ -2,7 +2,7 @@
 //!
 //! A cube takes its outputs' matrix rows in *rounds*, and loads a whole round at once. Neighbouring threads share an
 //! output, and compute the [terms](super::blocks) of its groups in parallel. One thread for each output and row then adds
-//! them in order. The kernel is portable, or [specialized](super::specialized) for one type.
+//! them in order. The kernel is portable, or [specialized](super::specialized) for one or two types.
 
 use cubecl::prelude::*;
 
@@ -12,7 +12,8 @@ use super::{
     dot::{Language, dot4},
     hints::await_inputs,
     product::{
-        AT, COLUMNS, OUTPUTS, Product, Tile, bias, bounded_shared, destination, fetch, field, locate_early, scaled,
+        AT, COLUMNS, LAUNCH, OUTPUTS, Product, Tile, bias, bounded_shared, destination, fetch, field, locate_part,
+        scaled,
     },
     quantize::{GROUP, GROUP_WORDS, STEP, TOTAL},
     sliced::int8_input,
@@ -87,6 +88,11 @@ impl Shape {
             Decoder::Portable => self.portable_bytes() / 4 + 5,
             Decoder::Specialized(common) => common.held_words(self.spans),
         }
+    }
+
+    /// The decoder whose blocks take more shared memory.
+    fn larger(self, first: Decoder, second: Decoder) -> Decoder {
+        std::cmp::max_by_key(first, second, |decoder| self.block_words(*decoder))
     }
 }
 
@@ -283,7 +289,66 @@ pub fn add_terms(sum: f32, round: &Round, terms: &SharedMemory<f32>, count: usiz
     total
 }
 
-/// The matmul kernel.
+/// Computes a tile that has rows.
+#[cube]
+fn multiply(
+    product: &Product,
+    tile: &Tile,
+    codebooks: &Array<u32>,
+    round: &mut Round,
+    terms: &mut SharedMemory<f32>,
+    out: &mut Array<f32>,
+    #[comptime] shape: Shape,
+    #[comptime] language: Language,
+    #[comptime] decoder: Decoder,
+) {
+    let rows = comptime!(shape.rows);
+    let outputs = comptime!(shape.outputs());
+    let thread = UNIT_POS as usize;
+    let first_output = CUBE_POS_X as usize * outputs;
+    let layout = layout(product, tile, first_output + thread / comptime!(shape.lanes), thread % SPAN, decoder);
+    let groups = field(product, tile, COLUMNS) / GROUP;
+    let step = round_groups(&layout, shape, decoder);
+    let source = int8_input(product, tile, min(thread / comptime!(THREADS / rows), tile.rows - 1usize));
+    // The first threads each add up one output of one row.
+    let is_adding = thread / outputs < tile.rows;
+    let own_output = first_output + thread % outputs;
+    let mut place = 0usize;
+    let mut own_bias = 0.0f32;
+    if is_adding {
+        place = destination(product, tile, thread / outputs) + own_output;
+        own_bias = bias(product, tile, own_output);
+    }
+
+    let mut sum = 0.0f32;
+    let mut first = 0usize;
+    while first < groups {
+        let count = min(groups - first, step);
+        load_blocks(product, tile, &layout, first, count, round, shape, decoder);
+        await_inputs();
+        load_inputs(product, source + first * GROUP_WORDS, count, round, shape, decoder);
+        if comptime!(decoder.is_specialized()) {
+            copies::commit();
+            copies::finish(0usize);
+        }
+        sync_cube();
+        let start = quad_offset(&layout, first, decoder);
+        compute_terms(tile, &layout, codebooks, start, count, round, terms, shape, language, decoder);
+        sync_cube();
+        if is_adding {
+            sum = add_terms(sum, round, terms, count, shape);
+        }
+        first += step;
+        if first < groups {
+            sync_cube();
+        }
+    }
+    if is_adding && own_output < field(product, tile, OUTPUTS) {
+        out[place] = scaled(product, tile, sum, own_bias);
+    }
+}
+
+/// The matmul kernel. If `second` differs from `decoder`, it also computes the next launch, whose decoder that is.
 #[cube(launch_unchecked)]
 pub fn packed(
     product: &Product,
@@ -292,57 +357,26 @@ pub fn packed(
     #[comptime] shape: Shape,
     #[comptime] language: Language,
     #[comptime] decoder: Decoder,
+    #[comptime] second: Decoder,
 ) {
     let rows = comptime!(shape.rows);
     let outputs = comptime!(shape.outputs());
-    let tile = locate_early(product, rows, outputs);
+    let joined = comptime!(second != decoder);
+    let tile = locate_part(product, CUBE_POS_Z as usize, CUBE_COUNT_Z as usize, joined, rows, outputs);
     if tile.rows > 0usize {
-        let mut round = new_round(shape, decoder);
+        let mut round = new_round(shape, comptime!(shape.larger(decoder, second)));
         let mut terms = SharedMemory::<f32>::new_aligned(comptime!(rows * outputs * shape.term_words()), 16usize);
-        let thread = UNIT_POS as usize;
-        let first_output = CUBE_POS_X as usize * outputs;
-        let layout = layout(product, &tile, first_output + thread / comptime!(shape.lanes), thread % SPAN, decoder);
-        let groups = field(product, &tile, COLUMNS) / GROUP;
-        let step = round_groups(&layout, shape, decoder);
-        if comptime!(decoder.is_specialized()) {
-            announce(comptime!(decoder.common()));
-        }
-        let source = int8_input(product, &tile, min(thread / comptime!(THREADS / rows), tile.rows - 1usize));
-        // The first threads each add up one output of one row.
-        let is_adding = thread / outputs < tile.rows;
-        let own_output = first_output + thread % outputs;
-        let mut place = 0usize;
-        let mut own_bias = 0.0f32;
-        if is_adding {
-            place = destination(product, &tile, thread / outputs) + own_output;
-            own_bias = bias(product, &tile, own_output);
-        }
-
-        let mut sum = 0.0f32;
-        let mut first = 0usize;
-        while first < groups {
-            let count = min(groups - first, step);
-            load_blocks(product, &tile, &layout, first, count, &mut round, shape, decoder);
-            await_inputs();
-            load_inputs(product, source + first * GROUP_WORDS, count, &mut round, shape, decoder);
+        if comptime!(joined) {
+            if product.table[tile.entry + LAUNCH] == product.launch {
+                multiply(product, &tile, codebooks, &mut round, &mut terms, out, shape, language, decoder);
+            } else {
+                multiply(product, &tile, codebooks, &mut round, &mut terms, out, shape, language, second);
+            }
+        } else {
             if comptime!(decoder.is_specialized()) {
-                copies::commit();
-                copies::finish(0usize);
+                announce(comptime!(decoder.common()));
             }
-            sync_cube();
-            let start = quad_offset(&layout, first, decoder);
-            compute_terms(&tile, &layout, codebooks, start, count, &round, &mut terms, shape, language, decoder);
-            sync_cube();
-            if is_adding {
-                sum = add_terms(sum, &round, &terms, count, shape);
-            }
-            first += step;
-            if first < groups {
-                sync_cube();
-            }
-        }
-        if is_adding && own_output < field(product, &tile, OUTPUTS) {
-            out[place] = scaled(product, &tile, sum, own_bias);
+            multiply(product, &tile, codebooks, &mut round, &mut terms, out, shape, language, decoder);
         }
     }
 }

@@ -111,15 +111,17 @@ pub fn locate(product: &Product, #[comptime] rows: usize, #[comptime] outputs: u
 /// table and the weights.
 #[cube]
 pub fn locate_early(product: &Product, #[comptime] rows: usize, #[comptime] outputs: usize) -> Tile {
-    locate_part(product, CUBE_POS_Z as usize, CUBE_COUNT_Z as usize, rows, outputs)
+    locate_part(product, CUBE_POS_Z as usize, CUBE_COUNT_Z as usize, false, rows, outputs)
 }
 
-/// Like [`locate_early`], for entry `part` among the `parts` of an expert.
+/// Like [`locate_early`], for entry `part` among the `parts` of an expert. If `joined`, the kernel also computes the
+/// entries of the next launch.
 #[cube]
 pub fn locate_part(
     product: &Product,
     part: usize,
     parts: usize,
+    #[comptime] joined: bool,
     #[comptime] rows: usize,
     #[comptime] outputs: usize,
 ) -> Tile {
@@ -147,7 +149,10 @@ pub fn locate_part(
     }
     let entry = entries(&product.table, expert, parts * ENTRY) + part * ENTRY;
     let has_outputs = CUBE_POS_X as usize * outputs < product.table[entry + OUTPUTS] as usize;
-    let has_work = has_outputs && product.table[entry + LAUNCH] == product.launch;
+    let mut has_work = has_outputs && product.table[entry + LAUNCH] == product.launch;
+    if comptime!(joined) {
+        has_work = has_work || (has_outputs && product.table[entry + LAUNCH] == product.launch + 1u32);
+    }
     let tile_rows = select(has_work, min(count, rows), 0usize);
     // Idle cubes end at once, but one waits, in case that no cube has rows.
     if tile_rows == 0usize && CUBE_POS == 0usize {

@@ -2,7 +2,8 @@
 //!
 //! Any number of projections of the same rows take one launch. All experts of a layer take three: gate and up,
 //! activation, and down. With block types and single rows, the first two are one. A matmul needs one more launch for each
-//! additional [`Form`] among its matrices, and on CUDA for each additional common block type.
+//! additional [`Form`] among its matrices, and on CUDA for each additional common block type. Projections of
+//! single rows take their first two types in one launch.
 
 use std::{ops::Range, sync::Arc};
 
@@ -231,7 +232,8 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let division = self.division();
         let ids = matrices.iter().flat_map(|(matrix, bias)| [Some(matrix.id), bias.map(|bias| bias.id)]).collect();
         let table = self.projections.entry((place.slab(), place.at(), heads)).or_default().get(ids, |_| {
-            let table = Table::new(&[entries], division);
+            let mut table = Table::new(&[entries], division);
+            table.join_launches(division);
             let words = self.queue.keep(&table.words);
             table.at(words)
         });
@@ -419,7 +421,14 @@ impl<R: CubeRuntime> GpuKernels<R> {
         };
         let arena = self.arena.borrow();
         let emulated = self.tensor_cores == TensorCores::Emulated;
+        let is_joined = table.is_joined && unit_rows == 1 && self.packed_decoder(&table.launches[0]).is_specialized();
         for (launch, index) in table.launches.iter().zip(0..) {
+            // The second launch that this kernel computes, or else its only one.
+            let second = match (is_joined, index) {
+                (true, 0) => &table.launches[1],
+                (true, 1) => continue,
+                _ => launch,
+            };
             let Launch { form, decoder, slabs, outputs, columns } = launch;
             let slab_count = if slabs.len() <= SLABS_FEW { SLABS_FEW } else { SLABS_MANY };
             let bindings = self.division().slabs_max.min(slab_count);
@@ -439,7 +448,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
                 first_row: rows.start as u32,
             };
             let grid = |cube_outputs: usize, tile: usize| {
-                let x = outputs.div_ceil(cube_outputs);
+                let x = second.outputs.max(*outputs).div_ceil(cube_outputs);
                 let y = rows.len().div_ceil(tile);
                 CubeCount::Static(x as u32, y as u32, table.parts as u32)
             };
@@ -504,7 +513,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
                             grid(shape.outputs(), shape.rows),
                             packed::THREADS,
                             [product, self.codebooks.arg(), out],
-                            [shape, self.instructions.language, decoder]
+                            [shape, self.instructions.language, decoder, self.packed_decoder(second)]
                         );
                     }
                     Form::Sliced { refined } if unit_rows >= mma::ROWS => {

@@ -215,6 +215,21 @@ fn matrices_of_different_portable_encodings_share_a_launch() {
 }
 
 #[test]
+fn projections_of_a_single_row_take_two_common_types_in_one_launch() {
+    let Some(mut kernels) = gpu() else { return };
+    let weights = [packed(Encoding::Q4_K, 20, 512), packed(Encoding::Q6_K, 53, 512), packed(Encoding::Q4_K, 7, 512)];
+    let x = rows(1, 512, &mut rng(39));
+    let apart = weights.each_ref().map(|weight| linear(&mut *kernels, &x, weight));
+    let matrices = weights.map(|weight| kernels.matrix(weight));
+    let x = kernels.upload(x, 512);
+    let before = kernels.routing().unwrap().counts();
+    let outputs = kernels.linears(&x, &matrices.each_ref().map(|matrix| (matrix, None)));
+    assert_eq!((kernels.routing().unwrap().counts() - before).launches, 2, "the int8 form of x, and the products");
+    let together = Vec::from_iter(outputs.into_iter().flat_map(|rows| kernels.download(rows)));
+    check(&together, &apart.concat(), "two types");
+}
+
+#[test]
 fn a_weight_is_read_back_with_its_encoding_bias_and_activation() {
     let Some(kernels) = gpu() else { return };
     let mut rng = rng(23);
