@@ -23,6 +23,9 @@ MODELS = HERE.parents[1] / "model/tests"
 LIMITS = {"sync": 1, "download": 3, "upload": 7, "calls": 40}
 # The last token completes a pooled group in these models, and such a token has launches that are new.
 MORE_CALLS = {"qwen4-exp.gguf": 70, "glm5-next.gguf": 80, "deepseek-v4-fp4.gguf": 95}
+# The launches of each layer but the first. Qwen3.5 has attention in its third layer, and its float experts take one
+# more launch than block types would.
+LAYER_LAUNCHES = {"qwen3_5-moe.gguf": [10, 11, 10], "gpt-oss-mxfp4.gguf": [10]}
 # No model ends its text early after this prompt.
 PROMPT, TOKENS = "b", 5
 # Deeper than the models that the limits were set for.
@@ -50,11 +53,20 @@ def tokens(coel: str, model: Path, executor: str) -> list[list[str]]:
     return [calls[start:end] for start, end in itertools.pairwise(ends)]
 
 
+def layer_launches(calls: list[str]) -> list[int]:
+    """The launches of each layer of a token but the first. A layer with experts ends with `mix`."""
+    kernels = [call.split()[1] for call in calls if call.startswith("launch ")]
+    ends = [index for index, kernel in enumerate(kernels) if kernel == "mix"]
+    return [end - start for start, end in itertools.pairwise(ends)]
+
+
 def count(coel: str, model: Path) -> Counter[str]:
     """The most calls of each kind in a token, and all calls of the last."""
     most: Counter[str] = Counter()
     totals: list[int] = []
     for calls in tokens(coel, model, "tuned"):
+        if expected := LAYER_LAUNCHES.get(model.name):
+            assert layer_launches(calls) == expected, f"{model}: layers take {layer_launches(calls)} launches"
         most |= Counter(call.split()[0] for call in calls)
         totals += [int(found[1]) for call in calls if (found := re.match(r"sync .*calls=(\d+)", call))]
     most["calls"] = totals[-1] - totals[-2]
