@@ -2,7 +2,7 @@
 
 use coel_gpu::{cuda, kernels::TensorCores};
 use coel_kernels::{
-    DynKernels, Gated,
+    DeviceWork, DynKernels, Gated,
     low_rank::{LowRank, Term},
 };
 use coel_weights::{
@@ -340,11 +340,15 @@ fn a_single_row_is_activated_within_its_matmul_with_the_bits_of_a_batch() {
             Gated { gate: gate.with_activation(SWIGLU), up, down }
         });
         let together = experts(&mut *kernels, &x, &layer, &[(0, vec![0, 1, 2]), (1, vec![2])]);
+        // On Vulkan, an upload of weights takes launches too.
+        let loaded = layer.map(|expert| kernels.expert(expert));
+        let work = loaded.each_ref().map(|expert| DeviceWork { expert, rows: &[2] });
+        let x = kernels.upload(x.clone(), d);
         let before = kernels.routing().unwrap().counts();
-        let alone = experts(&mut *kernels, &x, &layer, &[(0, vec![2]), (1, vec![2])]);
-        check(&alone.concat(), &together[2..].concat(), &encoding.to_string());
+        let alone = kernels.experts(&x, &work);
         let launches = (kernels.routing().unwrap().counts() - before).launches;
         assert_eq!(launches, 4, "the int8 form of x, the hidden values, and two forms of down");
+        check(&kernels.download(alone), &together[2..].concat(), &encoding.to_string());
     }
 }
 
