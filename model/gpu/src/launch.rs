@@ -19,6 +19,7 @@ use crate::{
         attention::{Pages, PagesCompilationArg, View, ViewCompilationArg},
         delta::{Rates, RatesCompilationArg},
         memory::{PARTS, Parts, PartsCompilationArg},
+        new_row::{NewRow, NewRowCompilationArg},
         norm::{Norm, NormCompilationArg},
         product::{Product, ProductCompilationArg, Quad},
     },
@@ -179,6 +180,10 @@ macro_rules! structs {
 }
 
 structs! {
+    NewRowArg<'a> for NewRow as NewRowCompilationArg {
+        k: Buffer<'a>, v: Buffer<'a>, q_norm: Buffer<'a>, k_norm: Buffer<'a>, cos: Buffer<'a>, sin: Buffer<'a>,
+        eps: f32, limit: f32, half: u32,
+    }
     NormArg<'a> for Norm as NormCompilationArg {
         weight: Buffer<'a>, weight_rows: u32, width: u32, eps: f32, int8_at: u32,
     }

@@ -152,18 +152,24 @@ macro_rules! operations {
                 $crate::operations::unsupported("attend")
             };
 
-            /// `attend`, and then `sigmoid_gate` with `gate`.
-            fn attend_gated(
+            /// `append`, `attend` with its queries, and then `sigmoid_gate` if there is a `gate`.
+            #[allow(clippy::too_many_arguments)]
+            fn append_and_attend(
                 self: &mut Self,
-                q: handle![Rows],
-                cache: &handle![Cache],
+                cache: &mut handle![Cache],
                 layer: usize,
                 spans: &[Span<'_>],
+                qkv: [handle![Rows]; 3],
+                rotary: Rotary<'_, handle![Vector]>,
                 how: Attend<'_, handle![Vector]>,
-                gate: &handle![Rows]
+                gate: Option<&handle![Rows]>
             ) -> handle![Rows] {
+                let q = self.append(cache, layer, spans, qkv, rotary);
                 let mixed = self.attend(q, cache, layer, spans, how);
-                self.sigmoid_gate(mixed, gate)
+                match gate {
+                    Some(gate) => self.sigmoid_gate(mixed, gate),
+                    None => mixed,
+                }
             };
 
             /// An empty cache that stores keys only, and so takes half the memory of `cache`. It has one key head,

@@ -67,7 +67,7 @@ pub fn packed(values: &SharedMemory<f32>, word: usize, #[comptime] kind: u32, #[
 
 /// Clamps `x` to `-limit..=limit`, but keeps a NaN. A negative limit disables clamping.
 #[cube]
-fn clipped(x: f32, limit: f32) -> f32 {
+pub fn clipped(x: f32, limit: f32) -> f32 {
     select(limit < 0.0f32 || magnitude(x) > INFINITE, x, clamp(x, -limit, limit))
 }
 

@@ -126,16 +126,16 @@ pub struct Assignment {
     tile: usize,
     heads: usize,
     heads_per_kv: usize,
-    kv_head: usize,
+    pub kv_head: usize,
     /// The first row of the launch.
     first_row: usize,
     /// This KV head's queries are numbered row by row.
-    first_query: usize,
+    pub first_query: usize,
     last_query: usize,
     /// The number of queries. It is zero in a cube beyond the end of its tile.
     pub count: usize,
     /// The run starts at entry `origin`. The queries together see `start..end` of the run.
-    origin: usize,
+    pub origin: usize,
     pub start: usize,
     pub end: usize,
 }

@@ -4,17 +4,20 @@
 //! run at once, and each warp scores one step. The warps then exchange their maxima, which gives each the state of the
 //! online softmax at its step. Last, each warp adds the values of all steps in order, for eight columns. Several cubes
 //! divide the columns of a head, and each scores the keys again.
+//!
+//! For a single row, the kernel can also do the work of `append`: see [`new_row`](super::new_row).
 
 use cubecl::prelude::*;
 
 use super::{
-    attention::{Pages, RUN, View, assign, entry_place},
+    attention::{Assignment, Pages, RUN, View, assign, entry_place},
     attention_mma::{
         FIELDS, FIRST_PART, FROM, HEAD, NO_MAXIMUM, ONES, RUN_INDEX, SIDE, STEP, Two, UNTIL, WARP, describe_query,
         field, mask, softmax_state, step_maximum, to_weights, two, zeros,
     },
     attention_ptx::{exp2, finish_copies, load_matrices, multiply_add, pack, start_copy},
     hints::await_inputs,
+    new_row::{NewRow, RowMemory, load_constants, load_heads, prepare, row_memory, store_row, thread_values},
     product::Quad,
 };
 
@@ -50,24 +53,88 @@ fn load_values(
     }
 }
 
-/// This thread's words of the keys of its warp's step: a quad of every 32 columns, for each block of eight keys.
+/// The entry of this thread's key in the first block of its warp's step.
 #[cube]
-fn load_keys(keys: &Array<Quad>, places: &SharedMemory<u32>, #[comptime] dim: usize) -> Array<u32> {
-    let first_entry = UNIT_POS as usize / WARP * STEP + UNIT_POS as usize % WARP / 4usize;
+fn first_key() -> usize {
+    UNIT_POS as usize / WARP * STEP + UNIT_POS as usize % WARP / 4usize
+}
+
+/// This thread's words of the keys of its warp's step: a quad of every 32 columns, for each block of eight keys. If the
+/// kernel `appends`, those of the entries from `stored` on are undefined.
+#[cube]
+fn load_keys(
+    keys: &Array<Quad>,
+    places: &SharedMemory<u32>,
+    stored: usize,
+    #[comptime] appends: bool,
+    #[comptime] dim: usize,
+) -> Array<u32> {
+    let first_entry = first_key();
     let mut words = Array::<u32>::new(comptime!(dim / 2));
     #[unroll]
     for block in 0..STEP / 8 {
-        let from = places[first_entry + comptime!(8 * block)] as usize / 4usize + UNIT_POS as usize % 4usize;
-        #[unroll]
-        for chunk in 0..comptime!(dim / 32) {
-            let quad = keys[from + comptime!(4 * chunk)];
+        let entry = first_entry + comptime!(8 * block);
+        let from = places[entry] as usize / 4usize + UNIT_POS as usize % 4usize;
+        let mut is_stored = true;
+        if comptime!(appends) {
+            is_stored = entry < stored;
+        }
+        if is_stored {
             #[unroll]
-            for word in 0..4usize {
-                words[comptime!(4 * (chunk * STEP / 8 + block) + word)] = quad[word];
+            for chunk in 0..comptime!(dim / 32) {
+                let quad = keys[from + comptime!(4 * chunk)];
+                #[unroll]
+                for word in 0..4usize {
+                    words[comptime!(4 * (chunk * STEP / 8 + block) + word)] = quad[word];
+                }
             }
         }
     }
     words
+}
+
+/// The first entry whose place is that of the last visible one, since entries outside `start..end` repeat the nearest.
+#[cube]
+fn first_at_last_place(work: &Assignment) -> usize {
+    select(work.start + 1usize < work.end, work.end - 1usize, 0usize)
+}
+
+/// Completes the `words` of [`load_keys`] with the new row's key, for the entries from `stored` on.
+#[cube]
+fn repeat_new_key(memory: &RowMemory, stored: usize, words: &mut Array<u32>, #[comptime] dim: usize) {
+    let first_entry = first_key();
+    let from = UNIT_POS as usize % 4usize * 4usize;
+    #[unroll]
+    for block in 0..STEP / 8 {
+        if first_entry + comptime!(8 * block) >= stored {
+            #[unroll]
+            for index in 0..comptime!(dim / 8) {
+                let to = comptime!(4 * (index / 4 * STEP / 8 + block) + index % 4);
+                words[to] = memory.words[from + comptime!(index / 4 * 16 + index % 4)];
+            }
+        }
+    }
+}
+
+/// Like [`load_values`], but all entries get the new row's value.
+#[cube]
+fn repeat_new_value(
+    memory: &RowMemory,
+    first: usize,
+    end: usize,
+    first_column: usize,
+    held: &mut SharedMemory<u32>,
+    #[comptime] columns: usize,
+    #[comptime] dim: usize,
+) {
+    let row_words = comptime!(columns / 2);
+    let word = UNIT_POS as usize % row_words;
+    let value = memory.words[first_column / 2usize + word + comptime!(dim / 2)];
+    let mut entry = first + UNIT_POS as usize / row_words;
+    while entry < end {
+        held[entry * comptime!(row_words + 4) + word] = value;
+        entry += comptime!(THREADS / row_words);
+    }
 }
 
 /// Rounds the cube's queries to f16, scaled by `factor`, into rows of `dim / 2 + 16` words.
@@ -178,13 +245,17 @@ fn add_values(
 
 /// Like [`run_mma`](super::attention_mma::run_mma) on an F16 cache, with [`QUERIES`] queries and `columns` values in a
 /// cube. `CUBE_POS_X` counts the cubes of each run in turn.
+///
+/// If it `appends`, the batch is the single `row`, which is not in the cache yet, and `q` is as it was projected. Otherwise
+/// the kernel writes to neither `keys` nor `values`, and does not read `row`.
 #[cube(launch_unchecked)]
 pub fn run_split(
     q: &Array<f32>,
-    keys: &Array<Quad>,
-    values: &Array<u32>,
+    keys: &mut Array<Quad>,
+    values: &mut Array<u32>,
     pages: &Pages,
     tiles: &Array<u32>,
+    row: &NewRow,
     parts: &mut Array<Two>,
     view: &View,
     first_tile: u32,
@@ -192,6 +263,8 @@ pub fn run_split(
     heads: u32,
     scale: f32,
     #[comptime] listed: bool,
+    #[comptime] appends: bool,
+    #[comptime] normed: bool,
     #[comptime] columns: usize,
     #[comptime] dim: usize,
 ) {
@@ -204,6 +277,7 @@ pub fn run_split(
         corrections: SharedMemory::<f32>::new(STEPS * QUERIES),
         weights: SharedMemory::<u32>::new(STEPS * WEIGHT_WORDS * WARP),
     };
+    let mut memory = row_memory(dim);
     let thread = UNIT_POS as usize;
     let warp = thread / WARP;
     let lane = thread % WARP;
@@ -221,17 +295,46 @@ pub fn run_split(
             entry_place(&work, pages, tiles, view, min(max(thread, work.start), work.end - 1usize), listed);
         // Only instructions that CubeCL does not see write `held`, and it declares only what it sees used.
         held[thread * comptime!(columns / 2 + 4) + comptime!(columns / 2)] = 0u32;
+        if comptime!(appends) {
+            load_constants(row, &mut memory, normed, dim);
+        }
     }
+    // The cache has the entries before `stored`.
+    let mut sees_row = false;
+    if comptime!(appends) {
+        sees_row = work.origin + work.end == pages.spans[0usize] as usize;
+    }
+    let stored = select(sees_row, first_at_last_place(&work), RUN);
     sync_cube();
     await_inputs();
     if has_work {
         let first_step = work.start / STEP;
         let end_step = (work.end + (STEP - 1)) / STEP;
         let has_step = warp >= first_step && warp < end_step;
-        load_values(values, &places, first_step * STEP, end_step * STEP, first_column, &mut held, columns);
-        let own_keys = load_keys(keys, &places, dim);
-        stage_queries(q, &table, scale * 1.442_695f32, &mut queries, dim);
+        // The projections are loaded first, so that they are prepared while the run arrives.
+        let mut projected = Array::<f32>::new(comptime!(thread_values(dim)));
+        if comptime!(appends) {
+            load_heads(q, row, &table, work.kv_head, &mut projected, dim);
+        }
+        load_values(values, &places, first_step * STEP, min(end_step * STEP, stored), first_column, &mut held, columns);
+        let mut own_keys = load_keys(keys, &places, stored, appends, dim);
+        let factor = scale * 1.442_695f32;
+        if comptime!(appends) {
+            prepare(row, &projected, factor, sees_row, &mut memory, &mut queries, normed, dim);
+        } else {
+            stage_queries(q, &table, factor, &mut queries, dim);
+        }
         sync_cube();
+        if comptime!(appends) {
+            if sees_row {
+                repeat_new_key(&memory, stored, &mut own_keys, dim);
+                let first_new = max(first_step * STEP, stored);
+                repeat_new_value(&memory, first_new, end_step * STEP, first_column, &mut held, columns, dim);
+                if first_column == 0usize && work.first_query == 0usize {
+                    store_row(&memory, places[work.end - 1usize] as usize, keys, values, dim);
+                }
+            }
+        }
 
         // A step without entries scores copies of the nearest key, which no query sees.
         let mut scores = score(&queries, &own_keys, dim);

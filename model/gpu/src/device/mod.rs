@@ -38,6 +38,7 @@ pub(crate) mod low_rank;
 pub(crate) mod memory;
 pub(crate) mod mix;
 pub(crate) mod mma;
+pub(crate) mod new_row;
 pub(crate) mod norm;
 pub(crate) mod numbers;
 pub(crate) mod packed;
@@ -78,6 +79,7 @@ pub(crate) const SOURCES: &[&str] = &[
     include_str!("memory.rs"),
     include_str!("mix.rs"),
     include_str!("mma.rs"),
+    include_str!("new_row.rs"),
     include_str!("norm.rs"),
     include_str!("numbers.rs"),
     include_str!("packed.rs"),

@@ -456,16 +456,21 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         self.attend_to(&q, &[Source::new(cache.pages(), layer, spans, how.window)], how, None)
     }
 
-    fn attend_gated(
+    fn append_and_attend(
         &mut self,
-        q: Rows<R>,
-        cache: &GpuCache,
+        cache: &mut GpuCache,
         layer: usize,
         spans: &[Span<'_>],
+        qkv: [Rows<R>; 3],
+        rotary: Rotary<'_, GpuVector>,
         how: Attend<'_, GpuVector>,
-        gate: &Rows<R>,
+        gate: Option<&Rows<R>>,
     ) -> Rows<R> {
-        self.attend_to(&q, &[Source::new(cache.pages(), layer, spans, how.window)], how, Some(gate))
+        let dims = qkv[0].dims();
+        let angles = self.angles(rotary.angles, dims[0]);
+        let mut source = Source::new(cache.pages(), layer, spans, how.window);
+        let q = source.append(&self.queue, qkv.map(|rows| floats(&rows)), rotary, angles);
+        self.attend_to(&self.rows(q, dims), &[source], how, gate)
     }
 
     fn latent_cache(&self, shape: CacheShape) -> GpuCache {

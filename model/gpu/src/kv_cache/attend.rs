@@ -3,15 +3,16 @@
 use std::ops::Range;
 
 use coel_kernels::{
+    angles::Rotary,
     attention::Attend,
-    kv::{CacheShape, Span},
+    kv::{CacheShape, KvPrecision, Span},
 };
 use cubecl::{CubeCount, Runtime};
 
-use super::{AttentionKernel, PagedCache, fitting_rows, rows, tiles};
+use super::{AttentionKernel, NO_CLIP, PagedCache, fitting_rows, rows, tiles};
 use crate::{
     device::{attention, attention_mma, attention_split, dot::Language, quantize},
-    launch::{Many, ViewArg, launch},
+    launch::{Many, NewRowArg, ViewArg, launch},
     matrix::GpuVector,
     queue::{MatmulInput, Queue, Words, cubes},
 };
@@ -30,6 +31,38 @@ pub(crate) struct Source<'a> {
     spans: &'a [Span<'a>],
     reach: Reach,
     chosen: Option<Words>,
+    /// The batch's single row, if the launch of the runs has to store it.
+    new_row: Option<PendingRow<'a>>,
+}
+
+/// The projected keys and values of a single row, with the cosines and sines of its `rotary`.
+struct PendingRow<'a> {
+    k: Words,
+    v: Words,
+    rotary: Rotary<'a, GpuVector>,
+    angles: [Words; 2],
+}
+
+/// The argument for `row`. The kernel does not read the `placeholder` for a missing row or norm.
+fn new_row_arg<'a>(row: Option<&'a PendingRow<'_>>, placeholder: &'a Words) -> NewRowArg<'a> {
+    let buffers = row.map(|PendingRow { k, v, angles: [cos, sin], .. }| [k, v, cos, sin]);
+    let [k, v, cos, sin] = buffers.unwrap_or([placeholder; 4]).map(Words::arg);
+    let rotary = row.map(|row| &row.rotary);
+    let norms = rotary.and_then(|rotary| rotary.norms);
+    let [q_norm, k_norm] = norms.map_or([placeholder.arg(); 2], |norms| norms.map(|norm| norm.words.arg()));
+    let eps = rotary.map_or(0.0, |rotary| rotary.eps);
+    let limit = rotary.and_then(|rotary| rotary.clip).unwrap_or(NO_CLIP);
+    let half = rotary.map_or(0, |rotary| rotary.angles.half() as u32);
+    NewRowArg { k, v, q_norm, k_norm, cos, sin, eps, limit, half }
+}
+
+/// The columns of a cube of [`attention_split`], if that kernel should take a launch that has `whole_cubes` of its cubes
+/// with whole heads. Runs are split if that leaves each multiprocessor only a few cubes, and narrowly if it leaves each
+/// only one.
+fn split_columns(shape: CacheShape, whole_cubes: usize, processors: usize) -> Option<usize> {
+    let mut splits = attention_split::COLUMNS.into_iter().zip([1, SPLIT_CUBES_MAX]);
+    let (columns, _) = splits.find(|(columns, most)| shape.head_dim / columns * whole_cubes <= most * processors)?;
+    (shape.precision == KvPrecision::F16).then_some(columns)
 }
 
 #[derive(Clone, Copy)]
@@ -76,7 +109,31 @@ impl<'a> Source<'a> {
     /// Attends to each row's last `window` positions, or to all of them if `None`.
     pub(crate) fn new(cache: &'a PagedCache, layer: usize, spans: &'a [Span<'a>], window: Option<usize>) -> Self {
         let window = window.and_then(|window| u32::try_from(window).ok()).unwrap_or(u32::MAX);
-        Self { cache, layer, spans, reach: Reach { window, ..Reach::ALL }, chosen: None }
+        Self { cache, layer, spans, reach: Reach { window, ..Reach::ALL }, chosen: None, new_row: None }
+    }
+
+    /// Like [`PagedCache::append`], for the [`attend`] over this source alone that must follow. If that can do the work
+    /// within its runs, nothing is launched, and the queries are returned as they are.
+    pub(crate) fn append<R: Runtime>(
+        &mut self,
+        queue: &Queue<R>,
+        [q, k, v]: [Words; 3],
+        rotary: Rotary<'a, GpuVector>,
+        angles: [Words; 2],
+    ) -> Words {
+        let CacheShape { heads, kv_heads, head_dim, .. } = self.shape();
+        let whole_cubes =
+            self.reach.runs(self.spans) * kv_heads * (heads / kv_heads).div_ceil(attention_split::QUERIES);
+        let is_split = self.cache.kernel == AttentionKernel::TensorCores
+            && split_columns(self.shape(), whole_cubes, queue.processors()).is_some();
+        // A cube has only some heads, so it cannot norm a whole row.
+        let norms_heads = rotary.norms.iter().flatten().all(|norm| norm.values.len() == head_dim);
+        if rows(self.spans) != 1 || !is_split || !norms_heads {
+            return self.cache.append(queue, self.layer, self.spans, [q, k, v], rotary, &angles);
+        }
+        assert!([k.len(), v.len()] == [kv_heads * head_dim; 2] && 2 * rotary.angles.half() <= head_dim);
+        self.new_row = Some(PendingRow { k, v, rotary, angles });
+        q
     }
 
     /// Attends to the `chosen` groups of `ratio` positions, or to all groups if `None`. The cache has `group_rows` rows
@@ -182,7 +239,7 @@ impl Call<'_> {
         language: Language,
     ) {
         let Self { sources, tables, runs, all_runs, tiles, parts, value_dim } = *self;
-        let Source { cache, layer, chosen, .. } = &sources[index];
+        let Source { cache, layer, chosen, new_row, .. } = &sources[index];
         let shape = sources[0].cache.shape;
         let CacheShape { heads, kv_heads, head_dim, .. } = shape;
         let chunk_rows = (tiles[chunk.end] - tiles[chunk.start]) as usize;
@@ -201,15 +258,13 @@ impl Call<'_> {
         let [_, device_tiles] = &tables[0];
         let tiles_or_chosen = chosen.as_ref().unwrap_or(device_tiles);
         let kind = PagedCache::kind(cache.shape);
-        // Runs are split if that leaves each multiprocessor only a few cubes, and narrowly if it leaves each only one.
-        let split_cubes = |columns: usize| grid(head_dim / columns, attention_split::QUERIES).iter().product::<usize>();
-        let mut splits = attention_split::COLUMNS.into_iter().zip([1, SPLIT_CUBES_MAX]);
-        let split = splits.find(|(columns, most)| split_cubes(*columns) <= most * queue.processors());
-        let split_columns =
-            split.filter(|_| kind == attention::F16 && span_rows <= SPLIT_ROWS_MAX).map(|(columns, _)| columns);
-        // The kernels take the same arguments, but read queries and keys, and write parts, in vectors of their own widths.
+        let whole_cubes = grid(1, attention_split::QUERIES).iter().product();
+        let split = split_columns(cache.shape, whole_cubes, queue.processors()).filter(|_| span_rows <= SPLIT_ROWS_MAX);
+        assert!(new_row.is_none() || split.is_some(), "only split runs store a row");
+        let is_normed = new_row.as_ref().is_some_and(|row| row.rotary.norms.is_some());
+        // The kernels share most arguments, but read queries and keys, and write parts, in vectors of their own widths.
         macro_rules! launch_with {
-            ($module:ident::$function:ident::$kernel:ident, $grid:expr, $threads:expr, $widths:expr, [$($constant:expr),*]) => {{
+            ($module:ident::$function:ident::$kernel:ident, $grid:expr, $threads:expr, $widths:expr, [$($own:expr),*], [$($constant:expr),*]) => {{
                 let [q_words, key_words, part_words] = $widths;
                 let [x, y, z] = $grid.map(|count| count as u32);
                 launch!(
@@ -223,6 +278,7 @@ impl Call<'_> {
                         values.arg(),
                         cache.pages(table),
                         tiles_or_chosen.arg(),
+                        $($own,)*
                         parts.vectors(part_words),
                         self.view(index),
                         first_tile,
@@ -237,12 +293,13 @@ impl Call<'_> {
         // SAFETY: the caller has checked that the spans' pages are within their cache, and `parts` is large enough for
         // these rows.
         unsafe {
-            match (cache.kernel, split_columns) {
+            match (cache.kernel, split) {
                 (AttentionKernel::Portable, _) => launch_with!(
                     attention::run::Run,
                     grid(1, attention::QUERIES),
                     attention::RUN,
                     [1, 1, 1],
+                    [],
                     [is_listed, language, kind, head_dim, value_dim]
                 ),
                 (AttentionKernel::TensorCores, None) => launch_with!(
@@ -250,6 +307,7 @@ impl Call<'_> {
                     grid(1, attention_mma::QUERIES),
                     attention_mma::THREADS,
                     [4, 1, 2],
+                    [],
                     [is_listed, kind, head_dim]
                 ),
                 (AttentionKernel::TensorCores, Some(columns)) => launch_with!(
@@ -257,7 +315,8 @@ impl Call<'_> {
                     grid(head_dim / columns, attention_split::QUERIES),
                     attention_split::THREADS,
                     [1, 4, 2],
-                    [is_listed, columns, head_dim]
+                    [new_row_arg(new_row.as_ref(), table)],
+                    [is_listed, new_row.is_some(), is_normed, columns, head_dim]
                 ),
             }
         }

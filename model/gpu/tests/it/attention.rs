@@ -3,6 +3,7 @@
 use coel_gpu::kernels::TensorCores;
 use coel_kernels::{
     DeviceCache, DeviceRows, DynKernels,
+    angles::Rotary,
     attention::Attend,
     groups::Groups,
     kv::{
@@ -16,7 +17,7 @@ use coel_kernels::{
 use crate::{
     device::{gpu, gpu_with},
     kernels::{check, distance},
-    mixers::rows_at,
+    mixers::{angles, rows_at},
     support::{identity_angles, oracle, rng, rows},
 };
 
@@ -72,6 +73,45 @@ impl Session {
         how.sinks = window.map(|_| &sinks);
         let out = kernels.attend(q, &self.cache, 0, &spans, how);
         kernels.download(out)
+    }
+
+    /// Replaces the rows of `chunk`, which are within one page, and attends with a gate. One operation must have the
+    /// results of three, in the cache too. Returns its launches.
+    #[track_caller]
+    fn check_append(
+        &mut self,
+        kernels: &mut dyn DynKernels,
+        (past, count): (usize, usize),
+        window: Option<usize>,
+        half: usize,
+        norm_widths: Option<[usize; 2]>,
+    ) -> u64 {
+        let Self { shape, cache, pages } = self;
+        let case = format!("{shape:?}, position {past}, window {window:?}");
+        let spans = [Span { rows: count, past, pages }];
+        let page = [pages[past / shape.page_tokens]];
+        let positions = Vec::from_iter(past..past + count);
+        let [q, k, v, gate] = [(shape.heads, 4), (shape.kv_heads, 5), (shape.kv_heads, 6), (shape.heads, 7)]
+            .map(|(heads, seed)| rows_at(kernels, &positions, heads * shape.head_dim, seed));
+        let qkv = [q, k, v];
+        let mut rng = rng(8);
+        let norms = norm_widths.map(|widths| widths.map(|width| kernels.vector(rows(1, width, &mut rng))));
+        let angles = angles(&positions, half);
+        let rotary =
+            || Rotary { norms: norms.as_ref().map(<[_; 2]>::each_ref), eps: 1e-6, clip: Some(1.5), angles: &angles };
+        let how = || Attend { window, ..Attend::new(0.1) };
+
+        // This goes first, so that it cannot find its rows in the cache.
+        let before = kernels.routing().unwrap().counts();
+        let at_once = kernels.append_and_attend(cache, 0, &spans, qkv.clone(), rotary(), how(), Some(&gate));
+        let launches = (kernels.routing().unwrap().counts() - before).launches;
+        let stored = kernels.export_pages(cache, 0, &page);
+        let q = kernels.append(cache, 0, &spans, qkv, rotary());
+        let mixed = kernels.attend(q, cache, 0, &spans, how());
+        let apart = kernels.sigmoid_gate(mixed, &gate);
+        check(&kernels.download(at_once), &kernels.download(apart), &case);
+        assert!(stored == kernels.export_pages(cache, 0, &page), "{case}: the cache differs");
+        launches
     }
 }
 
@@ -145,6 +185,30 @@ fn a_prompt_that_folds_three_runs_has_the_bits_of_decode() {
             let decoded = session.attend(&mut *kernels, window, &[(position, 1)]);
             check(&decoded, &prompt[(position - PAST) * width..][..width], &format!("{position}, window {window:?}"));
         }
+    }
+}
+
+#[test]
+fn a_gate_takes_no_launch() {
+    let Some(mut kernels) = gpu() else { return };
+    let mut session = Session::new(&mut *kernels, shape([1, 1, 64], F32, 32));
+    assert_eq!(session.check_append(&mut *kernels, (40, 2), None, 2, None), 3);
+}
+
+#[test]
+fn a_single_row_is_stored_within_its_runs_with_the_same_bits() {
+    let Some(mut kernels) = tensor_cores() else { return };
+    let kernels = &mut *kernels;
+    // The second shape has two cubes of queries, and the last rotates a quarter of each head.
+    for (heads, half, is_normed) in [([6, 2, 64], 32, false), ([18, 1, 128], 64, true), ([4, 2, 256], 32, true)] {
+        let mut session = Session::new(kernels, shape(heads, F16, 32));
+        let norm_widths = is_normed.then_some([heads[2]; 2]);
+        // The row starts the session, ends a run, starts a run, or is within a step.
+        for (past, window) in [(0, None), (255, None), (256, None), (600, Some(100)), (333, Some(1))] {
+            assert_eq!(session.check_append(kernels, (past, 1), window, half, norm_widths), 2, "{heads:?}, {past}");
+        }
+        let row_widths = [heads[0], heads[1]].map(|count| count * heads[2]);
+        assert_eq!(session.check_append(kernels, (40, 1), None, half, Some(row_widths)), 3, "norms of whole rows");
     }
 }
 

@@ -208,19 +208,11 @@ impl Layer {
             false => kernels.append(&mut cache, 1, &spans, inputs, (&angles).into()),
         };
         let outputs = (254..259).step_by(together).flat_map(|past| {
-            let how = || Attend {
-                scale: 0.2 / (head_dim as f32).sqrt(),
-                window: self.window,
-                sinks: self.has_sinks.then_some(&sinks),
-                latent: self.is_latent.then_some(rank),
-            };
+            let mut how = Attend::new(0.2 / (head_dim as f32).sqrt());
+            (how.window, how.sinks, how.latent) =
+                (self.window, self.has_sinks.then_some(&sinks), self.is_latent.then_some(rank));
             let (q, span) = (kernels.select(&q, &[(past, together)]), Span { rows: together, past, pages: &pages });
-            let spans = [span];
-            let out = kernels.attend(q.clone(), &cache, 1, &spans, how());
-            let gate = rows_at(kernels, &positions[past..past + together], out.dims()[1], 3);
-            let at_once = kernels.attend_gated(q, &cache, 1, &spans, how(), &gate);
-            let afterwards = kernels.sigmoid_gate(out.clone(), &gate);
-            check(&kernels.download(at_once), &kernels.download(afterwards), "a gate within attention");
+            let out = kernels.attend(q, &cache, 1, &[span], how);
             kernels.download(out)
         });
         outputs.collect()

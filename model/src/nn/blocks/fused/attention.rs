@@ -1,7 +1,11 @@
 //! Grouped-query attention, composed from the tuned kernels.
 
 use coel_kernels::{
-    DeviceRows, DeviceVector, DynKernels, angles::Rotary, attention::Attend, groups::Groups, images::causal_parts,
+    DeviceRows, DeviceVector, DynKernels,
+    angles::{Angles, Rotary},
+    attention::Attend,
+    groups::Groups,
+    images::causal_parts,
     kv::Span,
 };
 use coel_weights::{config, layout::Role};
@@ -31,11 +35,19 @@ pub(super) struct Attention {
     eps: f32,
     clip: Option<f32>,
     window: Option<usize>,
-    /// Multiplies attention scores. `None` in a plain layer, where the kernel uses `1 / sqrt(head_dim)` and any other
-    /// factor is folded into the rotary table.
-    scale: Option<f32>,
+    /// Multiplies attention scores. In a plain layer it is `1 / sqrt(head_dim)`, which every device supports, and any
+    /// other factor is folded into the rotary table.
+    scale: f32,
     /// An index into the batch's angles.
     rope: usize,
+}
+
+/// The projections of a layer's input.
+struct Inputs {
+    qkv: [DeviceRows; 3],
+    gate: Option<DeviceRows>,
+    /// The groups that an indexer chose.
+    chosen: Option<DeviceRows>,
 }
 
 impl Attention {
@@ -43,9 +55,9 @@ impl Attention {
         let layer = loader.spec;
         let rope = Rope::of(&spec.rotary, spec.rotary_dim);
         let (rope, scale) = if layer.is_plain() {
-            (rope.scaled(loader.scaling.rotary(spec.head_dim)), None)
+            (rope.scaled(loader.scaling.rotary(spec.head_dim)), 1.0 / (spec.head_dim as f32).sqrt())
         } else {
-            (rope, Some(loader.scaling.scores(spec.head_dim)))
+            (rope, loader.scaling.scores(spec.head_dim))
         };
         Self {
             query: loader.projection(Role::Query, Role::QueryBias),
@@ -65,14 +77,13 @@ impl Attention {
         }
     }
 
-    /// Stores keys and values. Returns the rotated queries, the rows of `gate`, and the groups that an indexer chose.
-    pub(super) fn append(
+    fn inputs(
         &self,
         kernels: &mut dyn DynKernels,
         x: &DeviceRows,
         gate: Option<&Projection>,
         of: &mut Sequences<'_>,
-    ) -> (DeviceRows, Option<DeviceRows>, Option<DeviceRows>) {
+    ) -> Inputs {
         let index_keys = self.indexer.iter().flat_map(|indexer| indexer.keys.projections());
         let projections = [&self.query, &self.key].into_iter().chain(&self.value).chain(gate).chain(index_keys);
         let mut projected = project(kernels, x, projections, of.adapted);
@@ -83,38 +94,44 @@ impl Attention {
         if let Some(norm) = &self.value_norm {
             v = norm.apply(kernels, &v);
         }
-        let norms = self.norms.as_ref().map(<[_; 2]>::each_ref);
         let gate = gate.map(|_| projected.take());
         let angles = &of.angles[self.rope];
         let chosen =
             self.indexer.as_ref().and_then(|indexer| indexer.choose(kernels, &mut projected, [x, x], angles, of));
-        let rotary = Rotary { norms, eps: self.eps, clip: self.clip, angles };
-        (kernels.append(of.cache, of.slot, of.spans, [q, k, v], rotary), gate, chosen)
+        Inputs { qkv: [q, k, v], gate, chosen }
+    }
+
+    fn rotary<'a>(&'a self, angles: &'a [Angles]) -> Rotary<'a, DeviceVector> {
+        let norms = self.norms.as_ref().map(<[_; 2]>::each_ref);
+        Rotary { norms, eps: self.eps, clip: self.clip, angles: &angles[self.rope] }
+    }
+
+    /// Stores the keys and values of `x`, without attending.
+    pub(super) fn store(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, mut of: Sequences<'_>) {
+        let Inputs { qkv, .. } = self.inputs(kernels, x, None, &mut of);
+        kernels.append(of.cache, of.slot, of.spans, qkv, self.rotary(of.angles));
     }
 
     pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, mut of: Sequences<'_>) -> DeviceRows {
-        let (q, gate, chosen) = self.append(kernels, x, self.gate.as_ref(), &mut of);
+        let Inputs { qkv, gate, chosen } = self.inputs(kernels, x, self.gate.as_ref(), &mut of);
+        let rotary = self.rotary(of.angles);
         let image_parts = causal_parts(of.spans, of.images, self.window);
-        let options = |scale, window| Attend { window, sinks: self.sinks.as_ref(), ..Attend::new(scale) };
-        if let Some((gate, scale)) = gate.as_ref().zip(self.scale)
-            && self.indexer.is_none()
-            && image_parts.is_none()
-        {
-            let gated = kernels.attend_gated(q, of.cache, of.slot, of.spans, options(scale, self.window), gate);
-            return self.output.apply(kernels, &gated, of.adapted);
+        let options = |window| Attend { window, sinks: self.sinks.as_ref(), ..Attend::new(self.scale) };
+        let has_options = kernels.has_extended_operations();
+        if has_options && self.indexer.is_none() && image_parts.is_none() {
+            let how = options(self.window);
+            let mixed = kernels.append_and_attend(of.cache, of.slot, of.spans, qkv, rotary, how, gate.as_ref());
+            return self.output.apply(kernels, &mixed, of.adapted);
         }
-        let attend = |kernels: &mut dyn DynKernels, q, window, spans: &[Span<'_>]| match self.scale {
-            None => kernels.attention(q, of.cache, of.slot, window, spans),
-            Some(scale) => {
-                let how = options(scale, window);
-                match &self.indexer {
-                    None => kernels.attend(q, of.cache, of.slot, spans, how),
-                    Some(indexer) => {
-                        let groups = Groups { ratio: indexer.keys.spec.block, chosen: chosen.as_ref(), pooled: None };
-                        kernels.attend_groups(q, of.cache, of.slot, spans, how, groups)
-                    }
-                }
+        let q = kernels.append(of.cache, of.slot, of.spans, qkv, rotary);
+        let attend = |kernels: &mut dyn DynKernels, q, window, spans: &[Span<'_>]| match &self.indexer {
+            Some(indexer) => {
+                let groups = Groups { ratio: indexer.keys.spec.block, chosen: chosen.as_ref(), pooled: None };
+                kernels.attend_groups(q, of.cache, of.slot, spans, options(window), groups)
             }
+            None if has_options => kernels.attend(q, of.cache, of.slot, spans, options(window)),
+            // Such a device loads only plain layers.
+            None => kernels.attention(q, of.cache, of.slot, window, spans),
         };
         let mut mixed = match image_parts {
             None => attend(kernels, q, self.window, of.spans),

@@ -252,7 +252,7 @@ impl Fused {
     /// the cache write; the other mixers run in full.
     pub(crate) fn store(&self, kernels: &mut dyn DynKernels, layer: usize, x: &DeviceRows, mut of: Sequences<'_>) {
         match self.layer(layer).mixer() {
-            Mixer::Attention(attention) => drop(attention.append(kernels, x, None, &mut of)),
+            Mixer::Attention(attention) => attention.store(kernels, x, of),
             Mixer::Latent(latent) => drop(latent.append(kernels, x, &mut of)),
             Mixer::DeltaNet(delta_net) => drop(delta_net.apply(kernels, layer, x, of)),
             Mixer::Compressed(compressed) => drop(compressed.apply(kernels, x, of)),
