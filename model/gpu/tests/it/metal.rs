@@ -31,7 +31,7 @@ fn declared_kernels() -> BTreeSet<String> {
     let text: String = files.map(|file| fs::read_to_string(file.unwrap().path()).unwrap()).collect();
     let name = |rest: &str| Some(rest.split_once("fn ")?.1.split_once('(')?.0.to_owned());
     let declared = text.split("#[cube(launch").skip(1).map(|rest| name(rest).unwrap());
-    let only_on_cuda = ["run_mma", "wide_mma"];
+    let only_on_cuda = ["run_mma", "run_split", "wide_mma"];
     declared.filter(|name| !only_on_cuda.contains(&name.as_str())).chain(["count_submission".into()]).collect()
 }
 
@@ -70,7 +70,7 @@ fn every_kernel_translates_to_msl() {
         let mut operands = source.lines().filter(|line| line.trim_start().starts_with("packed_char4 "));
         assert!(operands.all(|line| seen.insert(line)), "{name} declares a variable twice");
     }
-    for wanted in ["packed_char4", "simd_shuffle_xor"] {
-        assert!(kernels.iter().any(|(name, source)| name == "packed" && source.contains(wanted)), "no {wanted}");
+    for (kernel, wanted) in [("packed", "packed_char4"), ("delta_rule", "simd_shuffle_xor")] {
+        assert!(kernels.iter().any(|(name, source)| name == kernel && source.contains(wanted)), "no {wanted}");
     }
 }
