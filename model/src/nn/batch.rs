@@ -24,7 +24,7 @@ use super::{
     kv_cache::WindowPages,
 };
 
-/// The most rows of a *wide* batch, in which a GPU that holds all experts computes a lone prompt. A batch reads nearly
+/// The most rows of a *wide* batch, in which a GPU that holds all experts computes prompts. A batch reads nearly
 /// every expert, so twice the rows halve those reads.
 pub(crate) const WIDE_ROWS: usize = 8 * CHUNK_ROWS;
 

@@ -45,6 +45,7 @@ mod outcome;
 mod reuse;
 mod row_limit;
 mod segments;
+mod time_budget;
 
 /// Two batches overlap compute with the wait for experts. More would only make each batch smaller.
 const BATCHES_MAX: usize = 2;
@@ -278,7 +279,7 @@ impl Batches {
             Err(error) => {
                 let is_streamed = batch.stream.is_some();
                 executor.end(&mut batch);
-                let is_retried = (is_streamed || is_wide) && self.retry_shorter(&batch.entries[0], &error);
+                let is_retried = (is_streamed || is_wide) && self.retry_shorter(&batch.entries, &error);
                 if !is_retried {
                     self.fail(batch.entries, error);
                 }

@@ -10,6 +10,7 @@
 //! - The next batch waits briefly for sessions that just got a result to submit their next token. Concurrent
 //!   requests thus synchronize, and a lone request never waits.
 //! - A prompt that has the engine to itself may take a long chunk. Later requests run beside it, in smaller batches.
+//! - On a GPU, the prompts of a batch grow into a wide one. Beside decode, the caller sets a lower limit for that.
 //! - If experts are paged, a prompt takes a long chunk even among other requests. Long prompts then take turns.
 //! - Decode and prefill are each FIFO. A partly served request goes to the back of the queue.
 //!
@@ -85,6 +86,17 @@ struct QueuedRequest {
 impl QueuedRequest {
     fn is_decode(&self) -> bool {
         self.has_drafts || self.rows <= FEW_ROWS
+    }
+
+    /// Whether it is a prompt whose chunk may be longer than a batch.
+    fn is_plain_prompt(&self) -> bool {
+        self.multiple == 1 && !self.alone && !self.is_decode()
+    }
+
+    /// The first of as few even chunks of about `rows_max` rows as possible.
+    fn even_chunk_rows(&self, rows_max: usize) -> usize {
+        let chunk_count = self.rows.div_ceil(rows_max);
+        self.rows.div_ceil(chunk_count).next_multiple_of(PAGE_TOKENS).min(self.rows)
     }
 }
 
@@ -335,15 +347,8 @@ impl Scheduler {
     pub(crate) fn long_rows(&self, rows_max: usize) -> Option<usize> {
         let [Batched { chunk, request, .. }] = self.in_flight[..] else { return None };
         let is_alone = self.waiting.is_empty() && !self.pipeline.as_ref().is_some_and(Pipeline::is_decoding);
-        let is_plain = request.multiple == 1 && !request.alone && !request.has_drafts;
         let can_grow = request.rows > chunk.rows && rows_max > self.limits.rows;
-        if !(is_alone && is_plain && can_grow) {
-            return None;
-        }
-        // Divide the prompt evenly among as few chunks as possible.
-        let chunk_count = request.rows.div_ceil(rows_max);
-        let even_rows = request.rows.div_ceil(chunk_count);
-        Some(even_rows.next_multiple_of(PAGE_TOKENS).min(request.rows))
+        (is_alone && request.is_plain_prompt() && can_grow).then(|| request.even_chunk_rows(rows_max))
     }
 
     /// Makes the only chunk in flight a long one. Between its steps, other batches may use the buffers of its tile.
@@ -352,10 +357,49 @@ impl Scheduler {
         self.in_flight[0].reserved = self.limits.rows - TILE_ROWS;
     }
 
-    /// Makes the only batch in flight a wide one, whose buffers are planned apart from the others'.
+    /// The chunks to which the prompts of the batch that was just `formed` may be [widened](Self::widen). The batch then
+    /// has at most `rows_max` rows, and at most `rows_beside_decode` if any session decodes. There are none while another
+    /// batch is in flight, or sessions decode in a pipeline, where each stage would add its delay.
+    pub(crate) fn wide_chunks(
+        &self,
+        formed: &[ScheduledChunk],
+        rows_max: usize,
+        rows_beside_decode: usize,
+    ) -> Vec<ScheduledChunk> {
+        if self.in_flight.len() > formed.len() || self.pipeline.as_ref().is_some_and(Pipeline::is_decoding) {
+            return Vec::new();
+        }
+        let batched_requests = self.in_flight.iter().map(|batched| &batched.request);
+        let is_decoding = batched_requests.chain(&self.waiting).any(QueuedRequest::is_decode);
+        let rows_max = if is_decoding { rows_max.min(rows_beside_decode) } else { rows_max };
+        let spare_rows = rows_max.saturating_sub(formed.iter().map(|chunk| chunk.rows).sum());
+
+        let mut remainders = Vec::new();
+        for Batched { chunk, request, .. } in &self.in_flight {
+            if request.is_plain_prompt() && request.rows > chunk.rows {
+                remainders.push(QueuedRequest { rows: request.rows - chunk.rows, ..*request });
+            }
+        }
+        let mut chunks = share(spare_rows, &Vec::from_iter(&remainders));
+        for wide in &mut chunks {
+            let Batched { chunk, request, .. } = &self.in_flight[self.place_in_flight(wide.request)];
+            let allowed_rows = chunk.rows + wide.rows;
+            wide.rows = request.even_chunk_rows(allowed_rows).clamp(chunk.rows, allowed_rows);
+        }
+        chunks
+    }
+
+    /// Extends a chunk of the only batch in flight to `rows`. Buffers beyond [`Limits::rows`] are planned apart.
     pub(crate) fn widen(&mut self, chunk: &mut ScheduledChunk, rows: usize) {
+        let room = self.limits.rows - self.in_flight.iter().map(|batched| batched.reserved).sum::<usize>();
+        let place = self.place_in_flight(chunk.request);
+        self.in_flight[place].reserved += (rows - chunk.rows).min(room);
         chunk.rows = rows;
-        self.in_flight[0].chunk = *chunk;
+        self.in_flight[place].chunk = *chunk;
+    }
+
+    fn place_in_flight(&self, id: RequestId) -> usize {
+        self.in_flight.iter().position(|batched| batched.chunk.request == id).expect("the chunk is in flight")
     }
 
     /// Whether the other batches leave the buffers for a long chunk in place of the batch that was just `formed`.
@@ -425,11 +469,7 @@ impl Scheduler {
     /// Removes a batch from those in flight, and returns its requests that were not cancelled.
     fn remove_batch(&mut self, chunks: &[ScheduledChunk]) -> Vec<(ScheduledChunk, QueuedRequest)> {
         let each = chunks.iter().filter_map(|chunk| {
-            let place = self
-                .in_flight
-                .iter()
-                .position(|batched| batched.chunk.request == chunk.request)
-                .expect("the chunk is in flight");
+            let place = self.place_in_flight(chunk.request);
             let batched = self.in_flight.remove(place);
             (!batched.cancelled).then_some((batched.chunk, batched.request))
         });

@@ -107,7 +107,7 @@ impl Batches {
             };
         }
         let stream = long.as_ref().and_then(|long| long.loan_bytes).map(|bytes| executor.begin_stream(bytes));
-        let is_wide = long.is_none() && executor.is_wide(scheduled[0].rows);
+        let is_wide = long.is_none() && executor.is_wide(scheduled.iter().map(|chunk| chunk.rows).sum());
         let begun = match long {
             Some(long) => {
                 let snapshots = self.admission.begin_snapshots(entries[0].session, &long.snapshots);
@@ -125,7 +125,7 @@ impl Batches {
                 if let Some(stream) = &stream {
                     executor.end_stream(stream);
                 }
-                let is_retried = (stream.is_some() || is_wide) && self.retry_shorter(&entries[0], &error);
+                let is_retried = (stream.is_some() || is_wide) && self.retry_shorter(&entries, &error);
                 if !is_retried {
                     self.fail(entries, error);
                 }

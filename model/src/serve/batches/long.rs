@@ -7,15 +7,15 @@
 //! streamed on a GPU that lacks some experts. Its rows then wait in GPU memory, and the host's copy of them is
 //! [tallied](crate::nn::tiles::Tiles::tally_host_rows), so the cache lends only what the chunk needs beside them.
 //!
-//! A GPU that holds all experts takes no long chunks, which need a round trip in each layer. It computes a lone prompt in
-//! [wide](wide_rows) batches instead.
+//! A GPU that holds all experts takes no long chunks, which need a round trip in each layer. It computes prompts in
+//! [wide](wide_rows) batches instead, which a [`TimeBudget`] limits beside decode.
 
 use std::time::Instant;
 
 use coel_common::{CHUNK_ROWS, PAGED_CHUNK_ROWS_MAX, TILE_ROWS, footprint::Footprint};
 use coel_kernels::fault::DeviceFault;
 
-use super::{Batches, OpenRequest, row_limit::RowLimit};
+use super::{Batches, OpenRequest, row_limit::RowLimit, time_budget::TimeBudget};
 use crate::{
     budget::streaming,
     serve::{
@@ -54,6 +54,7 @@ pub(super) struct LongChunks {
     wide_rows: usize,
     /// The row limit of wide batches, and if experts are streamed to a GPU.
     pub(super) device_limit: RowLimit,
+    pub(super) time_budget: TimeBudget,
     /// A request whose long chunk was given up. Its next batch is an ordinary one.
     retried: Option<RequestId>,
     /// No batch overtakes the long chunk before this time.
@@ -73,6 +74,7 @@ impl LongChunks {
             to_device: false,
             wide_rows: wide_rows(&state.spec),
             device_limit: RowLimit::new(streaming::rows_max(&state.spec)),
+            time_budget: TimeBudget::default(),
             retried: None,
             runs_until: None,
         }
@@ -121,27 +123,27 @@ impl Batches {
 
     pub(super) fn retry_long_chunk(&mut self, executor: &mut Executor, mut batch: InFlightBatch) {
         executor.end(&mut batch);
-        self.retry_entry(&batch.entries[0]);
+        self.retry_entries(&batch.entries);
     }
 
     /// If a streamed chunk or a wide batch has run out of GPU memory, retries its rows and halves later chunks. Returns whether it did.
-    pub(super) fn retry_shorter(&mut self, entry: &BatchEntry, error: &EngineError) -> bool {
+    pub(super) fn retry_shorter(&mut self, entries: &[BatchEntry], error: &EngineError) -> bool {
         let is_full = matches!(error, EngineError::Fault(DeviceFault::Full { .. }));
         if is_full {
-            self.long.device_limit.note_full(entry.chunk.rows);
+            self.long.device_limit.note_full(entries.iter().map(|entry| entry.chunk.rows).sum());
             tracing::warn!(
                 rows = self.long.device_limit.rows(),
                 "the GPU is out of memory; prompts use shorter chunks"
             );
-            self.retry_entry(entry);
+            self.retry_entries(entries);
         }
         is_full
     }
 
-    fn retry_entry(&mut self, entry: &BatchEntry) {
-        self.admission.left_batch(entry.session);
-        self.scheduler.retry(&[entry.chunk]);
-        self.long.retried = Some(entry.chunk.request);
+    fn retry_entries(&mut self, entries: &[BatchEntry]) {
+        entries.iter().for_each(|entry| self.admission.left_batch(entry.session));
+        self.scheduler.retry(&Vec::from_iter(entries.iter().map(|entry| entry.chunk)));
+        self.long.retried = Some(entries[0].chunk.request);
     }
 
     /// Turns a new batch into a long chunk, or else widens it, if possible.
@@ -157,15 +159,13 @@ impl Batches {
             *chunks = vec![chunk];
             long
         } else if executor.can_tile() {
-            let rows = self.cover_longer(&chunks[0], self.long.rows_max)?;
+            let allowed_rows = self.scheduler.long_rows(self.long.rows_max)?;
+            let rows = self.cover_longer(&chunks[0], allowed_rows)?;
             self.scheduler.lengthen(&mut chunks[0], rows);
             LongChunk::default()
         } else {
-            if executor.can_widen()
-                && let Some(rows) =
-                    self.cover_longer(&chunks[0], self.long.wide_rows.min(self.long.device_limit.rows()))
-            {
-                self.scheduler.widen(&mut chunks[0], rows);
+            if executor.can_widen() {
+                self.widen(chunks);
             }
             return None;
         };
@@ -173,9 +173,19 @@ impl Batches {
         Some(long)
     }
 
-    /// The rows, up to `rows_max`, to which a lone `chunk` can grow with all experts in memory. Takes its window pages.
-    fn cover_longer(&mut self, chunk: &ScheduledChunk, rows_max: usize) -> Option<usize> {
-        let allowed_rows = self.scheduler.long_rows(rows_max)?;
+    fn widen(&mut self, chunks: &mut [ScheduledChunk]) {
+        let rows_max = self.long.wide_rows.min(self.long.device_limit.rows());
+        for wide in self.scheduler.wide_chunks(chunks, rows_max, self.long.time_budget.rows()) {
+            if let Some(chunk) = chunks.iter_mut().find(|chunk| chunk.request == wide.request)
+                && let Some(rows) = self.cover_longer(chunk, wide.rows)
+            {
+                self.scheduler.widen(chunk, rows);
+            }
+        }
+    }
+
+    /// The rows, up to `allowed_rows`, to which `chunk` can grow with all experts in memory. Takes its window pages.
+    fn cover_longer(&mut self, chunk: &ScheduledChunk, allowed_rows: usize) -> Option<usize> {
         let request = &self.requests[&chunk.request];
         let session = request.session;
         let rows_left = request.long_end().saturating_sub(request.position);
@@ -258,5 +268,10 @@ impl Batches {
     #[cfg(test)]
     pub(crate) fn set_long_rows(&mut self, rows: usize) {
         self.long.rows_max = rows;
+    }
+
+    #[cfg(test)]
+    pub(crate) fn forbid_wide_batches(&mut self) {
+        self.long.wide_rows = 0;
     }
 }

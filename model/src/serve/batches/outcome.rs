@@ -30,7 +30,9 @@ impl Batches {
         if let Some(tier) = &mut self.tier {
             tier.note_batch(now);
         }
-        self.long.device_limit.note_computed(chunks.iter().map(|chunk| chunk.rows).sum());
+        let rows = chunks.iter().map(|chunk| chunk.rows).sum();
+        self.long.device_limit.note_computed(rows);
+        self.long.time_budget.note_batch(rows, took);
         self.completed_at = Some(now);
         // Only a lone chunk without drafts, and with logits for at most one row, is a sample of the engine's speed.
         // Helpers change the time of a short one.

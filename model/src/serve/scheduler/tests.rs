@@ -53,6 +53,29 @@ impl Sim {
 }
 
 #[test]
+fn prompts_share_a_wide_batch_which_is_shorter_beside_decode() {
+    let wide = |requests: &[usize]| {
+        let mut sim = sim();
+        for (session, rows) in (1..).zip(requests) {
+            sim.ask(session, *rows);
+        }
+        let (mut chunks, _) = sim.launch();
+        for wide in sim.scheduler.wide_chunks(&chunks, 2048, 513) {
+            let chunk = chunks.iter_mut().find(|chunk| chunk.request == wide.request).unwrap();
+            sim.scheduler.widen(chunk, wide.rows);
+        }
+        sim.complete(&chunks, MS);
+        Vec::from_iter(chunks.iter().map(|chunk| chunk.rows))
+    };
+    assert_eq!(wide(&[4096]), [2048]);
+    assert_eq!(wide(&[2200]), [1120], "the chunks of a prompt are even");
+    assert_eq!(wide(&[4096, 4096]), [1024, 1024]);
+    assert_eq!(wide(&[20, 500, 1500]), [20, 500, 1500]);
+    assert_eq!(wide(&[1, 4096]), [1, 512]);
+    assert_eq!(wide(&[1, 1]), [1, 1]);
+}
+
+#[test]
 fn a_lone_request_runs_immediately() {
     let mut sim = sim();
     assert_eq!(sim.scheduler.next(sim.now), Decision::Idle);

@@ -87,18 +87,24 @@ fn gpu_bench(family: &str) -> Option<(Bench, tempfile::TempDir)> {
 
 #[test]
 #[ignore = "slow; run by .ci/full slow"]
-fn a_gpu_computes_a_lone_prompt_in_wide_batches_with_the_same_bits() {
+fn a_gpu_computes_prompts_in_wide_batches_with_the_same_bits() {
     for family in ["qwen3_5-moe-text", "gpt-oss", "deepseek-v4"] {
-        let Some((mut wide, _dir)) = gpu_bench(family) else { return };
-        let tokens = prompt(1000, 1);
-        let (logits, _) = wide.alone(&tokens);
-        assert_eq!(wide.engine.activity().batches, 2, "{family}");
-        // A prompt that shares the engine takes ordinary batches.
-        let (mut shared, _dir) = gpu_bench(family).unwrap();
-        let [mut request, _other] = [tokens, prompt(1000, 2)].map(|tokens| shared.ask(shared.open(1000), &tokens));
-        shared.rest();
-        assert!(shared.engine.activity().batches >= 8, "{family}");
-        assert!(poll(&mut request).unwrap().1.unwrap().0.logits == logits, "{family}");
+        let Some((mut ordinary, _dir)) = gpu_bench(family) else { return };
+        ordinary.worker.batches.forbid_wide_batches();
+        let inputs = [prompt(1000, 1), prompt(500, 2), prompt(500, 3), prompt(1, 4), prompt(400, 5)];
+        let expected = inputs.each_ref().map(|tokens| ordinary.alone(tokens).0);
+        let (mut wide, _dir) = gpu_bench(family).unwrap();
+        // A lone prompt, two prompts, and a prompt beside a token. The test's clock stands still, so any batch is in time.
+        for (group, batches) in [(0..1, 2), (1..3, 2), (3..5, 1)] {
+            let before = wide.engine.activity().batches;
+            let ask = |tokens: &Vec<u32>| wide.ask(wide.open(tokens.len()), tokens);
+            let mut requests = Vec::from_iter(inputs[group.clone()].iter().map(ask));
+            wide.rest();
+            assert_eq!(wide.engine.activity().batches - before, batches, "{family}, {group:?}");
+            for (request, logits) in requests.iter_mut().zip(&expected[group]) {
+                assert!(poll(request).unwrap().1.unwrap().0.logits == *logits, "{family}");
+            }
+        }
     }
 }
 
