@@ -27,7 +27,7 @@ use cubecl::{Runtime, client::ComputeClient, server::Handle};
 
 pub(crate) use self::link::{Api, Target};
 use self::{
-    link::{CopyFailed, Link},
+    link::{CopyFailed, Feeders, Link},
     staging::Staging,
 };
 use crate::{
@@ -64,6 +64,7 @@ struct Started {
 /// The state of the copy thread.
 struct Transfers {
     link: Link,
+    feeders: Feeders,
     started: Vec<Started>,
 }
 
@@ -97,7 +98,7 @@ pub(crate) struct Copier<R: Runtime> {
 
 /// The copy thread. It ends at the first failure, which fails all later jobs too.
 fn run(link: Link, jobs: &Receiver<Job>, is_stopped: &AtomicBool) {
-    let mut transfers = Transfers { link, started: Vec::new() };
+    let mut transfers = Transfers { link, feeders: Feeders::default(), started: Vec::new() };
     let worked = catch_unwind(AssertUnwindSafe(|| {
         transfers.link.bind()?;
         jobs.iter().try_for_each(|job| job(&mut transfers))
@@ -213,10 +214,14 @@ impl<R: Runtime> Copier<R> {
         let weight = weight.clone();
         let planted_fault = queue.site.upload_fault();
         self.has_open_uploads = true;
-        self.send(Box::new(move |Transfers { link, started }| {
+        self.send(Box::new(move |Transfers { link, feeders, started }| {
+            // Nothing waits for a swap, so it leaves the other cores to decode.
+            let mut feeders = is_staged.then_some(feeders);
             for_each_part(&weight, bytes_max, &places, |index, pieces| match planted_fault {
-                None => link.write(&targets[index], pieces),
-                Some(Kind::Wrong) => link.write(&targets[index], &[&vec![0; 4 * word_count(pieces) as usize][..]]),
+                None => link.write(&targets[index], pieces, feeders.as_deref_mut()),
+                Some(Kind::Wrong) => {
+                    link.write(&targets[index], &[&vec![0; 4 * word_count(pieces) as usize][..]], None)
+                }
                 Some(_) => Err(CopyFailed),
             })?;
             started.push(Started { places, targets, finished });

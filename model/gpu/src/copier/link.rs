@@ -1,7 +1,8 @@
 //! Copies between host and device memory that bypass CubeCL, so that another thread can run them.
 
-use std::sync::Mutex;
+use std::{sync::Mutex, thread};
 
+use coel_kernels::cpu::threads::Pool;
 use coel_os::sync::lock;
 use cubecl::{client::ComputeClient, cuda::CudaRuntime, server::Handle, wgpu::WgpuRuntime};
 use cudarc::driver::{
@@ -15,6 +16,10 @@ use crate::{cuda, queue::Words, stream::pinned::Pinned};
 const PIECES: usize = 4;
 const PIECE_BYTES: usize = 2 << 20;
 const RING_BYTES: usize = PIECES * PIECE_BYTES;
+/// One thread copies about 8 GB/s into the ring, and PCIe 5 takes about 50. Both are estimates.
+const FEEDERS_MAX: usize = 8;
+/// The bytes that a feeder copies at a time. A matrix of half a MiB still keeps all of them busy.
+const FEED_BYTES: usize = 32 << 10;
 
 /// The rings of ended engines. They are reused instead of freed, because the process may already be exiting.
 static SPARE: Mutex<Vec<Ring>> = Mutex::new(Vec::new());
@@ -55,6 +60,25 @@ impl Target {
     pub(crate) fn on_wgpu(client: &ComputeClient<WgpuRuntime>, slab: Handle) -> Option<Self> {
         let managed = client.get_resource(slab.clone()).ok()?;
         Some(Self { _slab: slab, address: managed.resource().offset, buffer: Some(managed.resource().buffer.clone()) })
+    }
+}
+
+/// The threads that fill the ring for a prompt, whose speed is that of its uploads. They start on first use.
+#[derive(Default)]
+pub(super) struct Feeders(Option<Pool>);
+
+impl Feeders {
+    fn copy(&mut self, from: &[u8], to: &mut [u8]) {
+        let pool = self.0.get_or_insert_with(|| {
+            // The other cores compute experts meanwhile.
+            let cores = thread::available_parallelism().map_or(1, usize::from);
+            Pool::new((cores / 2).clamp(1, FEEDERS_MAX))
+        });
+        let parts = Vec::from_iter(from.chunks(FEED_BYTES).zip(to.chunks_mut(FEED_BYTES).map(Mutex::new)));
+        pool.each(parts.len(), 1, |_, index| {
+            let (from, to) = &parts[index];
+            lock(to).copy_from_slice(from);
+        });
     }
 }
 
@@ -121,11 +145,14 @@ impl Ring {
         Ok(unsafe { self.memory.bytes_mut(at, bytes) })
     }
 
-    fn write(&mut self, address: u64, bytes: &[u8]) -> Result<(), CopyFailed> {
+    fn write(&mut self, address: u64, bytes: &[u8], mut feeders: Option<&mut Feeders>) -> Result<(), CopyFailed> {
         let stream = self.stream;
         for (piece, to) in bytes.chunks(PIECE_BYTES).zip((address..).step_by(PIECE_BYTES)) {
             let pinned = self.take(piece.len())?;
-            pinned.copy_from_slice(piece);
+            match &mut feeders {
+                Some(feeders) => feeders.copy(piece, pinned),
+                None => pinned.copy_from_slice(piece),
+            }
             // SAFETY: the destination stays allocated until the next wait, and `take` waits before it reuses `pinned`.
             unsafe { result::memcpy_htod_async(to, pinned, stream) }?;
         }
@@ -175,11 +202,16 @@ impl Link {
     }
 
     /// Starts to write `pieces` back to back. The memory of `to` must stay allocated until [`Self::finish_writes`].
-    pub(super) fn write(&mut self, to: &Target, pieces: &[&[u8]]) -> Result<(), CopyFailed> {
+    pub(super) fn write(
+        &mut self,
+        to: &Target,
+        pieces: &[&[u8]],
+        mut feeders: Option<&mut Feeders>,
+    ) -> Result<(), CopyFailed> {
         let mut address = to.address;
         for piece in pieces.iter().filter(|piece| !piece.is_empty()) {
             match self {
-                Self::Cuda(ring) => ring.write(address, piece)?,
+                Self::Cuda(ring) => ring.write(address, piece, feeders.as_deref_mut())?,
                 Self::Wgpu(queue) => queue.write_buffer(to.buffer.as_ref().ok_or(CopyFailed)?, address, piece),
             }
             address += piece.len() as u64;
@@ -200,5 +232,18 @@ impl Link {
         if let Self::Cuda(ring) = self {
             lock(&SPARE).push(ring);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn feeders_copy_every_byte() {
+        let from = Vec::from_iter((0..5 * FEED_BYTES + 12).map(|index| (index % 251) as u8 + 1));
+        let mut to = vec![0; from.len()];
+        Feeders(Some(Pool::new(3))).copy(&from, &mut to);
+        assert!(to == from);
     }
 }
