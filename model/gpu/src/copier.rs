@@ -54,6 +54,13 @@ struct Upload {
     done: Receiver<()>,
 }
 
+impl Upload {
+    /// Whether its matrix has been dropped, so that only the copy thread still holds its part of the staging area.
+    fn blocks_staging(&self) -> bool {
+        self.to == Destination::Staging && self.places.iter().any(|place| place.strong_count() <= 1)
+    }
+}
+
 /// An upload whose copies the device may still be running.
 struct Started {
     places: Vec<Arc<SlabRange>>,
@@ -164,13 +171,22 @@ impl<R: Runtime> Copier<R> {
         !self.is_stopped.swap(true, Ordering::Relaxed)
     }
 
+    /// Grows the staging area to `bytes`, and begins a wave in it. Returns whether it has that size.
     pub(crate) fn reserve_staging(&mut self, queue: &Queue<R>, arena: &mut Arena, bytes: u64) -> bool {
-        self.finish_staged(queue, arena);
-        if self.staging.holds(bytes) {
-            return true;
+        // The previous wave is reported on its own, so that its launches do not wait for this one.
+        self.close_uploads();
+        if let Some(last) = self.uploads.iter().rposition(Upload::blocks_staging) {
+            self.settle(queue, arena, last + 1);
         }
-        self.targets.clear();
-        self.staging.resize(queue, arena, bytes)
+        if !self.staging.holds(bytes) {
+            self.targets.clear();
+            return self.staging.resize(queue, arena, bytes);
+        }
+        let is_running = self.start();
+        if let Some(fence) = self.staging.begin_wave(|| is_running.then(|| queue.fence())) {
+            self.send_fence(fence);
+        }
+        true
     }
 
     /// Starts an upload, unless there is no free slot.
@@ -182,14 +198,7 @@ impl<R: Runtime> Copier<R> {
         to: Destination,
     ) -> Option<GpuMatrix> {
         self.settle_ended(queue, arena);
-        let is_running = self.start();
         let is_staged = to == Destination::Staging;
-        if is_staged {
-            let fence_if_running = || is_running.then(|| queue.fence());
-            if let Some(fence) = self.staging.turn(fence_if_running) {
-                self.send_fence(fence);
-            }
-        }
         let bytes_max = arena.allocation_bytes_max();
         let mut put = |pieces: &[&[u8]]| {
             let words = word_count(pieces);

@@ -144,7 +144,8 @@ pub trait Kernels: Send + 'static {
         Box::new(move || weight.take())
     }
 
-    /// Grows the staging area to `bytes`. Returns whether it has that size.
+    /// Grows the staging area to `bytes`, and begins a wave of uploads into half of it. Two waves can be held at once.
+    /// Returns whether the area has that size.
     fn reserve_staging(&self, _bytes: u64) -> bool {
         true
     }

@@ -250,6 +250,10 @@ impl<R: CubeRuntime> GpuKernels<R> {
     ) -> Words {
         let [n, d] = x.dims();
         assert!(work.iter().flat_map(|work| work.rows).all(|row| (*row as usize) < n));
+        // Staged experts may still be arriving. Later waves are not awaited.
+        for matrix in work.iter().flat_map(|work| work.expert.each()) {
+            self.copier.borrow_mut().finish(&self.queue, &self.arena.borrow(), matrix.id);
+        }
         let experts: Vec<_> = work.iter().map(|work| Some(work.expert)).collect();
         let [gate_up, down] = expert_tables(&experts, d, self.division());
         let counts = work.iter().map(|work| work.rows.len());
@@ -384,7 +388,6 @@ impl<R: CubeRuntime> GpuKernels<R> {
 
     /// Launches a matmul of `work` multiply-adds. One that exceeds a submission is split between units.
     fn multiply(&self, table: &Table<Words>, stage: Stage<'_>, x: &MatmulInput, out: &Words, work: usize) {
-        self.copier.borrow_mut().finish_staged(&self.queue, &self.arena.borrow());
         // An expert's units may be partly empty, so a launch covers more `rows` than the `used_rows` that cost work.
         let (rows, used_rows, unit_rows) = match stage {
             Stage::Linear { rows } => (rows, rows, self.unit_rows(rows, rows, table)),

@@ -28,7 +28,7 @@ impl CpuOffload {
 
     /// Starts uploading as many leading `ids` as fit in one wave. The wave is empty if the GPU has no memory for it.
     /// The caller drops the wave once its work is queued.
-    pub(crate) fn stage(&mut self, ids: &[ExpertId], kernels: &dyn DynKernels) -> BTreeMap<ExpertId, DeviceExpert> {
+    pub(super) fn stage(&mut self, ids: &[ExpertId], kernels: &dyn DynKernels) -> BTreeMap<ExpertId, DeviceExpert> {
         let mut wave = BTreeMap::new();
         let Some(first) = ids.first() else { return wave };
         let area = staging_bytes(self.cache.bytes(*first));

@@ -4,7 +4,7 @@
 //! applies the decisions of the [`DeviceCache`]. It knows nothing of batches.
 //!
 //! An expert that is not offloaded to disk is on the GPU or in host memory, so it can be computed at once. It occupies
-//! both only while it moves (`swaps`) or passes through the GPU for a prompt (`compute`). Memory-mapped weights stay
+//! both only while it moves (`swaps`) or passes through the GPU for a prompt (`compute`, `waves`). Memory-mapped weights stay
 //! mapped, but their pages are released while the expert is on the GPU. Other weights are freed on promotion and
 //! downloaded again on demotion. The weights of experts on disk belong to [`DiskOffload`](super::disk).
 //!
@@ -30,6 +30,7 @@ use self::{
     costs::Costs,
     device_cache::{DeviceCache, Move},
     swaps::Swaps,
+    waves::Wave,
 };
 use super::DeviceExperts;
 
@@ -37,6 +38,7 @@ mod compute;
 mod costs;
 mod device_cache;
 mod swaps;
+mod waves;
 
 pub(crate) use self::device_cache::Need;
 
@@ -84,6 +86,8 @@ pub(crate) struct CpuOffload {
     experts: HashMap<ExpertId, HostExpert>,
     costs: Costs,
     swaps: Swaps,
+    /// The waves of a long chunk that have not been computed, oldest first.
+    waves: Vec<Wave>,
     uses: Uses,
     device_bytes: u64,
     kernels: Option<CpuKernels>,
@@ -124,6 +128,7 @@ impl CpuOffload {
             experts: HashMap::new(),
             costs: Costs::of_process(),
             swaps: Swaps::default(),
+            waves: Vec::new(),
             uses: Uses::default(),
             device_bytes: 0,
             kernels: None,
@@ -165,6 +170,9 @@ impl CpuOffload {
     /// Releases the host record of an expert that is dropped or replaced. Returns whether there was one.
     fn detach(&mut self, id: ExpertId) -> bool {
         self.abandon_swaps();
+        for wave in &mut self.waves {
+            wave.experts.remove(&id);
+        }
         if self.cache.is_promoted(id) {
             self.count_departure(id);
         }

@@ -68,13 +68,26 @@ impl Executor {
         Some(outputs)
     }
 
-    /// Streams one wave of a long chunk's experts from host memory, and computes some with few rows on the CPU
-    /// during its upload. Returns whether there were any.
+    /// The experts of a long chunk's next layer that are worth streaming at their expected rows, and are not staged yet.
+    /// There are none with experts on disk, whose buffers the next layer has not pinned.
+    fn experts_to_stage_ahead(&self, batch: &InFlightBatch) -> Vec<ExpertId> {
+        let Some(cpu) = self.cpu.as_ref().filter(|_| self.disk.is_none()) else { return Vec::new() };
+        let Some(layer) = self.layer_to_read_ahead(batch) else { return Vec::new() };
+        let spec = &self.state.spec;
+        let rows = batch.entries[0].chunk.rows * spec.num_experts_per_tok() / spec.num_experts();
+        let ids = (0..spec.num_experts() as u16).map(|index| ExpertId { layer, index });
+        let on_host = ids.filter(|id| !self.experts.contains(id) && cpu.weights(*id).is_some());
+        on_host.filter(|id| !cpu.is_staged(*id) && cpu.streams(*id, rows)).collect()
+    }
+
+    /// Computes one wave of a long chunk's experts from host memory, and some with few rows on the CPU during its
+    /// upload. Later waves are uploaded meanwhile. Returns whether there were any.
     pub(super) fn run_offloaded_tiles(
         &mut self,
         batch: &mut InFlightBatch,
         tiles: &mut Tiles,
     ) -> Result<bool, EngineError> {
+        let mut ahead = self.experts_to_stage_ahead(batch);
         let Self { cpu: Some(cpu), kernels, trunk, experts, state, .. } = &mut *self else { return Ok(false) };
         let Some(stream) = &mut batch.stream else { return Ok(false) };
         let (trunk, cache) = trunk.as_mut().ok_or(EngineError::NoTrunk)?;
@@ -85,7 +98,7 @@ impl Executor {
         let mut streamed = Vec::new();
         let mut on_cpu = BTreeSet::new();
         for (index, rows) in tiles.queued() {
-            if experts.contains(&id(index)) || cpu.weights(id(index)).is_none() {
+            if experts.contains(&id(index)) || cpu.weights(id(index)).is_none() || cpu.is_staged(id(index)) {
                 continue;
             }
             if cpu.streams(id(index), rows) {
@@ -95,11 +108,13 @@ impl Executor {
             }
         }
 
-        let wave = cpu.stage(&streamed, context.kernels);
-        let has_wave = !wave.is_empty();
+        cpu.drop_waves_before(layer);
+        cpu.stage_waves([&mut streamed, &mut ahead], context.kernels);
+        let wave = cpu.take_wave(layer);
+        let has_wave = wave.is_some();
         // If the GPU has no memory for a wave, the CPU computes these experts too.
         if !has_wave {
-            on_cpu.extend(streamed);
+            on_cpu.extend(&streamed);
         }
 
         // Each pair has its own input row, so half of a tile's pairs fill the buffers.
@@ -120,10 +135,14 @@ impl Executor {
             let outputs = cpu.compute_on_cpu(input, state.spec.expert_row_width(), &calls, Phase::Prefill);
             context.add_host_outputs(tiles, &groups, outputs);
         }
-        // Each call computes as much of the wave as fits the buffers.
-        while context.run_tile_experts(tiles, |index| wave.get(&id(index))) {}
-        stream.counts.uploads += wave.len();
-        stream.counts.uploaded.extend(wave.keys());
+        if let Some(wave) = wave {
+            // Each call computes as much of the wave as fits the buffers.
+            while context.run_tile_experts(tiles, |index| wave.get(&id(index))) {}
+            stream.counts.uploads += wave.len();
+            stream.counts.uploaded.extend(wave.into_keys());
+            // After the layer's last wave, its half must be filled before the trunk runs.
+            cpu.stage_waves([&mut streamed, &mut ahead], context.kernels);
+        }
         self.flush();
         self.note_device();
         Ok(has_wave || !groups.is_empty())

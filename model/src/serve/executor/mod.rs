@@ -215,6 +215,9 @@ impl Executor {
         if let Some((disk, mut sink)) = self.disk() {
             disk.release_all(&mut sink);
         }
+        if let Some(cpu) = &mut self.cpu {
+            cpu.drop_waves();
+        }
         self.end_loans();
     }
 

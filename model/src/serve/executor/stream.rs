@@ -47,7 +47,8 @@ impl Executor {
     }
 
     pub(in crate::serve) fn end_stream(&mut self, stream: &ExpertStream) {
-        if self.has_cpu_offload() {
+        if let Some(cpu) = &mut self.cpu {
+            cpu.drop_waves();
             let StreamCounts { rows, rows_on_cpu, uploads, ref uploaded } = stream.counts;
             let rows_on_gpu = rows - rows_on_cpu;
             let repeated_uploads = uploads - uploaded.len();
@@ -111,7 +112,7 @@ impl Executor {
     }
 
     /// The next layer with experts, if the chunk will need most of them.
-    fn layer_to_read_ahead(&self, batch: &InFlightBatch) -> Option<u16> {
+    pub(super) fn layer_to_read_ahead(&self, batch: &InFlightBatch) -> Option<u16> {
         let layer = self.sparse_layer_from(batch.stream.as_ref()?.next_layer)?;
         let wants_all_rows = batch.batch.chunks()[0].wanted > 1 || batch.entries[0].watch || self.mtp.is_some();
         let is_last_layer = layer + 1 >= self.state.layers().end;
