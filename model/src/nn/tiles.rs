@@ -45,6 +45,8 @@ struct Routed {
 /// The rows of a long chunk. The chunk's own [`Batch`] holds only its layer, routes and adapters.
 #[derive(Default)]
 pub(crate) struct Tiles {
+    /// The most rows of a tile, unless it is an image.
+    rows_max: usize,
     /// The tiles that have not begun their first layer.
     entered: VecDeque<Batch>,
     /// The tiles at the chunk's layer, and those that have reached the next one.
@@ -197,7 +199,12 @@ impl Tiles {
 }
 
 /// Divides a chunk's `positions` into tiles. A tile ends at each snapshot, and each of the `whole` spans is one tile.
-fn divide(positions: Range<usize>, snapshots: &[Snapshot], whole: &[Range<usize>]) -> Vec<Range<usize>> {
+fn divide(
+    positions: Range<usize>,
+    rows_max: usize,
+    snapshots: &[Snapshot],
+    whole: &[Range<usize>],
+) -> Vec<Range<usize>> {
     let mut ends = BTreeSet::from([positions.end]);
     ends.extend(snapshots.iter().map(|snapshot| snapshot.position));
     ends.extend(whole.iter().flat_map(|span| [span.start, span.end]));
@@ -205,7 +212,7 @@ fn divide(positions: Range<usize>, snapshots: &[Snapshot], whole: &[Range<usize>
     let mut start = positions.start;
     for &end in ends.range(positions.start + 1..=positions.end) {
         let rows = end - start;
-        let count = if whole.iter().any(|span| span.contains(&start)) { 1 } else { rows.div_ceil(TILE_ROWS) };
+        let count = if whole.iter().any(|span| span.contains(&start)) { 1 } else { rows.div_ceil(rows_max) };
         let tile_rows = rows.div_ceil(count);
         tiles.extend((start..end).step_by(tile_rows).map(|first| first..end.min(first + tile_rows)));
         start = end;
@@ -218,20 +225,21 @@ impl ForwardContext<'_> {
     pub(crate) fn enter_tiles(
         &mut self,
         input: BatchInput,
+        tile_rows: usize,
         has_state: bool,
         snapshots: &[Snapshot],
     ) -> Result<(Batch, Tiles), DecodeError> {
         self.check(&input, usize::MAX)?;
         let BatchInput { chunks, windows, history, hidden, adapters, images, gates } = input;
         let SequenceChunk { tokens, past, pages, wanted } = &chunks[0];
-        let mut tiles = Tiles::default();
+        let mut tiles = Tiles { rows_max: tile_rows, ..Tiles::default() };
         let adapter = adapters.by_row().pop().flatten();
         let width = self.trunk.spec.residual_width();
         let positions = *past..past + tokens.len();
         let spans = images.layouts.iter().flat_map(|layout| layout.bidirectional(positions.clone()));
         let spans = Vec::from_iter(spans.map(|span| span.positions()));
         let mut last_written_slot = None;
-        for (index, range) in divide(positions, snapshots, &spans).into_iter().enumerate() {
+        for (index, range) in divide(positions, tile_rows, snapshots, &spans).into_iter().enumerate() {
             let first = range.start - past;
             let end = range.end - past;
             let own = &tokens[first..end];
@@ -362,8 +370,8 @@ mod tests {
 
     #[test]
     fn tiles_end_at_snapshots_and_keep_bidirectional_images_whole() {
-        assert_eq!(divide(10..310, &[], &[]), [10..110, 110..210, 210..310]);
-        let tiles = divide(10..700, &[Snapshot { position: 672, slot: 0 }], &[10..290, 300..500]);
+        assert_eq!(divide(10..310, 128, &[], &[]), [10..110, 110..210, 210..310]);
+        let tiles = divide(10..700, 128, &[Snapshot { position: 672, slot: 0 }], &[10..290, 300..500]);
         assert_eq!(tiles, [10..290, 290..300, 300..500, 500..586, 586..672, 672..700]);
     }
 }

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     budget::{
         gpu::{GpuMemory, KV_TOKENS_USUAL},
-        streaming::stream_device_bytes,
+        streaming::{least_staging_bytes, stream_device_bytes},
     },
     nn::batch::WIDE_ROWS,
 };
@@ -34,6 +34,8 @@ const ATTENTION_MAX: u64 = 64 << 20;
 /// small card too many experts.
 const WIDE_SCRATCH_SHARE: u64 = 16;
 const WIDE_SCRATCH_MAX: u64 = 512 << 20;
+/// The largest staging area. Each half must fit a slab.
+const STAGING_MAX: u64 = 384 << 20;
 /// Buffers of hidden rows that are live at once.
 const ROW_BUFFERS: usize = 6;
 /// Rows whose logits are on the device at once.
@@ -78,6 +80,45 @@ pub(super) fn wide_rows(spec: &ModelSpec) -> usize {
     [WIDE_ROWS, WIDE_ROWS / 2].into_iter().find(fits).unwrap_or(2 * CHUNK_ROWS)
 }
 
+/// The memory beside the scratch buffer of an ordinary batch that a GPU needs if it holds all experts.
+fn resident_allowance(spec: &ModelSpec) -> u64 {
+    let footprint = Footprint::of(spec);
+    let experts = spec.experts().count() as u64 * footprint.expert_bytes;
+    // Allow for the weight arena's last slab, which may be nearly empty. The arena grows by 50% at a time, so that slab
+    // is at most a third of the total.
+    let slab = ((footprint.trunk_bytes + experts) / 3).clamp(SLAB_MIN, SLAB_MAX);
+    if experts > 0 { slab + scratch_growth(spec, wide_rows(spec)) } else { slab }
+}
+
+/// The least that it needs instead if it lacks some. Their reservation fills the last slab, and no batch is wide.
+fn offload_allowance(spec: &ModelSpec) -> u64 {
+    let experts = spec.experts().count() as u64 * Footprint::of(spec).expert_bytes;
+    if experts > 0 { reservation_slack_bytes(2 * experts) + stream_device_bytes(spec) } else { 0 }
+}
+
+fn scratch_growth(spec: &ModelSpec, rows: usize) -> u64 {
+    scratch_buffer_bytes(spec, rows) - scratch_buffer_bytes(spec, CHUNK_ROWS)
+}
+
+/// How a GPU that streams experts uses the part of its overhead that only wide batches would need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct StreamSizes {
+    pub(super) tile_rows: usize,
+    pub(super) staging_bytes: u64,
+}
+
+impl StreamSizes {
+    /// Tiles get up to a third of that memory, and the staging area the rest, up to the size of a layer's experts.
+    pub(super) fn of(spec: &ModelSpec) -> Self {
+        let spare = resident_allowance(spec).saturating_sub(offload_allowance(spec));
+        let fits = |rows: &usize| scratch_growth(spec, *rows) <= spare / 3;
+        let tile_rows = [4 * CHUNK_ROWS, 2 * CHUNK_ROWS].into_iter().find(fits).unwrap_or(CHUNK_ROWS);
+        let layer_bytes = spec.num_experts() as u64 * spec.expert_weights() * 9 / 8;
+        let staging_bytes = least_staging_bytes(spec) + spare - scratch_growth(spec, tile_rows);
+        Self { tile_rows, staging_bytes: staging_bytes.min(layer_bytes).min(STAGING_MAX) }
+    }
+}
+
 /// GPU memory needed beyond the ledger and [`executor_bytes`].
 pub(crate) fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &ModelSpec) -> u64 {
     let footprint = Footprint::of(spec);
@@ -86,19 +127,9 @@ pub(crate) fn overhead_bytes(pools: &Pools, executor: ExecutorKind, spec: &Model
             let upload = (spec.vocab_size() * spec.hidden_size() * spec.dtype().size()) as u64;
             // Pool pages are reused, so one layer's pages serve the next.
             let pooled = all_tuned_buffers(spec, CHUNK_ROWS).map(|buffers| pooled_bytes(pools, &buffers, upload));
-            let scratch = scratch_buffer_bytes(spec, CHUNK_ROWS);
-            let temporary = scratch + pooled.max().unwrap_or(0);
-            let experts = spec.experts().count() as u64 * footprint.expert_bytes;
-            let weights = footprint.trunk_bytes + experts;
-            // Allow for the weight arena's last slab, which may be nearly empty. The arena grows by 50% at a time, so
-            // that slab is at most a third of the total.
-            let slab = (weights / 3).clamp(SLAB_MIN, SLAB_MAX);
-            // With offload, the experts' reservation fills that slab, so the same allowance serves their copies.
-            let offload =
-                if experts > 0 { reservation_slack_bytes(2 * experts) + stream_device_bytes(spec) } else { 0 };
-            // Wide batches run only without offload.
-            let wide = if experts > 0 { scratch_buffer_bytes(spec, wide_rows(spec)) - scratch } else { 0 };
-            temporary.saturating_sub(footprint.buffer_bytes(CHUNK_ROWS)) + (slab + wide).max(offload)
+            let temporary = scratch_buffer_bytes(spec, CHUNK_ROWS) + pooled.max().unwrap_or(0);
+            let allowance = resident_allowance(spec).max(offload_allowance(spec));
+            temporary.saturating_sub(footprint.buffer_bytes(CHUNK_ROWS)) + allowance
         }
         ExecutorKind::Burn => {
             let context = KV_TOKENS_USUAL.min(spec.max_position_embeddings());
@@ -218,6 +249,19 @@ mod tests {
         assert_eq!(rows(include_str!("../../fixture/config.json")), 512);
         assert_eq!(rows(r#"{"model_type": "qwen2_moe"}"#), 2048);
         assert_eq!(rows(r#"{"model_type": "qwen2_moe", "hidden_size": 4096}"#), 1024);
+    }
+
+    #[test]
+    fn streaming_stays_within_the_overhead() {
+        let qwen = r#"{"model_type": "qwen2_moe"}"#;
+        for config in [include_str!("../../fixture/config.json"), qwen] {
+            let spec = ModelSpec::parse(config).unwrap();
+            let sizes = StreamSizes::of(&spec);
+            let staging_growth = sizes.staging_bytes.saturating_sub(least_staging_bytes(&spec));
+            let used = offload_allowance(&spec) + scratch_growth(&spec, sizes.tile_rows) + staging_growth;
+            assert!(used <= resident_allowance(&spec).max(offload_allowance(&spec)), "{sizes:?}");
+            assert!(config != qwen || staging_growth > 0, "{sizes:?}");
+        }
     }
 
     #[test]

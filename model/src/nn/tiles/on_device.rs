@@ -3,7 +3,7 @@
 //! A layer takes one round trip, which reads the routes and rows of all tiles. Expert outputs are summed on the device,
 //! including those that the host computes. If peers have sent sums too, a second round trip joins both on the host.
 
-use coel_common::{TILE_ROWS, sums::ExpertSums};
+use coel_common::sums::ExpertSums;
 use coel_kernels::{
     DeviceExpert, DeviceRows, DeviceWork,
     routing::summing::{RowWeight, Summing},
@@ -89,8 +89,8 @@ impl ForwardContext<'_> {
         tiles: &mut Tiles,
         held: impl Fn(u16) -> Option<&'e DeviceExpert>,
     ) -> bool {
-        let groups =
-            tiles.take_groups(TILE_ROWS * self.trunk.spec.num_experts_per_tok(), |index| held(index).is_some());
+        let pairs_max = tiles.rows_max * self.trunk.spec.num_experts_per_tok();
+        let groups = tiles.take_groups(pairs_max, |index| held(index).is_some());
         if groups.is_empty() {
             return false;
         }

@@ -26,15 +26,24 @@ impl CpuOffload {
         rows > 0 && self.cache.bytes(id) <= self.capacity() && self.costs.prefers_upload(rows)
     }
 
+    /// Returns the size of the staging area, if the GPU has one. After a refusal, only the smallest is tried.
+    fn begin_wave(&mut self, expert_bytes: u64, kernels: &dyn DynKernels) -> Option<u64> {
+        let least = staging_bytes(expert_bytes);
+        if self.staging_bytes > least {
+            if kernels.reserve_expert_staging(self.staging_bytes) {
+                return Some(self.staging_bytes);
+            }
+            self.staging_bytes = 0;
+        }
+        kernels.reserve_expert_staging(least).then_some(least)
+    }
+
     /// Starts uploading as many leading `ids` as fit in one wave. The wave is empty if the GPU has no memory for it.
     /// The caller drops the wave once its work is queued.
     pub(super) fn stage(&mut self, ids: &[ExpertId], kernels: &dyn DynKernels) -> BTreeMap<ExpertId, DeviceExpert> {
         let mut wave = BTreeMap::new();
         let Some(first) = ids.first() else { return wave };
-        let area = staging_bytes(self.cache.bytes(*first));
-        if !kernels.reserve_expert_staging(area) {
-            return wave;
-        }
+        let Some(area) = self.begin_wave(self.cache.bytes(*first), kernels) else { return wave };
         let since = self.costs.wants_upload_sample().then(|| {
             kernels.wait();
             Instant::now()

@@ -11,7 +11,7 @@ const EMA_WEIGHT: f64 = 0.25;
 /// CPU calls with at least this many rows per expert are averaged apart from those of decode, which outnumber them.
 const MANY_ROWS: f64 = 2.0;
 /// Both costs are timed again after this many experts of prompts. Timing an upload requires waiting for the device.
-const MEASURED_EVERY: usize = 2048;
+const MEASURED_EVERY: usize = 8192;
 /// Replaces all timings: `UPLOAD/READ/ROW`, each in bytes of weights per second.
 const RATES_VARIABLE: &str = "COEL_TEST_OFFLOAD_RATES";
 

@@ -88,6 +88,8 @@ pub(crate) struct CpuOffload {
     swaps: Swaps,
     /// The waves of a long chunk that have not been computed, oldest first.
     waves: Vec<Wave>,
+    /// The size of the staging area, if it is larger than the smallest one.
+    staging_bytes: u64,
     uses: Uses,
     device_bytes: u64,
     kernels: Option<CpuKernels>,
@@ -129,6 +131,7 @@ impl CpuOffload {
             costs: Costs::of_process(),
             swaps: Swaps::default(),
             waves: Vec::new(),
+            staging_bytes: 0,
             uses: Uses::default(),
             device_bytes: 0,
             kernels: None,
@@ -136,6 +139,11 @@ impl CpuOffload {
             promoted_bytes: 0,
             on_disk_bytes: 0,
         }
+    }
+
+    /// Lets the staging area take `bytes`.
+    pub(crate) fn with_staging(self, bytes: u64) -> Self {
+        Self { staging_bytes: bytes, ..self }
     }
 
     /// The CPU's kernel class.

@@ -37,7 +37,8 @@ impl Executor {
         self.choose_predictor();
         self.gather_helpers();
         self.gate_bias = self.state.gate_bias();
-        self.fit_scratch(input.chunks.iter().map(|chunk| chunk.tokens.len()).sum());
+        let is_wide = self.is_wide(input.chunks.iter().map(|chunk| chunk.tokens.len()).sum());
+        self.plan_scratch(if is_wide { wide_rows(&self.state.spec) } else { CHUNK_ROWS });
         self.queue(|context| {
             let mut batch = context.enter(input)?;
             batch.journals = journals;
@@ -61,14 +62,12 @@ impl Executor {
         })
     }
 
-    /// Plans a GPU's scratch buffer for a batch of `rows`. It grows when a wide batch first needs it, and keeps its size.
-    fn fit_scratch(&mut self, rows: usize) {
-        let is_wide = self.is_wide(rows);
-        if std::mem::replace(&mut self.is_scratch_wide, is_wide) != is_wide
+    /// Plans a GPU's scratch buffer for `rows`. It grows when they first need it, and keeps its size.
+    pub(super) fn plan_scratch(&mut self, rows: usize) {
+        if std::mem::replace(&mut self.scratch_rows, rows) != rows
             && let Some(routing) = self.kernels.routing()
         {
-            let spec = &self.state.spec;
-            routing.plan_scratch(scratch_buffer_bytes(spec, if is_wide { wide_rows(spec) } else { CHUNK_ROWS }));
+            routing.plan_scratch(scratch_buffer_bytes(&self.state.spec, rows));
         }
     }
 

@@ -13,7 +13,7 @@ use std::{
     time::Instant,
 };
 
-use coel_common::router::GateBias;
+use coel_common::{CHUNK_ROWS, router::GateBias};
 use coel_kernels::{DynKernels, Gated, fault::DeviceFault};
 use coel_weights::{
     config::ModelSpec,
@@ -27,7 +27,10 @@ use coel_weights::{
 };
 
 pub(super) use self::calls::PendingCall;
-use super::{error::EngineError, pace::Work, self_check::SelfCheck, setup::ExecutorKind, state::EngineState};
+use super::{
+    device_name::Device, error::EngineError, pace::Work, scratch::StreamSizes, self_check::SelfCheck,
+    setup::ExecutorKind, state::EngineState,
+};
 use crate::{
     nn::{
         batch::Batch,
@@ -88,8 +91,8 @@ pub(crate) struct Executor {
     gate_bias: Option<Arc<GateBias>>,
     /// Whether the trained predictor runs.
     is_trained: bool,
-    /// Whether a GPU's scratch buffer is planned for a wide batch.
-    is_scratch_wide: bool,
+    /// The rows for which a GPU's scratch buffer is planned.
+    scratch_rows: usize,
     attention_times: crate::offload::predict::AttentionTimes,
 }
 
@@ -134,7 +137,14 @@ fn needs_float_rows(executor: ExecutorKind, weights: &Gated<Weight>) -> bool {
 impl Executor {
     pub(crate) fn new(kernels: Box<dyn DynKernels>, state: Arc<EngineState>) -> Self {
         let settings = &state.settings;
-        let cpu = settings.device_expert_bytes.map(|budget| CpuOffload::new(budget, settings.threads));
+        let cpu = settings.device_expert_bytes.map(|budget| {
+            let cpu = CpuOffload::new(budget, settings.threads);
+            // wgpu keeps a copy of each upload until its next submission, so its waves stay small.
+            match state.device {
+                Device::Cuda(_) => cpu.with_staging(StreamSizes::of(&state.spec).staging_bytes),
+                _ => cpu,
+            }
+        });
         let check = |_| SelfCheck::new(state.device, settings.executor, settings.threads, &state.spec);
         Self {
             first_class: kernels.class(),
@@ -154,7 +164,7 @@ impl Executor {
             computing: false,
             gate_bias: None,
             is_trained: false,
-            is_scratch_wide: false,
+            scratch_rows: CHUNK_ROWS,
             attention_times: Default::default(),
         }
     }

@@ -1,6 +1,6 @@
 //! Steps a long chunk, one tile or a few experts at a time.
 
-use coel_common::{CHUNK_ROWS, WHOLE_ROWS_MAX};
+use coel_common::{CHUNK_ROWS, TILE_ROWS, WHOLE_ROWS_MAX};
 use coel_weights::layout::ExpertId;
 
 use super::Executor;
@@ -11,7 +11,7 @@ use crate::{
         tiles::{Snapshot, Tiles},
     },
     offload::cpu::Phase,
-    serve::{batch::InFlightBatch, error::EngineError, setup::ExecutorKind},
+    serve::{batch::InFlightBatch, error::EngineError, scratch::StreamSizes, setup::ExecutorKind},
 };
 
 /// Whether the tiles wait for the reply to a call to a peer.
@@ -52,6 +52,18 @@ impl Executor {
         is_paging && (self.can_tile() || self.streams_to_device())
     }
 
+    /// The most rows of a tile. On a GPU, the rows that wait have memory of their own.
+    fn tile_rows(&mut self) -> usize {
+        if self.kernels.routing().is_none() {
+            TILE_ROWS
+        } else if self.state.cache_plan().windows().is_empty() {
+            StreamSizes::of(&self.state.spec).tile_rows
+        } else {
+            // A ring of window pages covers one batch.
+            CHUNK_ROWS
+        }
+    }
+
     pub(crate) fn begin_tiles(
         &mut self,
         input: BatchInput,
@@ -59,7 +71,9 @@ impl Executor {
     ) -> Result<(Batch, Tiles), EngineError> {
         self.gate_bias = self.state.gate_bias();
         let has_state = self.state.cache_plan().has_state();
-        self.queue(|context| context.enter_tiles(input, has_state, snapshots))
+        let tile_rows = self.tile_rows();
+        self.plan_scratch(tile_rows.max(CHUNK_ROWS));
+        self.queue(|context| context.enter_tiles(input, tile_rows, has_state, snapshots))
     }
 
     fn join_tiles(&mut self, whole: &mut Batch, tiles: &mut Tiles) -> Result<Step, EngineError> {
