@@ -14,7 +14,7 @@ use coel_common::{
     TILE_ROWS,
     sums::{ExpertSums, SumTerm},
 };
-use coel_kernels::{DeviceExpert, DeviceWork, cpu::rows::RowPool};
+use coel_kernels::{DeviceExpert, DeviceWork, cpu::rows::RowPool, routing::Values};
 
 use super::{
     adapter::{BatchAdapters, ExpertGroup},
@@ -36,10 +36,21 @@ pub(crate) struct Snapshot {
 /// A tile that waits for the layer's experts.
 struct Routed {
     batch: Batch,
-    /// The experts' input, moved out of the batch's stream. A device that has routed the tile keeps its copy.
+    /// The experts' input, moved out of the batch's stream. Empty if a device has routed the tile.
     input: Vec<f32>,
+    /// That device's input, in the buffer that it was downloaded to. The host needs few of its rows.
+    downloaded: Option<Values>,
     /// Has no rows while a device keeps the sums and no peer has replied.
     sums: ExpertSums,
+}
+
+impl Routed {
+    fn input(&self) -> &[f32] {
+        match &self.downloaded {
+            Some(values) => values,
+            None => &self.input,
+        }
+    }
 }
 
 /// The rows of a long chunk. The chunk's own [`Batch`] holds only its layer, routes and adapters.
@@ -92,11 +103,7 @@ impl Tiles {
     /// Reports the inputs and sums that the host holds after a [join](Self::join) as scratch memory. This is for a
     /// chunk on a GPU, whose rows neither the engine's buffers nor the disk cache cover.
     pub(crate) fn tally_host_rows(&mut self) {
-        let tile_bytes = self.current.iter().map(|tile| {
-            // Rows that a device has routed are in host memory twice while they are read.
-            let copies = if tile.batch.is_on_device() { 2 } else { 1 };
-            copies * size_of_val(tile.input.as_slice()) + size_of_val(tile.sums.multiples())
-        });
+        let tile_bytes = self.current.iter().map(|tile| size_of_val(tile.input()) + size_of_val(tile.sums.multiples()));
         self.host_rows.set(tile_bytes.sum());
     }
 
@@ -139,7 +146,7 @@ impl Tiles {
         let routes = whole.routes[rows.clone()].to_vec();
         let mut call = ExpertCall { layer: whole.layer(), hidden, rows: Vec::new(), routes, steps: Vec::new() };
         for &(tile, row) in &self.places[rows] {
-            call.rows.extend_from_slice(&self.current[tile].input[row * hidden..][..hidden]);
+            call.rows.extend_from_slice(&self.current[tile].input()[row * hidden..][..hidden]);
             call.steps.push(self.current[tile].batch.steps[row]);
         }
         call
@@ -296,20 +303,25 @@ impl ForwardContext<'_> {
             return Some(batch);
         }
         if batch.is_on_device() {
-            tiles.next.push_back(Routed { input: Vec::new(), sums: ExpertSums::new(Vec::new(), d), batch });
+            tiles.next.push_back(Routed {
+                input: Vec::new(),
+                downloaded: None,
+                sums: ExpertSums::new(Vec::new(), d),
+                batch,
+            });
             return None;
         }
         let input = mem::replace(&mut batch.stream.input, self.kernels.upload(vec![0.0; d], d));
         let input = batch.normed_values.take().unwrap_or_else(|| self.kernels.download(input));
         let sums = ExpertSums::new_on(RowPool::of(self.kernels), batch.steps.clone(), d);
-        tiles.next.push_back(Routed { input, sums, batch });
+        tiles.next.push_back(Routed { input, downloaded: None, sums, batch });
         None
     }
 
     /// Takes the next tile at the chunk's layer, and finishes that layer with its experts' sums.
     fn finish_tile_layer(&mut self, tiles: &mut Tiles) -> Option<Batch> {
         self.close_device_sums(tiles);
-        let Routed { mut batch, input, sums } = tiles.current.pop_front()?;
+        let Routed { mut batch, input, sums, .. } = tiles.current.pop_front()?;
         if !batch.is_on_device() {
             batch.stream.input = self.kernels.upload(input, self.trunk.spec.expert_row_width());
         }
@@ -339,7 +351,7 @@ impl ForwardContext<'_> {
         let pairs = groups.iter().flat_map(|group| &group.pairs);
         let pairs = Vec::from_iter(pairs.map(|pair| (tiles.places[pair.row as usize], pair.weight)));
         let input_rows =
-            Vec::from_iter(pairs.iter().map(|&((tile, row), _)| &tiles.current[tile].input[row * d..][..d]));
+            Vec::from_iter(pairs.iter().map(|&((tile, row), _)| &tiles.current[tile].input()[row * d..][..d]));
         let input = RowPool::of(self.kernels).gather(&input_rows);
         let input = self.kernels.upload(input, d);
         let rows = Vec::from_iter(0..pairs.len() as u32);

@@ -36,7 +36,7 @@ impl Tiles {
         for pair in groups.iter().flat_map(|group| &group.pairs) {
             let (tile, row) = self.places[pair.row as usize];
             let width = self.current[tile].sums.width();
-            input.extend_from_slice(&self.current[tile].input[row * width..][..width]);
+            input.extend_from_slice(&self.current[tile].input()[row * width..][..width]);
         }
         (groups, input)
     }
@@ -72,7 +72,7 @@ impl ForwardContext<'_> {
         for tile in &mut tiles.next {
             let Some(routes) = &tile.batch.on_device else { continue };
             (tile.batch.routes, tile.batch.steps) = decode(routes, &values.next().expect("the routes were read"));
-            tile.input = values.next().expect("the rows were read").to_vec();
+            tile.downloaded = Some(values.next().expect("the rows were read"));
         }
         if let Some(summing) = routing.summing()
             && tiles.next.iter().all(|tile| tile.batch.is_on_device())
@@ -134,7 +134,7 @@ impl ForwardContext<'_> {
         }
         let mut multiples = self.summing().read_sums(&on_device.sums);
         for tile in tiles.current.iter_mut().rev() {
-            let own = multiples.split_off(multiples.len() - tile.input.len());
+            let own = multiples.split_off(multiples.len() - tile.input().len());
             // Any count of outputs above 0 will do: it only marks the sums as non-empty.
             let sums = ExpertSums::from_multiples(tile.batch.steps.clone(), tile.sums.width(), own, 1);
             tile.sums.join(0.., &sums.expect("the device has a sum for each input value"));
