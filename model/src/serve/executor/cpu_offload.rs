@@ -23,7 +23,29 @@ pub(super) fn phase_of(batch: &Batch) -> Phase {
     phase_of_rows(batch.chunks().iter().map(|chunk| chunk.tokens.len()).min().unwrap_or(0))
 }
 
+/// The arguments of a [`promote`](Executor::promote) that has been put off.
+pub(super) struct LayerNeeds {
+    pub(super) experts: Vec<(ExpertId, usize)>,
+    pub(super) rows: usize,
+    pub(super) phase: Phase,
+}
+
 impl Executor {
+    /// Promotes for a layer once the next one is queued, because until then the GPU waits for the host. The disk cache
+    /// and the trained predictor act on a layer's needs before it ends, so with them it promotes at once.
+    pub(super) fn promote_later(&mut self, needs: LayerNeeds) {
+        self.deferred_needs.push(needs);
+        if self.disk.is_some() || self.is_trained {
+            self.promote_deferred();
+        }
+    }
+
+    pub(super) fn promote_deferred(&mut self) {
+        for LayerNeeds { experts, rows, phase } in std::mem::take(&mut self.deferred_needs) {
+            self.promote(&experts, rows, phase);
+        }
+    }
+
     /// Records the experts that a layer needs, starts the promotions that pay off, and returns the experts that are
     /// only in host memory. `needs` has the number of rows routed to each expert, out of the layer's `rows`.
     pub(super) fn promote(&mut self, needs: &[(ExpertId, usize)], rows: usize, phase: Phase) -> Vec<ExpertId> {

@@ -9,7 +9,11 @@ use std::{collections::BTreeSet, ops::Range};
 use coel_common::{CHUNK_ROWS, router::Route};
 use coel_weights::layout::ExpertId;
 
-use super::{Executor, cpu_offload::phase_of_rows, on_device::FEW_ROWS};
+use super::{
+    Executor,
+    cpu_offload::{LayerNeeds, phase_of_rows},
+    on_device::FEW_ROWS,
+};
 use crate::{
     lossy::ReducedCall,
     nn::{
@@ -91,6 +95,12 @@ impl Executor {
             return self.step_dense(&mut batch.batch);
         }
         self.settle_swaps();
+        let logits = self.step_layer(batch);
+        self.promote_deferred();
+        logits
+    }
+
+    fn step_layer(&mut self, batch: &mut InFlightBatch) -> Result<Option<Vec<Vec<f32>>>, EngineError> {
         let mut layer = match batch.layer.take() {
             None => match self.pass_layers(&mut batch.batch)? {
                 Step::NeedExperts => self.begin_layer(batch)?,
@@ -295,7 +305,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Starts promoting `wanted` experts where that pays off, and records the CPU's kernel class in the entries
+    /// Has `wanted` experts promoted where that pays off, and records the CPU's kernel class in the entries
     /// whose rows the CPU may compute.
     fn promote_for_batch(
         &mut self,
@@ -310,12 +320,11 @@ impl Executor {
         let needs = row_counts(routes).map(|(index, rows)| (ExpertId { layer, index }, rows));
         let needs: Vec<_> = needs.filter(|(id, _)| wanted(*id)).collect();
         let phase = phase_of_rows(entries.iter().map(|entry| entry.chunk.rows).min().unwrap_or(0));
-        let on_cpu = self.promote(&needs, routes.len(), phase);
+        self.promote_later(LayerNeeds { experts: needs, rows: routes.len(), phase });
         each_route(entries, routes, |entry, route| {
             let id = ExpertId { layer, index: route.expert };
-            if let Some(precision) = self.precision(id)
-                && on_cpu.contains(&id)
-            {
+            let is_on_cpu = wanted(id) && !self.experts.contains(&id) && self.host_weights(id).is_some();
+            if is_on_cpu && let Some(precision) = self.precision(id) {
                 entry.advanced.note_class(format!("{}/{precision}", CpuOffload::class()));
             }
         });

@@ -78,6 +78,7 @@ pub(crate) struct Executor {
     needs_floats: HashMap<ExpertId, bool>,
     /// Set if the device may not hold all experts.
     cpu: Option<CpuOffload>,
+    deferred_needs: Vec<cpu_offload::LayerNeeds>,
     /// Created when the first expert is put on disk.
     disk: Option<DiskOffload>,
     loans: loans::Loans,
@@ -156,6 +157,7 @@ impl Executor {
             experts: DeviceExperts::default(),
             needs_floats: HashMap::new(),
             cpu,
+            deferred_needs: Vec::new(),
             disk: None,
             loans: loans::Loans::default(),
             shares: shares::ShareState::default(),
