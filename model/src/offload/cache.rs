@@ -178,6 +178,20 @@ impl<Id: Copy + Ord> Cache<Id> {
         Some(score)
     }
 
+    /// The number of entries, resident or not.
+    pub(super) fn count(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn score(&self, id: Id) -> Option<Score> {
+        self.entries.get(&id).map(|entry| entry.score)
+    }
+
+    /// The ticks so far.
+    pub(super) fn ticks(&self) -> u64 {
+        self.tick
+    }
+
     /// The score that an entry would have after one more use.
     pub(super) fn score_if_used(&self, id: Id, share: f64) -> Option<Score> {
         self.entries.get(&id).map(|entry| entry.score.after_use(self.tick, share))

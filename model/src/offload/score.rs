@@ -34,6 +34,11 @@ impl Score {
         Self(self.0 - factor.log2())
     }
 
+    /// This score's sum of uses over that of `other`, which must have some.
+    pub(super) fn ratio_to(self, other: Self) -> f64 {
+        (self.0 - other.0).exp2()
+    }
+
     /// An integer that orders scores as their values do.
     pub(super) fn sort_key(self) -> i64 {
         let magnitude = self.0.abs().to_bits().cast_signed();

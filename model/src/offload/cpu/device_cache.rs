@@ -2,13 +2,15 @@
 //!
 //! [`DeviceCache`] is a synchronous policy on a [`Cache`]. The driver reports the experts that a layer needs. The
 //! policy returns promotions and demotions, and counts them as done. An expert is promoted if it is used much more than
-//! the experts it displaces ([`MARGIN`]). Until the driver reports the end of its move, an expert does not move again.
+//! the experts it displaces ([`MARGIN`]), and displaces none while routes are [even](Skew).
+//! Until the driver reports the end of its move, an expert does not move again.
 //!
 //! Bytes on the device never exceed the capacity, a layer never demotes an expert that it needs, and the most used
 //! experts end up on the device. This module knows nothing of devices or weights. Its only clock is the tick count.
 
 use std::collections::BTreeSet;
 
+use super::skew::Skew;
 use crate::offload::{
     cache::{Admission, Cache},
     score::Score,
@@ -49,12 +51,13 @@ pub(super) struct DeviceCache {
     moving: BTreeSet<ExpertId>,
     /// The sizes for which the device had no slot at the latest attempt.
     refused: BTreeSet<u64>,
+    skew: Skew,
 }
 
 impl DeviceCache {
     /// An empty cache of `capacity` bytes on the device.
     pub(super) fn new(capacity: u64) -> Self {
-        Self { cache: Cache::new(capacity), moving: BTreeSet::new(), refused: BTreeSet::new() }
+        Self { cache: Cache::new(capacity), moving: BTreeSet::new(), refused: BTreeSet::new(), skew: Skew::default() }
     }
 
     pub(super) fn capacity(&self) -> u64 {
@@ -107,20 +110,27 @@ impl DeviceCache {
     /// Advances the clock. Called once per batch.
     pub(super) fn tick(&mut self) {
         self.cache.tick();
+        self.skew.tick();
     }
 
     /// Records the experts that a layer needs.
     pub(super) fn touch(&mut self, needs: &[Need]) {
         for need in needs {
-            self.cache.touch(need.id, need.share);
+            self.note_use(*need);
         }
+    }
+
+    /// Returns the expert's new score, or `None` if it is unknown.
+    fn note_use(&mut self, Need { id, share }: Need) -> Option<Score> {
+        self.skew.note_use(self.cache.ticks(), share, self.cache.score(id)?, self.cache.count());
+        self.cache.touch(id, share)
     }
 
     /// Like [`touch`](Self::touch), and returns the moves to make. Each expert must be on the device or in host memory.
     pub(super) fn need(&mut self, needs: &[Need]) -> Vec<Move> {
         let mut missed = Vec::new();
         for need in needs {
-            let Some(score) = self.cache.touch(need.id, need.share) else { continue };
+            let Some(score) = self.note_use(*need) else { continue };
             // Pinned until the moves are chosen, so that the layer does not demote an expert that it needs.
             self.cache.pin(need.id);
             if !self.is_promoted(need.id) {
@@ -187,7 +197,8 @@ impl DeviceCache {
         if is_busy || self.is_promoted(id) || self.moving.contains(&id) {
             return None;
         }
-        let admission = Admission::IfWorth(score.divided_by(MARGIN));
+        // No score is below `NONE`, so only free space is taken then.
+        let admission = Admission::IfWorth(if self.skew.is_even() { Score::NONE } else { score.divided_by(MARGIN) });
         let mut victims = Vec::new();
         // Free bytes may be scattered, but a victim of the same size always leaves a slot that fits.
         let was_refused = self.refused.remove(&bytes);

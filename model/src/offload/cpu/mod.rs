@@ -37,6 +37,7 @@ use super::DeviceExperts;
 mod compute;
 mod costs;
 mod device_cache;
+mod skew;
 mod swaps;
 mod waves;
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
+use rand_chacha::ChaCha8Rng;
 
 use super::*;
 
@@ -97,6 +98,25 @@ fn an_expert_that_is_used_much_more_displaces_the_coldest() {
         world.need(&[3], 1, 1);
     }
     assert!(world.is_promoted(3) && !world.is_promoted(2));
+}
+
+#[test]
+fn swaps_stop_while_routes_are_even() {
+    let mut random = <ChaCha8Rng as rand::SeedableRng>::seed_from_u64(1);
+    let mut world = World::new(64, (0..256).map(|index| (index, 1)));
+    let mut decode = |world: &mut World, among: std::ops::Range<u16>, tokens: usize| {
+        let mut moves = 0;
+        for _ in 0..tokens {
+            world.cache.tick();
+            let chosen = rand::seq::index::sample(&mut random, among.len(), 8);
+            moves += world.need(&Vec::from_iter(chosen.iter().map(|index| among.start + index as u16)), 1, 1);
+        }
+        moves
+    };
+    assert!(decode(&mut world, 0..256, 800) > 0);
+    assert_eq!(decode(&mut world, 0..256, 100), 0);
+    decode(&mut world, 240..256, 100);
+    assert!((240..256).all(|index| world.is_promoted(index)));
 }
 
 fn needs(indices: &[u16]) -> Vec<Need> {
