@@ -331,6 +331,7 @@ impl BenchArgs {
         let mut bench = Bench::new(&model, 1);
         bench.decode(0, 1)?;
         let first_token_ms = started.elapsed().as_secs_f64() * 1e3;
+        model.unmap_offloaded_experts(self.local.dir(), self.local.precision())?;
         let mut coel = RateSamples::default();
         let mut llama = RateSamples::default();
         bench.decode(0, 8)?; // warm-up: touches pages that the first token did not
