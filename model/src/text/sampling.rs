@@ -13,6 +13,7 @@
 
 mod grouped;
 mod scores;
+mod vectors;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -22,6 +23,7 @@ use rand_chacha::rand_core::{Rng, SeedableRng};
 
 use crate::text::grammar::Allowed;
 use scores::{BLOCK, Candidate, Scores, blocks, by_score};
+use vectors::vectorized;
 
 /// A request field outside its range. The message is meant for the client.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -405,8 +407,17 @@ fn check_logits(logits: &[f32]) -> Result<(), SamplingError> {
     if logits.is_empty() {
         return Err(SamplingError::Empty);
     }
-    // `x * 0.0` is zero only for a finite `x`. The fold has no early exit, so it is vectorized.
-    let product_bits = logits.iter().fold(0, |bits, logit| bits | (logit * 0.0).to_bits());
+    // `x * 0.0` is zero only for a finite `x`. The loop has no early exit, so it is vectorized.
+    let product_bits = vectorized(
+        #[inline(always)]
+        |_| {
+            let mut bits = 0;
+            for logit in logits {
+                bits |= (logit * 0.0).to_bits();
+            }
+            bits
+        },
+    );
     // The shift drops the sign bit, since a negative logit gives -0.0.
     let are_all_finite = product_bits << 1 == 0;
     if are_all_finite {

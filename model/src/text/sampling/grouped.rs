@@ -8,7 +8,10 @@
 
 use std::f64::consts::{LN_2, LOG2_E};
 
-use super::scores::{BLOCK, Candidate, LANES, Scores};
+use super::{
+    scores::{BLOCK, Candidate, LANES, Scores},
+    vectors::vectorized,
+};
 
 /// The number of groups when tokens are grouped by score. Their sums fit the L1 cache.
 const BANDS: usize = 2048;
@@ -105,20 +108,11 @@ struct Groups<'a> {
 impl<'a> Groups<'a> {
     fn new(scores: &'a Scores<'a>, temperature: f32, floor: f32, bands: Option<Bands>) -> Self {
         let mut groups = Self { scores, temperature, floor, bands, sums: Vec::new(), total: 0.0 };
-        #[cfg(target_arch = "x86_64")]
-        if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("fma") {
-            // SAFETY: AVX2 and FMA were detected above.
-            unsafe { groups.sum_avx2() };
-            return groups;
-        }
-        groups.sum::<{ cfg!(target_arch = "aarch64") }>();
+        vectorized(
+            #[inline(always)]
+            |has_fma| if has_fma { groups.sum::<true>() } else { groups.sum::<false>() },
+        );
         groups
-    }
-
-    #[cfg(target_arch = "x86_64")]
-    #[target_feature(enable = "avx2,fma")]
-    fn sum_avx2(&mut self) {
-        self.sum::<true>();
     }
 
     #[inline(always)]

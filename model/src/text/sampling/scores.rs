@@ -5,6 +5,8 @@
 
 use std::{borrow::Cow, cmp::Ordering, ops::Range};
 
+use super::vectors::vectorized;
+
 pub(super) const BLOCK: usize = 128;
 /// The number of independent accumulators in a loop, which lets the compiler vectorize it.
 pub(super) const LANES: usize = 16;
@@ -36,6 +38,7 @@ pub(super) fn blocks(scores: &[f32]) -> Vec<Cow<'_, [f32]>> {
     scores.chunks(BLOCK).map(Cow::Borrowed).collect()
 }
 
+#[inline(always)]
 fn maximum(scores: &[f32]) -> f32 {
     // Unlike `f32::max`, this is one instruction.
     let larger = |a: f32, b: f32| if a > b { a } else { b };
@@ -55,7 +58,15 @@ fn maximum(scores: &[f32]) -> f32 {
 
 impl<'a> Scores<'a> {
     pub fn new(blocks: Vec<Cow<'a, [f32]>>) -> Self {
-        let maxima: Vec<_> = blocks.iter().map(|block| maximum(block)).collect();
+        let mut maxima = Vec::with_capacity(blocks.len());
+        vectorized(
+            #[inline(always)]
+            |_| {
+                for block in &blocks {
+                    maxima.push(maximum(block));
+                }
+            },
+        );
         Self { best: maximum(&maxima), count: blocks.iter().map(|block| block.len()).sum(), blocks, maxima }
     }
 
@@ -84,8 +95,12 @@ impl<'a> Scores<'a> {
     #[inline(always)]
     fn gather(&self, index: usize, is_wanted: impl Fn(f32) -> bool, found: &mut Vec<Candidate>) {
         let block = &*self.blocks[index];
-        // A fold has no early exit, and so it is vectorized.
-        if block.iter().fold(0, |count, score| count + u32::from(is_wanted(*score))) == 0 {
+        // This loop has no early exit, and so it is vectorized.
+        let mut wanted_count = 0;
+        for score in block {
+            wanted_count += u32::from(is_wanted(*score));
+        }
+        if wanted_count == 0 {
             return;
         }
         // Write every offset, and advance only past the wanted ones, since a branch would be unpredictable.
@@ -129,11 +144,16 @@ impl<'a> Scores<'a> {
     pub fn within(&self, range: Range<f32>) -> Vec<Candidate> {
         let Range { start, end } = range;
         let mut found = Vec::new();
-        for (index, &maximum) in self.maxima.iter().enumerate() {
-            if maximum >= start {
-                self.gather(index, |score| (score >= start) & (score < end), &mut found);
-            }
-        }
+        vectorized(
+            #[inline(always)]
+            |_| {
+                for (index, &maximum) in self.maxima.iter().enumerate() {
+                    if maximum >= start {
+                        self.gather(index, |score| (score >= start) & (score < end), &mut found);
+                    }
+                }
+            },
+        );
         found.sort_unstable_by(by_score);
         found
     }
