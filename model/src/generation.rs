@@ -86,6 +86,12 @@ pub trait Driver {
         async { Ok(()) }
     }
 
+    /// Whether an unconstrained token is sampled on the calling thread instead of by [`spawn`](Self::spawn). That saves
+    /// two hand-overs between threads, during which a fast engine is idle.
+    fn samples_in_place(&self) -> bool {
+        false
+    }
+
     /// Runs CPU-bound work: sampling and token masks. The default runs it on the calling thread. A server should start
     /// it on another thread before returning, so that a mask is computed during the forward pass.
     fn spawn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> impl Future<Output = T> {

@@ -53,11 +53,12 @@ pub async fn generate_speculating<D: Driver, G: Guide<D::Error>>(
             continue;
         };
         for next in yielded {
-            // A token that is already chosen and unconstrained is cheap to accept, so it needs no other thread.
-            let is_trivial = is_free && matches!(next, Next::Chosen(_));
+            // An unconstrained token that is already chosen or shortlisted is cheap to accept, so it needs no other thread.
+            let is_cheap = matches!(next, Next::Chosen(_) | Next::Logits(Advanced { shortlist: Some(_), .. }, _));
+            let is_in_place = is_free && (is_cheap || driver.samples_in_place());
             let sample = move || accept(&mut sequence, &mut guide, next).map(|emitted| (sequence, guide, emitted));
             let emitted;
-            (sequence, guide, emitted) = if is_trivial { sample()? } else { D::spawn(sample).await? };
+            (sequence, guide, emitted) = if is_in_place { sample()? } else { D::spawn(sample).await? };
             speculation.accept(emitted.token);
             driver.emit(emitted).await?;
             if sequence.finish().is_some() {

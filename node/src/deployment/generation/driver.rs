@@ -11,6 +11,7 @@ use coel_model::speculation::{DraftCounts, Verifier, Window};
 use coel_model::text::query::{Answer, Query, Verdict};
 use coel_model::text::sampling::Choice;
 use coel_model::text::sequence::{self, Emitted, FinishReason, Sequence};
+use coel_placement::budget::RUNNING_MAX;
 
 use super::backend::Backend;
 use super::completion::{Completion, End};
@@ -146,6 +147,11 @@ impl Driver for NodeDriver<'_> {
         }
         self.slot = Some(self.completion.apply_backpressure(self.queue, slot, sequence).await?);
         Ok(())
+    }
+
+    /// A lone completion delays no other, and the runtime has a second thread for I/O.
+    fn samples_in_place(&self) -> bool {
+        self.queue.running.available_permits() + 1 == RUNNING_MAX
     }
 
     /// Runs `work` on a blocking thread, because work on a large vocabulary must not stall the I/O tasks. Unlike
