@@ -2,7 +2,7 @@
 //!
 //! [`DeviceCache`] is a synchronous policy on a [`Cache`]. The driver reports the experts that a layer needs. The
 //! policy returns promotions and demotions, and counts them as done. An expert is promoted if it is used much more than
-//! the experts it displaces ([`MARGIN`]), and displaces none while routes are [even](Skew).
+//! the experts it displaces ([`MARGIN`]), unless that is [chance](Skew).
 //! Until the driver reports the end of its move, an expert does not move again.
 //!
 //! Bytes on the device never exceed the capacity, a layer never demotes an expert that it needs, and the most used
@@ -197,8 +197,9 @@ impl DeviceCache {
         if is_busy || self.is_promoted(id) || self.moving.contains(&id) {
             return None;
         }
+        let is_chance = self.skew.is_chance(self.cache.ticks(), score, self.cache.count());
         // No score is below `NONE`, so only free space is taken then.
-        let admission = Admission::IfWorth(if self.skew.is_even() { Score::NONE } else { score.divided_by(MARGIN) });
+        let admission = Admission::IfWorth(if is_chance { Score::NONE } else { score.divided_by(MARGIN) });
         let mut victims = Vec::new();
         // Free bytes may be scattered, but a victim of the same size always leaves a slot that fits.
         let was_refused = self.refused.remove(&bytes);

@@ -8,10 +8,13 @@ use crate::offload::score::Score;
 const HORIZON: f64 = 2048.0;
 /// The skew that is assumed at first, so that a cold cache adapts at once.
 const SKEW_ASSUMED: f64 = 2.0;
-/// Routes with less skew count as even. Over [`HORIZON`], chance gives even routes a few percent.
-const SKEW_MIN: f64 = 1.2;
+/// Routes count as even while the skew is this close to 1. For even routes, its standard deviation is below 0.01.
+const SKEW_TOLERANCE: f64 = 0.05;
+/// The standard deviations above the mean from which on a score is no chance, even if all other routes are even.
+const CHANCE_DEVIATIONS: f64 = 6.0;
 
-/// The score that a needed expert had before, over the mean score of all experts. It is 1 for even routes.
+/// The score that a needed expert had before, over the mean score of all experts. It is 1 for even routes, and less
+/// just after routes have moved to other experts.
 #[derive(Debug)]
 pub(super) struct Skew {
     mean: f64,
@@ -40,7 +43,12 @@ impl Skew {
         }
     }
 
-    pub(super) fn is_even(&self) -> bool {
-        self.mean < SKEW_MIN
+    /// Whether routes are even and explain the `score` of one among `experts`, which was used at `tick`.
+    pub(super) fn is_chance(&self, tick: u64, score: Score, experts: usize) -> bool {
+        let one_use = Score::NONE.after_use(tick, 1.0);
+        let mean_uses = self.total.ratio_to(one_use) / experts as f64;
+        // A decaying sum of independent uses has a variance of at most half its mean.
+        let uses_max = mean_uses + 1.0 + CHANCE_DEVIATIONS * (mean_uses / 2.0).sqrt();
+        (self.mean - 1.0).abs() < SKEW_TOLERANCE && score.ratio_to(one_use) <= uses_max
     }
 }

@@ -1,8 +1,12 @@
 //! Tests of [`DeviceCache`] against a mock driver.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use proptest::prelude::*;
+use rand::{SeedableRng, seq::index};
 use rand_chacha::ChaCha8Rng;
 
 use super::*;
@@ -101,22 +105,34 @@ fn an_expert_that_is_used_much_more_displaces_the_coldest() {
 }
 
 #[test]
-fn swaps_stop_while_routes_are_even() {
-    let mut random = <ChaCha8Rng as rand::SeedableRng>::seed_from_u64(1);
+fn swaps_stop_only_while_routes_are_even() {
+    let mut random = ChaCha8Rng::seed_from_u64(1);
     let mut world = World::new(64, (0..256).map(|index| (index, 1)));
-    let mut decode = |world: &mut World, among: std::ops::Range<u16>, tokens: usize| {
+    // Each token needs a number of experts from each range.
+    let mut decode = |world: &mut World, tokens: usize, draws: &[(Range<u16>, usize)]| {
         let mut moves = 0;
         for _ in 0..tokens {
+            let mut needed = Vec::new();
+            for (among, count) in draws {
+                let chosen = index::sample(&mut random, among.len(), *count);
+                needed.extend(chosen.iter().map(|offset| among.start + offset as u16));
+            }
             world.cache.tick();
-            let chosen = rand::seq::index::sample(&mut random, among.len(), 8);
-            moves += world.need(&Vec::from_iter(chosen.iter().map(|index| among.start + index as u16)), 1, 1);
+            moves += world.need(&needed, 1, 1);
         }
         moves
     };
-    assert!(decode(&mut world, 0..256, 800) > 0);
-    assert_eq!(decode(&mut world, 0..256, 100), 0);
-    decode(&mut world, 240..256, 100);
-    assert!((240..256).all(|index| world.is_promoted(index)));
+    assert!(decode(&mut world, 1200, &[(0..256, 8)]) > 0);
+    assert_eq!(decode(&mut world, 50, &[(0..256, 8)]), 0);
+
+    let hot = (0..256).find(|index| !world.is_promoted(*index)).unwrap();
+    decode(&mut world, 15, &[(hot..hot + 1, 1)]);
+    assert!(world.is_promoted(hot), "one expert stands out, although the mean skew has hardly changed");
+
+    // A quarter of the experts gets three eighths of the uses, which is a skew of only 1.08.
+    decode(&mut world, 1200, &[(0..192, 5), (192..256, 3)]);
+    let popular = (192..256).filter(|index| world.is_promoted(*index)).count();
+    assert!(popular >= 32, "{popular}");
 }
 
 fn needs(indices: &[u16]) -> Vec<Need> {
