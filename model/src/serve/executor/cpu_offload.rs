@@ -32,10 +32,10 @@ pub(super) struct LayerNeeds {
 
 impl Executor {
     /// Promotes for a layer once the next one is queued, because until then the GPU waits for the host. The disk cache
-    /// and the trained predictor act on a layer's needs before it ends, so with them it promotes at once.
+    /// may evict an expert as soon as it is computed, so with one it promotes at once.
     pub(super) fn promote_later(&mut self, needs: LayerNeeds) {
         self.deferred_needs.push(needs);
-        if self.disk.is_some() || self.is_trained {
+        if self.disk.is_some() {
             self.promote_deferred();
         }
     }
@@ -62,6 +62,8 @@ impl Executor {
     /// Starts promoting the next layer's predicted experts where that pays off. The current layer must be done with its
     /// experts on the GPU.
     pub(super) fn promote_predicted(&mut self, ids: &[ExpertId]) {
+        // Otherwise a prediction could displace an expert whose latest use has not been scored.
+        self.promote_deferred();
         let Some((cpu, kernels, experts)) = self.cpu() else { return };
         cpu.prefetch(ids, kernels, experts);
         self.note_device();
