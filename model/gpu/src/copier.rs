@@ -98,6 +98,8 @@ pub(crate) struct Copier<R: Runtime> {
     /// The queue's launch count at the latest fence for all launches.
     fenced: Option<u64>,
     staging: Staging,
+    /// The compute threads that the current wave was given.
+    wave_threads: usize,
     uploads: VecDeque<Upload>,
     /// Whether an upload has been sent since the thread was last told to finish them.
     has_open_uploads: bool,
@@ -157,6 +159,7 @@ impl<R: Runtime> Copier<R> {
             targets: HashMap::new(),
             fenced: None,
             staging: Staging::default(),
+            wave_threads: 1,
             uploads: VecDeque::new(),
             has_open_uploads: false,
         }
@@ -172,7 +175,8 @@ impl<R: Runtime> Copier<R> {
     }
 
     /// Grows the staging area to `bytes`, and begins a wave in it. Returns whether it has that size.
-    pub(crate) fn reserve_staging(&mut self, queue: &Queue<R>, arena: &mut Arena, bytes: u64) -> bool {
+    pub(crate) fn reserve_staging(&mut self, queue: &Queue<R>, arena: &mut Arena, bytes: u64, threads: usize) -> bool {
+        self.wave_threads = threads;
         // The previous wave is reported on its own, so that its launches do not wait for this one.
         self.close_uploads();
         if let Some(last) = self.uploads.iter().rposition(Upload::blocks_staging) {
@@ -222,10 +226,11 @@ impl<R: Runtime> Copier<R> {
         self.uploads.push_back(Upload { id: matrix.id, to, weight: weight.clone(), places: slots, done });
         let weight = weight.clone();
         let planted_fault = queue.site.upload_fault();
+        let threads = self.wave_threads;
         self.has_open_uploads = true;
         self.send(Box::new(move |Transfers { link, feeders, started }| {
             // Nothing waits for a swap, so it leaves the other cores to decode.
-            let mut feeders = is_staged.then_some(feeders);
+            let mut feeders = is_staged.then_some(feeders.within(threads));
             for_each_part(&weight, bytes_max, &places, |index, pieces| match planted_fault {
                 None => link.write(&targets[index], pieces, feeders.as_deref_mut()),
                 Some(Kind::Wrong) => {

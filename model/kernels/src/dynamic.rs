@@ -178,7 +178,7 @@ pub trait DynKernels: Send {
     }
 
     /// See [`Kernels::reserve_staging`].
-    fn reserve_expert_staging(&self, _bytes: u64) -> bool {
+    fn reserve_expert_staging(&self, _bytes: u64, _threads: usize) -> bool {
         true
     }
 
@@ -285,8 +285,8 @@ impl<K: Kernels> DynKernels for K {
         join_downloads(expert.get::<K>().map(|matrix| self.start_download(matrix)))
     }
 
-    fn reserve_expert_staging(&self, bytes: u64) -> bool {
-        self.reserve_staging(bytes)
+    fn reserve_expert_staging(&self, bytes: u64, threads: usize) -> bool {
+        self.reserve_staging(bytes, threads)
     }
 
     fn use_blocking_copies(&self) -> bool {

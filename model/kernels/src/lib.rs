@@ -145,8 +145,8 @@ pub trait Kernels: Send + 'static {
     }
 
     /// Grows the staging area to `bytes`, and begins a wave of uploads into half of it. Two waves can be held at once.
-    /// Returns whether the area has that size.
-    fn reserve_staging(&self, _bytes: u64) -> bool {
+    /// The uploads take at most `threads` host threads, where 0 means one per core. Returns whether the area has that size.
+    fn reserve_staging(&self, _bytes: u64, _threads: usize) -> bool {
         true
     }
 

@@ -65,14 +65,29 @@ impl Target {
 
 /// The threads that fill the ring for a prompt, whose speed is that of its uploads. They start on first use.
 #[derive(Default)]
-pub(super) struct Feeders(Option<Pool>);
+pub(super) struct Feeders {
+    /// The engine's compute threads, or 0 for one per core.
+    threads: usize,
+    pool: Option<Pool>,
+}
 
 impl Feeders {
+    /// Takes later copies' threads from this many.
+    pub(super) fn within(&mut self, threads: usize) -> &mut Self {
+        if threads != self.threads {
+            *self = Self { threads, pool: None };
+        }
+        self
+    }
+
     fn copy(&mut self, from: &[u8], to: &mut [u8]) {
-        let pool = self.0.get_or_insert_with(|| {
-            // The other cores compute experts meanwhile.
-            let cores = thread::available_parallelism().map_or(1, usize::from);
-            Pool::new((cores / 2).clamp(1, FEEDERS_MAX))
+        let pool = self.pool.get_or_insert_with(|| {
+            let threads = match self.threads {
+                0 => thread::available_parallelism().map_or(1, usize::from),
+                threads => threads,
+            };
+            // The CPU computes some experts meanwhile.
+            Pool::new((threads / 2).clamp(1, FEEDERS_MAX))
         });
         let parts = Vec::from_iter(from.chunks(FEED_BYTES).zip(to.chunks_mut(FEED_BYTES).map(Mutex::new)));
         pool.each(parts.len(), 1, |_, index| {
@@ -240,10 +255,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn feeders_copy_every_byte() {
+    fn half_of_the_threads_copy_every_byte() {
         let from = Vec::from_iter((0..5 * FEED_BYTES + 12).map(|index| (index % 251) as u8 + 1));
-        let mut to = vec![0; from.len()];
-        Feeders(Some(Pool::new(3))).copy(&from, &mut to);
-        assert!(to == from);
+        let mut feeders = Feeders::default();
+        for (threads, expected) in [(1, 1), (6, 3), (64, FEEDERS_MAX)] {
+            let mut to = vec![0; from.len()];
+            feeders.within(threads).copy(&from, &mut to);
+            assert!(to == from);
+            assert_eq!(feeders.pool.as_ref().map(Pool::threads), Some(expected));
+        }
     }
 }

@@ -282,8 +282,8 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         self.copier.borrow_mut().download(&self.queue, &self.arena.borrow(), matrix)
     }
 
-    fn reserve_staging(&self, bytes: u64) -> bool {
-        self.copier.borrow_mut().reserve_staging(&self.queue, &mut self.arena.borrow_mut(), bytes)
+    fn reserve_staging(&self, bytes: u64, threads: usize) -> bool {
+        self.copier.borrow_mut().reserve_staging(&self.queue, &mut self.arena.borrow_mut(), bytes, threads)
     }
 
     fn stop_background_copies(&self) -> bool {

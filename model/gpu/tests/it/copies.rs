@@ -47,7 +47,7 @@ fn the_staging_area_holds_two_waves() {
     let Some(kernels) = gpu() else { return };
     let experts = [1, 2, 3].map(expert);
     let stage = |index: usize| {
-        assert!(kernels.reserve_expert_staging(2 * kernels.expert_bytes(&experts[index])));
+        assert!(kernels.reserve_expert_staging(2 * kernels.expert_bytes(&experts[index]), 4));
         kernels.start_expert_upload(&experts[index], Destination::Staging)
     };
     let first = stage(0).unwrap();
@@ -68,7 +68,7 @@ fn slots_are_reused_and_a_full_destination_refuses_uploads() {
     for is_background in [true, false] {
         for to in [Destination::Cache, Destination::Staging] {
             for weights in &experts {
-                assert!(kernels.reserve_expert_staging(2 * size));
+                assert!(kernels.reserve_expert_staging(2 * size, 1));
                 let copy = kernels.start_expert_upload(weights, to).expect("the previous expert has freed its slots");
                 assert!(bytes(&download(&*kernels, &copy)) == bytes(weights));
                 assert!(bytes(&kernels.expert_weights(&copy)) == bytes(weights));
@@ -77,7 +77,7 @@ fn slots_are_reused_and_a_full_destination_refuses_uploads() {
         assert_eq!(kernels.use_blocking_copies(), is_background);
     }
     for to in [Destination::Cache, Destination::Staging] {
-        assert!(kernels.reserve_expert_staging(2 * size));
+        assert!(kernels.reserve_expert_staging(2 * size, 1));
         // The tensor cores' self-test may have left a slab of 16 MiB.
         let held: Vec<_> = (0..10).map_while(|_| kernels.start_expert_upload(&experts[0], to)).collect();
         assert!((1..10).contains(&held.len()));

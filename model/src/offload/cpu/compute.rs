@@ -30,12 +30,12 @@ impl CpuOffload {
     fn begin_wave(&mut self, expert_bytes: u64, kernels: &dyn DynKernels) -> Option<u64> {
         let least = staging_bytes(expert_bytes);
         if self.staging_bytes > least {
-            if kernels.reserve_expert_staging(self.staging_bytes) {
+            if kernels.reserve_expert_staging(self.staging_bytes, self.threads) {
                 return Some(self.staging_bytes);
             }
             self.staging_bytes = 0;
         }
-        kernels.reserve_expert_staging(least).then_some(least)
+        kernels.reserve_expert_staging(least, self.threads).then_some(least)
     }
 
     /// Starts uploading as many leading `ids` as fit in one wave. The wave is empty if the GPU has no memory for it.

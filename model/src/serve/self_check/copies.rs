@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl SelfCheck {
     pub(crate) fn copies(&self, kernels: &mut dyn DynKernels, weights: &Gated<Weight>) {
-        let outcome = catch_unwind(AssertUnwindSafe(|| copies_agree(kernels, weights)));
+        let outcome = catch_unwind(AssertUnwindSafe(|| copies_agree(kernels, weights, self.threads)));
         // A lack of memory says nothing about the copies.
         let passed = outcome.unwrap_or_else(|cause| matches!(cause.downcast_ref(), Some(DeviceFault::Full { .. })));
         if !passed && kernels.use_blocking_copies() {
@@ -46,7 +46,7 @@ fn output(kernels: &mut dyn DynKernels, expert: DeviceExpert, width: usize) -> V
     kernels.download(output).into_iter().map(f32::to_bits).collect()
 }
 
-fn copies_agree(kernels: &mut dyn DynKernels, weights: &Gated<Weight>) -> bool {
+fn copies_agree(kernels: &mut dyn DynKernels, weights: &Gated<Weight>, threads: usize) -> bool {
     let width = weights.up.cols();
     let mut found = Vec::new();
     if let Some(cached) = kernels.start_expert_upload(weights, Destination::Cache) {
@@ -55,7 +55,7 @@ fn copies_agree(kernels: &mut dyn DynKernels, weights: &Gated<Weight>) -> bool {
         }
         found.push(output(kernels, cached, width));
     }
-    if kernels.reserve_expert_staging(2 * kernels.expert_bytes(weights))
+    if kernels.reserve_expert_staging(2 * kernels.expert_bytes(weights), threads)
         && let Some(staged) = kernels.start_expert_upload(weights, Destination::Staging)
     {
         found.push(output(kernels, staged, width));
