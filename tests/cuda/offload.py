@@ -238,10 +238,10 @@ def count_decode(node: Node, model: Model, swaps: int) -> Iterator[Row]:
     ledger = node.status()["own"]["ledger"]
     used = {"the trunk": model.trunk_bytes, "experts": node.metric("coel_tier_device_bytes")}
     used |= {"caches": ledger["kv_bytes_reserved"], "buffers": ledger["buffer_bytes"]}
+    used |= {"the staging area": node.metric("coel_tier_device_staging_bytes")}
     yield Row("memory: GiB reserved", node.allocated_bytes / GIB)
     yield from (Row(f"memory: GiB used by {name}", size / GIB) for name, size in used.items())
-    # This includes the staging area, and the scratch buffer of a prompt's tiles.
-    yield Row("memory: other GiB reserved", (node.allocated_bytes - sum(used.values())) / GIB, 0.65)
+    yield Row("memory: GiB reserved but unused", (node.allocated_bytes - sum(used.values())) / GIB, 0.4)
     decode_with_stalled_copies(node)
     yield Row("decode: tokens while a swap is stalled", REPLY_TOKENS)
 

@@ -60,6 +60,8 @@ pub struct DeviceStats {
     pub bytes: u64,
     /// The part of `bytes` taken by copies of disk-offloaded experts.
     pub on_disk_bytes: u64,
+    /// The size of the staging area for prompts, which is not part of `budget_bytes`.
+    pub staging_bytes: u64,
     /// Experts that were on the GPU when a layer needed them.
     pub hits: u64,
     /// Experts that a layer needed, and that were streamed to the GPU for it or whose promotion it started.
@@ -81,6 +83,7 @@ impl DeviceStats {
         self.experts = other.experts;
         self.bytes = other.bytes;
         self.on_disk_bytes = other.on_disk_bytes;
+        self.staging_bytes = other.staging_bytes;
         self.hits += other.hits;
         self.promoted += other.promoted;
         self.on_cpu += other.on_cpu;

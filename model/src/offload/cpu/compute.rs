@@ -29,11 +29,11 @@ impl CpuOffload {
     /// Returns the size of the staging area, if the GPU has one. After a refusal, only the smallest is tried.
     fn begin_wave(&mut self, expert_bytes: u64, kernels: &dyn DynKernels) -> Option<u64> {
         let least = staging_bytes(expert_bytes);
-        if self.staging_bytes > least {
-            if kernels.reserve_expert_staging(self.staging_bytes, self.threads) {
-                return Some(self.staging_bytes);
+        if self.wanted_staging_bytes > least {
+            if kernels.reserve_expert_staging(self.wanted_staging_bytes, self.threads) {
+                return Some(self.wanted_staging_bytes);
             }
-            self.staging_bytes = 0;
+            self.wanted_staging_bytes = 0;
         }
         kernels.reserve_expert_staging(least, self.threads).then_some(least)
     }
@@ -44,6 +44,7 @@ impl CpuOffload {
         let mut wave = BTreeMap::new();
         let Some(first) = ids.first() else { return wave };
         let Some(area) = self.begin_wave(self.cache.bytes(*first), kernels) else { return wave };
+        self.staging_bytes = self.staging_bytes.max(area);
         let since = self.costs.wants_upload_sample().then(|| {
             kernels.wait();
             Instant::now()

@@ -4,9 +4,9 @@
 //! applies the decisions of the [`DeviceCache`]. It knows nothing of batches.
 //!
 //! An expert that is not offloaded to disk is on the GPU or in host memory, so it can be computed at once. It occupies
-//! both only while it moves (`swaps`) or passes through the GPU for a prompt (`compute`, `waves`). Memory-mapped weights stay
-//! mapped, but their pages are released while the expert is on the GPU. Other weights are freed on promotion and
-//! downloaded again on demotion. The weights of experts on disk belong to [`DiskOffload`](super::disk).
+//! both only while it moves (`swaps`) or passes through the GPU for a prompt (`compute`, `waves`). Memory-mapped
+//! weights stay mapped, but their pages are released while the expert is on the GPU. Other weights are freed on promotion
+//! and downloaded again on demotion. The weights of experts on disk belong to [`DiskOffload`](super::disk).
 //!
 //! Dependencies: this driver → [`costs`], `device_cache` → [`Cache`](super::cache) → [`Score`](super::score).
 
@@ -89,7 +89,9 @@ pub(crate) struct CpuOffload {
     swaps: Swaps,
     /// The waves of a long chunk that have not been computed, oldest first.
     waves: Vec<Wave>,
-    /// The size of the staging area, if it is larger than the smallest one.
+    /// The size to ask for, if it is larger than the smallest staging area.
+    wanted_staging_bytes: u64,
+    /// The size that the GPU has granted.
     staging_bytes: u64,
     uses: Uses,
     device_bytes: u64,
@@ -132,6 +134,7 @@ impl CpuOffload {
             costs: Costs::of_process(),
             swaps: Swaps::default(),
             waves: Vec::new(),
+            wanted_staging_bytes: 0,
             staging_bytes: 0,
             uses: Uses::default(),
             device_bytes: 0,
@@ -144,7 +147,7 @@ impl CpuOffload {
 
     /// Lets the staging area take `bytes`.
     pub(crate) fn with_staging(self, bytes: u64) -> Self {
-        Self { staging_bytes: bytes, ..self }
+        Self { wanted_staging_bytes: bytes, ..self }
     }
 
     /// The CPU's kernel class.
@@ -160,6 +163,11 @@ impl CpuOffload {
     /// Bytes of the experts that are on the GPU.
     pub(crate) fn device_bytes(&self) -> u64 {
         self.device_bytes
+    }
+
+    /// The size of the staging area, which is 0 until a prompt has streamed experts.
+    pub(crate) fn staging_bytes(&self) -> u64 {
+        self.staging_bytes
     }
 
     pub(crate) fn uses(&self) -> Uses {

@@ -85,6 +85,7 @@ mod tests {
         // A wave has eight experts.
         cpu.stage_waves([&mut current, &mut next], &kernels);
         assert_eq!([current.len(), next.len()], [0, 10]);
+        assert_eq!(cpu.staging_bytes(), 16 * cpu.cache.bytes(next[0]));
         assert_eq!(cpu.take_wave(0).map(|wave| wave.len()), Some(8));
         cpu.stage_waves([&mut current, &mut next], &kernels);
         assert_eq!(next.len(), 2);

@@ -180,6 +180,7 @@ impl Executor {
             stats.device.experts = self.experts.len();
             stats.device.bytes = cpu.device_bytes();
             stats.device.on_disk_bytes = cpu.on_disk_bytes();
+            stats.device.staging_bytes = cpu.staging_bytes();
             stats.device.bytes_promoted = cpu.promoted_bytes();
             stats.device.hits = uses.hits;
             stats.device.promoted = uses.promoted;

@@ -58,6 +58,8 @@ metrics! {
         bytes: Gauge = "tier_device" in Bytes,
         /// GPU memory available to experts.
         budget_bytes: Gauge = "tier_device_budget" in Bytes,
+        /// GPU memory through which prompts stream offloaded experts.
+        staging_bytes: Gauge = "tier_device_staging" in Bytes,
     }
 }
 
@@ -89,6 +91,7 @@ impl OffloadMetrics {
             (&device.experts, device_stats.experts as u64),
             (&device.bytes, device_stats.bytes),
             (&device.budget_bytes, device_stats.budget_bytes),
+            (&device.staging_bytes, device_stats.staging_bytes),
         ] {
             gauge.set(value as i64);
         }
@@ -124,7 +127,14 @@ mod tests {
             bytes_read: 4096,
             stall: std::time::Duration::from_millis(1500),
             recall: recall.into(),
-            device: DeviceStats { hits: 11, on_cpu: 2, bytes: 640, bytes_promoted: 1280, ..DeviceStats::default() },
+            device: DeviceStats {
+                hits: 11,
+                on_cpu: 2,
+                bytes: 640,
+                bytes_promoted: 1280,
+                staging_bytes: 320,
+                ..DeviceStats::default()
+            },
             ..OffloadStats::default()
         };
         metrics.note_offload(&OffloadStats { misses: 1, ..stats.clone() });
@@ -141,6 +151,7 @@ mod tests {
             "coel_tier_device_hits_total 11",
             "coel_tier_device_by_host_total 2",
             "coel_tier_device_bytes 640",
+            "coel_tier_device_staging_bytes 320",
             "coel_tier_device_raised_bytes_total 1280",
             "coel_tier_recall{layer=\"1\",when=\"early\"} 0.5",
             "coel_tier_recall{layer=\"1\",when=\"late\"} 0.75",

@@ -32,5 +32,6 @@ pub(crate) fn offload(engines: &[LoadedModel]) -> OffloadStats {
     sum.device.experts = all.iter().map(|one| one.device.experts).sum();
     sum.device.bytes = all.iter().map(|one| one.device.bytes).sum();
     sum.device.budget_bytes = all.iter().map(|one| one.device.budget_bytes).sum();
+    sum.device.staging_bytes = all.iter().map(|one| one.device.staging_bytes).sum();
     sum
 }
