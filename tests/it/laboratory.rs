@@ -30,12 +30,49 @@ async fn scenario_reports_requests_events_and_link_latency() {
     let events: Vec<_> =
         report["events"].as_array().unwrap().iter().map(|event| event["what"].as_str().unwrap()).collect();
     assert_eq!(events, ["attic is killed", "attic starts"]);
+    assert_eq!(report["passed"], true);
     // Two directions, each with a delay of 1 ms, and no packet is early.
     let links = report["links"].as_array().unwrap();
     assert!(links.len() == 2 && links.iter().all(|link| link["round_trip_s"].as_f64().unwrap() >= 0.002), "{links:#?}");
     for plot in ["links.svg", "answers.svg"] {
         assert!(std::fs::read_to_string(plots.path().join(plot)).unwrap().ends_with("</svg>\n"));
     }
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn a_node_joins_late_and_another_leaves() {
+    let _turn = turn().await;
+    if !has_namespaces("laboratory::a_node_joins_late_and_another_leaves", &["--net", "--mount"]).await {
+        return;
+    }
+    let ended = testnet(["run", "join-and-leave"]).await;
+    let report = ended.printed();
+    for line in ["laptop begins to join", "laptop has joined", "attic begins to leave", "attic has left"] {
+        assert!(report.contains(line), "no {line:?} in {report}");
+    }
+    assert!(report.ends_with("Passed: the run met all its expectations."), "{report}");
+}
+
+#[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn a_refused_departure_fails_the_run() {
+    let _turn = turn().await;
+    if !has_namespaces("laboratory::a_refused_departure_fails_the_run", &["--net", "--mount"]).await {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let scenario = folder.path().join("last.toml");
+    let text = "
+        nodes = [{ name = 'a', memory = '100%' }]
+        events = [{ at = '1ms', leave = 'a' }]
+        workload.requests = 0";
+    std::fs::write(&scenario, text).unwrap();
+    let ended = testnet(["run".as_ref(), scenario.as_os_str(), "--json".as_ref()]).await;
+    ended.refused(1, &["a could not leave", "last node"]);
+    let report: Value = serde_json::from_str(&ended.stdout).unwrap();
+    assert_eq!(report["passed"], false);
+    assert!(report["failures"][0].as_str().unwrap().starts_with("a could not leave"), "{report:#}");
 }
 
 async fn loses_no_command(scenario: &str, test: &str) {

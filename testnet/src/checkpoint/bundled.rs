@@ -27,6 +27,7 @@ pub const SCENARIOS: &[(&str, &str)] = scenarios![
     "domain-shift",
     "dying-host",
     "end-edge-cloud",
+    "join-and-leave",
     "partition",
     "power-cuts",
     "short",

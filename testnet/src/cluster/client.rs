@@ -8,7 +8,7 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
-use super::node::Node;
+use super::node::{MACHINE_API_PORT, Node};
 use crate::ask::{Transcript, local_client};
 use crate::network;
 
@@ -41,6 +41,11 @@ impl Client {
     /// The node is not up.
     pub fn of(node: &Node) -> Result<Self> {
         Ok(Self { namespace: node.host().map(|host| host.namespace()), api: node.api()?, limit: REPLY_TIMEOUT })
+    }
+
+    /// A client of a node that has an emulated machine to itself. The node need not be up yet.
+    pub(crate) fn on_machine_of(node: &Node) -> Self {
+        Self { namespace: node.host().map(|host| host.namespace()), ..Self::local(MACHINE_API_PORT) }
     }
 
     /// A client of another program's API on loopback.

@@ -38,6 +38,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(240);
 /// A file in the data folder from which the node reads mock load values instead of measuring the machine. If the file
 /// is missing, the node reports no load.
 pub(crate) const LOAD_FILE: &str = "load.json";
+/// The API port of the only node in a network namespace. It is fixed, so that it survives restarts.
+pub(super) const MACHINE_API_PORT: u16 = 4680;
 
 /// A node's configuration.
 #[derive(Debug, Clone, Default)]
@@ -223,10 +225,10 @@ impl Node {
             flag("--listen", format!("/ip4/{address}/udp/{}/quic-v1", self.port).into());
             flag("--listen", format!("/ip4/{address}/tcp/{}", self.port).into());
         }
-        // The only node in a network namespace can use a fixed port, which survives restarts.
         let is_alone = self.host.is_some() && !self.shares_host;
         if !is_given("--api") {
-            flag("--api", if is_alone { "127.0.0.1:4680" } else { "127.0.0.1:0" }.into());
+            let port = if is_alone { MACHINE_API_PORT } else { 0 };
+            flag("--api", format!("127.0.0.1:{port}").into());
         }
         flag("--memory", self.spec.memory_bytes.to_string().into());
         if self.spec.kv_tokens > 0 {

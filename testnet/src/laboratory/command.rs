@@ -1,6 +1,5 @@
 //! The command `coel-testnet run`.
 
-use std::io::Write;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -10,8 +9,10 @@ use coel_weights::checkpoint::Checkpoint;
 use coel_weights::input::target;
 
 use super::scenario::{HOUSEHOLD, Scenario};
+use super::verdict::Verdict;
 use crate::cluster::flags::ExecutorArg;
 use crate::cluster::mesh::Mesh;
+use crate::progress::print_report;
 
 #[derive(Debug, clap::Args)]
 pub struct Run {
@@ -42,7 +43,7 @@ impl Run {
         self.scenario.as_os_str() == HOUSEHOLD && !self.scenario.is_file()
     }
 
-    /// Runs the scenario in an empty mesh and prints its report.
+    /// Runs the scenario in an empty mesh and prints its report. Fails if an expectation is not met.
     pub async fn run(&self, mesh: &mut Mesh) -> Result<()> {
         let mut scenario = Scenario::read(&self.scenario)?;
         if let Some(model) = &self.model {
@@ -64,20 +65,18 @@ impl Run {
             target::create_folder(folder)?;
         }
         let (report, load) = super::run(&scenario, mesh, self.plots.as_deref()).await?;
-        let mut out = std::io::stdout();
-        if self.json {
-            let mut document = serde_json::to_value(&report)?;
+        let verdict = Verdict { failures: &report.failures };
+        let text = if self.json {
+            let mut document = verdict.document(&report)?;
             if let Some(load) = &load {
                 document["load"] = serde_json::to_value(&load.episodes)?;
             }
-            writeln!(out, "{document}")?;
+            document.to_string()
         } else {
-            writeln!(out, "{report}")?;
-            if let Some(load) = &load {
-                writeln!(out, "{load}")?;
-            }
-        }
-        ensure!(report.failures.is_empty(), "not as the scenario expects: {}", report.failures.join("; "));
-        Ok(())
+            let load = load.map(|load| format!("{load}\n")).unwrap_or_default();
+            format!("{report}\n{load}{verdict}")
+        };
+        print_report(&text, self.json)?;
+        verdict.outcome()
     }
 }

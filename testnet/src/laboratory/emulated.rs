@@ -63,8 +63,7 @@ pub async fn ask(scenario: &Scenario, mesh: &Mesh, texts: Texts, concurrency: us
     let workload = Workload { max_tokens, prompt_words, concurrency: Some(concurrency), ..scenario.workload.clone() };
     let mut rng = SmallRng::seed_from_u64(scenario.seed ^ (round << 32));
     let requests = workload::requests(&workload, &scenario.asked(), &mut rng)?;
-    let endpoints = mesh.nodes().iter().zip(&scenario.nodes).map(|(node, table)| machines::endpoint(node, table));
-    let answers = workload::ask(requests, endpoints.collect::<Result<_>>()?, MODEL.into(), workload).await?;
+    let answers = workload::ask(requests, machines::endpoints(scenario, mesh)?, MODEL.into(), workload).await?;
     match answers.iter().find_map(|answer| answer.error.as_ref()) {
         Some(error) => bail!("mesh {}: {error}", scenario.seed),
         None => Ok(answers),

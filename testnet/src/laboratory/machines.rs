@@ -3,6 +3,7 @@
 //! Links have no rate limit during startup, so that a slow link does not prolong it. Link delays apply during startup
 //! only if the planner may choose stages, because that choice depends on latency.
 
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -27,7 +28,7 @@ use crate::cluster::steps::{import, settle};
 use crate::faults::disk;
 use crate::faults::power_cut::{self, Disk};
 use crate::network::nat::{self, Ports};
-use crate::network::{self, Links, switch};
+use crate::network::{self, Host, Links, switch};
 use crate::progress::Progress;
 
 /// Startup timeout for another program, which may load a large model.
@@ -36,48 +37,23 @@ const POLL: Duration = Duration::from_millis(250);
 /// Connections timed per link. Their median is the link's round-trip time.
 const ROUND_TRIPS: usize = 5;
 
-/// Starts all machines, and returns their links once they serve.
+/// Starts all machines except the late ones, and returns the links once they serve.
 ///
 /// # Errors
 /// If a machine fails to start.
 pub async fn start(scenario: &Scenario, mesh: &mut Mesh, progress: &mut Progress) -> Result<Links> {
-    let load = &scenario.load;
-    let (links, hosts) = network::hosts(scenario.nodes.len() as u8, scenario.seed, mesh.folder()).await?;
+    let (links, mut hosts) = network::hosts(scenario.nodes.len() as u8, scenario.seed, mesh.folder()).await?;
+    let late_hosts = hosts.split_off(scenario.initial_nodes());
     let model = std::path::absolute(scenario.model.clone().unwrap_or_else(crate::bundled_model))?;
     let is_coel = scenario.nodes.iter().all(|table| table.run.is_none());
     let budget = if is_coel { Some(mesh.budget(&model)?) } else { None };
-    let folder = mesh.folder().to_owned();
-    // Compiled for the first node that loses power.
-    let mut power_cut_library = None;
-    for (index, (table, host)) in scenario.nodes.iter().zip(hosts).enumerate() {
-        let mut spec = spec(table, budget.as_ref(), scenario);
-        if table.shed {
-            spec.flags.extend(["--shed".into(), "true".into()]);
-        }
-        let node = mesh.add(spec)?;
-        if table.shed || load.loaded().contains(&index) {
-            node.sense_load();
-        }
-        let mut env = Vec::new();
-        if load.has_memory_load(index) {
-            env.push(machine::variable(node.folder()));
-        }
-        if let Some(size) = table.disk {
-            disk::mount(&node.data(), &format!("size={}", size.0))?;
-        }
-        if scenario.loses_power(&table.name) {
-            let disk = Disk::of(node.folder())?;
-            disk.settle()?;
-            let library = match &power_cut_library {
-                Some(library) => library,
-                None => power_cut_library.insert(power_cut::compile(&folder)?),
-            };
-            env.extend(disk.env(library));
-        }
-        node.set_env(env);
-        node.place(if table.behind_nat { nat::behind(host, Ports::Kept, &folder).await? } else { host });
+    let loses_power = scenario.nodes.iter().any(|table| scenario.loses_power(&table.name));
+    let power_cut_library = if loses_power { Some(power_cut::compile(mesh.folder())?) } else { None };
+    let setup = Setup { scenario, budget: budget.as_ref(), power_cut_library };
+    for host in hosts {
+        setup.add(mesh, host).await?;
     }
-    LoadDriver::check_sizes(load, mesh)?;
+    LoadDriver::check_sizes(&scenario.load, mesh)?;
     // The planner's choice of stages depends on latency, so apply the links' delays already.
     if mesh.launcher().split() != Split::Experts {
         let stage = Stage::new(scenario, mesh, &links);
@@ -89,7 +65,55 @@ pub async fn start(scenario: &Scenario, mesh: &mut Mesh, progress: &mut Progress
         Some(budget) => assemble(mesh, budget, model, progress).await?,
         None => start_commands(mesh, scenario, progress).await?,
     }
+    // Only now, because the steps above start and await every node of `mesh`.
+    for host in late_hosts {
+        setup.add(mesh, host).await?;
+    }
     Ok(links)
+}
+
+/// What the nodes of a scenario are set up from.
+struct Setup<'a> {
+    scenario: &'a Scenario,
+    /// `None` if the nodes run other programs.
+    budget: Option<&'a Budget>,
+    /// `None` if no node loses power.
+    power_cut_library: Option<PathBuf>,
+}
+
+impl Setup<'_> {
+    /// Adds the scenario's next node to `mesh`, without starting it.
+    async fn add(&self, mesh: &mut Mesh, host: Host) -> Result<()> {
+        let scenario = self.scenario;
+        let index = mesh.nodes().len();
+        let table = &scenario.nodes[index];
+        let folder = mesh.folder().to_owned();
+        let mut spec = spec(table, self.budget, scenario);
+        if table.shed {
+            spec.flags.extend(["--shed".into(), "true".into()]);
+        }
+        let node = mesh.add(spec)?;
+        if table.shed || scenario.load.loaded().contains(&index) {
+            node.sense_load();
+        }
+        let mut env = Vec::new();
+        if scenario.load.has_memory_load(index) {
+            env.push(machine::variable(node.folder()));
+        }
+        if let Some(size) = table.disk {
+            disk::mount(&node.data(), &format!("size={}", size.0))?;
+        }
+        if let Some(library) = &self.power_cut_library
+            && scenario.loses_power(&table.name)
+        {
+            let disk = Disk::of(node.folder())?;
+            disk.settle()?;
+            env.extend(disk.env(library));
+        }
+        node.set_env(env);
+        node.place(if table.behind_nat { nat::behind(host, Ports::Kept, &folder).await? } else { host });
+        Ok(())
+    }
 }
 
 fn spec(table: &NodeTable, budget: Option<&Budget>, scenario: &Scenario) -> NodeSpec {
@@ -155,8 +179,7 @@ async fn start_commands(mesh: &mut Mesh, scenario: &Scenario, progress: &mut Pro
         mesh.node(index).spawn(&Start::New)?;
     }
     let begun = Instant::now();
-    for index in scenario.asked() {
-        let Endpoint { namespace, api } = endpoint(&mesh.nodes()[index], &scenario.nodes[index])?;
+    for (index, Endpoint { namespace, api }) in endpoints(scenario, mesh)? {
         loop {
             let url = format!("{api}/v1/models");
             let probe = async move || Ok(local_client().build()?.get(url).send().await?.status().is_success());
@@ -176,15 +199,22 @@ async fn start_commands(mesh: &mut Mesh, scenario: &Scenario, progress: &mut Pro
     Ok(())
 }
 
-/// The API endpoint of a node.
+/// The API endpoints of the nodes that get requests, by node index.
 ///
 /// # Errors
-/// If the node is not running.
-pub fn endpoint(node: &Node, table: &NodeTable) -> Result<Endpoint> {
-    let namespace = node.host().map(|host| host.namespace()).context("the node has no machine")?;
-    // A node that gets no requests need not have an API.
-    let api = if table.run.is_some() { table.api.clone().unwrap_or_default() } else { node.api()? };
-    Ok(Endpoint { namespace, api })
+/// If one of them is not running.
+pub fn endpoints(scenario: &Scenario, mesh: &Mesh) -> Result<BTreeMap<usize, Endpoint>> {
+    let mut endpoints = BTreeMap::new();
+    for index in scenario.asked() {
+        let node = &mesh.nodes()[index];
+        let namespace = node.host().map(|host| host.namespace()).context("the node has no machine")?;
+        let api = match &scenario.nodes[index].api {
+            Some(api) => api.clone(),
+            None => node.api()?,
+        };
+        endpoints.insert(index, Endpoint { namespace, api });
+    }
+    Ok(endpoints)
 }
 
 /// The connection round-trip time between every two nodes, indexed by `from * nodes.len() + to`.

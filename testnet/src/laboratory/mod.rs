@@ -28,6 +28,7 @@ pub(crate) mod emulated;
 mod equal;
 pub(crate) mod load;
 pub(crate) mod machines;
+mod membership;
 pub mod miniature;
 pub mod optimum;
 pub mod plot;
@@ -40,6 +41,7 @@ pub mod scenario;
 mod ties;
 mod timeline;
 pub(crate) mod values;
+pub(crate) mod verdict;
 mod workload;
 mod writes;
 
@@ -89,7 +91,7 @@ async fn experiment(
     }
     let mut route_failures = routes::trunk_failures(scenario, stage.mesh).await?;
     let first_routes = routes::describe(scenario, stage.mesh).await;
-    let watchers = routes::watch(scenario, stage.mesh)?;
+    let watchers = routes::watch(scenario, stage.mesh);
     let begun = Instant::now();
     let writes = scenario.workload.writes_per_s.map(|rate| Writes::begin(stage.mesh.nodes(), rate));
     let (disturbed, record) = run_workload(&mut stage, &requests, &scenario.events).await?;
@@ -102,7 +104,7 @@ async fn experiment(
     let remote_rounds = match scenario.expect.remote_rounds {
         Some(wanted) => {
             progress.step("comparing the current placement with the best placement for the last requests");
-            // With outside load, the requests may have been sent several times.
+            // The requests may have been sent several times.
             let last_pass = &disturbed[disturbed.len() - requests.len()..];
             Some(rounds::judge(scenario, stage.mesh, &requests, last_pass, wanted).await?)
         }
@@ -111,7 +113,9 @@ async fn experiment(
     let agreement = match writes {
         Some(writes) => {
             progress.step("waiting for the nodes' logs to converge");
-            Some(writes.end(stage.mesh, scenario.nodes.len()).await?)
+            let nodes = scenario.nodes.len();
+            let members: Vec<_> = (0..nodes).filter(|index| stage.membership.includes(*index)).collect();
+            Some(writes.end(stage.mesh, &members, nodes).await?)
         }
         None => None,
     };
@@ -143,6 +147,7 @@ async fn experiment(
         &judged,
         Measured { equal, shapes, round_trips, undisturbed, disturbed, remote_rounds, agreement, record },
     );
+    report.failures.append(&mut stage.membership.failures);
     report.failures.extend(unexplained.into_iter().chain(route_failures));
     for (at_s, routes) in [(0.0, first_routes), (ended_s, last_routes)] {
         report.events.extend(routes.into_iter().map(|what| Happened { at_s, what }));
@@ -153,13 +158,13 @@ async fn experiment(
     Ok((report, load))
 }
 
-/// Sends the requests while the events are applied. With outside load, the requests repeat until the load ends.
+/// Sends the requests while the events are applied. With outside load, a late join or a departure, the requests
+/// repeat until all events have ended.
 async fn run_workload(stage: &mut Stage<'_>, requests: &[Request], events: &[Event]) -> Result<(Vec<Outcome>, Record)> {
-    let nodes = stage.mesh.nodes().iter().zip(&stage.scenario.nodes);
-    let endpoints: Vec<_> = nodes.map(|(node, table)| machines::endpoint(node, table)).collect::<Result<_>>()?;
+    let endpoints = machines::endpoints(stage.scenario, stage.mesh)?;
     let requests = requests.to_vec();
     let workload = stage.scenario.workload.clone();
-    let repeats = stage.load.is_some();
+    let repeats = stage.load.is_some() || (!events.is_empty() && stage.scenario.changes_members());
     let (set_over, is_over) = watch::channel(false);
     let answers = tokio::spawn(async move {
         let begun = Instant::now();

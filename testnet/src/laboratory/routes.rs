@@ -66,13 +66,13 @@ pub fn check(scenario: &Scenario) -> Result<()> {
 }
 
 /// Starts watching the nodes at the start of the disturbed run. Each task returns a failure, if it finds one.
-pub fn watch(scenario: &Scenario, mesh: &Mesh) -> Result<JoinSet<Option<String>>> {
+pub fn watch(scenario: &Scenario, mesh: &Mesh) -> JoinSet<Option<String>> {
     let mut watchers = JoinSet::new();
     let begun = Instant::now();
     for work in &scenario.expect.work {
-        watchers.spawn(work.clone().watch(Client::of(&mesh.nodes()[scenario.index(&work.node)])?, begun));
+        watchers.spawn(work.clone().watch(Client::on_machine_of(&mesh.nodes()[scenario.index(&work.node)]), begun));
     }
-    Ok(watchers)
+    watchers
 }
 
 /// A failure for each entry-only node that holds a trunk now.

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::load::LoadDriver;
+use super::membership::Membership;
 use super::readmission;
 use super::scenario::{Action, Event, LinkTable, Scenario};
 use crate::cluster::mesh::Mesh;
@@ -33,6 +34,8 @@ const SAVED: &str = "saved";
 const INVITE_TTL_S: u64 = 600;
 /// Timeout for issuing an invite.
 const INVITE_LIMIT: Duration = Duration::from_secs(30);
+/// The polling interval while an event waits for its node's previous join or departure.
+const CHANGE_POLL: Duration = Duration::from_millis(100);
 /// The sampling interval of link traffic.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -65,6 +68,7 @@ pub struct Stage<'a> {
     pub links: &'a Links,
     /// Outside load during the next run.
     pub load: Option<LoadDriver>,
+    pub membership: Membership,
     /// The fraction of the time that each node may run.
     speeds: Vec<f64>,
     suspended: Vec<bool>,
@@ -78,11 +82,11 @@ impl<'a> Stage<'a> {
         let speeds = scenario.nodes.iter().map(|node| node.speed.0).collect();
         let suspended = vec![false; scenario.nodes.len()];
         let rng = SmallRng::seed_from_u64(scenario.seed);
-        Self { scenario, mesh, links, load: None, speeds, suspended, rng }
+        Self { scenario, mesh, links, load: None, membership: Membership::new(scenario), speeds, suspended, rng }
     }
 
-    /// Plays the events, timed from now, until they and `work` have finished. `is_over` is set once all events and all
-    /// outside load are over.
+    /// Plays the events, timed from now, until they and `work` have finished. `is_over` is set once all events, joins,
+    /// departures and outside load are over.
     ///
     /// # Errors
     /// If an event cannot be applied.
@@ -98,10 +102,11 @@ impl<'a> Stage<'a> {
         let mut events = events.into_iter().peekable();
         let mut record = Record::default();
         let mut actions_so_far = Vec::new();
-        // A wait for a node's readmission postpones all later events, so that they keep their spacing.
+        // A wait for a readmission, join or departure postpones all later events, so that they keep their spacing.
         let mut delay = Duration::ZERO;
         while !*is_over.borrow() || !work.is_finished() {
             let elapsed = begun.elapsed();
+            record.events.extend(self.ended_changes(begun));
             while let Some(event) = events.next_if(|event| event.at.0 + delay <= elapsed) {
                 actions_so_far.push(&event.action);
                 if let Some(name) = readmission::awaited(&actions_so_far) {
@@ -110,14 +115,23 @@ impl<'a> Stage<'a> {
                     readmission::wait(self.mesh, self.scenario.index(name)).await?;
                     delay = begun.elapsed().saturating_sub(event.at.0);
                 }
+                if let Action::Join(name) | Action::Leave(name) = &event.action {
+                    let index = self.scenario.index(name);
+                    while self.membership.is_changing(index) {
+                        self.resume_all();
+                        tokio::time::sleep(CHANGE_POLL).await;
+                        record.events.extend(self.ended_changes(begun));
+                        delay = begun.elapsed().saturating_sub(event.at.0);
+                    }
+                }
                 let what = self.apply(&event.action).await?;
                 record.events.push(Happened { at_s: begun.elapsed().as_secs_f64(), what });
             }
             if let Some(load) = &mut self.load {
                 record.events.extend(load.step(self.mesh, begun)?);
             }
-            let has_ended = events.peek().is_none() && self.load.as_ref().is_none_or(|load| load.is_finished(elapsed));
-            if has_ended {
+            let has_load_ended = self.load.as_ref().is_none_or(|load| load.is_finished(elapsed));
+            if events.peek().is_none() && has_load_ended && self.membership.is_steady() {
                 is_over.send_replace(true);
             }
             let is_sample_due = record.samples.last().is_none_or(|last| elapsed >= last.at + SAMPLE_INTERVAL);
@@ -135,6 +149,12 @@ impl<'a> Stage<'a> {
         self.resume_all();
         record.samples.push(Sample { at: begun.elapsed(), traffic: self.links.lock().traffic() });
         Ok(record)
+    }
+
+    /// The joins and departures that have ended since the last call. The run started at `begun`.
+    fn ended_changes(&mut self, begun: Instant) -> Vec<Happened> {
+        let at_s = begun.elapsed().as_secs_f64();
+        self.membership.step(self.mesh).into_iter().map(|what| Happened { at_s, what }).collect()
     }
 
     /// Suspends and resumes throttled nodes. Returns the time until the next change.
@@ -188,9 +208,35 @@ impl<'a> Stage<'a> {
         Ok(())
     }
 
+    /// Starts a node with an invite from the first other member that runs, and is neither joining nor leaving.
+    async fn join(&mut self, name: &str) -> Result<String> {
+        let index = self.scenario.index(name);
+        let inviter = (0..self.scenario.nodes.len()).find(|&other| {
+            let is_steady_member = self.membership.includes(other) && !self.membership.is_changing(other);
+            other != index && is_steady_member && self.mesh.node(other).is_running()
+        });
+        let inviter = inviter.with_context(|| format!("{name} cannot join: no other node can invite it"))?;
+        let request = ControlRequest::Invite { uses: 1, ttl_s: INVITE_TTL_S };
+        // A suspended node would not respond.
+        self.resume_all();
+        let invite = self.mesh.nodes()[inviter].ask::<String>(request);
+        let invite = tokio::time::timeout(INVITE_LIMIT, invite).await;
+        let invite = invite.with_context(|| format!("{name} cannot join: no node issued an invite"))??;
+        self.mesh.node(index).spawn(&Start::Join(invite))?;
+        if self.membership.includes(index) {
+            return Ok(format!("{name} rejoins"));
+        }
+        self.membership.follow_join(self.mesh, index);
+        Ok(format!("{name} begins to join"))
+    }
+
     /// Applies an action and returns its description.
     async fn apply(&mut self, action: &Action) -> Result<String> {
-        let index = |name: &str| self.scenario.index(name);
+        let scenario = self.scenario;
+        let index = |name: &str| scenario.index(name);
+        if let Some(name) = action.ended_node() {
+            self.membership.abandon(index(name));
+        }
         Ok(match action {
             Action::Kill(name) => {
                 self.mesh.node(index(name)).kill();
@@ -263,20 +309,11 @@ impl<'a> Stage<'a> {
                 self.make_durable(name)?;
                 format!("{name} is killed, and half of its log is gone")
             }
-            Action::Join(name) => {
+            Action::Join(name) => self.join(name).await?,
+            Action::Leave(name) => {
                 let index = index(name);
-                let inviter =
-                    (0..self.scenario.nodes.len()).find(|other| *other != index && self.mesh.node(*other).is_running());
-                let inviter = inviter.with_context(|| format!("{name} cannot join: no other node runs"))?;
-                let request = ControlRequest::Invite { uses: 1, ttl_s: INVITE_TTL_S };
-                // A suspended node would not respond.
-                self.resume_all();
-                let invite = self.mesh.nodes()[inviter].ask::<String>(request);
-                let invite = tokio::time::timeout(INVITE_LIMIT, invite).await;
-                let invite = invite.with_context(|| format!("{name} cannot join: no node issued an invite"))??;
-                self.suspended[index] = false;
-                self.mesh.node(index).spawn(&Start::Join(invite))?;
-                format!("{name} rejoins")
+                self.membership.begin_leave(self.mesh, index);
+                format!("{name} begins to leave")
             }
             Action::CopyFolder(name) => {
                 let original = &self.mesh.nodes()[index(name)];

@@ -3,6 +3,7 @@
 //! Invariant: two runs of a workload send the same requests to the same nodes in the same order, so replies can be
 //! compared pairwise. Each request is sent from its node's own machine.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -167,7 +168,7 @@ impl Outcome {
 /// If a network namespace cannot be entered. A node's failure is reported in its [`Outcome`].
 pub async fn ask(
     requests: Vec<Request>,
-    endpoints: Vec<Endpoint>,
+    endpoints: BTreeMap<usize, Endpoint>,
     model: String,
     workload: Workload,
 ) -> Result<Vec<Outcome>> {
@@ -181,7 +182,7 @@ pub async fn ask(
     for (index, request) in requests.into_iter().enumerate() {
         tokio::time::sleep_until((begun + request.at).into()).await;
         let permit = permits.clone().acquire_owned().await?;
-        let Endpoint { namespace, api } = endpoints[request.node].clone();
+        let Endpoint { namespace, api } = endpoints[&request.node].clone();
         let (path, body) = match request.prompt {
             Prompt::Question(text) => ("chat/completions", json!({"messages": [{"role": "user", "content": text}]})),
             Prompt::Text(text) => ("completions", json!({"prompt": text})),

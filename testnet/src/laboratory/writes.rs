@@ -1,7 +1,7 @@
 //! Writes to the replicated log during a scenario, and checks that acknowledged writes survive.
 //!
-//! The writes are invites: each one that a node issues must end up in every node's log. Logs are read from disk after
-//! their processes have exited.
+//! The writes are invites: each one that a node issues must end up in every member's log. Logs are read from disk
+//! after their processes have exited.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -99,16 +99,16 @@ impl Writes {
         Self { count, tasks }
     }
 
-    /// Stops writing, waits until the logs of the first `nodes` nodes converge, then kills those nodes and checks their
-    /// logs. Any further nodes of the mesh run on copied data folders, and must exit by themselves.
+    /// Stops writing, waits until the logs of `members` converge, then kills those nodes and checks their logs. The
+    /// nodes from index `first_copy` on run on copied data folders, and must exit by themselves.
     ///
     /// # Errors
     /// If a log cannot be read.
-    pub async fn end(mut self, mesh: &mut Mesh, nodes: usize) -> Result<Agreement> {
+    pub async fn end(mut self, mesh: &mut Mesh, members: &[usize], first_copy: usize) -> Result<Agreement> {
         self.tasks.shutdown().await;
-        let disagreement = wait_for_agreement(mesh, nodes).await;
+        let disagreement = wait_for_agreement(mesh, members).await;
         let mut twice = Vec::new();
-        for copy in nodes..mesh.nodes().len() {
+        for copy in first_copy..mesh.nodes().len() {
             // A duplicate node that has only just started needs time to detect the original and exit.
             if mesh.node(copy).wait_end().await.is_none() {
                 twice.push(mesh.nodes()[copy].name().trim_end_matches("-copy").to_owned());
@@ -116,7 +116,7 @@ impl Writes {
         }
         let Count { given, acknowledged } = std::mem::take(&mut *lock(&self.count));
         let mut kept = acknowledged.clone();
-        for index in 0..nodes {
+        for &index in members {
             let node = mesh.node(index);
             node.kill();
             let invites = invites(&node.data()).await.with_context(|| format!("the log of {}", node.name()))?;
@@ -137,15 +137,16 @@ async fn write(data: PathBuf, count: Arc<Mutex<Count>>) {
     }
 }
 
-/// Waits until the nodes' logs converge. Returns the reason if they do not.
-async fn wait_for_agreement(mesh: &mut Mesh, nodes: usize) -> Option<String> {
+/// Waits until the members' logs converge. Returns the reason if they do not.
+async fn wait_for_agreement(mesh: &mut Mesh, members: &[usize]) -> Option<String> {
     let begun = Instant::now();
     let mut agreeing_polls = 0;
     while agreeing_polls < AGREEING_POLLS {
-        if let Some(ended) = (0..nodes).find_map(|node| mesh.node(node).check_alive().err()) {
+        if let Some(ended) = members.iter().find_map(|&node| mesh.node(node).check_alive().err()) {
             return Some(format!("{ended:#}"));
         }
-        let statuses: Result<Vec<StatusDocument>> = mesh.statuses().await.into_iter().take(nodes).collect();
+        let of_members = mesh.statuses().await.into_iter().enumerate().filter(|(index, _)| members.contains(index));
+        let statuses: Result<Vec<StatusDocument>> = of_members.map(|(_, status)| status).collect();
         let differs = match statuses {
             Ok(statuses) => disagreement(&statuses),
             Err(error) => Some(format!("{error:#}")),

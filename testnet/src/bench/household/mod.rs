@@ -25,6 +25,7 @@ use crate::cluster::client::Client;
 use crate::cluster::node::{NodeSpec, Start, clone_data};
 use crate::cluster::steps::import;
 use crate::laboratory::command::Run;
+use crate::laboratory::verdict::Verdict;
 use crate::progress::{Progress, print_report};
 use crate::system::SLOWDOWN_VARIABLE;
 use crate::system::linux::pin;
@@ -85,12 +86,13 @@ pub(crate) async fn run(args: &Run, launcher: &Launcher) -> Result<()> {
     let report = async { Household::start(args, launcher, &mut progress).await?.spend_day(&mut progress).await }.await;
     progress.clear();
     let report = report?;
-    print_report(&if args.json { serde_json::to_string(&report)? } else { report.to_string() }, args.json)?;
+    let verdict = Verdict { failures: &report.failures };
+    let text = if args.json { verdict.document(&report)?.to_string() } else { format!("{report}\n{verdict}") };
+    print_report(&text, args.json)?;
     if let Some(path) = args.plots.as_ref().map(|folder| folder.join("household.svg")) {
         std::fs::write(&path, report.svg()).with_context(|| format!("cannot write {}", path.display()))?;
     }
-    ensure!(report.failures.is_empty(), "requests failed:\n{}", report.failures.join("\n"));
-    Ok(())
+    verdict.outcome()
 }
 
 struct Household {

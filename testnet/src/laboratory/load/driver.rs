@@ -66,8 +66,8 @@ impl LoadDriver {
             machines.insert(index, machine);
         }
         let loaded = plan.loaded();
-        // The node whose view of the mesh is the baseline: one without load, if there is any.
-        let witness = (0..names.len()).find(|node| !loaded.contains(node)).unwrap_or(0);
+        // The node whose view of the mesh is the baseline: a permanent one without load, if there is any.
+        let witness = scenario.permanent_nodes().find(|node| !loaded.contains(node)).unwrap_or(0);
         let status = mesh.nodes()[witness].status().await?;
         let trace = Trace {
             witness,

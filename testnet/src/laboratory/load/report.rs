@@ -62,7 +62,7 @@ impl LoadReport {
             // The requests from this load's start until `end_s`.
             let sent_until = |end_s| outcomes.iter().filter(move |outcome| (from_s..end_s).contains(&outcome.at_s));
             let speeds: Vec<_> = sent_until(until_s).filter_map(|outcome| outcome.tokens_per_s).collect();
-            let peers = (0..scenario.nodes.len()).filter(|peer| *peer != episode.node);
+            let peers = scenario.permanent_nodes().filter(|peer| *peer != episode.node);
             // `None` if any peer never noticed.
             let noticed: Option<Vec<_>> = peers.map(|peer| noticed_s(trace, peer, episode)).collect();
             EpisodeReport {

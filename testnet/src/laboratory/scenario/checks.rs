@@ -28,6 +28,8 @@ impl Scenario {
         self.events.iter().flat_map(|event| event.action.names()).try_for_each(|name| known("events", name))?;
         self.workload.ask.iter().try_for_each(|name| known("workload.ask", name))?;
         self.check_nodes()?;
+        self.check_late_nodes()?;
+        self.check_member_changes()?;
         self.check_disk_events()?;
         self.check_workload()
     }
@@ -70,6 +72,52 @@ impl Scenario {
         if let Some(node) = self.nodes.iter().find(|node| node.api.is_some() && node.run.is_none()) {
             bail!("nodes: {} has api but no run; api applies only to nodes with a custom command", node.name);
         }
+        Ok(())
+    }
+
+    /// Checks that the late nodes are listed last, and that nothing needs them before they join.
+    fn check_late_nodes(&self) -> Result<()> {
+        let initial = self.initial_nodes();
+        ensure!(initial > 0, "nodes: {} creates the mesh, so it cannot be late", self.nodes[0].name);
+        for node in &self.nodes[initial..] {
+            let name = &node.name;
+            ensure!(node.late, "nodes: {name} follows a late node; list the late nodes last");
+            let events = self.events.iter().filter(|event| event.action.needs_start_of(name));
+            let first = events.clone().min_by_key(|event| event.at);
+            ensure!(
+                first.is_some_and(|event| matches!(event.action, Action::Join(_))),
+                "events: {name} is late, so its first event must be join = \"{name}\""
+            );
+            ensure!(
+                !events.clone().any(|event| event.action.is_load()),
+                "events: {name} is late; outside load is for nodes that run from the start"
+            );
+            ensure!(
+                !self.workload.ask.contains(name),
+                "workload.ask: {name} is late, and misses the undisturbed run; ask other nodes"
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks that the rest of the scenario allows for nodes that join late or leave.
+    fn check_member_changes(&self) -> Result<()> {
+        for node in self.nodes.iter().filter(|node| node.late || self.leaves(&node.name)) {
+            let name = &node.name;
+            ensure!(node.run.is_none(), "nodes: {name} has run; only nodes that run coel can join late or leave");
+            ensure!(
+                !self.expect.entry_only.contains(name),
+                "expect.entry_only: {name} joins late or leaves; name nodes that are members throughout"
+            );
+            ensure!(
+                self.expect.remote_rounds.is_none() || !self.leaves(name),
+                "expect: remote_rounds needs every node at the end, but {name} leaves; leave it out"
+            );
+        }
+        ensure!(
+            self.workload.requests == 0 || !self.asked().is_empty(),
+            "workload: every node joins late or leaves; name those that get requests with ask"
+        );
         Ok(())
     }
 

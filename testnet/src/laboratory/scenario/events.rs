@@ -42,8 +42,10 @@ pub enum Action {
     PutBackDisk(String),
     /// The node is killed, and its Raft log is truncated to half its size.
     TruncateLog(String),
-    /// The node rejoins with an invite from another node.
+    /// The node joins or rejoins with an invite from another node.
     Join(String),
+    /// The node hands over its weights, leaves the mesh and stops.
+    Leave(String),
     /// The node's data folder is copied, and a second process is started on the copy.
     CopyFolder(String),
     /// The node's disk is full.
@@ -107,13 +109,28 @@ impl Action {
         matches!(self, Self::CpuLoad { .. } | Self::MemoryLoad { .. } | Self::EndLoad(_))
     }
 
+    /// Whether this action needs the node to have been started, now or earlier.
+    pub(super) fn needs_start_of(&self, name: &str) -> bool {
+        let is_about_machines = matches!(self, Self::Speed { .. } | Self::CutOff(_) | Self::Links(_));
+        !is_about_machines && self.names().iter().any(|named| named.as_str() == name)
+    }
+
+    /// The node whose process this action ends.
+    pub fn ended_node(&self) -> Option<&str> {
+        match self {
+            Self::Kill(node) | Self::Stop(node) | Self::PowerCut(node) => Some(node.as_str()),
+            Self::PutBackDisk(node) | Self::TruncateLog(node) => Some(node.as_str()),
+            _ => None,
+        }
+    }
+
     /// The nodes that this action names.
     pub(super) fn names(&self) -> Vec<&String> {
         match self {
             Self::Kill(node) | Self::Stop(node) | Self::Start(node) | Self::Speed { node, .. } => vec![node],
             Self::FlipBit(node) | Self::FillDisk(node) | Self::FreeDisk(node) | Self::PowerCut(node) => vec![node],
             Self::SaveDisk(node) | Self::PutBackDisk(node) | Self::TruncateLog(node) => vec![node],
-            Self::Join(node) | Self::CopyFolder(node) => vec![node],
+            Self::Join(node) | Self::Leave(node) | Self::CopyFolder(node) => vec![node],
             Self::CpuLoad { node, .. } | Self::MemoryLoad { node, .. } | Self::EndLoad(node) => vec![node],
             Self::CutOff(nodes) => nodes.iter().collect(),
             Self::Links(table) => table.names().collect(),

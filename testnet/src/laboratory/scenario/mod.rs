@@ -1,7 +1,7 @@
 //! A scenario's TOML schema and defaults.
 //!
 //! Invariant: a validated [`Scenario`] refers only to nodes that it defines, so lookups by name cannot fail. Its
-//! load events are in [`Scenario::load`], and not among its `events`.
+//! load events are in [`Scenario::load`], and not among its `events`. Its late nodes follow all others.
 
 mod checks;
 mod events;
@@ -64,6 +64,9 @@ pub struct Scenario {
 #[serde(deny_unknown_fields)]
 pub struct NodeTable {
     pub name: String,
+    /// Keeps it out of the mesh until its `join` event.
+    #[serde(default)]
+    pub late: bool,
     /// Its `--memory`.
     #[serde(default)]
     pub memory: Memory,
@@ -115,7 +118,7 @@ pub struct Workload {
     pub shift_to: Vec<String>,
     /// The number of requests.
     pub requests: usize,
-    /// The nodes that get requests, in turn; all if empty.
+    /// The nodes that get requests, in turn. If empty, all that neither join late nor leave.
     pub ask: Vec<String>,
     /// Concurrent requests [default: 1, unless `arrivals_per_s` is given].
     pub concurrency: Option<usize>,
@@ -219,13 +222,32 @@ impl Scenario {
         self.events.iter().any(|event| matches!(&event.action, Action::PowerCut(node) if node == name))
     }
 
+    /// The number of nodes that form the mesh before the first run. They are the first of `nodes`.
+    pub fn initial_nodes(&self) -> usize {
+        self.nodes.iter().take_while(|node| !node.late).count()
+    }
+
+    /// The indices of the nodes that neither join late nor leave.
+    pub fn permanent_nodes(&self) -> impl Iterator<Item = usize> {
+        (0..self.initial_nodes()).filter(move |index| !self.leaves(&self.nodes[*index].name))
+    }
+
+    /// Whether any node joins late or leaves.
+    pub fn changes_members(&self) -> bool {
+        self.permanent_nodes().count() < self.nodes.len()
+    }
+
+    fn leaves(&self, name: &str) -> bool {
+        self.events.iter().any(|event| matches!(&event.action, Action::Leave(node) if node == name))
+    }
+
     /// The nodes that get requests, in order.
     pub fn asked(&self) -> Vec<usize> {
         let Workload { ask, requests, .. } = &self.workload;
         if *requests == 0 {
             Vec::new()
         } else if ask.is_empty() {
-            (0..self.nodes.len()).collect()
+            self.permanent_nodes().collect()
         } else {
             ask.iter().map(|name| self.index(name)).collect()
         }

@@ -75,7 +75,7 @@ fn bundled_scenarios_are_valid() {
     files.iter().for_each(|file| assert!(!Scenario::read(file).unwrap().about.is_empty(), "{}", file.display()));
     let manual = std::fs::read_to_string(folder.join("README.md")).unwrap();
     let examples: Vec<_> = manual.split("```toml").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
-    assert_eq!(examples.len(), 4);
+    assert_eq!(examples.len(), 5);
     examples.into_iter().for_each(|example| drop(parse(example).unwrap()));
 }
 
@@ -157,4 +157,47 @@ fn invalid_node_lists_are_refused() {
     }
     let emulated = "nodes = [{ name = 'a', compute = { gb_s = 1, gflop_s = 1 } }]\nexpect.remote_rounds = 1.1";
     assert!(parse(emulated).unwrap_err().to_string().contains("leave it out"));
+}
+
+const LATE: &str = "nodes = [{ name = 'a' }, { name = 'b' }, { name = 'c', late = true }]\n";
+
+#[test]
+fn by_default_only_permanent_members_get_requests() {
+    let events = "events = [
+        { at = '3s', kill = 'c' },
+        { at = '1s', cut_off = ['c'] },
+        { at = '2s', join = 'c' },
+        { at = '4s', leave = 'a' },
+    ]";
+    let scenario = parse(&format!("{LATE}{events}")).unwrap();
+    assert_eq!((scenario.initial_nodes(), scenario.asked(), scenario.changes_members()), (2, vec![1], true));
+    assert_eq!(parse(&format!("{LATE}{events}\nworkload.ask = ['a']")).unwrap().asked(), [0]);
+}
+
+#[test]
+fn a_member_that_rejoins_is_not_late() {
+    let scenario = parse(&format!("{TWO}events = [{{ at = '1s', join = 'b' }}]")).unwrap();
+    assert_eq!((scenario.initial_nodes(), scenario.asked(), scenario.changes_members()), (2, vec![0, 1], false));
+}
+
+#[test]
+fn impossible_joins_and_departures_are_refused() {
+    let joined = |event: &str| format!("{LATE}events = [{{ at = '2s', join = 'c' }}, {event}]\n");
+    let a_leaves = "events = [{ at = '1s', leave = 'a' }]\n";
+    for (text, expected) in [
+        ("nodes = [{ name = 'a', late = true }]".to_owned(), "a creates the mesh"),
+        (joined("").replace("true }", "true }, { name = 'd' }"), "d follows a late node"),
+        (LATE.to_owned(), "first event must be join = \"c\""),
+        (joined("{ at = '1s', start = 'c' }"), "first event must be join = \"c\""),
+        (joined("{ at = '3s', memory_load = { node = 'c', size = '9%' } }"), "run from the start"),
+        (joined("{ at = '3s', leave = 'd' }"), "no node \"d\""),
+        (joined("") + "workload.ask = ['c']", "misses the undisturbed run"),
+        (joined("") + "expect.entry_only = ['c']", "members throughout"),
+        (format!("{TWO}{a_leaves}expect.remote_rounds = 1.1"), "but a leaves"),
+        (format!("{a_leaves}nodes = [{{ name = 'a', run = 'true' }}]"), "only nodes that run coel"),
+        (format!("{a_leaves}nodes = [{{ name = 'a' }}]"), "every node joins late or leaves"),
+    ] {
+        let error = format!("{:#}", parse(&text).unwrap_err());
+        assert!(error.contains(expected), "{text}: {error}");
+    }
 }
