@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail, ensure};
 
-use super::{Action, Compute, LinkTable, Scenario, Workload};
+use super::{Action, Compute, Event, LinkTable, Scenario, Workload};
 
 /// With more nodes, a run would mostly measure the OS scheduler of the one real machine.
 const NODES_MAX: usize = 32;
