@@ -28,13 +28,13 @@ pub(super) fn awaited<'a>(actions: &[&'a Action]) -> Option<&'a str> {
     }
 }
 
-/// Waits until node `index` has a valid log and the mesh has all its voters.
-pub(super) async fn wait(mesh: &mut Mesh, index: usize) -> Result<()> {
+/// Waits until node `index` has a valid log and the mesh has all its voters. The members are the first `members` nodes.
+pub(super) async fn wait(mesh: &mut Mesh, members: usize, index: usize) -> Result<()> {
     let begun = Instant::now();
     let mut target = None;
     loop {
         mesh.node(index).check_alive()?;
-        let why = match mesh.statuses().await.into_iter().collect::<Result<Vec<_>>>() {
+        let why = match mesh.statuses().await.into_iter().take(members).collect::<Result<Vec<_>>>() {
             Ok(statuses) => {
                 // The target is fixed, because under constant writes a follower may always lag.
                 let latest = statuses.iter().map(|status| status.applied).max().unwrap_or(0);

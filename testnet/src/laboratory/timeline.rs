@@ -112,7 +112,8 @@ impl<'a> Stage<'a> {
                 if let Some(name) = readmission::awaited(&actions_so_far) {
                     // A suspended node would not respond.
                     self.resume_all();
-                    readmission::wait(self.mesh, self.scenario.index(name)).await?;
+                    // No node has joined or left by now.
+                    readmission::wait(self.mesh, self.scenario.initial_nodes(), self.scenario.index(name)).await?;
                     delay = begun.elapsed().saturating_sub(event.at.0);
                 }
                 if let Action::Join(name) | Action::Leave(name) = &event.action {
