@@ -130,7 +130,7 @@ pub struct Workload {
     #[serde(deserialize_with = "tokens")]
     pub max_tokens: usize,
     /// The rate of log writes during the events, sent to the nodes in turn. Every acknowledged write must end up in
-    /// every node's log.
+    /// every member's log.
     pub writes_per_s: Option<f64>,
 }
 
