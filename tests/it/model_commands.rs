@@ -80,8 +80,9 @@ async fn models_are_loaded_named_selected_and_removed() {
     assert_eq!(printed_json(&a, "model alias small other").await, json!({"small": "other"}));
     coel_at(&a, ["model", "alias", "tiny", "other"]).await.refused(1, &["name of a model"]);
     coel_at(&a, ["model", "alias", "default", "other"]).await.refused(1, &["coel model default"]);
-    coel_at(&a, ["model", "rm", "small"]).await.refused(1, &["is an alias", "coel model rm other"]);
-    coel_at(&a, ["model", "rm", "default"]).await.refused(1, &["is an alias of the default model"]);
+    coel_at(&a, ["model", "rm", "tiny", "small"]).await.refused(1, &["is an alias", "coel model rm other"]);
+    coel_at(&a, ["model", "rm", "other", "default"]).await.refused(1, &["is an alias of the default model"]);
+    assert_eq!(printed_json(&a, "model ls").await.as_array().unwrap().len(), 2);
     assert_eq!(printed_json(&a, "status --model small").await["selected_model"]["id"], loaded["id"]);
     assert_eq!(printed_json(&a, "weights ls --model small").await["model"], loaded["id"]);
     assert_eq!(coel_at(&a, ["chat", "--model", "small", QUESTION]).await.printed(), PARIS);

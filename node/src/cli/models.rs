@@ -235,14 +235,18 @@ impl Remove {
         })
     }
 
-    /// Looks up every name before the first removal, so that a mistyped one removes nothing. A repeated name could
-    /// otherwise match another model the second time.
+    /// Checks every name before the first removal, so that a mistyped one or an alias removes nothing. A repeated name
+    /// could otherwise match another model the second time.
     async fn distinct_models(&self) -> Result<Vec<Scope<'_>>, Failure> {
         let mut ids = BTreeSet::new();
         let mut scopes = Vec::new();
         for name in &self.models {
             let scope = Scope::new(&self.client.data.dir, name);
-            if scope.status().await?.selected_model().is_none_or(|model| ids.insert(model.id.clone())) {
+            let status = scope.status().await?;
+            if let Some(model) = status.selected_summary() {
+                models::check_not_alias(name, model)?;
+            }
+            if status.selected_model().is_none_or(|model| ids.insert(model.id.clone())) {
                 scopes.push(scope);
             }
         }

@@ -41,6 +41,31 @@ pub(crate) struct Removed {
     pub new_default: Option<String>,
 }
 
+/// The refusal to remove a model by an alias.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RemovalByAlias {
+    #[error(
+        "'{alias}' is an alias. `coel model alias --rm {}` removes the alias, and `coel model rm {}` the model",
+        shell_operand(.alias),
+        shell_operand(.model)
+    )]
+    Alias { alias: String, model: String },
+    #[error("'{word}' is an alias of the default model. `coel model rm {}` removes it", shell_operand(.model))]
+    Reserved { word: String, model: String },
+}
+
+/// Checks that `asked`, which selects `model`, may be used to remove it.
+pub(crate) fn check_not_alias(asked: &str, model: &ModelSummary) -> Result<(), RemovalByAlias> {
+    if model.aliases.iter().any(|alias| alias == asked) {
+        return Err(RemovalByAlias::Alias { alias: asked.into(), model: model.name.clone() });
+    }
+    // Refuse the reserved names, because repeating the command would remove the next default model too.
+    if RESERVED.contains(&asked) && asked != model.name {
+        return Err(RemovalByAlias::Reserved { word: asked.into(), model: model.name.clone() });
+    }
+    Ok(())
+}
+
 /// Tells the node on `data` that a command is waiting for `model` to load, until the result is dropped. The load then
 /// runs at foreground priority.
 pub async fn await_model(data: &Path, model: &str) -> impl Send + use<> {
@@ -153,18 +178,11 @@ impl ModelCommands<'_> {
         let deployment = self.find()?;
         let id = deployment.model;
         let view = deployments.view();
-        let ModelSummary { name, aliases, default: was_default, .. } = deployment.summary();
-        if let Some(alias) = asked.filter(|asked| aliases.iter().any(|alias| alias == asked)) {
-            bail!(
-                "'{alias}' is an alias. `coel model alias --rm {}` removes the alias, and `coel model rm {}` the model",
-                shell_operand(alias),
-                shell_operand(&name)
-            );
+        let summary = deployment.summary();
+        if let Some(asked) = asked {
+            check_not_alias(asked, &summary)?;
         }
-        // Refuse the reserved names, because repeating the command would remove the next default model too.
-        if let Some(word) = asked.filter(|asked| RESERVED.contains(asked) && *asked != name) {
-            bail!("'{word}' is an alias of the default model. `coel model rm {}` removes it", shell_operand(&name));
-        }
+        let ModelSummary { name, default: was_default, .. } = summary;
         // Until this node has read the model, the `coel model rm` client cannot have saved its adapters.
         if importer.registry.is_unread(id) && !view.mesh().deployment(id).adapters.is_empty() {
             bail!("this node has just started and has not read the model's adapters; try again in a moment");
