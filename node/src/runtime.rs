@@ -571,6 +571,7 @@ fn write_node_file(node: &Node, api: SocketAddr, socket: PathBuf) -> Result<Node
         name: node.config.name.clone(),
         api: api_url(api, node.config.tls.is_some()),
         socket,
+        is_temporary: node.config.is_temporary,
     };
     file.write(&node.config.data).map_err(io("node.json"))?;
     Ok(file)

@@ -270,7 +270,7 @@ async fn the_interactive_chat_has_commands_quotes_and_word_wrap() {
 }
 
 /// Stops a detached node even if its test fails.
-struct Detached<'a>(&'a Path);
+pub struct Detached<'a>(pub &'a Path);
 
 impl Drop for Detached<'_> {
     fn drop(&mut self) {
@@ -317,7 +317,7 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
 }
 
 /// `coel ARGS`, with the settings of [`LOOPBACK`] in variables, for a command that does not take them as flags.
-async fn on_loopback(data: &Path, args: &[&str]) -> Ended {
+pub async fn on_loopback(data: &Path, args: &[&str]) -> Ended {
     let mut command = command(data, args, "");
     let words: Vec<_> = LOOPBACK.split(' ').collect();
     command.envs(words.chunks(2).map(|pair| (format!("COEL_{}", pair[0][2..].to_uppercase()), pair[1])));
@@ -415,10 +415,11 @@ async fn a_moved_checkpoint_is_reported_briefly_and_runs_from_its_new_path() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn a_temporary_node_listens_for_peers_only_after_up() {
+async fn up_opens_a_temporary_node_to_peers_and_makes_it_permanent() {
     let _turn = turn().await;
     let (folder, model) = (tempfile::tempdir().unwrap(), fixture());
     let data = folder.path();
+    let _detached = Detached(data);
     // The node then chooses free ports, so no other process can take them before it opens.
     let _default_port = TcpListener::bind("127.0.0.1:4600");
     let flags = "--api 127.0.0.1:0 --mdns false --device cpu --priority normal";
@@ -428,13 +429,19 @@ async fn a_temporary_node_listens_for_peers_only_after_up() {
     assert!(!closed.is_empty());
     assert!(closed.iter().all(|address| address.starts_with("/ip4/127.0.0.1/tcp/")), "{closed:?}");
 
-    coel_at(data, ["up", "--detach"]).await.printed();
+    run(command(data, &["up", "--detach", "--name", "lasting"], LOOPBACK)).await.printed();
     guarded(async {
         while !ready(data).await.nodes[0].addresses.iter().any(|address| address.contains("quic")) {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     })
     .await;
+
+    terminal.exchange(&format!("{QUESTION}\r"), PARIS).await;
+    terminal.child.kill().await.unwrap();
+    coel_at(data, ["status"]).await.printed();
+    let node = NodeFile::read(data).unwrap();
+    assert_eq!((node.name.as_str(), node.is_temporary), ("lasting", false));
 }
 
 #[cfg(target_os = "linux")]

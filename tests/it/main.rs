@@ -17,6 +17,7 @@ mod cache_commands;
 mod chats;
 mod checkpoints;
 mod commands;
+mod concurrent_commands;
 mod context;
 mod convergence;
 mod copies;

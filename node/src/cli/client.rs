@@ -10,6 +10,7 @@ use coel_cloud::{Environment, Location};
 use humantime::format_duration;
 
 use super::console::note;
+use super::node_use::as_guest;
 use super::paths::{self, PullSource};
 use super::up::{self, Lifetime};
 use super::{ClientArgs, Failure, Pull, ScopedArgs, listing, on_demand, print, stop, until_interrupted};
@@ -164,11 +165,11 @@ fn until(wait: bool) -> Until {
 pub(super) async fn add_model(request: ControlRequest, data: &Path) -> Result<ModelInfo, Failure> {
     let mut progress = print::Progress::new();
     let show_progress = |report| progress.show(report);
-    until_interrupted(async {
+    until_interrupted(as_guest(data, async {
         let model: ModelInfo = Scope::from(data).follow(request, show_progress).await?;
         super::template::check(Scope::new(data, &model.id)).await;
         Ok(model)
-    })
+    }))
     .await
 }
 

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::console::note;
 use super::up::Up;
 use super::{ERROR_PREFIX, Failure, telemetry, until_ctrl_c};
-use crate::control::{NodeFile, Scope};
+use crate::control::{NodeFile, Scope, Successor};
 use crate::runtime;
 
 /// The environment variable that tells a process that it is the background process.
@@ -82,6 +82,20 @@ pub async fn launch(
     worked
 }
 
+/// Starts the background process that takes over from the temporary node on `data`, unless one is already waiting.
+pub(super) async fn start_successor(data: &Path) -> Result<(), Failure> {
+    if Successor::is_waiting(data) {
+        return Ok(());
+    }
+    let mut node = Background::spawn(data, Start::Rerun { input: "" })?;
+    // The process starts its node at once if the temporary one has been stopped meanwhile.
+    while !Successor::is_waiting(data) && !node.is_listening() {
+        node.check()?;
+        sleep(POLL_PERIOD).await;
+    }
+    Ok(())
+}
+
 /// The command line of the background process.
 #[derive(Clone, Copy)]
 pub(super) enum Start<'a> {
@@ -136,7 +150,8 @@ pub(super) struct Background<'a> {
 impl<'a> Background<'a> {
     /// Starts the node, and waits until it accepts commands.
     pub async fn start(data: &'a Path, start: Start<'_>, args: DetachArgs) -> Result<Self, NotStarted> {
-        let mut node = Self::spawn(data, start).await.map_err(NotStarted::Failed)?;
+        Self::check_free(data).await.map_err(NotStarted::Failed)?;
+        let mut node = Self::spawn(data, start).map_err(NotStarted::Failed)?;
         node.output.keeps_routine = args.verbose;
         node.output.is_plain = telemetry::is_plain();
         let Some(started) = until_ctrl_c(node.started()).await else {
@@ -153,10 +168,14 @@ impl<'a> Background<'a> {
         ));
     }
 
-    async fn spawn(data: &'a Path, start: Start<'_>) -> Result<Self, Failure> {
+    /// Fails if a node already runs on the folder, so that its log is neither rotated nor appended to.
+    async fn check_free(data: &Path) -> Result<(), Failure> {
         create_private_folder(data).map_err(fault::at(data))?;
-        // Fail if a node already runs on this folder, so that its log is neither rotated nor appended to.
         drop(runtime::lock_after_readers(data).await?);
+        Ok(())
+    }
+
+    fn spawn(data: &'a Path, start: Start<'_>) -> Result<Self, Failure> {
         let log_path = data.join(LOG_NAME);
         let (writer, log) = open_log(&log_path).map_err(fault::at(&log_path))?;
         let program = std::env::current_exe()?;
@@ -170,12 +189,15 @@ impl<'a> Background<'a> {
         Ok(Self { data, process, log_path, log, output: Output::default() })
     }
 
+    fn is_listening(&self) -> bool {
+        NodeFile::read(self.data).is_some_and(|file| file.pid == self.process.id())
+    }
+
     /// Waits until the node accepts commands, and shows its messages meanwhile.
     async fn started(&mut self) -> Result<(), Failure> {
         let mut listening_since = None;
         loop {
-            let is_own = NodeFile::read(self.data).is_some_and(|file| file.pid == self.process.id());
-            let status = if is_own { Scope::from(self.data).status().await.ok() } else { None };
+            let status = if self.is_listening() { Scope::from(self.data).status().await.ok() } else { None };
             self.check()?;
             if let Some(status) = status {
                 // A node without a leader may not have heard of the models yet, unless it runs in local mode.

@@ -43,6 +43,7 @@ mod service;
 mod settings;
 mod stdin;
 mod stop;
+mod takeover;
 pub(crate) mod telemetry;
 mod template;
 mod train;

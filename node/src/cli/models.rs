@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 
 use super::console::note;
 use super::joined::NOT_SYNCED;
+use super::node_use::as_guest;
 use super::on_demand::{self, Found, Models};
 use super::print::{self, Progress};
 use super::{ClientArgs, Failure, listing, until_ctrl_c};
@@ -97,7 +98,7 @@ pub async fn ask<T: DeserializeOwned>(scope: Scope<'_>, request: ControlRequest)
 /// Like [`ask`], until Ctrl-C.
 async fn send<T: DeserializeOwned>(scope: Scope<'_>, request: ControlRequest) -> Result<T, Failure> {
     let interrupted = || Failure::new("interrupted. The mesh may still complete the change; see `coel model ls`");
-    Ok(until_ctrl_c(ask(scope, request)).await.ok_or_else(interrupted)??)
+    Ok(until_ctrl_c(as_guest(scope.data, ask(scope, request))).await.ok_or_else(interrupted)??)
 }
 
 async fn summaries(data: &Path) -> Result<Vec<ModelSummary>, Failure> {
@@ -200,10 +201,17 @@ impl Named {
     /// `coel model show`.
     pub async fn show(self) -> Result<(), Failure> {
         let data = &self.client.data.dir;
-        let model: Description = match Models::of(data).await? {
-            Models::Running(_) => ask(Scope::new(data, &self.model), ControlRequest::ModelShow).await?,
-            Models::Stopped { models, .. } => models.describe(&self.model)?,
-            Models::None => return Err(not_in_folder(&self.model, data)),
+        let mut may_retry = true;
+        let model: Description = loop {
+            match Models::of(data).await? {
+                Models::Running(_) => match ask(Scope::new(data, &self.model), ControlRequest::ModelShow).await {
+                    // The node has stopped between the two requests.
+                    Err(ControlError::NotRunning(_) | ControlError::Broken(_)) if may_retry => may_retry = false,
+                    described => break described?,
+                },
+                Models::Stopped { models, .. } => break models.describe(&self.model)?,
+                Models::None => return Err(not_in_folder(&self.model, data)),
+            }
         };
         if self.client.output.json {
             return print::json(&model);

@@ -1,7 +1,7 @@
-//! Lets `run`, `chat`, `pull` and `rm` share a temporary node, which stops when the last of them has ended.
+//! Lets commands take turns to start a node, and share a temporary one, which stops when the last of them has ended.
 //!
-//! A command holds a shared lock on the data folder while it uses another's node. The command that has the node holds
-//! the exclusive lock while the node starts and while it stops. Where a folder cannot be locked, nobody waits.
+//! A command holds a shared lock on the data folder while it uses another's node. It holds the exclusive lock while it
+//! starts a node, and while its temporary node stops. Where a folder cannot be locked, nobody waits.
 
 use std::fs::{File, TryLockError};
 use std::path::Path;
@@ -14,6 +14,7 @@ use tokio::time::sleep;
 use super::console::note;
 use super::on_demand::{self, Found};
 use super::{Failure, until_ctrl_c};
+use crate::control::NodeFile;
 use crate::mesh::membership::data_folder::unusable_folder;
 
 /// Time to wait for another command's node to start or to stop.
@@ -42,19 +43,35 @@ impl NodeUse {
         }
         let lock = FolderLock::of(data);
         let is_running = async || on_demand::find(data).await.map(|found| matches!(found, Found::Running(_)));
-        let mut stopped_since = None;
+        let mut refused_since = None;
         loop {
-            lock.share().await;
-            if is_running().await? {
+            if lock.share().await {
+                refused_since = None;
+            }
+            // Without the file, `find` would only wait for readers, and keep other commands from their turn meanwhile.
+            if NodeFile::read(data).is_some() && is_running().await? {
                 return Ok(Self { lock, is_running: true });
             }
-            lock.release();
-            let has_turn = lock.try_alone() || stopped_since.get_or_insert_with(Instant::now).elapsed() > TURN_TIMEOUT;
             // Another command may have started a node between the two locks.
-            if has_turn && !is_running().await? {
+            if lock.take_turn(&mut refused_since) && !is_running().await? {
                 return Ok(Self { lock, is_running: false });
             }
             lock.release();
+            sleep(POLL_PERIOD).await;
+        }
+    }
+
+    /// Takes the turn to stop the node on `data` and to start another.
+    pub async fn replace(data: &Path) -> Self {
+        let lock = FolderLock::of(data);
+        let mut refused_since = None;
+        loop {
+            if lock.share().await {
+                refused_since = None;
+            }
+            if lock.take_turn(&mut refused_since) {
+                return Self { lock, is_running: false };
+            }
             sleep(POLL_PERIOD).await;
         }
     }
@@ -101,6 +118,13 @@ pub(super) async fn as_guest<T>(data: &Path, work: impl Future<Output = T>) -> T
     work.await
 }
 
+/// Like [`as_guest`] until the result is dropped, for a command that has already reached the node.
+pub(super) fn keep_node(data: &Path) -> impl Sized + use<> {
+    let lock = FolderLock::of(data);
+    lock.try_with(File::try_lock_shared);
+    lock
+}
+
 struct FolderLock(Option<File>);
 
 impl FolderLock {
@@ -117,11 +141,24 @@ impl FolderLock {
         self.try_with(File::try_lock)
     }
 
-    async fn share(&self) {
+    /// Takes the shared lock. Returns whether another command's turn has ended meanwhile.
+    async fn share(&self) -> bool {
         let deadline = Instant::now() + CHANGE_TIMEOUT;
-        while !self.try_with(File::try_lock_shared) && Instant::now() < deadline {
+        let mut has_waited = false;
+        while !self.try_with(File::try_lock_shared) {
+            if Instant::now() > deadline {
+                return false;
+            }
+            has_waited = true;
             sleep(POLL_PERIOD).await;
         }
+        has_waited
+    }
+
+    /// Trades the shared lock for the exclusive one. Also true once that has been refused for too long.
+    fn take_turn(&self, refused_since: &mut Option<Instant>) -> bool {
+        self.release();
+        self.try_alone() || refused_since.get_or_insert_with(Instant::now).elapsed() > TURN_TIMEOUT
     }
 
     /// Takes the exclusive lock if it is free. An exclusive holder, such as the `flock` program, is no user of the

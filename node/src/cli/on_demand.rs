@@ -33,9 +33,14 @@ pub(super) enum Found {
 /// Looks for the node on `data`, and waits for one that is still starting.
 pub(super) async fn find(data: &Path) -> Result<Found, Failure> {
     let deadline = Instant::now() + OTHER_START_TIMEOUT;
+    let mut was_cut_off = false;
     loop {
-        match Scope::from(data).status().await {
+        let status = Scope::from(data).status().await;
+        let may_retry = !std::mem::replace(&mut was_cut_off, matches!(status, Err(ControlError::Broken(_))));
+        match status {
             Ok(status) => return Ok(Found::Running(Box::new(status))),
+            // A node that stops closes the connections that it has not answered.
+            Err(ControlError::Broken(_)) if may_retry => tokio::time::sleep(POLL_PERIOD).await,
             Err(ControlError::NotRunning(_)) => match lock_if_used(data) {
                 Err(error @ RunError::InUse(_)) if Instant::now() > deadline => return Err(error.into()),
                 // A process that holds the lock but does not accept commands may be a node that is still starting.

@@ -10,6 +10,7 @@ use clap::Args;
 
 use super::console::note;
 use super::detach::{Background, DetachArgs, NotStarted, Role, Start};
+use super::node_use::NodeUse;
 use super::up::{self, Lifetime};
 use super::{Failure, logs, stop};
 use crate::config::{DataArgs, NodeConfig, StartArgs, Startup};
@@ -39,6 +40,7 @@ impl Restart {
             if role == Role::Background {
                 return up::with_node(&startup, Origin::Existing, Lifetime::UntilStopped, async { Ok(()) }).await;
             }
+            let _turn = NodeUse::replace(data).await;
             check(&startup)?;
             check_api(&startup.config)?;
             let was_running = stop::stop(data).await?.is_some();
@@ -69,7 +71,7 @@ async fn revert(data: &Path, detached: DetachArgs, failure: Failure) -> Failure 
 }
 
 /// Refuses a certificate or an address with which the API cannot start.
-fn check_api(config: &NodeConfig) -> Result<(), Failure> {
+pub(super) fn check_api(config: &NodeConfig) -> Result<(), Failure> {
     if let Some(files) = config.tls.as_ref().filter(|files| !files.has_pipe()) {
         files.load()?;
     }

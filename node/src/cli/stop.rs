@@ -12,7 +12,7 @@ use super::console::note;
 use super::models::Named;
 use super::{ClientArgs, Failure, Output};
 use crate::config::DataArgs;
-use crate::control::{ControlError, ControlRequest, LOCK_NAME, NodeFile, Scope};
+use crate::control::{ControlError, ControlRequest, LOCK_NAME, NodeFile, Scope, Successor};
 use crate::mesh::membership::data_folder::unusable_folder;
 
 const STOP_TIMEOUT: Duration = Duration::from_secs(90);
@@ -47,6 +47,7 @@ pub(super) async fn stop(data: &Path) -> Result<Option<NodeFile>, Failure> {
     if let Some(why) = unusable_folder(data) {
         return Err(Failure::new(why));
     }
+    Successor::dismiss(data);
     Ok(timeout(STOP_TIMEOUT, until_stopped(data)).await.map_err(|_| stuck(data))??)
 }
 

@@ -61,6 +61,7 @@ impl Train {
     pub(super) fn run(self) -> Result<(), Failure> {
         let mut job = self.job()?;
         let target = self.target()?;
+        let _node = matches!(target, Target::Mesh { .. }).then(|| super::node_use::keep_node(&self.data.dir));
         let (text_model, default_work_dir) = match &target {
             Target::Mesh { mesh, name } => {
                 job.model_id = mesh.id.clone();

@@ -19,9 +19,10 @@ use tracing::warn;
 use super::chat::api::{ChatApi, Node};
 use super::console::note;
 use super::detach::{self, DetachArgs, Role};
+use super::node_use::NodeUse;
 use super::on_demand::{self, Found};
 use super::provision::{self, Goal, WantedModel};
-use super::{Failure, draft, events, interruptible, joined, telemetry};
+use super::{Failure, draft, events, interruptible, joined, takeover, telemetry};
 use crate::config::{DataArgs, FILE_NAME, Flags, KeyRecord, NodeConfig, Settings, StartArgs, Startup};
 use crate::control::{NodeFile, Scope};
 use crate::mesh::admission::invite::Invite;
@@ -88,26 +89,49 @@ impl Up {
             Some(model) => draft::check(data, &provision::provide(data, model, goal).await?, &given.flags).await,
             None => Ok(()),
         };
+        let origin = || match &model {
+            _ if self.new => Ok(Origin::New),
+            Some(model) => origin_for(model, data, Lifetime::UntilStopped),
+            None => Ok(Origin::Existing),
+        };
         block_on(async {
             let may_reuse = !self.new && (to_provide.is_some() || role == Role::Launcher);
-            if may_reuse && uses_running_node(data, &given).await? {
+            let mut node_use = if may_reuse { Some(NodeUse::claim(data, || origin().map(drop)).await?) } else { None };
+            let mut successor = None;
+            if !self.new && takeover::is_due(data) {
+                if role != Role::Background {
+                    takeover::arrange(&startup.config, role).await?;
+                    provide(Goal::HandOver).await?;
+                }
+                if role == Role::Launcher {
+                    return Ok(());
+                }
+                drop(node_use.take());
+                successor = takeover::wait(data).await?;
+                if successor.is_none() {
+                    return Ok(());
+                }
+            } else if may_reuse && uses_running_node(data, &given).await? {
                 Scope::from(data.as_path()).open_to_network().await?;
                 if model.is_none() && given.ignored(data).is_empty() {
                     note(format_args!("A node is already running on {}. `coel restart` restarts it.", data.display()));
                 }
                 return provide(Goal::HandOver).await;
             }
-            let origin = if self.new {
-                Origin::New
-            } else if let Some(model) = &model {
-                origin_for(model, data, Lifetime::UntilStopped)?
-            } else {
-                Origin::Existing
-            };
+            let origin = origin()?;
+            // Other commands wait until the node listens.
             if role == Role::Launcher {
-                return detach::launch(data, "", self.detach, provide(Goal::HandOver)).await;
+                let work = async {
+                    drop(node_use);
+                    provide(Goal::HandOver).await
+                };
+                return detach::launch(data, "", self.detach, work).await;
             }
             with_node(&startup, origin, Lifetime::UntilStopped, async {
+                drop(node_use);
+                if successor.is_some_and(|successor| !successor.finish()) {
+                    return Err(Failure::new("the node was stopped"));
+                }
                 create_marker();
                 events::beside(data, provide(Goal::Serve)).await
             })
@@ -250,7 +274,8 @@ pub async fn with_node(
         note(format_args!("Warning: {exposed}."));
     }
     let mut config = draft::load(startup.config.clone()).await?;
-    config.is_closed_while_alone = lifetime == Lifetime::Command && startup.listen_is_default;
+    config.is_temporary = lifetime == Lifetime::Command;
+    config.is_closed_while_alone = config.is_temporary && startup.listen_is_default;
     let shutdown = Shutdown { on_interrupt: lifetime == Lifetime::UntilStopped, ..Shutdown::default() };
     let stop = shutdown.requested.clone();
     let (listening, on_listening) = oneshot::channel();

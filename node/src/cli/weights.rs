@@ -23,6 +23,7 @@ use summary::Totals;
 use which::Which;
 
 use super::console::{note, set_has_progress_bar};
+use super::node_use::as_guest;
 use super::print::LINE_PERIOD;
 use super::read_only::ShadowFolder;
 use super::{Failure, ScopedArgs, paths, print, until_ctrl_c, until_interrupted};
@@ -298,7 +299,7 @@ async fn run_task<T: DeserializeOwned>(
             (Task::Export { dir, .. }, ExportFiles::Gguf) => ControlRequest::ExportGguf { dir: dir.clone() },
             _ => ControlRequest::weights(task.clone()),
         };
-        match scope.converse(request, |reply| screen.show(&reply)).await {
+        match as_guest(scope.data, scope.converse(request, |reply| screen.show(&reply))).await {
             Err(ControlError::NotRunning(_)) if needs_no_peers(&task) => run_offline(scope, task, files, screen).await,
             answer => Ok(answer?),
         }
@@ -335,7 +336,7 @@ async fn run_offline(
     }
     crate::config::stored_formats::check(data)?;
     // A folder on a read-only file system cannot be locked, so the task runs on a shadow of it.
-    let (_lock, shadow) = match runtime::lock(data) {
+    let (_lock, shadow) = match runtime::lock_after_readers(data).await {
         Err(RunError::Io { source, .. }) if source.kind() == ErrorKind::ReadOnlyFilesystem => {
             (None, Some(ShadowFolder::of(data)?))
         }

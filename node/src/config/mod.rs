@@ -151,6 +151,8 @@ pub struct NodeConfig {
     pub mdns: bool,
     /// Whether the sole member of a mesh stays off the network until it has an invite.
     pub is_closed_while_alone: bool,
+    /// Whether the node stops with the commands that use it.
+    pub is_temporary: bool,
     /// Whether the node relays traffic for members that cannot reach one another.
     pub relay: bool,
     /// The smallest change in load that is gossiped, on a scale of 1 to 255.
@@ -282,6 +284,7 @@ impl Flags {
             name: args.name.unwrap_or_else(system::host_name),
             mdns: args.mdns.unwrap_or(true),
             is_closed_while_alone: false,
+            is_temporary: false,
             relay: args.relay.unwrap_or(true),
             load_threshold: args.load_threshold.unwrap_or(Policy::default().threshold),
             data,

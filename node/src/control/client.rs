@@ -2,6 +2,7 @@
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use coel_cloud::Wait;
 use coel_os::channel::{self, Stream};
@@ -10,10 +11,14 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 use super::protocol::{Reply, is_unknown_request};
 use super::request::{ControlRequest, RequestLine};
-use super::{NodeFile, Scope};
+use super::{NodeFile, Scope, Successor};
 use crate::catalog::progress::Report;
 use crate::mesh::membership::data_folder;
 use crate::monitor::status::StatusDocument;
+
+/// Time to wait for the node that replaces a temporary one.
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_PERIOD: Duration = Duration::from_millis(50);
 
 /// A failed control request.
 #[derive(Debug, thiserror::Error)]
@@ -93,14 +98,27 @@ impl Scope<'_> {
 
     /// Connects to the node, and sends the request line.
     pub(super) async fn connect(self, request: ControlRequest) -> Result<(NodeFile, Stream), ControlError> {
+        let deadline = Instant::now() + TAKEOVER_TIMEOUT;
+        let (node, mut stream) = loop {
+            // Read before the attempt, since a successor gives up its place once it listens.
+            let is_expected = Successor::is_waiting(self.data) && Instant::now() < deadline;
+            match self.open().await {
+                Err(ControlError::NotRunning(_)) if is_expected => tokio::time::sleep(POLL_PERIOD).await,
+                opened => break opened?,
+            }
+        };
+        let line = RequestLine { request, model: self.model.map(str::to_owned) }.encode().map_err(broken)?;
+        stream.write_all(&line).await.map_err(broken)?;
+        Ok((node, stream))
+    }
+
+    async fn open(self) -> Result<(NodeFile, Stream), ControlError> {
         let not_running = || ControlError::NotRunning(self.data.to_owned());
         let node = NodeFile::read(self.data).ok_or_else(not_running)?;
-        let mut stream = channel::connect(&node.socket).await.map_err(|error| match error.kind() {
+        let stream = channel::connect(&node.socket).await.map_err(|error| match error.kind() {
             ErrorKind::PermissionDenied => ControlError::Denied(self.data.to_owned()),
             _ => not_running(),
         })?;
-        let line = RequestLine { request, model: self.model.map(str::to_owned) }.encode().map_err(broken)?;
-        stream.write_all(&line).await.map_err(broken)?;
         Ok((node, stream))
     }
 

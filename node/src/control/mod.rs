@@ -36,6 +36,7 @@ mod server;
 pub(crate) mod settings;
 pub(crate) mod stopped;
 pub mod stored;
+mod successor;
 pub(crate) mod template;
 #[cfg(test)]
 mod tests;
@@ -50,3 +51,4 @@ pub use request::{ControlRequest, Import, Plan, Pull, is_control_request};
 pub use scope::Scope;
 use server::Conversation;
 pub(crate) use server::Listener;
+pub(crate) use successor::Successor;

@@ -26,6 +26,9 @@ pub struct NodeFile {
     pub api: String,
     /// The Unix socket, or on Windows the file that names the pipe.
     pub socket: PathBuf,
+    /// Whether the node stops with the commands that use it.
+    #[serde(default)]
+    pub is_temporary: bool,
 }
 
 /// Tells a folder from its copies. It is the same through a link, and after a rename.
@@ -101,7 +104,14 @@ mod tests {
     fn occupy(data: &Path, socket: &Path, records_folder: bool) -> File {
         fs::create_dir(data).unwrap();
         fs::write(socket, "").unwrap();
-        let node = NodeFile { pid: 1, peer_id: "p".into(), name: "n".into(), api: "a".into(), socket: socket.into() };
+        let node = NodeFile {
+            pid: 1,
+            peer_id: "p".into(),
+            name: "n".into(),
+            api: "a".into(),
+            socket: socket.into(),
+            is_temporary: false,
+        };
         if records_folder {
             node.write(data).unwrap();
         } else {

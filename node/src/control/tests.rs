@@ -11,8 +11,14 @@ use crate::import::Until;
 fn listen(data: &Path) -> Listener {
     let socket = data.join("node.sock");
     let listener = Listener::bind(&socket).unwrap();
-    let file =
-        NodeFile { pid: std::process::id(), peer_id: "p".into(), name: "n".into(), api: "http://x".into(), socket };
+    let file = NodeFile {
+        pid: std::process::id(),
+        peer_id: "p".into(),
+        name: "n".into(),
+        api: "http://x".into(),
+        socket,
+        is_temporary: false,
+    };
     file.write(data).unwrap();
     listener
 }
