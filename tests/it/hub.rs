@@ -61,6 +61,15 @@ async fn a_download_serves_later_commands_and_an_offline_pull() {
     until(&mut mesh, 0, "serving again", is_settled).await;
     assert!(coel_at(&data, ["chat", QUESTION]).await.printed().contains("Paris"));
     assert!(hub.bytes_sent() - sent > weight_bytes() / 2);
+
+    // Without `blobs`, the manifest is lost too. The model comes back under its id.
+    let models = mesh.nodes()[0].status().await.unwrap().models;
+    mesh.node(0).stop().await;
+    std::fs::remove_dir_all(data.join("blobs")).unwrap();
+    mesh.node(0).start(&Start::Again).await.unwrap();
+    let restored = until(&mut mesh, 0, "serving after a restore", |status| status.readiness.ready).await;
+    assert_eq!(restored.models, models);
+    assert!(coel_at(&data, ["chat", QUESTION]).await.printed().contains("Paris"));
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ use tracing::{debug, info, warn};
 use self::pace::{Throttle, worker};
 use super::registration::{make_room, put_manifest};
 use super::workspace::{Borrow, OnNode, WorkError, Workspace};
-use super::{Importer, calibration, ladder, slices};
+use super::{Importer, calibration, ladder, pull, slices};
 use crate::catalog::progress::Phase;
 use crate::catalog::registry::RegistryError;
 use crate::mesh::local::ChangeError;
@@ -110,7 +110,12 @@ impl Background {
 
     /// Runs until the node stops.
     pub async fn run(self) {
-        tokio::join!(ladder::hashing::run(self.importer.clone()), defaults::run(self.importer.clone()), self.prepare());
+        tokio::join!(
+            ladder::hashing::run(self.importer.clone()),
+            defaults::run(self.importer.clone()),
+            pull::lost::run(self.importer.clone()),
+            self.prepare()
+        );
     }
 
     async fn prepare(mut self) {

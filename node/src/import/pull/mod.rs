@@ -5,7 +5,7 @@
 //! The node that received the command (the puller) divides the parts into `batches`, and assigns them to download
 //! `lanes` on itself and on each helping `member`. [`part`] downloads a batch, [`helper`] serves another member's pull,
 //! and [`wire`] is the protocol between puller and helper. Meanwhile `verify` hashes the files, and `download` fetches
-//! damaged files again.
+//! damaged files again. `lost` downloads a registered model that no member has any more.
 //!
 //! Invariants: every intact file is pulled once; an interrupted pull resumes with the parts on any of the nodes;
 //! nothing is registered before all parts have arrived and every published hash has matched.
@@ -18,6 +18,7 @@ mod guesses;
 pub(crate) mod helper;
 mod lanes;
 mod likeness;
+pub(super) mod lost;
 mod member;
 mod model;
 mod paging;
