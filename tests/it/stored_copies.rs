@@ -45,6 +45,12 @@ async fn a_touched_checkpoint_counts_again_and_leave_does_not_rely_on_a_damaged_
     fs::write(checkpoint.weights(), bytes).unwrap();
     backdate();
     coel_at(&laptop, ["leave"]).await.printed();
+    // The former member's weights can be freed, and the mesh keeps its own.
+    let kept = coel_at(&laptop, ["weights", "gc"]).await;
+    assert!(kept.printed().contains("`coel rm old`") && !kept.stdout.contains("no other node"), "{kept:#?}");
+    coel_at(&laptop, ["rm", "old", "other"]).await.refused(1, &["unknown model 'other'", "keeps old"]);
+    coel_at(&laptop, ["rm", "old"]).await.printed();
+    assert_eq!(Blobs::open(&laptop).unwrap().usage().used_bytes, 0);
     coel_at(&desk, ["weights", "verify"]).await.printed();
     assert!(coel_at(&desk, ["chat", "--model", "old", QUESTION]).await.printed().contains("Paris"));
 }

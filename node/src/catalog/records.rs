@@ -118,6 +118,11 @@ pub(crate) fn named(data: &Path, name: &str) -> Option<(ModelId, Record)> {
     Some(records.swap_remove(index))
 }
 
+/// The names in all records, sorted.
+pub(crate) fn names(data: &Path) -> BTreeSet<String> {
+    recorded(data).into_iter().filter_map(|id| Some(read(data, id)?.name)).collect()
+}
+
 /// The models that have a record.
 fn recorded(data: &Path) -> BTreeSet<ModelId> {
     let files = fs::read_dir(data).into_iter().flatten().flatten();

@@ -77,7 +77,7 @@ pub async fn leave(data: DataArgs) -> Result<(), Failure> {
     Scope::from(&*data.dir).follow::<()>(ControlRequest::Leave, show_progress).await?;
     stop::wait_for_end(&data.dir, node).await?;
     note(
-        "Left the mesh. The node has stopped, and keeps its weights. `coel join INVITE` joins another mesh, and `coel run MODEL` creates one.",
+        "Left the mesh. The node has stopped, and keeps its weights: `coel rm MODEL` frees them. `coel join INVITE` joins another mesh, and `coel run MODEL` creates one.",
     );
     Ok(())
 }

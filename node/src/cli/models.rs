@@ -6,6 +6,7 @@ use std::path::Path;
 
 use clap::Args;
 use coel_base::text::single_line;
+use coel_store::drop_ballast;
 use serde::de::DeserializeOwned;
 
 use super::console::note;
@@ -13,7 +14,8 @@ use super::joined::NOT_SYNCED;
 use super::node_use::as_guest;
 use super::on_demand::{self, Found, Models};
 use super::print::{self, Progress};
-use super::{ClientArgs, Failure, listing, until_ctrl_c};
+use super::{ClientArgs, Failure, listing, until_ctrl_c, up};
+use crate::config::stored_formats;
 use crate::control::description::Description;
 use crate::control::models::{self, Removed};
 use crate::control::{ControlError, ControlRequest, Scope};
@@ -21,6 +23,7 @@ use crate::mesh::membership::data_folder::unusable_folder;
 use crate::mesh::membership::former_member::FormerMember;
 use crate::monitor::status::{ModelState, ModelSummary};
 use crate::runtime::{self, Origin};
+use crate::weights::former;
 
 const NO_MODELS: &str = "has no models; add one with `coel pull` or `coel model import`";
 
@@ -233,6 +236,9 @@ impl Named {
 impl Remove {
     pub fn run(self) -> Result<(), Failure> {
         let data = &self.client.data.dir;
+        if former::is_former(data) {
+            return up::block_on(self.remove_after_leaving());
+        }
         let origin =
             || if runtime::has_mesh(data) { Ok(Origin::Existing) } else { Err(not_in_folder(&self.models[0], data)) };
         on_demand::with_any_node(data, origin, async {
@@ -243,8 +249,20 @@ impl Remove {
         })
     }
 
-    /// Checks every name before the first removal, so that a mistyped one or an alias removes nothing. A repeated name
-    /// could otherwise match another model the second time.
+    /// Deletes the models that a node has kept from the mesh that it has left.
+    async fn remove_after_leaving(&self) -> Result<(), Failure> {
+        let data = &self.client.data.dir;
+        let _lock = runtime::lock_after_readers(data).await?;
+        stored_formats::check(data)?;
+        drop_ballast(data);
+        for (id, name) in former::remove(data, &self.models)? {
+            self.report(&Removed { id: id.to_string(), name, absent: Vec::new(), new_default: None })?;
+        }
+        Ok(())
+    }
+
+    /// Looks up every name before the first removal, so that a mistyped one removes nothing. A repeated name could
+    /// otherwise match another model the second time.
     async fn distinct_models(&self) -> Result<Vec<Scope<'_>>, Failure> {
         let mut ids = BTreeSet::new();
         let mut scopes = Vec::new();
@@ -264,8 +282,12 @@ impl Remove {
     async fn remove(&self, scope: Scope<'_>) -> Result<(), Failure> {
         super::adapter_files::save_all(scope).await?;
         let removed: Removed = send(scope, ControlRequest::ModelRemove).await?;
+        self.report(&removed)
+    }
+
+    fn report(&self, removed: &Removed) -> Result<(), Failure> {
         if self.client.output.json {
-            return print::json(&removed);
+            return print::json(removed);
         }
         note(format_args!("Removed {}.", single_line(&removed.name)));
         if !removed.absent.is_empty() {

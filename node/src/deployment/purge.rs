@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -75,6 +75,14 @@ pub(crate) async fn follow(node: PurgeHandles) {
     tokio::join!(node.purge_removed(), node.drop_drafts(), node.keep_records());
     // The log has stopped. The cause of that also shuts the node down.
     std::future::pending().await
+}
+
+/// A model's files outside the blob store, in the order in which to delete them.
+pub(crate) fn side_files(data: &Path, model: ModelId) -> Vec<PathBuf> {
+    let mut files = predictor::files_of(data, model);
+    files.extend([extra_files_path(data, model), rungs_path(data, model), note_path(data, model)]);
+    files.push(records::path(data, model));
+    files
 }
 
 fn is_pending(log: &MeshState, model: ModelId, removal: u64) -> bool {
@@ -257,9 +265,7 @@ impl PurgeHandles {
         if let Some(manifest) = manifest {
             self.cloud.forget_origin(&manifest);
         }
-        let notes = [extra_files_path(&self.data, model), rungs_path(&self.data, model), note_path(&self.data, model)];
-        let files = predictor::files_of(&self.data, model).into_iter().chain(notes);
-        for file in files.chain([records::path(&self.data, model)]) {
+        for file in side_files(&self.data, model) {
             match std::fs::remove_file(&file) {
                 Err(cause) if cause.kind() != ErrorKind::NotFound => {
                     return Err(PurgeError::File { path: file, cause });

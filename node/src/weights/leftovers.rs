@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use super::cleaning::delete;
 use super::pushing::{Sweep, converse};
 use super::stock::NO_MODEL;
-use super::{Did, Report, Step, Talk, Task};
-use crate::catalog::blob_users::{UsedBlobs, models_on_disk, stored_files};
+use super::{Did, Report, Step, Talk, Task, former};
+use crate::catalog::blob_users::{OnDisk, UsedBlobs, models_on_disk, stored_files};
 use crate::catalog::inventory::ledger::{DiskLedger, enough};
 use crate::catalog::inventory::spare::WeightFile;
 use crate::import::Importer;
@@ -48,8 +48,8 @@ pub(super) fn keep_unknown(files: &[WeightFile], ledger: &mut DiskLedger<'_>) ->
     (bytes > 0).then(|| format!("{} of unknown weights kept: {why}", Size(bytes)))
 }
 
-fn used_on_disk(data: &Path, blobs: &Blobs, log: &MeshState) -> UsedBlobs {
-    let models = models_on_disk(blobs);
+/// The blobs of `models`, and of the models in `log`.
+pub(super) fn used_by(models: &[OnDisk], data: &Path, blobs: &Blobs, log: &MeshState) -> UsedBlobs {
     let ids = models.iter().flat_map(|model| model.attached.map(|it| it.id).into_iter().chain([model.id]));
     let mut used = UsedBlobs::of(ids.chain(log.models.keys().copied()), log, blobs, None);
     models.iter().for_each(|model| used.add_noted(data, blobs, model.id));
@@ -114,10 +114,11 @@ pub(super) async fn run(
 ) -> anyhow::Result<serde_json::Value> {
     let _tracker = blobs.track();
     let store = blobs.clone();
+    let folder = data.clone();
     let found = run_blocking(move || {
         let files = stored_files(&store)?;
-        let mut ledger =
-            DiskLedger { reserved: used_on_disk(&data, &store, &log), is_importing, ..DiskLedger::default() };
+        let reserved = used_by(&models_on_disk(&store), &folder, &store, &log);
+        let mut ledger = DiskLedger { reserved, is_importing, ..DiskLedger::default() };
         let notice = if is_stale { keep_unknown(&files, &mut ledger) } else { None };
         Ok::<_, BlobError>((ledger.judge(&files), notice))
     });
@@ -126,7 +127,11 @@ pub(super) async fn run(
     let unused = bytes(true);
     let kept = bytes(false);
     let outcome = (kept > 0).then(|| {
-        if is_importing { format!("{} is kept while an import is running", Size(kept)) } else { unlisted_notice(kept) }
+        if is_importing {
+            format!("{} is kept while an import is running", Size(kept))
+        } else {
+            former::notice(&data, kept).unwrap_or_else(|| unlisted_notice(kept))
+        }
     });
     let Task::Gc { keep_bytes, dry_run } = task else {
         let mut sentences = vec![NO_MODEL.to_owned()];

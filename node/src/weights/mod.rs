@@ -15,6 +15,7 @@
 //! | [`exporting`] | `export` |
 //! | [`pushing`] | `push`, on both the sender and the receiver |
 //! | `leaving` | the push of last copies for `coel leave` |
+//! | `former` | `coel rm` on a node that has left its mesh |
 //! | `leftovers` | `gc` without a model, and for another member |
 
 mod checking;
@@ -22,6 +23,7 @@ mod cleaning;
 mod details;
 mod exporting;
 mod fetching;
+pub(crate) mod former;
 mod handles;
 mod leaving;
 mod leftovers;
@@ -409,8 +411,10 @@ pub(crate) async fn run_stopped(
     // The other members may have registered a model since this node stopped.
     let has_peers = log.members.len() > 1 && node.is_some_and(|node| log.members.contains_key(&node));
     let is_stale = has_peers && matches!(task, Task::Gc { .. });
-    let Some(mut stocks) = Stocks::with_log(folder, log, node, wanted).await? else {
-        if model.is_some() {
+    let keeps_all_models = matches!(task, Task::Gc { .. }) && former::is_former(data);
+    let stocks = if keeps_all_models { None } else { Stocks::with_log(folder, log, node, wanted).await? };
+    let Some(mut stocks) = stocks else {
+        if model.is_some() && !keeps_all_models {
             return Err(in_folder(&stock::NO_MODEL));
         }
         let folder = folder.to_owned();
