@@ -345,12 +345,15 @@ async fn everyday_commands_need_no_running_node() {
     assert!(coel_at(data, ["ls"]).await.printed().contains("tiny (default)"));
     assert_eq!(json(&["ps"]).await, json!([]));
     coel_at(data, ["show", "other"]).await.refused(1, &["unknown model 'other'", "tiny"]);
+    let file_bytes = coel_store::Blobs::open(data).unwrap().usage().used_bytes;
+    assert!((1..=file_bytes).contains(&json(&["ls"]).await[0]["disk_bytes"].as_u64().unwrap()));
     let stopped = json(&["show", "tiny"]).await;
     assert_eq!(stopped["state"], "unloaded");
     assert_eq!(stopped["holders"][0]["parts"], stopped["holders"][0]["parts_total"]);
 
     // The folder gives the same facts as its node.
     on_loopback(data, &["serve", "--detach", "--model", "tiny"]).await.printed();
+    assert!(json(&["ls"]).await[0]["disk_bytes"].as_u64() > Some(0));
     let running = json(&["show", "tiny"]).await;
     for fact in ["id", "default", "size_bytes", "source", "family", "parameters", "context_limit", "capabilities"] {
         assert!(!running[fact].is_null() && running[fact] == stopped[fact], "{fact}: {running} {stopped}");

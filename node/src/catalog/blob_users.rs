@@ -160,6 +160,24 @@ pub(crate) fn stored_files(blobs: &Blobs) -> Result<Vec<WeightFile>, BlobError> 
     Ok(blobs.files()?.into_iter().map(|(id, bytes)| WeightFile { id, bytes, is_whole: blobs.has(&id) }).collect())
 }
 
+/// The size of each model's complete files in the blob store: its weights at every precision, its other files and its
+/// adapters. A checkpoint that is read in place adds nothing, and a shared file counts for each model. Reads from the
+/// disk.
+pub(crate) fn disk_bytes(
+    state: &MeshState,
+    blobs: &Blobs,
+    registry: Option<&ModelRegistry>,
+) -> Result<BTreeMap<ModelId, u64>, BlobError> {
+    let files = stored_files(blobs)?;
+    let mut sizes = BTreeMap::new();
+    for &model in state.models.keys() {
+        let used = UsedBlobs::of([model], state, blobs, registry);
+        let own = files.iter().filter(|file| file.is_whole && used.has(&file.id));
+        sizes.insert(model, own.map(|file| file.bytes).sum());
+    }
+    Ok(sizes)
+}
+
 /// Whether any part of the model is on this disk, at any precision.
 pub(crate) fn has_weights(manifest: &Manifest, blobs: &Blobs) -> bool {
     manifest.slices().flat_map(|slices| slices.base.iter().chain([&slices.exact])).any(|blob| blobs.has(&blob.id))
@@ -201,6 +219,23 @@ mod tests {
     use coel_store::{EncoderEntry, Model, Update};
 
     use super::*;
+
+    #[test]
+    fn disk_use_counts_only_the_stored_files_of_the_model() {
+        let data = tempfile::tempdir().unwrap();
+        let blobs = Blobs::open(data.path()).unwrap();
+        blobs.put(b"a leftover").unwrap();
+        let entry = EncoderEntry { weights: blobs.put(b"weights").unwrap(), ..Default::default() };
+        let details = ModelDetails {
+            embedder: Some(entry.into()),
+            frame: Some(BlobEntry::of(b"a frame on another node").into()),
+            ..ModelDetails::default()
+        };
+        let id = ModelId([1; 32]);
+        let mut state = MeshState::default();
+        state.apply_update(&Update::RegisterModel { id, model: Model::default(), details }, None).unwrap();
+        assert_eq!(disk_bytes(&state, &blobs, None).unwrap(), BTreeMap::from([(id, 7)]));
+    }
 
     #[test]
     fn a_model_of_a_lost_log_still_uses_its_weights_and_manifest() {

@@ -115,11 +115,18 @@ pub async fn list(List { client, verbose }: List) -> Result<(), Failure> {
         Models::Stopped { models, .. } => return list_stopped(&models.summaries(), &client, verbose),
         Models::None => return list_stopped(&[], &client, verbose),
     };
-    if client.output.json {
-        return print::json(&status.model_list());
+    let status = if client.output.json { status } else { status.labelled() };
+    let mut models = status.model_list();
+    // The list is useful without these sizes, which a node of an earlier release or one that is stopping does not give.
+    let on_disk: BTreeMap<String, u64> =
+        Scope::from(&*client.data.dir).ask(ControlRequest::ModelDiskUse).await.unwrap_or_default();
+    for model in &mut models {
+        model.disk_bytes = on_disk.get(&model.id).copied();
     }
-    let status = status.labelled();
-    match &status.model_list()[..] {
+    if client.output.json {
+        return print::json(&models);
+    }
+    match &models[..] {
         [] if !status.has_joined() => note(NOT_SYNCED),
         [] if status.any_import().is_some() => {}
         [] => note(format_args!("The mesh {NO_MODELS}.")),

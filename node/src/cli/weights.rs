@@ -265,7 +265,9 @@ async fn list(client: &ScopedArgs, task: Task, row_per_slice: bool, verbose: boo
         if let Some(name) = &listing.name {
             writeln!(out, "model     {}", single_line(name))?;
         }
-        writeln!(out, "{}", summary::table(&listing.labelled(), row_per_slice, verbose, now_ms()))
+        let listing = listing.labelled();
+        writeln!(out, "{}", summary::table(&listing, row_per_slice, verbose, now_ms()))?;
+        summary::disk_lines(&listing).iter().try_for_each(|line| writeln!(out, "{}", single_line(line)))
     };
     let single_copies = first.single_copies.iter().map(|single| single.message.clone());
     let notices = Vec::from_iter(single_copies.chain(leftover_notice(first.leftover_bytes)));

@@ -42,7 +42,7 @@ impl Precondition {
     fn of(request: &ControlRequest) -> Self {
         use ControlRequest::*;
         match request {
-            Status | Clocks | Stop | OpenToNetwork | OwnerKey => Self::None,
+            Status | Clocks | Stop | OpenToNetwork | OwnerKey | ModelDiskUse => Self::None,
             History { .. } | Invites | KickPreview { .. } | ForgetPreview { .. } | Plan(_) | Train => Self::Synced,
             KeyAdd { .. } | KeyList | KeyRemove { .. } | CacheList | CacheClear => Self::Synced,
             Settings | Replicas { .. } | AutoReplicas | Freeze { .. } | Context { .. } => Self::Synced,
@@ -197,6 +197,7 @@ impl Target {
             ModelAwait => json(&self.models().prioritize(client).await?),
             ModelLocate => json(&self.models().locate().await?),
             ModelBrought => json(&brought(self.models().importer).await),
+            ModelDiskUse => json(&self.models().disk_use().await?),
 
             AdapterList { only } => self.list_adapters(only).await,
             AdapterModel => json(&self.adapters()?.model_config().await?),

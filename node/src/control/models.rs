@@ -1,5 +1,6 @@
 //! Handles the requests that load, unload, remove, name and describe a model.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use super::error::Disconnected;
 use super::stored::StoredModel;
 use super::template::{self, ModelTemplate};
 use super::{ControlError, ControlRequest, Conversation, Scope};
-use crate::catalog::blob_users::manifest_blobs;
+use crate::catalog::blob_users::{disk_bytes, manifest_blobs};
 use crate::catalog::progress::Report;
 use crate::deployment::{LocalDeployment, LocalDeployments, ModelState, ModelSummary};
 use crate::import::Importer;
@@ -99,6 +100,12 @@ impl ModelCommands<'_> {
 
     pub fn q8_gain(&self) -> anyhow::Result<Option<Q8Gain>> {
         Ok(Q8Gain::of(&self.find()?))
+    }
+
+    pub async fn disk_use(&self) -> anyhow::Result<BTreeMap<String, u64>> {
+        let node = self.importer.clone();
+        let sizes = run_blocking(move || disk_bytes(&node.view.mesh(), &node.blobs, Some(&node.registry))).await?;
+        Ok(sizes.into_iter().map(|(id, bytes)| (id.to_string(), bytes)).collect())
     }
 
     pub async fn locate(&self) -> anyhow::Result<StoredModel> {

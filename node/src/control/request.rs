@@ -156,6 +156,8 @@ pub enum ControlRequest {
     ModelLocate,
     /// Returns the names of the models that this node has from another mesh or from a lost log.
     ModelBrought,
+    /// Returns the size of each model's files in this node's data folder, by id.
+    ModelDiskUse,
 
     /// Returns a list of [`AdapterStatus`](crate::deployment::adapters::AdapterStatus).
     AdapterList { only: Option<String> },

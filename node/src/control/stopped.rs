@@ -13,7 +13,7 @@ use coel_store::{BlobError, Blobs, Log, LogError, Manifest, MeshState, ModelId, 
 use coel_weights::config::ModelSpec;
 
 use super::description::{Description, Holder};
-use crate::catalog::blob_users::stored_manifest;
+use crate::catalog::blob_users::{disk_bytes, stored_manifest};
 use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::registry::text_files;
 use crate::catalog::unregistered::{self, Unregistered};
@@ -63,7 +63,9 @@ impl StoppedModels {
 
     /// Every model, sorted by name.
     pub fn summaries(&self) -> Vec<ModelSummary> {
-        let mut summaries = Vec::from_iter(self.state.models.keys().map(|id| self.summary(*id)));
+        let on_disk = disk_bytes(&self.state, &self.blobs, None).unwrap_or_default();
+        let summary = |id: &ModelId| ModelSummary { disk_bytes: on_disk.get(id).copied(), ..self.summary(*id) };
+        let mut summaries = Vec::from_iter(self.state.models.keys().map(summary));
         summaries.sort_by(|a, b| a.name.cmp(&b.name));
         summaries
     }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::stock::Stock;
 use super::{Shares, Stocks};
-use crate::catalog::blob_users::stored_files;
+use crate::catalog::blob_users::{disk_bytes, stored_files};
 use crate::catalog::encoders::census_id;
 use crate::catalog::inventory::copies::{Holders, Way};
 use crate::catalog::inventory::parts::{ModelPart, PartName, Selection, slice_name, stored_precision};
@@ -35,6 +35,9 @@ pub struct Listing {
     /// The size of this node's files that belong to no model.
     #[serde(default)]
     pub leftover_bytes: u64,
+    /// The size of the model's files in this node's data folder. `None` for a model that the log does not list.
+    #[serde(default)]
+    pub disk_bytes: Option<u64>,
     /// The model's name.
     #[serde(default)]
     pub name: Option<String>,
@@ -151,7 +154,9 @@ pub(super) async fn list(
         let leftover_bytes = ledger.leftover_bytes(&files);
         let mut others = Vec::from_iter(stock.state.registrations().filter(|(id, _)| *id != stock.model));
         others.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
+        let registry = stock.running.as_ref().map(|running| &running.registry);
         Ok(Listing {
+            disk_bytes: disk_bytes(&stock.state, &stock.blobs, registry)?.get(&stock.model).copied(),
             name: Some(stock.model_name()),
             other_models: others.iter().map(|(id, _)| id.to_string()).collect(),
             model: stock.model.to_string(),

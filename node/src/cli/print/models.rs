@@ -24,7 +24,7 @@ pub fn list(out: &mut impl Write, models: &[ModelSummary], verbose: bool) -> io:
     // A full id leaves a terminal no room for the other columns.
     let is_table = !verbose || listing::is_piped();
     let detail = |text: String| if verbose { text } else { String::new() };
-    let columns: [Column<'_>; 9] = [
+    let columns: [Column<'_>; 10] = [
         ("model", &name),
         ("kind", &kind),
         ("state", &state),
@@ -33,6 +33,7 @@ pub fn list(out: &mut impl Write, models: &[ModelSummary], verbose: bool) -> io:
         ("requests", &|model| detail(requests(model))),
         ("weights", &|model| model.rungs.list().or_else(|| model.source_type.clone()).unwrap_or_default()),
         ("size", &|model| model.size_bytes.map(|bytes| Size(bytes).to_string()).unwrap_or_default()),
+        ("disk", &|model| model.disk_bytes.map(|bytes| Size(bytes).to_string()).unwrap_or_default()),
         ("id", &|model| if verbose { model.id.clone() } else { short_id(&model.id) }),
     ];
     if is_table {

@@ -150,6 +150,20 @@ pub(super) fn table(listing: &Listing, row_per_slice: bool, verbose: bool, now_m
     print::table(&header, header.len() - 2, rows)
 }
 
+/// The lines below the table: how much of the listed weights each node holds, and this node's disk use.
+pub(super) fn disk_lines(listing: &Listing) -> Vec<String> {
+    let mut held: BTreeMap<&String, u64> = BTreeMap::new();
+    for row in &listing.slices {
+        for node in row.others.iter().chain(row.here.then_some(&listing.node)) {
+            *held.entry(node).or_default() += row.bytes;
+        }
+    }
+    let each = Vec::from_iter(held.iter().map(|(node, bytes)| format!("{} on {node}", Size(*bytes))));
+    let held = (!each.is_empty()).then(|| format!("held      {}", each.join(", ")));
+    let disk = listing.disk_bytes.map(|bytes| format!("disk      {} in this node's data folder", Size(bytes)));
+    held.into_iter().chain(disk).collect()
+}
+
 /// Formats an age in its largest whole unit, as in `3 h ago`.
 fn ago(ms: u64) -> String {
     let seconds = ms / 1000;
@@ -249,8 +263,14 @@ mod tests {
             ("0.1", "exact", false),
             ("0.2", "exact", true),
         ];
-        let rows = by_precision(&Listing { slices: slices.map(row).into(), ..Listing::default() });
+        let mut listing = Listing { node: "desk".into(), slices: slices.map(row).into(), ..Listing::default() };
+        let rows = by_precision(&listing);
         let said = Vec::from_iter(rows.iter().map(|it| format!("{} {} {}", it.row.slice, it.what, it.row.bytes)));
         assert_eq!(said, ["base trunk 10", "exact trunk, 2 experts 30", "exact 1 expert 10", "file other files 10"]);
+
+        listing.slices[4].others.push("laptop".into());
+        listing.disk_bytes = Some(1 << 20);
+        let held = format!("held      {} on desk, {} on laptop", Size(50), Size(10));
+        assert_eq!(disk_lines(&listing), [held.as_str(), "disk      1.0 MiB in this node's data folder"]);
     }
 }

@@ -96,6 +96,9 @@ pub struct ModelSummary {
     pub rungs: RungNames,
     /// The size of its weights as imported, once its manifest is on this node.
     pub size_bytes: Option<u64>,
+    /// The size of its files in this node's data folder. Only `coel ls` measures it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<u64>,
     /// The memory that it uses on this node.
     pub memory_bytes: u64,
     /// Its share of this node; `None` if it has the whole budget or is unloaded.
