@@ -51,6 +51,9 @@ async fn a_download_serves_later_commands_and_an_offline_pull() {
     coel(&hub, folder, &offline, &["model", "pull", REPOSITORY, "--data", data.to_str().unwrap()]).await.printed();
     until(&mut mesh, 0, "serving", is_settled).await;
     assert_eq!(hub.requests().len(), requests);
+    until(&mut mesh, 0, "it has the only copy", |status| status.single_copies.iter().any(|it| it.has_source)).await;
+    let status = coel_at(&data, ["status"]).await;
+    assert!(!status.printed().contains("only once"), "a model with a source is not at risk: {status:#?}");
 
     // The node reads the weights from the cache in place. Once the cache is deleted, it downloads them from the Hub
     // again.

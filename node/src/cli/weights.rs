@@ -32,6 +32,7 @@ use crate::catalog::progress::Report as Progress;
 use crate::control::{ControlError, ControlRequest, Reply, Scope};
 use crate::mesh::membership::data_folder::unusable_folder;
 use crate::mesh::now_ms;
+use crate::mesh::weights::single_copies::SingleCopy;
 use crate::runtime::{self, RunError};
 use crate::weights::{
     Did, ExportFiles, FetchFrom, Listing, Report, Step, Talk, Task, leftover_notice, precision_named, run_stopped,
@@ -269,7 +270,7 @@ async fn list(client: &ScopedArgs, task: Task, row_per_slice: bool, verbose: boo
         writeln!(out, "{}", summary::table(&listing, row_per_slice, verbose, now_ms()))?;
         summary::disk_lines(&listing).iter().try_for_each(|line| writeln!(out, "{}", single_line(line)))
     };
-    let single_copies = first.single_copies.iter().map(|single| single.message.clone());
+    let single_copies = SingleCopy::at_risk(&first.single_copies).map(|single| single.message.clone());
     let notices = Vec::from_iter(single_copies.chain(leftover_notice(first.leftover_bytes)));
     let others = if client.model.is_none() && !row_per_slice { first.other_models.clone() } else { Vec::new() };
     show(first)?;

@@ -27,6 +27,7 @@ use crate::config::{NodeConfig, StartArgs, Startup};
 use crate::control::request::Plan;
 use crate::control::{ControlError, ControlRequest, Scope};
 use crate::mesh::membership::former_member::FormerMember;
+use crate::mesh::weights::single_copies::SingleCopy;
 use crate::monitor::status::{ModelState, StatusDocument};
 use crate::util::test_variables;
 
@@ -210,7 +211,7 @@ async fn mesh(config: &NodeConfig, status: &StatusDocument) -> Vec<Finding> {
     let blocked = probed.clone().find_map(|(peer, replies)| checks::local_network(peer, replies));
     let blocked = blocked.filter(|_| coel_os::local_network::is_restricted());
     let peer_findings = probed.map(|(peer, replies)| checks::peer(peer, replies, &idle)).chain(blocked);
-    let single_copies = status.single_copies.iter().filter(|single| !single.stalled);
+    let single_copies = SingleCopy::at_risk(&status.single_copies).filter(|single| !single.stalled);
     let single_copy_warnings = single_copies.map(|single| checks::warning(&single.message));
     let only_embeds = !models.is_empty() && models.iter().all(|model| !model.kind.generates());
     let model_findings = models.iter().map(checks::model).chain(single_copy_warnings);

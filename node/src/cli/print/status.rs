@@ -16,6 +16,7 @@ use super::{line, models, nodes, stages};
 use crate::deployment::generation::CacheHits;
 use crate::mesh::now_ms;
 use crate::mesh::view::progress::without_progress;
+use crate::mesh::weights::single_copies::SingleCopy;
 use crate::monitor::status::{GossipStatus, LadderStatus, ModelState, ModelSummary, StatusDocument};
 
 /// A smaller excess over `--memory` is shown only with `--verbose`.
@@ -219,7 +220,7 @@ fn attention(out: &mut impl Write, status: &StatusDocument, model: Option<&Model
     if let Some(paging) = &status.paging {
         writeln!(out, "disk      {}", line(paging))?;
     }
-    for single in status.single_copies.iter().filter(|single| !single.stalled) {
+    for single in SingleCopy::at_risk(&status.single_copies).filter(|single| !single.stalled) {
         writeln!(out, "disk      {}", line(&single.message))?;
     }
     super::measured_speeds(out, &status.planning)?;

@@ -3,6 +3,7 @@
 use coel_placement::size::Size;
 use serde::{Deserialize, Serialize};
 
+use crate::catalog::encoders::{census_id, owner};
 use crate::catalog::inventory::parts::ModelPart;
 use crate::catalog::inventory::replicas::MemberDisk;
 use crate::mesh::MeshView;
@@ -22,12 +23,20 @@ pub struct SingleCopy {
     /// The labels of the members that hold those parts, and of the members that will receive a copy.
     pub held_by: Vec<String>,
     pub copying_to: Vec<String>,
-    /// Whether the mesh wants another copy and cannot make it. The message is then among the warnings.
+    /// Whether the mesh wants another copy and cannot make it.
     pub stalled: bool,
+    /// Whether the weights can be pulled again. Users are then not shown the message.
+    #[serde(default)]
+    pub has_source: bool,
     pub message: String,
 }
 
 impl SingleCopy {
+    /// Those of `all` that a disk failure would lose for good. A stalled one is among the status's warnings.
+    pub(crate) fn at_risk(all: &[Self]) -> impl Iterator<Item = &Self> {
+        all.iter().filter(|single| !single.has_source)
+    }
+
     /// Finds every model that has parts with a single copy. A copy on an offline member counts as a copy.
     pub(crate) fn all(view: &MeshView) -> Vec<Self> {
         let census = view.census();
@@ -37,7 +46,10 @@ impl SingleCopy {
         let mut all = Vec::new();
         for model in &facts.models {
             let Some(plan) = census.plan.models.get(&model.id).filter(|plan| !plan.single.is_empty()) else { continue };
-            let (id, name) = crate::catalog::encoders::owner(&state, model.id);
+            let (id, name) = owner(&state, model.id);
+            let record = state.record(id);
+            let encoder = record.details.encoder().filter(|entry| census_id(entry) == model.id);
+            let has_source = encoder.map_or(&record.registration.source, |entry| &entry.source).is_some();
             let parts = plan.single.len();
             let bytes = plan.single.iter().map(|(_, bytes)| bytes).sum::<u64>();
             let held_by: Vec<String> = plan.sole_holders.iter().map(|node| labels.of(*node)).collect();
@@ -77,7 +89,17 @@ impl SingleCopy {
             let lower =
                 plan.survives_at.map(|at| format!(", apart from a copy at {}", rungs.name(at))).unwrap_or_default();
             let message = format!("{what} exists only once, on {}{lower}. {remedy}", held_by.join(" or "));
-            all.push(Self { id: id.to_string(), name, parts, bytes, held_by, copying_to, stalled, message });
+            all.push(Self {
+                id: id.to_string(),
+                name,
+                parts,
+                bytes,
+                held_by,
+                copying_to,
+                stalled,
+                has_source,
+                message,
+            });
         }
         all
     }

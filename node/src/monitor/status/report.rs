@@ -239,7 +239,8 @@ impl StatusSource {
         all.extend(super::lag::lagging(&self.view, state));
         all.extend(lost_decisions(&self.data).iter().map(|log| diverged_log(log)));
         all.extend(self.fetcher.watch().distrusted().iter().map(wrong_weights));
-        all.extend(SingleCopy::all(&self.view).into_iter().filter(|it| it.stalled).map(|it| it.message));
+        let single_copies = SingleCopy::all(&self.view);
+        all.extend(SingleCopy::at_risk(&single_copies).filter(|it| it.stalled).map(|it| it.message.clone()));
         if let Some(unmet) = self.registry.find(|meta| meta.sizes.check_precisions(&self.limits).err()) {
             all.push(format!("ignoring {unmet}"));
         }
