@@ -43,6 +43,20 @@ fn a_request_ends_the_wait_for_a_failed_node_even_at_a_lower_precision() {
 }
 
 #[test]
+fn a_request_ends_the_wait_for_a_stopped_node() {
+    for split in [Split::Auto, Split::Experts] {
+        let mut mesh = Mesh::new(SMALL, vec![holding(SMALL, 0.6); 2]).with(split, 1);
+        mesh.stop(2);
+        mesh.settle();
+        mesh.after(20);
+        assert!(mesh.layout().nodes().any(|node| node.0 == 2), "{split}: nobody waits");
+        mesh.facts.has_waiting_requests = true;
+        mesh.settle();
+        assert!(mesh.layout().nodes().all(|node| node.0 == 1), "{split}");
+    }
+}
+
+#[test]
 fn a_survivor_pages_to_keep_the_precision_until_the_wait_ends() {
     let mut mesh = pair(Some(100 * GB));
     mesh.facts.has_waiting_requests = true;
