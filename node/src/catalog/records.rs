@@ -109,7 +109,7 @@ pub(crate) fn fate_of(data: &Path, state: &MeshState, node: NodeId, model: Model
 
 /// The record that `name` selects, as it would select a registered model.
 pub(crate) fn named(data: &Path, name: &str) -> Option<(ModelId, Record)> {
-    let mut records = Vec::from_iter(recorded(data).into_iter().filter_map(|id| Some((id, read(data, id)?))));
+    let mut records = Vec::from_iter(all(data));
     let describe = |(id, record): &(ModelId, Record)| ModelInfo { id: id.to_string(), name: record.name.clone() };
     let models = Vec::from_iter(records.iter().map(describe));
     let by_alias = records.iter().position(|(_, record)| record.aliases.contains(name));
@@ -118,9 +118,9 @@ pub(crate) fn named(data: &Path, name: &str) -> Option<(ModelId, Record)> {
     Some(records.swap_remove(index))
 }
 
-/// The names in all records, sorted.
-pub(crate) fn names(data: &Path) -> BTreeSet<String> {
-    recorded(data).into_iter().filter_map(|id| Some(read(data, id)?.name)).collect()
+/// Every readable record.
+pub(crate) fn all(data: &Path) -> BTreeMap<ModelId, Record> {
+    recorded(data).into_iter().filter_map(|id| Some((id, read(data, id)?))).collect()
 }
 
 /// The models that have a record.

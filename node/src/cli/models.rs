@@ -6,7 +6,7 @@ use std::path::Path;
 
 use clap::Args;
 use coel_base::text::single_line;
-use coel_store::drop_ballast;
+use coel_store::{Blobs, drop_ballast};
 use serde::de::DeserializeOwned;
 
 use super::console::note;
@@ -16,6 +16,7 @@ use super::on_demand::{self, Found, Models};
 use super::print::{self, Progress};
 use super::{ClientArgs, Failure, listing, until_ctrl_c, up};
 use crate::config::stored_formats;
+use crate::control::adapters::rescue::Rescue;
 use crate::control::description::Description;
 use crate::control::models::{self, Removed};
 use crate::control::{ControlError, ControlRequest, Scope};
@@ -256,14 +257,25 @@ impl Remove {
         })
     }
 
-    /// Deletes the models that a node has kept from the mesh that it has left.
+    /// Deletes the models that a node has kept from the mesh that it has left. Their adapters are saved first, since
+    /// that mesh may be gone.
     async fn remove_after_leaving(&self) -> Result<(), Failure> {
-        let data = &self.client.data.dir;
+        let data = self.client.data.dir.as_path();
         let _lock = runtime::lock_after_readers(data).await?;
+        if !former::is_former(data) {
+            return Err(Failure::new("nothing was removed, because the node is in a mesh again; repeat the command"));
+        }
         stored_formats::check(data)?;
         drop_ballast(data);
-        for (id, name) in former::remove(data, &self.models)? {
-            self.report(&Removed { id: id.to_string(), name, absent: Vec::new(), new_default: None })?;
+        let models = former::find(data, &self.models)?;
+        let blobs = Blobs::open(data)?;
+        let rescue = Rescue { data, blobs: &blobs, node: None };
+        for record in models.values() {
+            rescue.save(&record.adapters).await?.iter().for_each(note);
+        }
+        former::remove(data, &blobs, &models)?;
+        for (id, record) in models {
+            self.report(&Removed { id: id.to_string(), name: record.name, absent: Vec::new(), new_default: None })?;
         }
         Ok(())
     }

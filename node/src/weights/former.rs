@@ -3,7 +3,7 @@
 //! Its folder has no log, so nothing shows which copies still exist elsewhere. `gc` therefore keeps these models, and
 //! only `coel rm` deletes them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
@@ -13,7 +13,7 @@ use coel_store::{BlobError, BlobId, Blobs, Log, MeshState, ModelId};
 
 use super::leftovers::used_by;
 use crate::catalog::blob_users::{manifest_blobs, models_on_disk};
-use crate::catalog::records;
+use crate::catalog::records::{self, Record};
 use crate::deployment::purge::side_files;
 use crate::mesh::membership::former_member::FormerMember;
 
@@ -36,34 +36,41 @@ pub(crate) fn is_former(data: &Path) -> bool {
 
 /// Names the command that frees the `bytes` of a former member's models. `None` for any other folder.
 pub(super) fn notice(data: &Path, bytes: u64) -> Option<String> {
-    let names = Vec::from_iter(records::names(data).iter().map(|name| shell_operand(name)));
-    (is_former(data) && !names.is_empty()).then(|| {
+    let operands = Vec::from_iter(names(&records::all(data)).into_iter().map(shell_operand));
+    (is_former(data) && !operands.is_empty()).then(|| {
         format!(
             "This node has left its mesh, and keeps {} for another. `coel rm {}` frees it",
             Size(bytes),
-            names.join(" ")
+            operands.join(" ")
         )
     })
 }
 
-/// Deletes the `asked` models, and returns their names. An unknown one removes nothing. The caller holds the folder's
-/// lock. Blocks.
-pub(crate) fn remove(data: &Path, asked: &[String]) -> Result<BTreeMap<ModelId, String>, RemoveError> {
-    let mut removed = BTreeMap::new();
+/// The models with the `asked` names or ids. Aliases select none, as in a mesh.
+pub(crate) fn find(data: &Path, asked: &[String]) -> Result<BTreeMap<ModelId, Record>, RemoveError> {
+    let mut kept = records::all(data);
+    let selects = |asked: &str, id: &ModelId, record: &Record| record.name == asked || id.to_string() == asked;
     for name in asked {
-        let (id, record) = records::named(data, name).ok_or_else(|| unknown(data, name))?;
-        removed.insert(id, record.name);
+        if !kept.iter().any(|(id, record)| selects(name, id, record)) {
+            let listed = if kept.is_empty() { "no models".to_owned() } else { Vec::from_iter(names(&kept)).join(", ") };
+            return Err(RemoveError::Unknown { asked: name.clone(), kept: listed });
+        }
     }
-    let blobs = Blobs::open(data)?;
+    kept.retain(|id, record| asked.iter().any(|name| selects(name, id, record)));
+    Ok(kept)
+}
+
+/// Deletes the `removed` models with their adapters. The caller holds the folder's lock. Blocks.
+pub(crate) fn remove(data: &Path, blobs: &Blobs, removed: &BTreeMap<ModelId, Record>) -> Result<(), RemoveError> {
     let (going, staying): (Vec<_>, Vec<_>) =
-        models_on_disk(&blobs).into_iter().partition(|model| removed.contains_key(&model.id));
+        models_on_disk(blobs).into_iter().partition(|model| removed.contains_key(&model.id));
     let no_log = MeshState::default();
-    let mut own = used_by(&going, data, &blobs, &no_log);
+    let mut own = used_by(&going, data, blobs, &no_log);
     // An embedding model may have a record but no manifest on this disk.
-    removed.keys().for_each(|id| own.add_noted(data, &blobs, *id));
+    removed.keys().for_each(|id| own.add_noted(data, blobs, *id));
     let manifests: Vec<BlobId> = going.iter().flat_map(|model| manifest_blobs(model.id, model.attached)).collect();
     own.ids.retain(|id| !manifests.contains(id));
-    let kept = used_by(&staying, data, &blobs, &no_log);
+    let kept = used_by(&staying, data, blobs, &no_log);
     for unused in kept.purge_order(own.ids, manifests.into_iter().collect()).map_err(RemoveError::Damaged)? {
         blobs.purge(&unused)?;
     }
@@ -73,11 +80,9 @@ pub(crate) fn remove(data: &Path, asked: &[String]) -> Result<BTreeMap<ModelId, 
             _ => {}
         }
     }
-    Ok(removed)
+    Ok(())
 }
 
-fn unknown(data: &Path, asked: &str) -> RemoveError {
-    let names = Vec::from_iter(records::names(data));
-    let kept = if names.is_empty() { "no models".to_owned() } else { names.join(", ") };
-    RemoveError::Unknown { asked: asked.to_owned(), kept }
+fn names(records: &BTreeMap<ModelId, Record>) -> BTreeSet<&str> {
+    records.values().map(|record| record.name.as_str()).collect()
 }
