@@ -432,6 +432,14 @@ async fn up_opens_a_temporary_node_to_peers_and_makes_it_permanent() {
     assert!(!closed.is_empty());
     assert!(closed.iter().all(|address| address.starts_with("/ip4/127.0.0.1/tcp/")), "{closed:?}");
 
+    // The lock of the folder keeps the node alive. This agent exits with 7 if that is held.
+    let home = tempfile::tempdir().unwrap();
+    let agent = format!("#!/bin/sh\nexec /usr/bin/flock -n -E 7 '{}' /bin/true\n", data.display());
+    crate::launch::install(home.path(), "claude", &agent);
+    let mut launch = command(data, &["launch", "claude"], "");
+    launch.env_clear().env("PATH", home.path()).env("HOME", home.path());
+    run(launch).await.refused(7, &[]);
+
     run(command(data, &["up", "--detach", "--name", "lasting"], LOOPBACK)).await.printed();
     guarded(async {
         while !ready(data).await.nodes[0].addresses.iter().any(|address| address.contains("quic")) {

@@ -24,10 +24,34 @@ pub fn hand_over(command: &mut Command) -> io::Error {
     std::os::unix::process::CommandExt::exec(command)
 }
 
-/// Runs the command on this console, leaves Ctrl-C to it, and exits with its code. Returns only if the command cannot
-/// start.
+/// Like [`run_and_exit`], since Windows cannot replace a process.
 #[cfg(windows)]
 pub fn hand_over(command: &mut Command) -> io::Error {
+    run_and_exit(command)
+}
+
+/// Runs the command on this terminal, leaves Ctrl-C to it, and exits with its code. This process keeps its files and
+/// locks meanwhile. Returns only if the command cannot start.
+#[cfg(unix)]
+pub fn run_and_exit(command: &mut Command) -> io::Error {
+    use std::os::unix::process::ExitStatusExt;
+
+    // Ignore the signals with a handler, because the child would inherit `SIG_IGN`.
+    extern "C" fn ignore(_signal: libc::c_int) {}
+    for signal in [libc::SIGINT, libc::SIGQUIT] {
+        // SAFETY: the handler does nothing, and is valid as long as the process lives.
+        unsafe { libc::signal(signal, ignore as *const () as libc::sighandler_t) };
+    }
+    match command.status() {
+        Ok(status) => std::process::exit(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))),
+        Err(error) => error,
+    }
+}
+
+/// Runs the command on this console, leaves Ctrl-C to it, and exits with its code. This process keeps its files and
+/// locks meanwhile. Returns only if the command cannot start.
+#[cfg(windows)]
+pub fn run_and_exit(command: &mut Command) -> io::Error {
     // Ignore Ctrl-C with a handler, because the child would inherit the process-wide ignore flag.
     unsafe extern "system" fn ignore(_event: u32) -> i32 {
         1

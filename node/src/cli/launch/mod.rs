@@ -24,7 +24,8 @@ use recipe::{Agent, Recipe, Target};
 
 use super::chat::api::{ChatApi, Node, local_address};
 use super::console::note;
-use super::{Failure, chat, print};
+use super::node_use::as_guest;
+use super::{Failure, chat, print, takeover};
 use crate::config::DataArgs;
 use crate::control::Scope;
 
@@ -68,12 +69,22 @@ impl Launch {
             }
             return Ok(recipe.lines().iter().try_for_each(|line| writeln!(io::stdout(), "{}", single_line(line)))?);
         }
+        as_guest(&self.data.dir, self.start()).await
+    }
+
+    /// Returns only if the agent cannot start.
+    async fn start(&self) -> Result<(), Failure> {
         let path = program::find(self.agent.program()).ok_or_else(|| Failure::new(self.agent.not_installed()))?;
         let recipe = self.recipe(&self.target().await?)?;
         for (file, text) in &recipe.files {
             replace(file, text).map_err(|error| Failure::new(format!("cannot write {}: {error}", file.display())))?;
         }
-        let error = program::hand_over(recipe.environment_for(&path).args(&recipe.args));
+        let mut agent = recipe.environment_for(&path);
+        agent.args(&recipe.args);
+        // A temporary node stays while this process has its lock. The agent must not inherit that instead, since an
+        // open folder would lead out of its sandbox.
+        let is_temporary = takeover::is_due(&self.data.dir);
+        let error = if is_temporary { program::run_and_exit(&mut agent) } else { program::hand_over(&mut agent) };
         Err(Failure::new(format!("cannot start {}: {error}", path.display())))
     }
 
