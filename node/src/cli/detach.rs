@@ -82,11 +82,8 @@ pub async fn launch(
     worked
 }
 
-/// Starts the background process that takes over from the temporary node on `data`, unless one is already waiting.
+/// Starts the background process that takes over from the temporary node on `data`.
 pub(super) async fn start_successor(data: &Path) -> Result<(), Failure> {
-    if Successor::is_waiting(data) {
-        return Ok(());
-    }
     let mut node = Background::spawn(data, Start::Rerun { input: "" })?;
     // The process starts its node at once if the temporary one has been stopped meanwhile.
     while !Successor::is_waiting(data) && !node.is_listening() {

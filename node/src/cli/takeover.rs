@@ -27,6 +27,13 @@ pub(super) fn is_due(data: &Path) -> bool {
 pub(super) async fn arrange(config: &NodeConfig, role: Role) -> Result<(), Failure> {
     let data = config.data.as_path();
     check_owner(data)?;
+    if Successor::is_waiting(data) {
+        note(format_args!(
+            "An earlier `coel up` takes over the node on {}, with its own settings. `coel restart` applies others.",
+            data.display()
+        ));
+        return Ok(());
+    }
     restart::check_api(config)?;
     Scope::from(data).open_to_network().await?;
     if role == Role::Launcher {
