@@ -280,8 +280,8 @@ impl Remove {
         Ok(())
     }
 
-    /// Looks up every name before the first removal, so that a mistyped one removes nothing. A repeated name could
-    /// otherwise match another model the second time.
+    /// Checks every name before the first removal, so that a mistyped one or an alias removes nothing. A repeated name
+    /// could otherwise match another model the second time.
     async fn distinct_models(&self) -> Result<Vec<Scope<'_>>, Failure> {
         let mut ids = BTreeSet::new();
         let mut scopes = Vec::new();
