@@ -88,6 +88,8 @@ pub(super) struct Target {
     is_default: bool,
     /// The request's field that holds the prompt.
     prompt_field: &'static str,
+    /// The scope of the caller's key, which decides whether it is told the cause of a fault or a wait.
+    scope: KeyScope,
     /// A guard that gives a request from this machine foreground CPU priority until its reply has ended.
     _foreground: Option<Arc<dyn std::any::Any + Send + Sync>>,
 }
@@ -95,12 +97,17 @@ pub(super) struct Target {
 impl Target {
     /// # Errors
     /// 404, or 503 while the model is being imported.
-    pub async fn find(app: &App, asked: Option<&str>, prompt_field: &'static str) -> Result<Self, ApiError> {
+    pub async fn find(
+        app: &App,
+        caller: Caller,
+        asked: Option<&str>,
+        prompt_field: &'static str,
+    ) -> Result<Self, ApiError> {
         let catalog = Catalog::for_name(app, asked).await;
         let found = catalog.find(asked).map_err(|unknown| {
             let error = app.service.import_progress(asked).map_or(unknown, ServiceError::NotReady);
             // The node's readiness describes another model. Setting `ready` keeps its progress out of the message.
-            refusal(&error.into(), prompt_field, || Readiness { ready: true, ..app.service.readiness() })
+            refusal(&error.into(), prompt_field, caller.scope, || Readiness { ready: true, ..app.service.readiness() })
         })?;
         Ok(Self {
             name: asked.map_or_else(|| found.public_id(&catalog.models), str::to_owned),
@@ -108,6 +115,7 @@ impl Target {
             pinned_id: found.pinned_id(),
             is_default: catalog.default_model().is_none_or(|default| default == found.model),
             prompt_field,
+            scope: caller.scope,
             _foreground: if super::origin::is_local() { app.service.prioritize(&found.model.id) } else { None },
         })
     }
@@ -118,7 +126,7 @@ impl Target {
     }
 
     fn failure(&self, app: &App, error: &RequestError) -> ApiError {
-        refusal(error, self.prompt_field, || {
+        refusal(error, self.prompt_field, self.scope, || {
             // The node's readiness describes the default model. For other models, set `ready` to keep its progress out
             // of the message.
             let readiness = app.service.readiness();
@@ -133,11 +141,12 @@ impl Target {
         Arc::new(move |token| service.token_bytes(&model, token))
     }
 
-    fn wait_reason(&self, app: &App, caller: Caller) -> WaitReason {
+    fn wait_reason(&self, app: &App) -> WaitReason {
         let service = app.service.clone();
         let model = self.id.clone();
+        let scope = self.scope;
         Arc::new(move || {
-            service.wait_reason(&model).map(|reason| match caller.scope {
+            service.wait_reason(&model).map(|reason| match scope {
                 KeyScope::Full => reason,
                 KeyScope::Inference => WAIT_REASON_LIMITED.to_owned(),
             })
@@ -166,7 +175,7 @@ pub(super) async fn answer(
     mut turn: Turn,
 ) -> Result<Response, ApiError> {
     let Submission { mut asked, mut images, options, include_progress, truncates, keeper } = submission;
-    let target = check(app, dialect.prompt_field(), &mut asked).await?;
+    let target = check(app, caller, dialect.prompt_field(), &mut asked).await?;
     tracing::debug!(model = target.name, ?dialect, stream = asked.stream, "received a request");
     images.limit(app, Some(&target), &mut asked, &mut turn).await;
     if truncates {
@@ -174,7 +183,7 @@ pub(super) async fn answer(
     }
     let fitted = until_closing(app, images.fit(&*app.service, &target, &mut asked, &mut turn)).await;
     fitted.map_err(|error| target.refusal(app, &error))?;
-    let wait_reason = include_progress.then(|| target.wait_reason(app, caller));
+    let wait_reason = include_progress.then(|| target.wait_reason(app));
     let reply = reply(app, dialect, &target, &mut asked, wait_reason, keeper);
     respond(app, caller, &target, Prepared { asked, images, options, turn }, reply, Framing::ServerSent).await
 }
@@ -185,6 +194,7 @@ pub(super) async fn answer(
 /// 400, 404, or 503 while the model is being imported.
 pub(super) async fn check(
     app: &App,
+    caller: Caller,
     prompt_field: &'static str,
     asked: &mut ParsedRequest,
 ) -> Result<Target, ApiError> {
@@ -192,7 +202,7 @@ pub(super) async fn check(
     check_history(prompt_field, asked)?;
     tools::check_schemas(asked).await?;
     abridge(&mut asked.ignored);
-    let target = Target::find(app, asked.model.as_deref(), prompt_field).await?;
+    let target = Target::find(app, caller, asked.model.as_deref(), prompt_field).await?;
     // A request without a prompt loads or unloads a model of any kind.
     if !asked.prompts.is_empty() {
         check_kind(app, &target, ModelKind::Text)?;
@@ -373,13 +383,14 @@ pub(super) async fn until_closing<T, E: From<ServiceError>>(
 /// As for [`answer`].
 pub(super) async fn count(
     app: &App,
+    caller: Caller,
     dialect: Dialect,
     submission: Submission,
     mut turn: Turn,
 ) -> Result<Value, ApiError> {
     let Submission { mut asked, mut images, truncates, .. } = submission;
     check_history(dialect.prompt_field(), &asked)?;
-    let target = Target::find(app, asked.model.as_deref(), dialect.prompt_field()).await?;
+    let target = Target::find(app, caller, asked.model.as_deref(), dialect.prompt_field()).await?;
     check_kind(app, &target, ModelKind::Text)?;
     keep_reasoning(app, &target, &mut asked).await;
     images.limit(app, None, &mut asked, &mut turn).await;
@@ -491,9 +502,17 @@ pub(super) fn check_ignored(app: &App, ignored: &[Entry]) -> Result<(), ApiError
     Ok(())
 }
 
-/// Maps a service error to an HTTP error, and logs it.
-fn refusal(error: &RequestError, prompt_field: &str, readiness: impl FnOnce() -> Readiness) -> ApiError {
+/// Maps a service error to an HTTP error, and logs it with its cause, which a key limited to inference is not told.
+fn refusal(
+    error: &RequestError,
+    prompt_field: &str,
+    scope: KeyScope,
+    readiness: impl FnOnce() -> Readiness,
+) -> ApiError {
     let refused = ApiError::from_request(error, prompt_field, readiness);
     tracing::info!(status = refused.status.as_u16(), message = refused.message, "refused");
-    refused
+    match scope {
+        KeyScope::Full => refused,
+        KeyScope::Inference => refused.without_cause(),
+    }
 }

@@ -76,7 +76,7 @@ async fn handle(app: &App, endpoint: Endpoint, request: Request) -> Result<Respo
     };
     check_ignored(app, &settings.ignored)?;
     settings.unloads = settings.unloads && caller.may_unload(!batch.inputs.is_empty(), &mut settings.ignored)?;
-    let target = find(app, endpoint, &batch.model).await?;
+    let target = find(app, caller, endpoint, &batch.model).await?;
     batch.model.clone_from(&target.id);
     let width = app.service.model_details(&target.id).map(|details| details.hidden_size);
     // On Ollama's routes, a `dimensions` that is too large gives the whole vector instead.
@@ -103,7 +103,7 @@ async fn handle(app: &App, endpoint: Endpoint, request: Request) -> Result<Respo
 }
 
 /// Resolves the model. A request for the default gets the only model of the right kind, if there is just one.
-async fn find(app: &App, endpoint: Endpoint, asked: &str) -> Result<Target, ApiError> {
+async fn find(app: &App, caller: Caller, endpoint: Endpoint, asked: &str) -> Result<Target, ApiError> {
     let wanted = if endpoint == Endpoint::Rerank { ModelKind::Reranker } else { ModelKind::Embedding };
     let is_default = asked.is_empty() || ALIASES.contains(&asked);
     let names = if is_default { Catalog::of(app).names_of_kind(app, wanted) } else { vec![asked.to_owned()] };
@@ -111,7 +111,7 @@ async fn find(app: &App, endpoint: Endpoint, asked: &str) -> Result<Target, ApiE
         let message = format!("`model` has no default here: {}", models::suggestion(app, wanted));
         return Err(ApiError::field("model", message).code("missing_required_parameter"));
     };
-    let target = Target::find(app, Some(name), endpoint.field()).await?;
+    let target = Target::find(app, caller, Some(name), endpoint.field()).await?;
     models::check_kind(app, &target, wanted)?;
     Ok(target)
 }

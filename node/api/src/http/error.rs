@@ -134,6 +134,18 @@ impl ApiError {
         }
     }
 
+    /// Replaces the message of a server error, which may name the mesh's machines and files.
+    pub(super) fn without_cause(self) -> Self {
+        let message = match self.status {
+            StatusCode::SERVICE_UNAVAILABLE => {
+                "not serving: the model is not ready; try again later, or ask another node"
+            }
+            StatusCode::INTERNAL_SERVER_ERROR => "the node has failed; its owner finds the cause in its log",
+            _ => return self,
+        };
+        Self { message: message.into(), ..self }
+    }
+
     fn not_ready(message: String) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "server_error", message)
             .code("not_ready")

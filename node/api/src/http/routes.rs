@@ -217,11 +217,12 @@ async fn message(State(app): State<App>, request: Request) -> Response {
 }
 
 async fn message_tokens(State(app): State<App>, request: Request) -> Response {
+    let caller = Caller::of(&request);
     let counted = async {
         let takes_images = models::takes_images(&app);
         let (submission, turn) =
             body::read(request, &app.turns, move |body| anthropic::read(body, 0, &takes_images)).await?;
-        Ok(Json(count(&app, Dialect::Message, submission, turn).await?).into_response())
+        Ok(Json(count(&app, caller, Dialect::Message, submission, turn).await?).into_response())
     };
     counted.await.unwrap_or_else(ApiError::into_anthropic)
 }

@@ -10,6 +10,7 @@ use super::body;
 use super::error::ApiError;
 use super::fields::{Fields, missing, mistyped};
 use super::ignored::{Entry, abridge, texts};
+use super::keys::Caller;
 use super::models::check_kind;
 use super::openai::token_ids;
 use super::routes::App;
@@ -36,9 +37,9 @@ impl Common {
         Ok(Self { model, ignored })
     }
 
-    async fn target(&self, app: &App, field: &'static str) -> Result<Target, ApiError> {
+    async fn target(&self, app: &App, caller: Caller, field: &'static str) -> Result<Target, ApiError> {
         check_ignored(app, &self.ignored)?;
-        let target = Target::find(app, self.model.as_deref(), field).await?;
+        let target = Target::find(app, caller, self.model.as_deref(), field).await?;
         check_kind(app, &target, ModelKind::Text)?;
         Ok(target)
     }
@@ -70,8 +71,9 @@ fn read_text(body: &[u8]) -> Result<(Tokenizing, bool, Common), ApiError> {
 }
 
 async fn tokenize(State(app): State<App>, request: Request) -> Result<Json<Value>, ApiError> {
+    let caller = Caller::of(&request);
     let ((tokenizing, has_pieces, common), _turn) = body::read(request, &app.turns, read_text).await?;
-    let target = common.target(&app, "content").await?;
+    let target = common.target(&app, caller, "content").await?;
     let tokens = until_closing(&app, app.service.tokenize(&target.id, tokenizing)).await;
     let tokens = tokens.map_err(|error| target.refusal(&app, &error))?;
     let count = tokens.len();
@@ -105,8 +107,9 @@ fn read_tokens(body: &[u8]) -> Result<(Vec<u32>, Common), ApiError> {
 }
 
 async fn detokenize(State(app): State<App>, request: Request) -> Result<Json<Value>, ApiError> {
+    let caller = Caller::of(&request);
     let ((tokens, common), _turn) = body::read(request, &app.turns, read_tokens).await?;
-    let target = common.target(&app, "tokens").await?;
+    let target = common.target(&app, caller, "tokens").await?;
     let text = until_closing(&app, app.service.detokenize(&target.id, tokens)).await;
     let text = text.map_err(|error| target.refusal(&app, &error))?;
     Ok(common.reply(json!({ "content": text, "prompt": text })))

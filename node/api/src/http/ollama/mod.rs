@@ -151,7 +151,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
         read(app, request, parse).await?;
     let unloads = unloads && caller.may_unload(!asked.prompts.is_empty(), &mut asked.ignored)?;
     let prompt_field = if endpoint == Endpoint::Chat { "messages" } else { "prompt" };
-    let target = answer::check(app, prompt_field, &mut asked).await?;
+    let target = answer::check(app, caller, prompt_field, &mut asked).await?;
     tracing::debug!(model = target.name, ?endpoint, stream = asked.stream, "received an Ollama request");
 
     images.limit(app, Some(&target), &mut asked, &mut turn).await;

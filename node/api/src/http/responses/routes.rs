@@ -39,8 +39,9 @@ async fn create(State(app): State<App>, request: Request) -> Result<Response, Ap
 }
 
 async fn input_tokens(State(app): State<App>, request: Request) -> Result<Response, ApiError> {
+    let caller = Caller::of(&request);
     let (Read { submission, .. }, turn) = read(&app, request).await?;
-    let mut reply = count(&app, Dialect::Response, submission, turn).await?;
+    let mut reply = count(&app, caller, Dialect::Response, submission, turn).await?;
     reply["object"] = "response.input_tokens".into();
     Ok(Json(reply).into_response())
 }

@@ -89,6 +89,26 @@ async fn a_key_limited_to_inference_is_not_told_why_a_reply_waits() {
     }
 }
 
+#[tokio::test]
+async fn a_key_limited_to_inference_is_not_told_the_cause_of_a_server_error() {
+    let (_, ring) = start(None, true).await;
+    let cause = || "cannot read /srv/m.gguf on lap".to_owned();
+    for (error, expected) in [
+        (ServiceError::NotReady(cause()), 503),
+        (ServiceError::MissingExperts(cause()), 503),
+        (ServiceError::Internal(cause()), 500),
+    ] {
+        let protection = Protection { keys: Some(ring.clone()), ..Protection::default() };
+        let server = Server::protected(Script::refusing(error), Options::default(), protection, timeouts()).await;
+        for (key, is_told) in [(FULL, true), (LIMITED, false)] {
+            for path in [CHAT, "/v1/messages", "/api/chat"] {
+                let (status, reply) = send(&server, key, Method::POST, path, chat_body(json!({}))).await;
+                assert_eq!((status, reply.to_string().contains("m.gguf")), (expected, is_told), "{path}: {reply}");
+            }
+        }
+    }
+}
+
 /// The keys of a node that was off while [`FULL`] was removed.
 struct Stale(Arc<Ring>);
 
