@@ -132,8 +132,9 @@ def write_agent_model(folder: Path, template: str, tool: str, key: str, values: 
     replies = []
     for index, value in enumerate(values):
         call = f"<tool_call>\n<function={tool}>\n<parameter={key}>\n{value}\n</parameter>\n</function>\n</tool_call>"
-        replies.append([f"{prose(index, 200)}\n</think>\n\n{call}"])
-    replies.append(["That was all.\n</think>\n\nI have read the notes."])
+        # Beside a strict tool, such as Codex's apply_patch, no token may continue past the end of the reasoning.
+        replies.append([prose(index, 200), f" Step {index}.\n</think>", f"\n\n{call}"])
+    replies.append(["That was all.\n</think>", "\n\nI have read the notes."])
     cues = json.dumps([cue(index) for index in range(len(replies))])
     results = "messages | selectattr('role', 'eq', 'tool') | list | length"
     write_replies(folder, f"{template}{{{{- {cues}[({results}) if tools else -1] }}}}", replies, 4 * CONTEXT)

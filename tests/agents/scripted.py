@@ -54,7 +54,7 @@ def write_checkpoint(folder: Path, scripts: list[Script], context: int) -> None:
     branches = []
     for index, script in enumerate(scripts):
         call = json.dumps({"name": script.tool, "arguments": script.arguments})
-        text = f"<think>Script {index} needs a tool.</think><tool_call>{call}</tool_call>"
+        text = f"<think>Script {index} needs a tool.</think><tool_call>\n{call}\n</tool_call>"
         applies = f"{json.dumps(script.task)} in ns.users and {json.dumps(script.tool)} in names"
         arrived = f"{json.dumps(script.result)} in ns.results[-1]"
         branches.append(f"    {{%- elif {applies} and not ns.results %}}{cue(len(replies))}")

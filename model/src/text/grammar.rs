@@ -404,7 +404,9 @@ impl Grammars {
         is_optional: bool,
     ) -> Result<Branch, GrammarError> {
         form.check_size()?;
-        let style = Style { format, is_json_only: false, has_channel: false, is_optional };
+        // Optional calls without a prompt are those behind a gate.
+        let has_unmarked = is_optional && chat.is_none();
+        let style = Style { format, is_json_only: false, has_channel: false, is_optional, has_unmarked };
         let preamble = chat.and_then(|chat| preamble::grammar(form, style, chat, &self.tokens));
         let style = Style { has_channel: preamble.is_some(), ..style };
         let compile = |form: &Form, style| {

@@ -250,7 +250,8 @@ impl Branch {
         let Some(tokens) = tokens else { return Ok(()) };
         self.pass_gate();
         self.matcher.consume_tokens(&tokens).map_err(|error| GrammarError::from_llguidance(&error.to_string()))?;
-        if let Some((gate, start)) = self.passed.take_if(|(gate, _)| gate.follow(&tokens)) {
+        let is_complete = self.matcher.is_stopped();
+        if let Some((gate, start)) = self.passed.take_if(|(gate, _)| gate.follow(&tokens, is_complete)) {
             self.gate = Some(gate);
             self.matcher = start;
         }

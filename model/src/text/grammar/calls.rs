@@ -29,6 +29,9 @@ const TAG_LENGTH_MAX: u64 = 256;
 /// complement is empty.
 const ANY: &str = "ANY: ~/[^\\s\\S]/\n";
 
+/// Stands before the JSON of a call that has no marker, and so may be only an example in the text.
+pub(super) const UNMARKED: &str = "\n";
+
 /// Options for the syntax of calls.
 #[derive(Clone, Copy)]
 pub(super) struct Style {
@@ -40,6 +43,8 @@ pub(super) struct Style {
     /// Whether the reply may be either calls or an answer. The grammar must then accept every way in which the model
     /// naturally begins a call.
     pub is_optional: bool,
+    /// Whether the grammar also accepts the JSON of one call after [`UNMARKED`].
+    pub has_unmarked: bool,
 }
 
 /// Builds the grammar for calls of `tools`. Each tool's arguments are compiled as a separate schema, so that its
@@ -70,6 +75,10 @@ pub(super) fn grammar(
         if style.is_optional && style.format == CallFormat::Hermes {
             // Llama 3 writes a call without markers.
             let head = literal(&format!("{{\"name\": {}, \"parameters\": ", Value::from(tool.as_str())));
+            bare_calls.push_str(&format!(" | {head} {} \"}}\"", rules.json(&arguments)));
+        }
+        if style.has_unmarked {
+            let head = literal(&format!("{UNMARKED}{{\"name\": {}, \"arguments\": ", Value::from(tool.as_str())));
             bare_calls.push_str(&format!(" | {head} {} \"}}\"", rules.json(&arguments)));
         }
     }
@@ -120,6 +129,11 @@ pub(super) fn outline(schema: &Value) -> Value {
     let is_declared = |name: &&Value| name.as_str().is_some_and(|name| properties.get(name).is_some());
     let required: Vec<_> = schema["required"].as_array().into_iter().flatten().filter(is_declared).collect();
     json!({"type": "object", "properties": properties, "required": required})
+}
+
+/// A regular expression for text whose length is within `counts`, such as `*` or `{1,3}`.
+fn any_text(counts: &str) -> String {
+    format!("/(?s:.{counts})/")
 }
 
 /// Collects the rules of a grammar as Lark text. Each rule is named after its number.
@@ -261,16 +275,17 @@ impl Rules<'_> {
         close: &str,
         is_in_union: bool,
     ) -> Option<String> {
-        let mut text = |counts: &str| {
+        let mut text = |regex: &str| {
             let without_tag = format!("~(ANY {} ANY)", literal(close.trim()));
-            self.define("TEXT", &format!("(/(?s:.{counts})/ & {without_tag}) {}", literal(close)))
+            self.define("TEXT", &format!("({regex} & {without_tag}) {}", literal(close)))
         };
         let alternatives: Option<Vec<_>> = match schema.shape(value) {
-            Shape::Any => Some(vec![text("*")]),
+            Shape::Any => Some(vec![text(&any_text("*"))]),
             Shape::Text { lengths, is_nullable } if lengths.most.unwrap_or(lengths.least) <= TAG_LENGTH_MAX => {
                 let null = is_nullable.then(|| literal(&format!("null{close}")));
-                Some([text(&lengths.repetition())].into_iter().chain(null).collect())
+                Some([text(&any_text(&lengths.repetition()))].into_iter().chain(null).collect())
             }
+            Shape::Pattern { regex, .. } => Some(vec![text(&regex)]),
             Shape::Listed(values) => {
                 let mut literals = Vec::new();
                 for listed in values {
@@ -304,10 +319,11 @@ impl Rules<'_> {
                 let optional = if lengths.least == 0 { "?" } else { "" };
                 let text = match lengths.most {
                     Some(0) => String::new(),
-                    _ => format!("/(?s:.{})/{optional}", lengths.at_least_one().repetition()),
+                    _ => format!("{}{optional}", any_text(&lengths.at_least_one().repetition())),
                 };
                 format!("{quote} {text} {quote}{}", if is_nullable { " | \"null\"" } else { "" })
             }
+            Shape::Pattern { regex, may_be_empty: false } => format!("{quote} {regex} {quote}"),
             Shape::Listed(values) => {
                 let written = |value: &Value| match value {
                     Value::String(text) => format!("{quote} {} {quote}", literal(text)),

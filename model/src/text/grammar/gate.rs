@@ -4,6 +4,9 @@
 //! The gate works on bytes, since an opening may span several tokens and the last of them may extend past it. An
 //! opening that the grammar does not accept cannot be completed.
 //!
+//! Without a marker, the JSON of a strict call is a call or an example, depending on the text around it. So its
+//! arguments are constrained in any case, and its last brace frees the reply.
+//!
 //! The parser reads a marker that is no control token as text, unless a call follows it. So the token after such a
 //! marker may free the reply again, too, but only if no text after that token can make the marker open a strict call.
 
@@ -16,8 +19,9 @@ use llguidance::toktrie::TokTrie;
 use serde_json::Value;
 
 use super::callable::name_delimiters;
+use super::calls::UNMARKED;
 use super::{Allowed, Tokens};
-use crate::text::answer::{CallFormat, LIST_MARKERS, WRAPPER};
+use crate::text::answer::{ARGUMENT_KEY, CallFormat, LIST_MARKERS, WRAPPER};
 use crate::text::markup::{deepseek, dsml, gemma, harmony, kimi, minimax};
 
 /// Stands for the start of the answer, after which white space is ignored. This byte never occurs in UTF-8.
@@ -79,8 +83,14 @@ impl Gate {
         self.pending.is_empty() && self.usual.count() == self.usual.vocab()
     }
 
-    /// Follows the `tokens` that the grammar consumes. Returns whether they free the reply again.
-    pub fn follow(&mut self, tokens: &[u32]) -> bool {
+    /// Follows the `tokens` that the grammar consumes, after which it `is_complete` or not. Returns whether they free
+    /// the reply again.
+    pub fn follow(&mut self, tokens: &[u32], is_complete: bool) -> bool {
+        let is_unmarked = self.consumed.strip_prefix(UNMARKED.as_bytes()).is_some_and(|call| call.starts_with(b"{"));
+        if is_complete && is_unmarked {
+            self.reset();
+            return true;
+        }
         let bytes = tokens.iter().flat_map(|token| self.openings.tokens.bytes(*token));
         for &byte in bytes.filter(|byte| **byte != TokTrie::SPECIAL_TOKEN_MARKER) {
             self.consumed.push(byte);
@@ -140,9 +150,26 @@ impl Gate {
 }
 
 impl Openings {
+    /// `pending` and then `token`, without white space while they may be an opening at the start of the answer.
     fn extended(&self, pending: &[u8], token: u32) -> Vec<u8> {
-        let is_kept = |byte: &&u8| !(pending.starts_with(START) && byte.is_ascii_whitespace());
-        pending.iter().chain(self.tokens.bytes(token).iter().filter(is_kept)).copied().collect()
+        let text = [pending, self.tokens.bytes(token)].concat();
+        if !pending.starts_with(START) {
+            return text;
+        }
+        let compact: Vec<u8> = text.iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect();
+        if compact == START || self.has_prefix(&compact) || self.opening(&compact).is_some() { compact } else { text }
+    }
+
+    /// The opening that `text` begins with, and its spelling.
+    fn opening(&self, text: &[u8]) -> Option<(&Vec<u8>, &Vec<u8>)> {
+        let mut before = self.spellings.range::<[u8], _>((Bound::Unbounded, Bound::Included(text)));
+        before.next_back().filter(|(opening, _)| text.starts_with(opening))
+    }
+
+    /// `text` up to the name of a tool that is not strict, if it has one.
+    fn up_to_exit<'a>(&self, text: &'a [u8]) -> &'a [u8] {
+        let has_exit = |start: &&[u8]| self.exits.iter().any(|exit| start.ends_with(exit.as_bytes()));
+        (1..text.len()).map(|end| &text[..end]).find(has_exit).unwrap_or(text)
     }
 
     fn has_prefix(&self, text: &[u8]) -> bool {
@@ -165,11 +192,11 @@ impl Openings {
     /// The tokens of `text` from its first opening on, as the grammar spells it. `None` if it has no opening.
     fn begun_call(&self, text: &[u8]) -> Option<Vec<u32>> {
         (0..text.len()).map(|start| &text[start..]).find_map(|end| {
-            let mut before = self.spellings.range::<[u8], _>((Bound::Unbounded, Bound::Included(end)));
-            let (opening, spelling) = before.next_back()?;
-            let rest = end.strip_prefix(opening.as_slice())?;
+            let (opening, spelling) = self.opening(end)?;
+            let rest = &end[opening.len()..];
             let is_mention = is_text_marker(opening) && self.is_prose(rest);
-            (!is_mention).then(|| self.tokens.trie().greedy_tokenize(&[spelling.as_slice(), rest].concat()))
+            (!is_mention)
+                .then(|| self.tokens.trie().greedy_tokenize(self.up_to_exit(&[spelling.as_slice(), rest].concat())))
         })
     }
 
@@ -237,12 +264,26 @@ fn spellings(strict: &[String], format: CallFormat, tokens: &Tokens) -> BTreeMap
             }
         }
     }
-    // An answer that begins with the JSON of a call needs no marker.
+    // GLM's first tag shows that the name before it begins a call, at the start of a line or of a sentence.
+    if let CallFormat::Keyed { has_newlines } = format {
+        let newline = if has_newlines { "\n" } else { "" };
+        for name in strict {
+            let call = format!("{name}{newline}{}", ARGUMENT_KEY.0);
+            let usual = format!("{}{call}", WRAPPER.0).into_bytes();
+            spellings.insert([START, name.as_bytes(), ARGUMENT_KEY.0.as_bytes()].concat(), usual.clone());
+            for lead in ["\n", ".", ":"] {
+                spellings.insert(format!("{lead}{call}").into_bytes(), usual.clone());
+            }
+        }
+    }
     for name in strict {
+        let unmarked = format!("{UNMARKED}{}", head(name, "arguments"));
+        spellings.insert(head(name, "arguments").into_bytes(), unmarked.clone().into_bytes());
+        // An answer that begins with the JSON of a call needs no marker.
         let (brackets, usual): (&[&str], _) = match format {
             CallFormat::Hermes => (&[""], head(name, "parameters")),
             CallFormat::List(marker) => (&["", "["], format!("{marker}[{}", head(name, "arguments"))),
-            _ => break,
+            _ => (&["", "["], unmarked),
         };
         for bracket in brackets {
             for key in ["arguments", "parameters"] {

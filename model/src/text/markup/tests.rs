@@ -79,7 +79,8 @@ fn schemas() -> Vec<(String, Value)> {
         "unit": {"anyOf": [{"enum": ["C", "F"]}, {"type": "null"}]},
     });
     let weather = json!({"type": "object", "properties": properties, "required": ["city"], "$defs": {"place": place}});
-    let code = json!({"properties": {"id": {"type": "string", "pattern": "^[A-Z]+$"}}, "required": ["id"]});
+    let code =
+        json!({"properties": {"id": {"type": "string", "pattern": "^[A-Z]+$", "maxLength": 9}}, "required": ["id"]});
     vec![("weather".into(), weather), ("now".into(), json!({"type": "object"})), ("code".into(), code)]
 }
 
@@ -361,6 +362,21 @@ fn a_length_bounded_string_in_a_tagged_call_can_be_closed() {
         format!("</think><tool_call>\n<function=now>\n<parameter=a>\n{text}\n</parameter>\n</function>\n</tool_call>")
     };
     assert!(prompt.admits(&constraint, &call(&"a < b ".repeat(6))) && !prompt.admits(&constraint, &call("short")));
+}
+
+#[test]
+fn a_string_with_a_pattern_keeps_the_syntax_of_the_family() {
+    for pattern in [r#"^a "[A-Z]" .+\né$"#, r#""[A-Z]""#] {
+        let mut tools = schemas();
+        tools[0].1["properties"]["city"] = json!({"type": "string", "pattern": pattern});
+        let form = Form::Calls { tools, several: false };
+        for Family { model, format, reasoning, weather, .. } in families() {
+            let prompt = Prompt::new(model, None);
+            let constraint = prompt.constrain(&form);
+            let admits = |call: &str| prompt.admits(&constraint, &format!("{reasoning}{call}"));
+            assert!(admits(&weather) && !admits(&weather.replace("\"B", "\"b")), "{format:?}: {pattern}");
+        }
+    }
 }
 
 #[test]

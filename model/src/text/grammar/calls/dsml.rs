@@ -4,7 +4,7 @@
 use serde_json::Value;
 
 use super::shape::{Member, Schema, Shape};
-use super::{Rules, TAG_LENGTH_MAX, literal};
+use super::{Rules, TAG_LENGTH_MAX, any_text, literal};
 use crate::text::markup::dsml::PREFIX;
 
 impl Rules<'_> {
@@ -41,24 +41,25 @@ impl Rules<'_> {
     /// The grammar of a parameter, from the value of its `string` attribute up to the `</` of its closing tag.
     fn dsml_value<'s>(&mut self, value: &'s Value, schema: &Schema<'s>, depth: usize) -> String {
         let [as_text, as_json] = ["true\">", "false\">"].map(literal);
-        let text = |this: &mut Self, counts: &str| {
-            format!("{as_text} {}", this.define("TEXT", &format!("/(?s:.{counts})/ \"</\"")))
-        };
+        let text =
+            |this: &mut Self, regex: &str| format!("{as_text} {}", this.define("TEXT", &format!("{regex} \"</\"")));
         let json = |this: &mut Self| format!("{as_json} {} \"</\"", this.json(&schema.part(value)));
         let listed = |value: &Value| match value {
             Value::String(text) => format!("{as_text} {}", literal(&format!("{text}</"))),
             other => format!("{as_json} {} \"</\"", literal(&other.to_string())),
         };
         let alternatives = match schema.shape(value) {
-            Shape::Any => vec![text(self, "*"), json(self)],
+            Shape::Any => vec![text(self, &any_text("*")), json(self)],
             Shape::Text { lengths, is_nullable } if lengths.most.unwrap_or(lengths.least) <= TAG_LENGTH_MAX => {
                 let null = is_nullable.then(|| listed(&Value::Null));
-                [text(self, &lengths.repetition())].into_iter().chain(null).collect()
+                [text(self, &any_text(&lengths.repetition()))].into_iter().chain(null).collect()
             }
+            Shape::Pattern { regex, .. } => vec![text(self, &regex)],
             Shape::Listed(values) => values.into_iter().map(listed).collect(),
             Shape::Union(all) if depth == 0 && schema.allows_strings(value) => {
-                let (strings, others): (Vec<_>, Vec<_>) =
-                    all.iter().partition(|one| matches!(schema.shape(one), Shape::Text { .. } | Shape::Listed(_)));
+                let (strings, others): (Vec<_>, Vec<_>) = all.iter().partition(|one| {
+                    matches!(schema.shape(one), Shape::Text { .. } | Shape::Pattern { .. } | Shape::Listed(_))
+                });
                 let rest = (!others.is_empty()).then(|| json(self));
                 strings.into_iter().map(|one| self.dsml_value(one, schema, 1)).chain(rest).collect()
             }

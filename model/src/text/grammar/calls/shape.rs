@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 
+use regex_syntax::hir::Look;
 use serde_json::{Map, Value, json};
 
 use crate::text::json_schema::{Document, items};
@@ -10,6 +11,8 @@ use crate::text::json_schema::{Document, items};
 const REFERENCES_MAX: usize = 16;
 /// Larger counts of items or characters are left to the JSON compiler.
 const COUNT_MAX: u64 = 1 << 20;
+/// A pattern that counts more bytes than this is left to the JSON compiler, like a long length bound in tags.
+const PATTERN_BYTES_MAX: usize = 1024;
 const DEFINITION: &str = "#/$defs/";
 
 pub(super) enum Shape<'a> {
@@ -19,6 +22,12 @@ pub(super) enum Shape<'a> {
     Text {
         lengths: Counts,
         is_nullable: bool,
+    },
+    /// A string that matches a regular expression.
+    Pattern {
+        /// In Lark's syntax, for the whole string.
+        regex: String,
+        may_be_empty: bool,
     },
     Array {
         items: &'a Value,
@@ -136,6 +145,13 @@ impl<'a> Schema<'a> {
             let alternatives = items(&schema["anyOf"]);
             return (!alternatives.is_empty()).then_some(Shape::Union(alternatives));
         }
+        if let [kind, rule] = items(&schema["allOf"])
+            && has_only(schema, &["allOf"])
+            && *kind == json!({"type": "string"})
+            && has_only(rule, &["pattern"])
+        {
+            return pattern(rule["pattern"].as_str()?);
+        }
         if schema.get("enum").or(schema.get("const")).is_some() {
             let allowed = self.document.values(schema);
             let listed = items(&schema["enum"]).iter().chain(schema.get("const")).filter(|value| allowed.lists(value));
@@ -161,6 +177,24 @@ impl<'a> Schema<'a> {
             _ => None,
         }
     }
+}
+
+/// The shape of a string with this `pattern`. `None` if only some of its alternatives have an anchor.
+fn pattern(source: &str) -> Option<Shape<'static>> {
+    let regex = llguidance::regex_to_lark(source, "dw");
+    let parsed = regex_syntax::parse(&regex).ok()?;
+    let properties = parsed.properties();
+    let least_bytes = properties.minimum_len()?;
+    if properties.maximum_len().unwrap_or(least_bytes) > PATTERN_BYTES_MAX {
+        return None;
+    }
+    // A schema's pattern may match anywhere in the string.
+    let padding = |anchor: Look, is_anchored: bool| {
+        if is_anchored { Some("") } else { (!properties.look_set().contains(anchor)).then_some("(?s:.*)") }
+    };
+    let before = padding(Look::Start, properties.look_set_prefix().contains(Look::Start))?;
+    let after = padding(Look::End, properties.look_set_suffix().contains(Look::End))?;
+    Some(Shape::Pattern { regex: format!("/{before}(?:{regex}){after}/"), may_be_empty: least_bytes == 0 })
 }
 
 /// The shape of an object. `None` if it requires or explicitly allows undeclared properties, since the model's own

@@ -192,6 +192,34 @@ fn only_a_strict_call_is_constrained_however_it_begins() {
 }
 
 #[test]
+fn the_json_of_a_strict_call_is_constrained_without_becoming_a_call() {
+    let json = r#"{"name": "code", "arguments": {"id": "AB"}}"#;
+    let hermes = plain_model("<tool_call>{{ f | tojson }}");
+    for (prompt, reasoning) in [(hermes, ""), (Prompt::new(&QWEN, None), "</think>")] {
+        let strict = prompt.with_strict("code");
+        for (after, last_kind) in [("\n</tool_call>", "code"), ("\nThat is an example.", "text")] {
+            let reply = format!("{reasoning}So.\n{json}{after}");
+            assert!(prompt.admits(&strict, &reply) && !prompt.admits(&strict, &reply.replace("AB", "ab")), "{reply}");
+            assert_eq!(prompt.parts(&reply, &[], true).as_array().unwrap().last().unwrap()[0], last_kind);
+        }
+    }
+}
+
+#[test]
+fn a_strict_glm_call_is_constrained_without_its_marker() {
+    for (model, reasoning, line) in [(&GLM_45, "<think>Hm</think>", "\n"), (&GLM_47, "Hm</think>", "")] {
+        let prompt = Prompt::new(model, None);
+        let strict = prompt.with_strict("weather");
+        let call = format!("weather{line}<arg_key>city</arg_key>{line}<arg_value>Oslo</arg_value>{line}</tool_call>");
+        for before in ["", "I will look.", "So\n"] {
+            let reply = format!("{reasoning}{before}{call}");
+            assert!(prompt.admits(&strict, &reply), "{reply}");
+            assert!(!prompt.admits(&strict, &reply.replace("city", "town")), "{reply}");
+        }
+    }
+}
+
+#[test]
 fn a_tool_whose_schema_cannot_be_compiled_stays_callable() {
     for Family { model, format, reasoning, weather, .. } in families() {
         let mut tools = schemas();
