@@ -41,7 +41,7 @@ WHOLE = re.compile(
 # JSON schemas are passed on as they are.
 SCHEMAS = {"parameters", "input_schema", "schema", "output_schema"}
 # Values for fields whose type says too little.
-TEXTS = {"model": ["default"], "role": ["user", "assistant"]}
+TEXTS = {"model": ["default"], "role": ["user", "assistant"], "definition": ['start: "x"', 'start: "y"']}
 OBJECTS = {"logit_bias": [{"1": 1}], "tools": [[{"name": name, "function": {"name": name}}] for name in "xy"]}
 
 

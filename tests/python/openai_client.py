@@ -417,7 +417,7 @@ def response_tools(client, model):
     weather = {"type": "function", "name": "weather", "parameters": WEATHER}
     rate = {"type": "custom", "name": "rate", "format": {"type": "grammar", "syntax": "regex", "definition": "[1-5]/5"}}
     sky = {"type": "namespace", "name": "sky", "description": "The sky.", "tools": [weather]}
-    asked = {"model": model, "input": "Rate Paris.", "temperature": 0, "tools": [sky, rate, {"type": "local_shell"}]}
+    asked = {"model": model, "input": "Rate Paris.", "temperature": 0, "tools": [sky, rate, {"type": "web_search"}]}
     calls = []
     for choice in [{"type": "function", "name": "weather"}, {"type": "custom", "name": "rate"}]:
         stream = client.responses.create(**asked, tool_choice=choice, max_output_tokens=96, stream=True)

@@ -1,11 +1,13 @@
 //! Parses requests of OpenAI's Responses API: `POST /v1/responses`.
 //!
 //! - `items`: the conversation. `tools`: the callable tools. `names`: their flat names for the model.
-//! - `updates`: the settings that items change. `hosted`: the calls and results of tools that a node does not offer.
+//! - `lark`: the grammars of custom tools.
+//! - `updates`: the settings that items change. `hosted`: the calls and results of hosted and predefined tools.
 //! - `store`: stored responses. `references`: resolving references to them. `routes`: the handlers.
 
 mod hosted;
 mod items;
+mod lark;
 mod names;
 mod references;
 pub(super) mod routes;
@@ -22,6 +24,7 @@ use super::error::ApiError;
 use super::fields::{Fields, missing, mistyped, whole};
 use super::ignored::{Entry, Ignored};
 use super::images::{self, Images, TakesImages};
+use super::openai::tools::Choice;
 use super::openai::{self, common, descriptions, sampling};
 use super::request::Submission;
 use super::thinking::Thinking;
@@ -31,7 +34,7 @@ use store::{CONVERSATION_BYTES_MAX, IMAGE_BYTES_MAX, Item};
 use tools::Offer;
 use updates::Updates;
 
-pub(super) use names::{Names, Target};
+pub(super) use names::{Names, Target, ToolKind};
 pub(super) use store::Keeper;
 
 /// Fields that label a request, or that concern hosted tools.
@@ -109,17 +112,14 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     if let Some(tools) = fields.take("tools") {
         offer.add(tools, "tools")?;
     }
-    let mut updates = Updates::default();
-    for Input { path, value, .. } in &mut input {
-        if let Some(tools) = items::take_tools(value) {
-            offer.add(tools.clone(), &format!("{path}.tools"))?;
-            tools.as_array().into_iter().flatten().for_each(|tool| updates.switch(tool, true));
-        } else if value["type"] == "configuration_update" {
-            updates.read(Fields::nested(value.clone(), path, &fields.ignored)?, &mut offer)?;
-        }
-    }
+    let mut updates = read_updates(&mut input, &mut offer, &fields.ignored)?;
     let names = Names::new(&offer.listed);
     let mut tools = offer.select(&mut fields, &names)?;
+    if let Choice::Named(name) = &tools.choice
+        && let Some(target) = names.target(name)
+    {
+        updates.load(target.clone());
+    }
     tools.described.retain(|tool| {
         let target = tool["function"]["name"].as_str().and_then(|name| names.target(name));
         target.is_none_or(|target| updates.offers(target))
@@ -193,6 +193,31 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     let memory_only = openai::memory_only(&mut fields)?;
     let submission = Submission::new(openai::finish(asked, fields)?, budget, memory_only);
     Ok(Read { submission: Submission { images: history.images, truncates, ..submission }, conversation, held_bytes })
+}
+
+/// Follows the items that change settings or tools, and moves the tools that they define to `offer`.
+fn read_updates(input: &mut [Input], offer: &mut Offer, ignored: &Ignored) -> Result<Updates, ApiError> {
+    let mut updates = Updates::default();
+    updates.defer(std::mem::take(&mut offer.deferred));
+    for Input { path, value, .. } in input {
+        if let Some(tools) = items::take_tools(value) {
+            offer.add(tools.clone(), &format!("{path}.tools"))?;
+            tools.as_array().into_iter().flatten().for_each(|tool| updates.switch(tool, true));
+        } else if value["type"] == "configuration_update" {
+            updates.read(Fields::nested(value.clone(), path, ignored)?, offer)?;
+        } else if value["type"] == "function_call" || value["type"] == "custom_tool_call" {
+            updates.load(Target::of(value, value["namespace"].as_str()));
+        }
+        // The tools that a search has found keep their `defer_loading`.
+        let deferred = std::mem::take(&mut offer.deferred);
+        if value["type"] != "tool_search_output" {
+            updates.defer(deferred);
+        }
+    }
+    if offer.has_hosted_search {
+        updates.load_all();
+    }
+    Ok(updates)
 }
 
 fn refuse_logprobs(fields: &mut Fields) -> Result<(), ApiError> {

@@ -102,7 +102,9 @@ impl Tools {
             let path = format!("tools[{index}]");
             let mut tool = Fields::nested(tool, &path, &fields.ignored)?;
             let is_strict = tool.boolean("strict")? == Some(true);
+            let is_direct = allows_direct_calls(&mut tool)?;
             match read(&mut tool)? {
+                Offered::Function(_) if !is_direct => {}
                 Offered::Function(mut tool) => {
                     if is_strict {
                         tool["function"]["strict"] = true.into();
@@ -179,6 +181,16 @@ impl Tools {
             return Err(ApiError::field("tool_choice", message));
         };
         within_limits(form, "tools").map(Some)
+    }
+}
+
+/// Reads a tool's `allowed_callers`. The other callers are hosted programs, which never run here, so a tool that only
+/// they may call is not offered.
+pub(in crate::http) fn allows_direct_calls(tool: &mut Fields) -> Result<bool, ApiError> {
+    match tool.take("allowed_callers") {
+        None => Ok(true),
+        Some(Value::Array(callers)) => Ok(callers.is_empty() || callers.iter().any(|caller| caller == "direct")),
+        Some(other) => Err(mistyped(&tool.path("allowed_callers"), &other, "an array of strings")),
     }
 }
 

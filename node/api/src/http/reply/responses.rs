@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::{Answer, Block, Call, Callable, Chunk, Reply, with_adapter};
 use crate::http::error::ApiError;
-use crate::http::responses::{Keeper, Names, Target};
+use crate::http::responses::{Keeper, Names, Target, ToolKind};
 use crate::service::Usage;
 
 const CUSTOM_DELTA: &str = "response.custom_tool_call_input.delta";
@@ -124,8 +124,8 @@ impl Response {
         self.answer.finish == Some(FinishReason::Length)
     }
 
-    fn is_custom(&self, call: &Call) -> bool {
-        self.names.target(&call.name).is_some_and(|target| target.custom)
+    fn kind(&self, call: &Call) -> ToolKind {
+        self.names.target(&call.name).map_or(ToolKind::Function, |target| target.kind)
     }
 
     /// An item of the output. One that is in progress has no content yet.
@@ -141,9 +141,21 @@ impl Response {
             Block::Text(_) => {
                 json!({ "type": "message", "id": id("msg"), "role": "assistant", "status": status, "content": parts })
             }
+            Block::Call(call) if self.kind(call) == ToolKind::Search => {
+                let arguments: Option<Value> =
+                    has_content.then(|| serde_json::from_str(&call.arguments).ok()).flatten();
+                json!({
+                    "type": "tool_search_call",
+                    "id": id("tsc"),
+                    "call_id": call.id,
+                    "execution": "client",
+                    "arguments": arguments.unwrap_or_else(|| json!({})),
+                    "status": status,
+                })
+            }
             Block::Call(call) => {
                 let arguments = if has_content { call.arguments.as_str() } else { "" };
-                let mut item = if self.is_custom(call) {
+                let mut item = if self.kind(call) == ToolKind::Custom {
                     json!({ "type": "custom_tool_call", "id": id("ctc"), "input": custom::input(arguments) })
                 } else {
                     json!({ "type": "function_call", "id": id("fc"), "arguments": arguments })
@@ -189,8 +201,12 @@ impl Response {
         let (name, delta) = match (content, &self.answer.blocks[index]) {
             (Block::Thought(text), _) => ("response.reasoning_text.delta", text),
             (Block::Text(text), _) => ("response.output_text.delta", text),
+            // A search has no events for its arguments.
+            (_, Block::Call(call)) if self.kind(call) == ToolKind::Search => return None,
             // A custom tool's input is decoded from all of the call's arguments so far.
-            (_, Block::Call(call)) if self.is_custom(call) => (CUSTOM_DELTA, self.progress.next(&call.arguments)),
+            (_, Block::Call(call)) if self.kind(call) == ToolKind::Custom => {
+                (CUSTOM_DELTA, self.progress.next(&call.arguments))
+            }
             (Block::Call(call), _) => ("response.function_call_arguments.delta", call.arguments),
         };
         if is_call && delta.is_empty() {
@@ -219,7 +235,7 @@ impl Response {
         };
         let block = self.answer.blocks[index].clone();
         let mut events = match &block {
-            Block::Call(call) if self.is_custom(call) => {
+            Block::Call(call) if self.kind(call) == ToolKind::Custom => {
                 let rest = std::mem::take(&mut self.progress).rest(&call.arguments);
                 let mut events = Vec::new();
                 if !rest.is_empty() {
@@ -230,6 +246,7 @@ impl Response {
                 );
                 events
             }
+            Block::Call(call) if self.kind(call) == ToolKind::Search => Vec::new(),
             Block::Call(call) => {
                 let done = about_item(json!({ "name": item["name"], "arguments": call.arguments }));
                 vec![self.event("response.function_call_arguments.done", done)]

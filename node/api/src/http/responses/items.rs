@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use super::Input;
 use super::hosted::{Hosted, Role};
-use super::names::{Names, Target};
+use super::names::{Names, Target, ToolKind};
 use super::tools::CUSTOM_INPUT;
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, shorten};
@@ -179,7 +179,8 @@ fn call(mut fields: Fields, custom: bool, names: &Names) -> Result<ToolCall, Api
     } else {
         messages::arguments(fields.take("arguments"))
     };
-    let name = names.name(&Target { namespace, name, custom });
+    let kind = if custom { ToolKind::Custom } else { ToolKind::Function };
+    let name = names.name(&Target { namespace, name, kind });
     Ok(ToolCall { id: fields.string("call_id")?.unwrap_or_default(), name, arguments })
 }
 

@@ -11,20 +11,36 @@ use serde_json::Value;
 /// The default namespace. Codex sends it explicitly, but its prompts refer to these tools by their unqualified names.
 const DEFAULT_NAMESPACE: &str = "functions";
 
+/// The type of the tool with which the client searches for further tools. It is also that tool's name.
+pub(super) const SEARCH: &str = "tool_search";
+
+/// The kinds of tool that a client runs. Each has its own item for a call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(in crate::http) enum ToolKind {
+    Function,
+    /// Its input is free text instead of JSON arguments.
+    Custom,
+    Search,
+}
+
 /// A tool as the client identifies it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(in crate::http) struct Target {
     pub namespace: Option<String>,
     pub name: String,
-    /// Whether its input is free text instead of JSON arguments.
-    pub custom: bool,
+    pub kind: ToolKind,
 }
 
 impl Target {
-    /// The function or custom tool that `tool` defines.
+    /// The tool that `tool` defines.
     pub(super) fn of(tool: &Value, namespace: Option<&str>) -> Self {
         let name = tool["function"]["name"].as_str().or(tool["name"].as_str()).unwrap_or_default();
-        Self { namespace: namespace.map(str::to_owned), name: name.to_owned(), custom: tool["type"] == "custom" }
+        let (kind, name) = match tool["type"].as_str() {
+            Some("custom") => (ToolKind::Custom, name),
+            Some(SEARCH) => (ToolKind::Search, SEARCH),
+            _ => (ToolKind::Function, name),
+        };
+        Self { namespace: namespace.map(str::to_owned), name: name.to_owned(), kind }
     }
 
     fn qualified(&self) -> String {
@@ -58,7 +74,7 @@ impl Names {
             }
         }
         // Plain functions come first, so they always keep their names.
-        targets.sort_by_key(|target| (target.namespace.is_some(), target.custom));
+        targets.sort_by_key(|target| (target.namespace.is_some(), target.kind));
         let mut names = Self::default();
         for target in targets {
             if names.names.contains_key(&target) {

@@ -1,13 +1,15 @@
 //! A request's tools, as the flat list of functions that a chat template takes.
 //!
-//! A namespace contributes its members, and a custom tool becomes a function with one string parameter. Tools of any
-//! other kind are omitted and listed in `coel.ignored`.
+//! A namespace contributes its members, and a custom tool becomes a function with one string parameter. The
+//! client's tool search becomes a function too, and its other predefined tools are refused. Hosted and unknown tools are
+//! omitted and listed in `coel.ignored`.
 
 use std::collections::{HashMap, HashSet};
 
 use serde_json::{Value, json};
 
-use super::names::{Names, Target};
+use super::lark;
+use super::names::{Names, SEARCH, Target};
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside, shorten};
 use crate::http::ignored::{Entry, Ignored};
@@ -17,14 +19,20 @@ use crate::http::openai::tools::{self, Choice, Offered, TOOLS_MAX, Tools};
 pub(in crate::http) const CUSTOM_INPUT: &str = "input";
 /// A namespace's name is repeated for each of its tools, so its length is limited.
 pub(in crate::http) const NAMESPACE_BYTES_MAX: usize = 256;
+/// OpenAI's tools that the client runs.
+const PREDEFINED_TOOLS: [&str; 5] = ["apply_patch", "computer", "computer_use_preview", "local_shell", "shell"];
 
 /// The tools of a request, collected from `tools` and from input items.
 #[derive(Debug, Default)]
 pub(super) struct Offer {
     /// The tools that are not left out, as the client wrote them.
     pub listed: Vec<Value>,
-    /// The entries of `coel.ignored` for omitted tools and unenforced restrictions.
+    /// The entries of `coel.ignored` for omitted tools.
     pub ignored: Vec<Entry>,
+    /// The tools with `defer_loading` that were added since the caller last took this list.
+    pub deferred: Vec<Target>,
+    /// Whether the request relies on a hosted tool to load those.
+    pub has_hosted_search: bool,
     functions: Vec<Function>,
     /// The list for the tools' unread fields.
     unread: Ignored,
@@ -35,8 +43,6 @@ struct Function {
     target: Target,
     /// Name, description, parameters and `strict`.
     definition: Value,
-    /// The path of a custom tool's Lark grammar, which the model sees and may violate.
-    grammar: Option<String>,
 }
 
 impl Offer {
@@ -61,29 +67,41 @@ impl Offer {
         for (index, mut tool) in tools.into_iter().enumerate() {
             let path = format!("{path}[{index}]");
             let mut fields = Fields::nested(tool.clone(), &path, &self.unread)?;
-            let (definition, grammar) = match fields.string("type")?.as_deref() {
+            let definition = match fields.string("type")?.as_deref() {
                 None | Some("function") => match tools::function(&mut fields)? {
-                    Offered::Function(mut function) => (function["function"].take(), None),
+                    Offered::Function(mut function) => function["function"].take(),
                     Offered::Hosted(_) => continue,
                 },
-                Some("custom") => custom(fields)?,
+                Some("custom") => custom(&mut fields)?,
+                Some(SEARCH) if namespace.is_none() && tool["execution"] == "client" => search(&mut fields),
                 Some("namespace") if namespace.is_none() => {
                     tool["tools"] = self.namespace(fields)?.into();
                     listed.push(tool);
                     continue;
                 }
+                Some(kind) if is_predefined(kind, &tool) => {
+                    let accepted = "a function or a custom tool; describe the tool as one";
+                    return Err(outside(&fields.path("type"), format_args!("\"{kind}\""), accepted));
+                }
                 Some(kind) => {
                     fields.discard();
+                    self.has_hosted_search |= kind == SEARCH;
                     self.ignored.push(Entry::left_out(&path, &shorten(kind)));
                     continue;
                 }
             };
+            let is_deferred = fields.boolean("defer_loading")? == Some(true);
+            if !tools::allows_direct_calls(&mut fields)? {
+                continue;
+            }
             if self.functions.len() == TOOLS_MAX {
                 let message =
                     format!("`{path}` is one tool too many: `tools` may have {TOOLS_MAX}, namespaces included");
                 return Err(ApiError::field("tools", message).code("invalid_value"));
             }
-            self.functions.push(Function { target: Target::of(&tool, namespace), definition, grammar });
+            let target = Target::of(&tool, namespace);
+            self.deferred.extend(is_deferred.then(|| target.clone()));
+            self.functions.push(Function { target, definition });
             listed.push(tool);
         }
         Ok(listed)
@@ -112,24 +130,15 @@ impl Offer {
         Ok(listed)
     }
 
-    /// Reads `tool_choice` and `parallel_tool_calls`, and returns the tools under the model's names for them. Grammars
-    /// that will not be enforced are added to `ignored`.
+    /// Reads `tool_choice` and `parallel_tool_calls`, and returns the tools under the model's names for them.
     pub fn select(&mut self, fields: &mut Fields, names: &Names) -> Result<Tools, ApiError> {
         let (choice, allowed) = choice(fields, names)?;
         let several = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
         let allowed = allowed.map(|names| names.into_iter().map(str::to_owned).collect());
         let mut tools = Tools { choice, allowed, several, ..Tools::default() };
         let mut positions = HashMap::new();
-        for Function { target, mut definition, grammar } in std::mem::take(&mut self.functions) {
+        for Function { target, mut definition } in std::mem::take(&mut self.functions) {
             let name = names.name(&target);
-            let is_withheld = tools.allowed.as_ref().is_some_and(|allowed| !allowed.contains(&name));
-            let is_callable = match &tools.choice {
-                _ if is_withheld => false,
-                Choice::None => false,
-                Choice::Auto | Choice::Required => true,
-                Choice::Named(chosen) => *chosen == name,
-            };
-            self.ignored.extend(grammar.filter(|_| is_callable).map(|path| Entry::not_enforced(&path)));
             definition["name"] = name.as_str().into();
             let function = json!({ "type": "function", "function": definition });
             // A later definition of a tool replaces the earlier one.
@@ -150,32 +159,47 @@ fn name(fields: &mut Fields, what: &str) -> Result<String, ApiError> {
     name.ok_or_else(|| missing(&fields.path("name"), what))
 }
 
-/// Converts a custom tool to a function. Its grammar, if any, is shown to the model in the parameter's description.
-/// A regular expression makes the function strict. For any other grammar, its path is returned.
-fn custom(mut fields: Fields) -> Result<(Value, Option<String>), ApiError> {
+/// Whether the client runs this tool, which comes without a schema. It could not work if the tool were left out.
+fn is_predefined(kind: &str, tool: &Value) -> bool {
+    let is_in_container = tool["environment"]["type"].as_str().is_some_and(|place| place.starts_with("container"));
+    PREDEFINED_TOOLS.contains(&kind) && !is_in_container
+}
+
+/// Converts the client's search for further tools to a function.
+fn search(fields: &mut Fields) -> Value {
+    fields.consume(&["execution"]);
+    let mut definition = json!({ "name": SEARCH });
+    for name in ["description", "parameters"] {
+        if let Some(value) = fields.take(name) {
+            definition[name] = value;
+        }
+    }
+    definition
+}
+
+/// Converts a custom tool to a function. A grammar is shown to the model in the parameter's description, and makes the
+/// function strict.
+fn custom(fields: &mut Fields) -> Result<Value, ApiError> {
     const ABOUT: &str = "The tool's whole freeform input, as one string.";
-    let mut definition = json!({ "name": name(&mut fields, "name the tool")? });
+    let mut definition = json!({ "name": name(fields, "name the tool")? });
     if let Some(description) = fields.string("description")? {
         definition["description"] = description.into();
     }
     let mut input = json!({ "type": "string", "description": ABOUT });
-    let mut grammar = None;
     if let Some(mut format) = fields.object("format")? {
-        let path = fields.path("format");
         match format.string("type")?.as_deref() {
             None | Some("text") => {}
             Some("grammar") => {
-                let text = format.string("definition")?;
-                let text = text.ok_or_else(|| missing(&format.path("definition"), "give the grammar"))?;
+                let path = format.path("definition");
+                let text = format.string("definition")?.ok_or_else(|| missing(&path, "give the grammar"))?;
                 let is_regex = format.string("syntax")?.as_deref() == Some("regex");
                 let kind = if is_regex { "regular expression" } else { "grammar" };
                 input["description"] = format!("{ABOUT} It must match this {kind}:\n{text}").into();
-                if is_regex {
-                    input["pattern"] = anchored(&text).into();
-                    definition["strict"] = true.into();
-                } else {
-                    grammar = Some(path);
-                }
+                let refusal =
+                    |error| ApiError::field(&path, format!("cannot enforce the grammar in `{path}`: {error}"));
+                let regex = if is_regex { text } else { lark::to_regex(&text).map_err(refusal)? };
+                input["pattern"] = anchored(&regex).into();
+                definition["strict"] = true.into();
             }
             Some(other) => return Err(outside(&format.path("type"), format_args!("\"{other}\""), "text or grammar")),
         }
@@ -186,7 +210,7 @@ fn custom(mut fields: Fields) -> Result<(Value, Option<String>), ApiError> {
         "required": [CUSTOM_INPUT],
         "additionalProperties": false,
     });
-    Ok((definition, grammar))
+    Ok(definition)
 }
 
 /// A JSON Schema `pattern` that matches the whole string, as a custom tool's regular expression must.
@@ -217,6 +241,7 @@ fn choice<'a>(fields: &mut Fields, names: &'a Names) -> Result<(Choice, Option<H
         match tool["type"].as_str() {
             None | Some("function" | "custom") => allowed.extend([chosen(tool, &format!("{path}[{index}]"), names)?]),
             Some("namespace") => allowed.extend(names.members(tool["name"].as_str().unwrap_or_default())),
+            Some(SEARCH) => allowed.extend(names.chosen(&Target::of(tool, None))),
             // Tools of other kinds have already been omitted and listed in `coel.ignored`.
             Some(_) => {}
         }

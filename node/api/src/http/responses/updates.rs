@@ -1,5 +1,6 @@
 //! The `configuration_update` items of a conversation. Each setting overrides the request's own until a later item
-//! changes it, and the chat template gets the tools that are offered at the end.
+//! changes it, and the chat template gets the tools that are offered at the end. A tool with `defer_loading` is
+//! not among them until a later item adds or calls it.
 
 use std::collections::HashMap;
 
@@ -22,6 +23,8 @@ pub(super) struct Updates {
     /// The number of the last change of these tools, and whether it offered them.
     switches: HashMap<Selector, (usize, bool)>,
     changes: usize,
+    /// The number of changes at the time when each of these tools was deferred.
+    deferred: HashMap<Selector, usize>,
 }
 
 impl Updates {
@@ -58,7 +61,6 @@ impl Updates {
 
     /// Offers or withdraws the tools that a definition or a reference names.
     pub fn switch(&mut self, tool: &Value, is_offered: bool) {
-        let selector = |target: Target| (target.namespace, Some(target.name));
         match (tool["type"].as_str(), tool["name"].as_str(), tool["tools"].as_array()) {
             // The name is copied for each member, and no tool has a longer one.
             (Some("namespace"), Some(namespace), Some(members)) if namespace.len() <= NAMESPACE_BYTES_MAX => {
@@ -74,6 +76,21 @@ impl Updates {
         }
     }
 
+    /// Hides these tools until a later change offers them.
+    pub fn defer(&mut self, tools: Vec<Target>) {
+        for tool in tools {
+            self.deferred.insert(selector(tool), self.changes);
+        }
+    }
+
+    pub fn load(&mut self, tool: Target) {
+        self.deferred.remove(&selector(tool));
+    }
+
+    pub fn load_all(&mut self) {
+        self.deferred.clear();
+    }
+
     fn set(&mut self, selector: Selector, is_offered: bool) {
         self.changes += 1;
         self.switches.insert(selector, (self.changes, is_offered));
@@ -82,6 +99,14 @@ impl Updates {
     pub fn offers(&self, Target { namespace, name, .. }: &Target) -> bool {
         let selectors = [(namespace.clone(), Some(name.clone())), (namespace.clone(), None), (None, None)];
         let last = selectors.iter().filter_map(|selector| self.switches.get(selector)).max();
-        last.is_none_or(|(_, is_offered)| *is_offered)
+        let deferred_at = self.deferred.get(&selectors[0]);
+        match last {
+            Some((changed_at, is_offered)) => *is_offered && deferred_at.is_none_or(|at| at < changed_at),
+            None => deferred_at.is_none(),
+        }
     }
+}
+
+fn selector(target: Target) -> Selector {
+    (target.namespace, Some(target.name))
 }

@@ -42,7 +42,7 @@ fn tools() -> Value {
         namespace("mail", &[function("find"), function("send")]),
         namespace("functions", &[function("wait")]),
         function("notes__find"),
-        custom("patch", "lark", "start: \"x\""),
+        custom("patch", "lark", "start: /.+/"),
     ])
 }
 
@@ -80,8 +80,8 @@ fn every_tool_gets_a_name_of_its_own() {
     assert_eq!(names(&asked), expected);
     let patch = &chat(&asked).tools[7]["function"]["parameters"];
     assert_eq!((&patch["required"], &patch["properties"]["input"]["type"]), (&json!(["input"]), &json!("string")));
-    assert!(patch["properties"]["input"]["description"].as_str().unwrap().ends_with("\nstart: \"x\""));
-    assert_eq!(texts(asked.ignored), ["tools[5].format (not enforced)"]);
+    assert!(patch["properties"]["input"]["description"].as_str().unwrap().ends_with("\nstart: /.+/"));
+    assert!(asked.ignored.is_empty());
 
     let strict = namespace("a", &[merge(function("b"), json!({"strict": true}))]);
     let asked = read(json!({"tools": [strict, function("c")]})).unwrap();
@@ -100,13 +100,11 @@ fn every_tool_gets_a_name_of_its_own() {
 
 #[test]
 fn tool_choice_selects_tools_of_every_kind() {
-    let required = |choice: Value| {
+    let chosen = |choice: Value| {
         let asked = read(json!({"tools": tools(), "tool_choice": choice})).map_err(|error| error.param.unwrap())?;
         let Some(Form::Calls { tools, .. }) = asked.form else { panic!("{:?}", asked.form) };
-        Ok::<_, String>((tools, texts(asked.ignored)))
+        Ok::<_, String>(tools.into_iter().map(|(name, _)| name).collect::<Vec<_>>())
     };
-    let chosen =
-        |choice| required(choice).map(|(tools, _)| tools.into_iter().map(|(name, _)| name).collect::<Vec<_>>());
     assert_eq!(chosen(json!({"type": "function", "name": "send"})).unwrap(), ["mail__send"]);
     assert_eq!(chosen(json!({"type": "function", "name": "mail.find"})).unwrap(), ["mail__find"]);
     assert_eq!(chosen(json!({"type": "function", "name": "find", "namespace": "notes"})).unwrap(), ["notes__find_2"]);
@@ -117,17 +115,67 @@ fn tool_choice_selects_tools_of_every_kind() {
     for refused in [json!({"type": "function", "name": "find"}), json!({"type": "web_search_preview"})] {
         assert_eq!(chosen(refused).unwrap_err(), "tool_choice");
     }
-
-    assert!(required(json!({"type": "custom", "name": "edit"})).unwrap().1.is_empty());
-    assert_eq!(required(json!({"type": "custom", "name": "patch"})).unwrap().1, ["tools[5].format (not enforced)"]);
 }
 
 #[test]
-fn a_regular_expression_makes_a_custom_tool_strict() {
-    let asked = read(json!({"tools": [custom("edit", "regex", "^[a-z]+$")]})).unwrap();
-    let [tool] = strict_tools(chat(&asked))[..] else { panic!("{asked:?}") };
-    assert_eq!(tool["function"]["parameters"]["properties"]["input"]["pattern"], "^(?:[a-z]+)$");
-    assert!(asked.ignored.is_empty());
+fn a_grammar_makes_a_custom_tool_strict() {
+    for (syntax, definition, pattern) in
+        [("regex", "^[a-z]+$", "^(?:[a-z]+)$"), ("lark", "start: /[a-z]/+", "^(?:(?:(?:[a-z])+))$")]
+    {
+        let asked = read(json!({"tools": [custom("edit", syntax, definition)]})).unwrap();
+        let [tool] = strict_tools(chat(&asked))[..] else { panic!("{asked:?}") };
+        assert_eq!(tool["function"]["parameters"]["properties"]["input"]["pattern"], pattern);
+        assert!(asked.ignored.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn a_call_that_violates_its_grammar_is_voided() {
+    let grammar = "start: \"*** Begin\" LF line+ \"*** End\" LF?\nline: (\"+\" | \"-\") /(.*)/ LF\n%import common.LF";
+    let body = json!({"model": "tiny", "input": "Hi", "tools": [custom("patch", "lark", grammar)]});
+    for (input, is_valid) in [("*** Begin\n+\"é\"\n-\n*** End\n", true), ("*** Begin\na\n*** End", false)] {
+        let text = call("patch", &json!({"input": input}).to_string());
+        let server = writing(&text, finished(FinishReason::Stop)).await;
+        let reply = json_of(server.post("/v1/responses", &body).await).await;
+        assert_eq!(reply["output"][0]["type"], "custom_tool_call", "{reply}");
+        assert_eq!(reply["output"][0]["input"] == input, is_valid, "{reply}");
+    }
+}
+
+#[test]
+fn a_tool_is_offered_once_it_is_loaded_and_only_if_the_model_may_call_it() {
+    let deferred = merge(function("a"), json!({"defer_loading": true}));
+    let indirect = merge(function("b"), json!({"allowed_callers": ["programmatic"]}));
+    let tools = json!([deferred, indirect, merge(function("c"), json!({"allowed_callers": ["direct"]}))]);
+    let added = json!({"add": [{"reference": {"type": "function", "name": "a"}}]});
+    for (more, expected) in [
+        (json!({}), "c"),
+        (json!({"input": [{"type": "additional_tools", "tools": [deferred]}]}), "c"),
+        (json!({"input": [{"type": "tool_search_output", "tools": [deferred]}]}), "ac"),
+        (json!({"input": [{"type": "configuration_update", "tools": added}]}), "ac"),
+        (json!({"input": [{"type": "function_call", "name": "a"}]}), "ac"),
+        (json!({"tool_choice": {"type": "function", "name": "a"}}), "ac"),
+        (json!({"tools": [deferred, {"type": "tool_search"}]}), "a"),
+    ] {
+        let asked = read(merge(json!({"tools": tools}), more.clone())).unwrap();
+        assert_eq!(names(&asked).concat(), expected, "{more}");
+    }
+}
+
+#[tokio::test]
+async fn the_model_calls_the_clients_tool_search() {
+    let server = writing(&call("tool_search", r#"{"query": "f"}"#), finished(FinishReason::Stop)).await;
+    let tools = json!([{"type": "tool_search", "execution": "client", "parameters": {"type": "object"}}]);
+    let events = streamed(&server, &json!({"model": "tiny", "input": "Hi", "tools": tools})).await;
+    assert!(events.iter().all(|event| !event["type"].as_str().unwrap().contains("arguments")), "{events:?}");
+    let response = &events.last().unwrap()["response"];
+    let expected = json!([["tool_search_call", "client", {"query": "f"}]]);
+    assert_eq!(fields(response, &["type", "execution", "arguments"]), expected);
+    let asked = read(json!({"tools": tools, "input": response["output"]})).unwrap();
+    let id = response["output"][0]["call_id"].as_str().unwrap().to_owned();
+    let expected = ToolCall { id, name: "tool_search".into(), arguments: json!({"query": "f"}) };
+    assert_eq!(chat(&asked).messages[0].calls, [expected]);
+    assert_eq!(names(&asked), ["tool_search"]);
 }
 
 #[test]
@@ -137,6 +185,8 @@ fn what_cannot_be_applied_is_refused() {
         (json!({"include": ["message.output_text.logprobs"]}), "include"),
         (json!({"top_logprobs": 1}), "top_logprobs"),
         (json!({"reasoning": {"mode": "pro"}}), "reasoning.mode"),
+        (json!({"tools": [{"type": "shell"}]}), "tools[0].type"),
+        (json!({"tools": [custom("a", "lark", "start: \"a\" start?")]}), "tools[0].format.definition"),
     ] {
         assert_eq!(read(fields).unwrap_err().param.as_deref(), Some(param));
     }
@@ -145,7 +195,7 @@ fn what_cannot_be_applied_is_refused() {
 
 #[test]
 fn other_tools_are_left_out_and_their_items_become_calls_and_results() {
-    let tools = json!([{"type": "local_shell"}, namespace("a", &[json!({"type": "hologram"}), function("b")]), {"type": "tool_search"}]);
+    let tools = json!([{"type": "shell", "environment": {"type": "container_auto"}}, namespace("a", &[json!({"type": "hologram"}), function("b")]), {"type": "tool_search"}]);
     let input = json!([
         {"role": "user", "content": "Hi"},
         {"type": "web_search_call", "id": "ws_1", "status": "completed"},
@@ -177,7 +227,7 @@ fn other_tools_are_left_out_and_their_items_become_calls_and_results() {
     messages.extend([Message::new("system", "Be brief."), Message::user("Done.")]);
     assert_eq!(chat(&asked).messages, messages);
     let expected = [
-        "tools[0] (local_shell)",
+        "tools[0] (shell)",
         "tools[1].tools[0] (hologram)",
         "tools[2] (tool_search)",
         "input[8] (mcp_list_tools)",
