@@ -179,7 +179,7 @@ pub(super) async fn answer(
     tracing::debug!(model = target.name, ?dialect, stream = asked.stream, "received a request");
     images.limit(app, Some(&target), &mut asked, &mut turn).await;
     if truncates {
-        truncate(app, &target, &mut asked, &images.files, &mut turn).await?;
+        truncate(app, &target, &mut asked, &images.files, None, &mut turn).await?;
     }
     let fitted = until_closing(app, images.fit(&*app.service, &target, &mut asked, &mut turn)).await;
     fitted.map_err(|error| target.refusal(app, &error))?;
@@ -395,7 +395,7 @@ pub(super) async fn count(
     keep_reasoning(app, &target, &mut asked).await;
     images.limit(app, None, &mut asked, &mut turn).await;
     if truncates {
-        truncate(app, &target, &mut asked, &images.files, &mut turn).await?;
+        truncate(app, &target, &mut asked, &images.files, None, &mut turn).await?;
     }
     let excess = images.excess(&*app.service, &target, &asked).await;
     images.omit(&mut asked, excess);

@@ -23,7 +23,8 @@ const MESSAGE_BYTES: usize = 32;
 
 /// Drops old messages until the reply has space, and lists their number in `coel.ignored`. System messages, the last
 /// user message and the last step after it (an assistant message with its tool results) are always kept. If the chat's
-/// tokens cannot be counted, it is left unchanged for the service to refuse.
+/// tokens cannot be counted, it is left unchanged for the service to refuse. The request may shorten the context to
+/// `context_max`.
 ///
 /// # Errors
 /// If the model has to be loaded to learn its context length, and loading fails.
@@ -32,11 +33,12 @@ pub(super) async fn truncate(
     target: &Target,
     asked: &mut ParsedRequest,
     images: &ChatImages,
+    context_max: Option<usize>,
     turn: &mut Turn,
 ) -> Result<(), ApiError> {
     let Some(Prompt::Chat(chat)) = asked.prompts.first_mut() else { return Ok(()) };
     let service = &*app.service;
-    let search = Search { service, target, chat, images, max_tokens: asked.params.max_tokens };
+    let search = Search { service, target, chat, images, context_max, max_tokens: asked.params.max_tokens };
     let finding = async {
         let start = search.first_kept().await;
         // Until a model is loaded, only the minimum size of its KV cache is known.
@@ -63,6 +65,7 @@ struct Search<'a> {
     target: &'a Target,
     chat: &'a Conversation,
     images: &'a ChatImages,
+    context_max: Option<usize>,
     max_tokens: Option<usize>,
 }
 
@@ -79,7 +82,8 @@ struct Cut {
 impl Search<'_> {
     /// The index from which on the messages are kept. `None` if the whole chat fits or its tokens cannot be counted.
     async fn first_kept(&self) -> Option<usize> {
-        let limit = prompt_tokens_max(self.service.max_model_len(&self.target.id)?, self.max_tokens);
+        let context = self.service.max_model_len(&self.target.id)?.min(self.context_max.unwrap_or(usize::MAX));
+        let limit = prompt_tokens_max(context, self.max_tokens);
         let cuts = cuts(&self.chat.messages);
         // The first cut that fits is in `low..=high`, or is the last one if none does.
         let mut low = 0;

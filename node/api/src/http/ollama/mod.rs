@@ -147,7 +147,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
         Endpoint::Chat => request::chat(body, rand::random(), &takes_images),
         Endpoint::Generate => request::generate(body, rand::random(), &takes_images),
     };
-    let (Read { mut asked, mut images, options, suffix, unloads, truncates }, mut turn) =
+    let (Read { mut asked, mut images, options, suffix, unloads, truncates, context_max }, mut turn) =
         read(app, request, parse).await?;
     let unloads = unloads && caller.may_unload(!asked.prompts.is_empty(), &mut asked.ignored)?;
     let prompt_field = if endpoint == Endpoint::Chat { "messages" } else { "prompt" };
@@ -156,7 +156,7 @@ async fn generate(app: &App, endpoint: Endpoint, request: Request) -> Result<Res
 
     images.limit(app, Some(&target), &mut asked, &mut turn).await;
     if truncates {
-        truncate(app, &target, &mut asked, &images.files, &mut turn).await?;
+        truncate(app, &target, &mut asked, &images.files, context_max, &mut turn).await?;
     }
     // The messages from which `/api/generate` builds the `context` of its reply.
     let mut history = None;

@@ -26,7 +26,6 @@ const RUNNER_OPTIONS: &[&str] = &[
     "mirostat_eta",
     "mirostat_tau",
     "num_batch",
-    "num_ctx",
     "num_gpu",
     "num_keep",
     "num_thread",
@@ -87,6 +86,11 @@ pub(super) fn read(
     let reasoning_budget = sampling::reasoning_budget(options, &sampling::BUDGETS);
     let submit_options = SubmitOptions { penalty_window: Some(window), reasoning_budget, ..SubmitOptions::default() };
     Ok((params, preferences, submit_options))
+}
+
+/// Takes `num_ctx`, the context that a chat is truncated to if the model's is longer.
+pub(super) fn context_max(options: &mut Fields) -> Result<Option<usize>, ApiError> {
+    Ok(integer(options, "num_ctx")?.filter(|tokens| *tokens > 0).map(|tokens| tokens as usize))
 }
 
 fn number(options: &mut Fields, name: &str) -> Result<Option<f64>, ApiError> {

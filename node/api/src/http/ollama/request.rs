@@ -29,6 +29,8 @@ pub(super) struct Read {
     pub unloads: bool,
     /// Whether old turns are dropped from a chat that does not fit.
     pub truncates: bool,
+    /// `num_ctx`.
+    pub context_max: Option<usize>,
 }
 
 /// Reads the body of `POST /api/chat`.
@@ -133,6 +135,7 @@ fn common(mut fields: Fields, seed: u64, images: Images) -> Result<(Read, Map<St
     let options_value = fields.take("options").unwrap_or_else(|| json!({}));
     let mut option_fields = Fields::nested(options_value, "options", &fields.ignored)?;
     let (mut params, preferences, mut options) = options::read(&mut option_fields, seed)?;
+    let context_max = options::context_max(&mut option_fields)?;
     let mut thinking = Thinking { variables: think(&mut fields)?, budget: None };
     thinking.read(&mut fields)?;
     // Ollama's clients pass unknown fields only in `options`.
@@ -166,7 +169,7 @@ fn common(mut fields: Fields, seed: u64, images: Images) -> Result<(Read, Map<St
         repeated: Map::new(),
         ignored: [fields.unknown_entries(), option_fields.unknown_entries(), ignored.take()].concat(),
     };
-    Ok((Read { asked, images, options, suffix: None, unloads, truncates }, thinking.variables))
+    Ok((Read { asked, images, options, suffix: None, unloads, truncates, context_max }, thinking.variables))
 }
 
 /// Reads `keep_alive`, and returns whether it is 0.

@@ -16,6 +16,7 @@ const APPLIED: &[&str] = &[
     "stream",
     "service_tier",
     "truncation",
+    "num_ctx",
     "keep",
     "keep.value",
 ];

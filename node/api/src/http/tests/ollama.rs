@@ -97,10 +97,10 @@ async fn replies_stream_by_default_and_end_with_counts_and_durations() {
 async fn options_format_and_think_reach_the_service() {
     let server = Server::start(Script::default()).await;
     let options = json!({"temperature": 0.5, "top_k": 7, "top_p": 0.25, "min_p": 0.125, "repeat_penalty": 1.5, "seed": 9,
-        "presence_penalty": 1, "num_predict": 20, "stop": ["\n"], "num_ctx": 8192, "mirostat": 0, "typical_p": 1, "tempo": 1});
+        "presence_penalty": 1, "num_predict": 20, "stop": ["\n"], "num_gpu": 1, "mirostat": 0, "typical_p": 1, "tempo": 1});
     let reply =
         server.whole(OLLAMA_CHAT, chat_body(json!({"options": options, "format": "json", "think": "high"}))).await;
-    assert_eq!(reply["coel"]["ignored"], json!(["options.tempo", "options.num_ctx (no effect)"]));
+    assert_eq!(reply["coel"]["ignored"], json!(["options.tempo", "options.num_gpu (no effect)"]));
     let GenerateRequest { params, sampling, form, .. } = server.asked();
     let chosen =
         json!([sampling.temperature, sampling.top_k, sampling.top_p, sampling.min_p, sampling.repetition_penalty]);
@@ -317,6 +317,8 @@ async fn the_oldest_turns_are_dropped_to_leave_room_for_the_reply() {
         (7, json!({}), "S23456"),
         (21, json!({}), "S1617181920"),
         (6, json!({"options": {"num_predict": 1}}), "S012345"),
+        (5, json!({"options": {"num_ctx": 2}}), "S4"),
+        (7, json!({"options": {"num_ctx": 8192}}), "S23456"),
         (9, json!({"truncate": false}), "S012345678"),
     ] {
         let reply = server.whole(OLLAMA_CHAT, chat(turns, more)).await;
