@@ -19,6 +19,8 @@ use crate::http::openai::tools::{self, Choice, Offered, TOOLS_MAX, Tools};
 pub(in crate::http) const CUSTOM_INPUT: &str = "input";
 /// A namespace's name is repeated for each of its tools, so its length is limited.
 pub(in crate::http) const NAMESPACE_BYTES_MAX: usize = 256;
+/// The total length of the patterns of custom tools. A short grammar can expand to a long pattern.
+const PATTERNS_BYTES_MAX: usize = 4 << 20;
 /// OpenAI's tools that the client runs.
 const PREDEFINED_TOOLS: [&str; 5] = ["apply_patch", "computer", "computer_use_preview", "local_shell", "shell"];
 
@@ -34,6 +36,7 @@ pub(super) struct Offer {
     /// Whether the request relies on a hosted tool to load those.
     pub has_hosted_search: bool,
     functions: Vec<Function>,
+    pattern_bytes: usize,
     /// The list for the tools' unread fields.
     unread: Ignored,
 }
@@ -72,7 +75,7 @@ impl Offer {
                     Offered::Function(mut function) => function["function"].take(),
                     Offered::Hosted(_) => continue,
                 },
-                Some("custom") => custom(&mut fields)?,
+                Some("custom") => self.custom(&mut fields)?,
                 Some(SEARCH) if namespace.is_none() && tool["execution"] == "client" => search(&mut fields),
                 Some("namespace") if namespace.is_none() => {
                     tool["tools"] = self.namespace(fields)?.into();
@@ -105,6 +108,17 @@ impl Offer {
             listed.push(tool);
         }
         Ok(listed)
+    }
+
+    fn custom(&mut self, fields: &mut Fields) -> Result<Value, ApiError> {
+        let definition = custom(fields)?;
+        let pattern = &definition["parameters"]["properties"][CUSTOM_INPUT]["pattern"];
+        self.pattern_bytes += pattern.as_str().map_or(0, str::len);
+        if self.pattern_bytes > PATTERNS_BYTES_MAX {
+            let message = format!("the grammars in `tools` expand to more than {PATTERNS_BYTES_MAX} bytes: send fewer");
+            return Err(ApiError::field("tools", message).code("invalid_value"));
+        }
+        Ok(definition)
     }
 
     /// Adds a namespace's members, and returns those that are not left out.

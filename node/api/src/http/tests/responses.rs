@@ -244,7 +244,10 @@ fn input_past_a_limit_names_the_field_and_the_limit() {
     let many = |count: usize| (0..count).map(|index| json!({"name": format!("t{index}")})).collect::<Vec<_>>();
     let full = namespace("a", &many(TOOLS_MAX));
     assert_eq!(names(&read(json!({"tools": [full]})).unwrap()).len(), TOOLS_MAX);
+    let rules: Vec<_> = (0..12).map(|level| format!("r{level}: r{0} r{0}", level + 1)).collect();
+    let expanding = custom("a", "lark", &format!("start: r0\n{}\nr12: \"a\"", rules.join("\n")));
     for (tools, field, limit) in [
+        (json!(vec![expanding; 100]), "tools", 4 << 20),
         (json!(many(TOOLS_MAX + 1)), "tools", TOOLS_MAX),
         (json!([full, function("b")]), "tools", TOOLS_MAX),
         (json!([namespace(&"a".repeat(NAMESPACE_BYTES_MAX + 1), &[])]), "tools[0].name", NAMESPACE_BYTES_MAX),
