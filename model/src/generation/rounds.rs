@@ -87,11 +87,12 @@ async fn step<D: Driver, G: Guide<D::Error>>(
     mut prefilled: Option<Vec<f32>>,
     speculation: &mut Speculation,
 ) -> Result<(G, Next), D::Error> {
+    let allows_all = is_free || guide.constraint().is_some_and(Constraint::allows_all);
     let want = match sequence.top() {
-        Some(count) if is_free || guide.constraint().is_some_and(Constraint::allows_all) => Want::Top(count),
+        Some(count) if allows_all => Want::Top(count),
         _ => Want::Last,
     };
-    let mut mask = if is_free {
+    let mut mask = if allows_all {
         Mask::Ready(guide, None)
     } else {
         Mask::Pending(D::spawn(move || guide.allowed().map(|allowed| (guide, allowed))))

@@ -15,9 +15,16 @@ impl Masks {
         Self { constraint, latest: None }
     }
 
-    /// Appends one row per token and returns their masks. Stops before the first token that the grammar forbids.
+    /// Appends one row per token and returns their masks. Stops before the first token that the grammar forbids. A row
+    /// that allows every token gets no mask, so that a shortlist of its logits suffices.
     pub fn extend(&mut self, tokens: &[u32]) -> Vec<Option<Allowed>> {
-        tokens.iter().map_while(|token| self.push(*token)).map(Some).collect()
+        let mut masks = Vec::new();
+        for &token in tokens {
+            let Some(mask) = self.push(token) else { break };
+            let allows_all = self.constraint.as_ref().is_some_and(Constraint::allows_all);
+            masks.push((!allows_all).then_some(mask));
+        }
+        masks
     }
 
     fn push(&mut self, token: u32) -> Option<Allowed> {

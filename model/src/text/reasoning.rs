@@ -42,6 +42,10 @@ impl Reasoning {
     /// If `token` completes `</think>`, returns the token's bytes after the tag.
     pub fn past_end<'a>(&self, token: &'a [u8]) -> Option<&'a [u8]> {
         let Self::Open(last) = self else { return None };
+        // A constraint asks this of many tokens at each step, so avoid the copy where the tag cannot fit.
+        if token.len() < CLOSE.len() && !last.contains(&CLOSE[0]) {
+            return None;
+        }
         let start = [last, token].concat().windows(CLOSE.len()).position(|window| window == CLOSE)?;
         Some(&token[start + CLOSE.len() - last.len()..])
     }

@@ -40,6 +40,8 @@ pub(super) struct Branch {
     gate: Option<Gate>,
     /// The gate while the grammar has the reply, with the grammar's start.
     passed: Option<(Gate, Matcher)>,
+    /// Whether the gate has seen the opening of a call in the reasoning.
+    has_call_in_reasoning: bool,
     /// The mask of the next token, once it is computed.
     mask: Option<Allowed>,
 }
@@ -58,6 +60,7 @@ impl Branch {
             has_begun: false,
             gate: None,
             passed: None,
+            has_call_in_reasoning: false,
             mask: None,
         }
     }
@@ -96,9 +99,9 @@ impl Branch {
         }
     }
 
-    /// Whether the reply is in free text, where any token may come next.
+    /// Whether the reply is in free text or reasoning before a gate, and any token may come next.
     pub fn allows_all(&self) -> bool {
-        !self.is_waiting && self.gate.as_ref().is_some_and(Gate::allows_all)
+        self.gate.as_ref().is_some_and(|gate| self.is_waiting || gate.allows_all()) && self.barred().is_empty()
     }
 
     /// Whether the next token has to continue the preamble.
@@ -187,7 +190,9 @@ impl Branch {
         let closing_tokens_where = |is_barred: &dyn Fn(&[u8]) -> bool| {
             self.tokens.closing.iter().copied().filter(|token| is_barred(self.tokens.text(*token))).collect::<Vec<_>>()
         };
-        let ends = self.tokens.trie().eos_tokens();
+        // A reply before a gate need not have a call, so it may end anywhere unless that leaves one unconstrained.
+        let may_end = self.gate.is_some() && !self.has_call_in_reasoning;
+        let ends: &[u32] = if may_end { &[] } else { self.tokens.trie().eos_tokens() };
         match self.reasoning {
             Reasoning::Possible(_) if !self.may_reason => {
                 closing_tokens_where(&|text| self.reasoning.is_opened_by(text))
@@ -235,6 +240,12 @@ impl Branch {
         self.reasoning = self.reasoning.after(self.tokens.text(token));
         if self.is_waiting {
             self.is_waiting = self.is_reasoning();
+            if let Some(gate) = &mut self.gate {
+                self.has_call_in_reasoning |= gate.accept(token).is_some();
+                if !self.is_waiting {
+                    gate.restart();
+                }
+            }
             return Ok(());
         }
         self.leave_mention(token);

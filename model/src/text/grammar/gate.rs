@@ -33,7 +33,7 @@ const HARMONY_ROLE: [&str; 2] = [harmony::START, "assistant"];
 #[derive(Clone)]
 pub(super) struct Gate {
     openings: Arc<Openings>,
-    /// The mask while nothing is pending.
+    /// The mask while no token can complete what is pending.
     usual: Arc<Allowed>,
     /// The end of the reply, from the start of an incomplete opening.
     pending: Vec<u8>,
@@ -80,17 +80,12 @@ impl Gate {
 
     /// Whether any token may come next.
     pub fn allows_all(&self) -> bool {
-        self.pending.is_empty() && self.usual.count() == self.usual.vocab()
+        !self.openings.is_near(&self.pending) && self.usual.count() == self.usual.vocab()
     }
 
     /// Follows the `tokens` that the grammar consumes, after which it `is_complete` or not. Returns whether they free
     /// the reply again.
     pub fn follow(&mut self, tokens: &[u32], is_complete: bool) -> bool {
-        let is_unmarked = self.consumed.strip_prefix(UNMARKED.as_bytes()).is_some_and(|call| call.starts_with(b"{"));
-        if is_complete && is_unmarked {
-            self.reset();
-            return true;
-        }
         let bytes = tokens.iter().flat_map(|token| self.openings.tokens.bytes(*token));
         for &byte in bytes.filter(|byte| **byte != TokTrie::SPECIAL_TOKEN_MARKER) {
             self.consumed.push(byte);
@@ -99,7 +94,12 @@ impl Gate {
                 return true;
             }
         }
-        false
+        let is_unmarked = self.consumed.strip_prefix(UNMARKED.as_bytes()).is_some_and(|call| call.starts_with(b"{"));
+        let is_free = is_complete && is_unmarked;
+        if is_free {
+            self.reset();
+        }
+        is_free
     }
 
     /// Returns to free text.
@@ -137,7 +137,11 @@ impl Gate {
     }
 
     pub fn allowed(&self, calls: &Matcher) -> Allowed {
-        if self.pending.is_empty() { Allowed::clone(&self.usual) } else { self.openings.mask(&self.pending, calls) }
+        if self.openings.is_near(&self.pending) {
+            self.openings.mask(&self.pending, calls)
+        } else {
+            Allowed::clone(&self.usual)
+        }
     }
 
     /// Advances by an allowed token. If it begins a call, returns the tokens that the grammar has to consume.
@@ -175,6 +179,19 @@ impl Openings {
     fn has_prefix(&self, text: &[u8]) -> bool {
         let next = self.spellings.range::<[u8], _>((Bound::Included(text), Bound::Unbounded)).next();
         next.is_some_and(|(opening, _)| opening.starts_with(text))
+    }
+
+    /// Whether a single token may complete an opening that begins in `pending`. Openings begin with common characters,
+    /// so this spares prose most of its masks.
+    fn is_near(&self, pending: &[u8]) -> bool {
+        let trie = self.tokens.trie();
+        let may_complete = |begun: &[u8]| {
+            let later = self.spellings.range::<[u8], _>((Bound::Included(begun), Bound::Unbounded));
+            let mut rests = later.map_while(|(opening, _)| opening.strip_prefix(begun));
+            rests.any(|rest| trie.child_at_bytes(trie.root(), rest).is_some())
+        };
+        // At the start of the answer, the token may also have white space.
+        pending.starts_with(START) || (0..pending.len()).any(|start| may_complete(&pending[start..]))
     }
 
     /// Whether `text` cannot begin a strict call after a marker. The parser skips any white space there, and takes a

@@ -99,6 +99,39 @@ fn a_reply_is_free_until_it_begins_a_strict_call() {
 }
 
 #[test]
+fn text_and_reasoning_beside_a_strict_tool_need_no_mask() {
+    for Family { model, format, reasoning, before_text, .. } in families() {
+        let prompt = Prompt::new(model, None);
+        let mut starts = vec![format!("{reasoning}{before_text}So")];
+        // These two families have markers that are masked in the reasoning.
+        if !matches!(format, CallFormat::Kimi | CallFormat::Dsml(_)) {
+            starts.push(format!("{}Hm", opening(reasoning)));
+        }
+        for start in starts {
+            let mut constraint = prompt.with_strict("weather");
+            for piece in [start.as_str(), ".", "\n", "A:", " {"] {
+                for token in model.tokenizer.encode(piece, false).unwrap() {
+                    constraint.accept(token).unwrap();
+                }
+                let allowed = constraint.allowed().unwrap();
+                assert!(constraint.allows_all(), "{format:?}: {start:?}, {piece:?}");
+                assert_eq!(allowed.count(), allowed.vocab(), "{format:?}: {start:?}, {piece:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn reasoning_beside_a_strict_tool_cannot_end_with_an_invalid_call() {
+    let prompt = Prompt::new(&QWEN, None);
+    let strict = prompt.with_strict("weather");
+    let call = "Hm\n<tool_call>\n<function=weather>\n<parameter=city>\nOslo\n</parameter>\n</function>\n</tool_call>";
+    assert!(prompt.admits(&strict, "Hm") && prompt.admits(&strict, "Hm</think>") && prompt.admits(&strict, call));
+    let invalid = call.replace("city", "town");
+    assert!(!prompt.admits(&strict, &invalid) && !prompt.admits(&strict, &format!("{invalid}</think>")));
+}
+
+#[test]
 fn a_marker_that_the_parser_reads_as_text_forces_no_call() {
     for Family { model, format, reasoning, before_text, weather, .. } in families() {
         let prompt = Prompt::new(model, None);

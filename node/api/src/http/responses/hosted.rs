@@ -1,4 +1,4 @@
-//! Reads the items of other tools than functions and custom ones, such as `web_search_call`, as ordinary calls and results.
+//! Reads the items of hosted and predefined tools, such as `web_search_call`, as ordinary calls and results.
 //!
 //! An item's role follows from the end of its type, so tools that OpenAI adds later need no code here.
 
