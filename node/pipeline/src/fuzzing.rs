@@ -7,7 +7,7 @@ use coel_store::{NodeId, Slot};
 
 use crate::images::{Images, Span};
 use crate::rounding::Packing;
-use crate::wire::annex::read_annex;
+use crate::wire::annex::{read_annex, read_frame};
 use crate::{
     Advance, Body, Candidate, Done, Entry, Fault, Forward, Hop, Host, HostEffect, Job, Message, Open, Outcome, Profile,
     RequestId, Serving, Settings, Tally, Topology,
@@ -25,6 +25,9 @@ fn hops() -> Vec<Hop> {
 pub fn accepts(mut bytes: &[u8]) -> bool {
     let now = Instant::now();
     let is_empty = bytes.is_empty();
+    // The second half also serves as an arbitrary header of the first.
+    let (payload, header) = bytes.split_at(bytes.len() / 2);
+    let _ = read_frame(header, payload);
     let mut host = Host::new(Slot::new(NODE, 1), Settings::default());
     host.serve(Some(Serving::new(0, 1..2, 3, WIDTH)));
     let mut entry = Entry::new(NODE, Settings::default());

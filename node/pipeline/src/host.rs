@@ -216,6 +216,11 @@ impl Host {
         effects
     }
 
+    /// The request that a session belongs to.
+    pub fn request(&self, session: SessionKey) -> Option<RequestId> {
+        self.requests.get(&session).copied()
+    }
+
     /// Records how many positions a session's engine has computed. The entry learns it with the next heartbeat.
     pub fn note_progress(&mut self, session: SessionKey, position: usize) {
         if let Some(session) = self.requests.get(&session).and_then(|request| self.sessions.get_mut(request)) {

@@ -18,6 +18,7 @@ mod message;
 mod rounding;
 mod route;
 mod settings;
+mod stamps;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -32,5 +33,6 @@ use message::{Done, Forward, Open, Profile, Tally};
 pub use rounding::{LinkCost, coarser};
 pub use route::{Candidate, Hop, NoRoute, Route, Topology};
 pub use settings::{CHUNK_ROWS_MAX, Settings, TOKENS_MAX};
-pub use wire::annex::{ANNEXES_MAX, read_annex, write_annex};
+pub use stamps::{RouteClock, STAMPS_MAX, Stamp};
+pub use wire::annex::{ANNEXES_MAX, read_frame, write_frame};
 pub use wire::{MESSAGE_BYTES_MAX, WireError};

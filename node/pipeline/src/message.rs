@@ -11,6 +11,7 @@ use crate::images::{Images, Span};
 use crate::rounding::{Packing, coarser};
 use crate::route::Hop;
 use crate::settings::HOPS_MAX;
+use crate::stamps::Stamp;
 
 /// Maximum number of kernel classes in a [`Tally`].
 pub(crate) const CLASSES_MAX: usize = 64;
@@ -26,8 +27,9 @@ pub type CacheOwner = [u8; 32];
 pub struct RequestId {
     /// The node that owns it.
     pub entry: NodeId,
-    /// The upper half is its [priority](Self::priority), below 2^63. The lower half is random, so that the id is not
-    /// reused after a restart and a node outside the route cannot guess it.
+    /// The upper half is its [priority](Self::priority), below 2^63. The next 32 bits are random, so that the id is not
+    /// reused after a restart and a node outside the route cannot guess it. The last 32 name the client's request in
+    /// logs.
     pub nonce: u128,
 }
 
@@ -227,6 +229,8 @@ pub struct Tally {
     /// The precision of each stage's input. Stages append theirs to `Open`, and chunks carry the whole list. It is
     /// empty for a lossless request.
     pub(crate) inputs: Vec<WirePrecision>,
+    /// One for each node that the message has passed. The drivers add them, and they travel in the frame's header.
+    pub(crate) stamps: Vec<Stamp>,
 }
 
 /// Stages report this while a route opens, so that the entry can size its chunks. It travels in the annex, and a stage
@@ -360,6 +364,27 @@ impl Message {
             self.body,
             Body::Opened { .. } | Body::Done(_) | Body::Alive { .. } | Body::Progress { .. } | Body::Failed(_)
         )
+    }
+
+    /// Its stamps, if it is timed on its way along the route.
+    pub fn stamps_mut(&mut self) -> Option<&mut Vec<Stamp>> {
+        match &mut self.body {
+            Body::Open(Open { tally, .. })
+            | Body::Forward(Forward { tally, .. })
+            | Body::Opened { tally, .. }
+            | Body::Done(Done { tally, .. }) => Some(&mut tally.stamps),
+            _ => None,
+        }
+    }
+
+    pub(crate) fn stamps(&self) -> &[Stamp] {
+        match &self.body {
+            Body::Open(Open { tally, .. })
+            | Body::Forward(Forward { tally, .. })
+            | Body::Opened { tally, .. }
+            | Body::Done(Done { tally, .. }) => &tally.stamps,
+            _ => &[],
+        }
     }
 
     /// Roughly its size, in memory and on the wire.

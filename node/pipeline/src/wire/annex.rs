@@ -2,24 +2,78 @@
 //! field is its safe value.
 //!
 //! ```text
-//! header := annex*, one for each message of the payload
+//! header := annex*, then nothing or stamps*; one of each for each message of the payload
 //! annex  := length u8, then nothing or:
 //!           may store u8, disk tokens u32, earlier tokens u32, miss u8, provenance list, then nothing or:
 //!           joining stages u8, rows u16, then nothing or:
 //!           open-ended u8, then nothing or:
 //!           owner 32 bytes, ignored bytes
+//! stamps := count u32, then for each: received u64, sent u64, ping u32
 //! ```
 
 use super::{Reader, WireError, Writer};
 use crate::message::{Body, Done, Joining, Message, Open, Reuse};
+use crate::stamps::{STAMPS_MAX, Stamp};
 
-/// Maximum annexes per frame. Each has at most 256 bytes, so this many always fit in the header.
-pub const ANNEXES_MAX: usize = 255;
+/// Maximum messages that are written to one frame. This many annexes of 256 bytes always fit in the header, with their
+/// stamps.
+pub const ANNEXES_MAX: usize = 40;
+const STAMP_BYTES: usize = 20;
+const _: () = assert!(ANNEXES_MAX * (256 + 4 + STAMPS_MAX * STAMP_BYTES) < 255 * 256);
+/// Maximum messages that are read from one frame.
+const FRAME_MESSAGES_MAX: usize = 255;
 /// A longer provenance is not sent.
 const PROVENANCE_BYTES_MAX: usize = 192;
 
+/// The header and the payload of a frame of at most [`ANNEXES_MAX`] messages.
+pub fn write_frame(messages: &[Message]) -> (Vec<u8>, Vec<u8>) {
+    let mut header = Vec::new();
+    let mut payload = Vec::new();
+    for message in messages {
+        message.encode(&mut payload);
+        write_annex(message, &mut header);
+    }
+    let mut out = Writer(&mut header);
+    for stamps in messages.iter().map(Message::stamps) {
+        out.u32(stamps.len() as u32);
+        for stamp in stamps {
+            out.put(stamp.received_us.to_le_bytes());
+            out.put(stamp.sent_us.to_le_bytes());
+            out.u32(stamp.ping_us);
+        }
+    }
+    (header, payload)
+}
+
+/// The messages of a frame.
+pub fn read_frame(mut header: &[u8], mut payload: &[u8]) -> Result<Vec<Message>, WireError> {
+    let mut messages = Vec::new();
+    while !payload.is_empty() {
+        if messages.len() == FRAME_MESSAGES_MAX {
+            return Err(WireError::Invalid("number of messages"));
+        }
+        let mut message = Message::decode(&mut payload)?;
+        read_annex(&mut message, &mut header)?;
+        messages.push(message);
+    }
+    if header.is_empty() {
+        return Ok(messages);
+    }
+    let mut input = Reader(header);
+    for message in &mut messages {
+        let mut stamps = Vec::new();
+        for _ in 0..input.len("stamps", STAMPS_MAX)? {
+            stamps.push(Stamp { received_us: input.u64()?, sent_us: input.u64()?, ping_us: input.u32()? });
+        }
+        if let Some(own) = message.stamps_mut() {
+            *own = stamps;
+        }
+    }
+    Ok(messages)
+}
+
 /// Appends the annex of `message`.
-pub fn write_annex(message: &Message, header: &mut Vec<u8>) {
+pub(crate) fn write_annex(message: &Message, header: &mut Vec<u8>) {
     let (may_store, reuse, provenance): (bool, Reuse, &[u8]) = match &message.body {
         Body::Open(open) => (open.may_store, open.tally.reuse, open.provenance.as_slice()),
         Body::Forward(chunk) => (false, chunk.tally.reuse, chunk.provenance.as_slice()),
@@ -52,7 +106,7 @@ pub fn write_annex(message: &Message, header: &mut Vec<u8>) {
 }
 
 /// Takes the annex of `message` from the front of `header`. An empty header leaves the message unchanged.
-pub fn read_annex(message: &mut Message, header: &mut &[u8]) -> Result<(), WireError> {
+pub(crate) fn read_annex(message: &mut Message, header: &mut &[u8]) -> Result<(), WireError> {
     let Some(&len) = header.split_off_first().filter(|len| **len > 0) else { return Ok(()) };
     let mut input = Reader(header.split_off(..usize::from(len)).ok_or(WireError::Truncated)?);
     let may_store = input.flag()?;
@@ -95,6 +149,21 @@ mod tests {
     use std::assert_matches;
 
     use super::*;
+
+    #[test]
+    fn stamps_follow_the_annexes_and_may_be_absent() {
+        let plain = crate::fuzzing::messages().concat();
+        let mut sent = plain.clone();
+        for (index, stamps) in sent.iter_mut().filter_map(Message::stamps_mut).enumerate() {
+            stamps.resize(index + 1, Stamp { received_us: 1 << 40, sent_us: 7, ping_us: index as u32 });
+        }
+        let (header, payload) = write_frame(&sent);
+        assert_eq!(read_frame(&header, &payload).unwrap(), sent);
+        assert_eq!(read_frame(&header[..header.len() - 1], &payload), Err(WireError::Truncated));
+        let mut annexes = Vec::new();
+        sent.iter().for_each(|message| write_annex(message, &mut annexes));
+        assert_eq!(read_frame(&annexes, &payload).unwrap(), plain);
+    }
 
     #[test]
     fn annexes_round_trip_and_without_them_nothing_is_stored() {
