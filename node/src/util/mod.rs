@@ -3,6 +3,7 @@
 pub(crate) mod beat;
 pub mod ids;
 pub(crate) mod lifecycle;
+pub(crate) mod log_names;
 pub mod median;
 pub(crate) mod memo;
 pub(crate) mod removed;

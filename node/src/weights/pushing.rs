@@ -209,7 +209,7 @@ async fn answer(mut stream: FrameStream, node: &ToolHandles) -> anyhow::Result<(
             stock = stock.tower().context("this node does not know the model's vision tower yet")?;
         }
         let PushRequest { which, precision, parts, .. } = request;
-        info!(from = %peer, "receiving weights pushed by another node");
+        info!(%peer, "receiving weights pushed by another node");
         let shares = Shares::of(&stock, Deployment::default()).await;
         let all = ModelPart::all(&stock.manifest);
         let chosen = if parts.is_empty() {

@@ -1,4 +1,5 @@
-//! Keeps each log record on one line of bounded length, whatever its fields hold.
+//! Keeps each log record on one line of bounded length, whatever its fields hold, and names the members that
+//! it mentions.
 
 use std::fmt::{self, Debug};
 use std::io::{self, Write};
@@ -9,6 +10,8 @@ use tracing::field::{Field, Visit};
 use tracing_subscriber::field::{RecordFields, VisitOutput};
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultVisitor, Writer};
+
+use crate::util::log_names::{MEMBER_FIELDS, name_of};
 
 pub const FIELD_CHARS_MAX: usize = 1000;
 
@@ -32,6 +35,7 @@ impl Visit for Escaping<'_> {
 
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         let value = format!("{value:?}");
+        let value = name_of(field.name(), &value).unwrap_or(value);
         self.0.record_debug(field, &format_args!("{}", single_line(&abridged(&value, FIELD_CHARS_MAX))));
     }
 }
@@ -42,9 +46,11 @@ pub struct JsonLines<W>(pub W);
 impl<W: Write> Write for JsonLines<W> {
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
         let mut line = String::from_utf8_lossy(record);
-        if record.len() > FIELD_CHARS_MAX
+        let has_member = || MEMBER_FIELDS.iter().any(|field| line.contains(&format!("\"{field}\":")));
+        if (record.len() > FIELD_CHARS_MAX || has_member())
             && let Ok(mut value) = serde_json::from_slice(record)
         {
+            add_names(&mut value);
             abridge_strings(&mut value);
             line = format!("{value}\n").into();
         }
@@ -54,6 +60,16 @@ impl<W: Write> Write for JsonLines<W> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.0.flush()
+    }
+}
+
+/// Adds `peer_name` beside `peer`, and so on. Programs read these records, so the ids stay.
+fn add_names(record: &mut Value) {
+    let Some(fields) = record.get_mut("fields").and_then(Value::as_object_mut) else { return };
+    for field in MEMBER_FIELDS {
+        if let Some(name) = fields.get(field).and_then(Value::as_str).and_then(|id| name_of(field, id)) {
+            fields.insert(format!("{field}_name"), name.into());
+        }
     }
 }
 
@@ -95,6 +111,26 @@ mod tests {
         let text =
             logged(|file| tracing_subscriber::fmt().with_ansi(false).fmt_fields(TextFields).with_writer(file).finish());
         assert_eq!(text.matches("a␊ERROR ␛[2J<U+009B><U+202E>é").count(), 3, "{text}");
+    }
+
+    #[test]
+    fn members_are_named_in_text_and_in_json() {
+        use coel_store::{Member, MeshState, NodeId};
+
+        let node = NodeId(9001);
+        let members = [(node, Member { name: "attic".into(), ..Member::default() })].into();
+        crate::util::log_names::learn(&MeshState { members, ..MeshState::default() });
+        let mut file = Arc::new(tempfile::tempfile().unwrap());
+        let log = || warn!(%node, epoch = %9001, "down");
+        let as_text = tracing_subscriber::fmt().with_ansi(false).fmt_fields(TextFields).with_writer(file.clone());
+        tracing::subscriber::with_default(as_text.finish(), log);
+        let shared = file.clone();
+        let as_json = tracing_subscriber::fmt().json().with_writer(move || JsonLines(shared.clone()));
+        tracing::subscriber::with_default(as_json.finish(), log);
+        let mut text = String::new();
+        file.rewind().and_then(|()| file.read_to_string(&mut text)).unwrap();
+        assert!(text.contains("down node=attic#9001 epoch=9001\n"), "{text}");
+        assert!(text.contains(r#""node":"9001","epoch":"9001","node_name":"attic#9001""#), "{text}");
     }
 
     #[test]

@@ -10,6 +10,7 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::registry::LookupSpan;
 
 use super::escape::FIELD_CHARS_MAX;
+use crate::util::log_names::name_of;
 
 /// The fields that hold the cause of what a message reports.
 const CAUSES: [&str; 4] = ["error", "reason", "why", "fault"];
@@ -99,7 +100,8 @@ impl Visit for Line {
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        self.record_str(field, &format!("{value:?}"));
+        let value = format!("{value:?}");
+        self.record_str(field, &name_of(field.name(), &value).unwrap_or(value));
     }
 }
 
