@@ -7,6 +7,7 @@ use coel_base::text::printable_json;
 use unicode_width::UnicodeWidthStr;
 
 use super::console::{cell, note};
+use super::requests::clock_time;
 use super::wrap::{WordWrap, terminal_columns};
 use super::{ClientArgs, Failure, print};
 use crate::control::history::{HistoryItem, HistoryStream};
@@ -81,17 +82,25 @@ async fn followed_table(mut stream: HistoryStream) -> Result<(), Failure> {
 }
 
 fn header(term_width: usize) -> io::Result<()> {
-    row(&"index", &"term", "author", "effect", term_width)
+    row(&"index", &"term", "author", "applied", "effect", term_width)
 }
 
 fn entry_row(entry: &HistoryEntry, term_width: usize) -> io::Result<()> {
     let role = entry.role.as_ref().map(|role| format!(" (now: {})", role.text)).unwrap_or_default();
     let effect = format!("{}{role}", entry.effect);
-    row(&entry.index, &entry.term, entry.author.as_deref().unwrap_or("-"), &effect, term_width)
+    let applied = entry.applied_ms.map_or_else(|| "-".to_owned(), clock_time);
+    row(&entry.index, &entry.term, entry.author.as_deref().unwrap_or("-"), &applied, &effect, term_width)
 }
 
-fn row(index: &dyn Display, term: &dyn Display, author: &str, effect: &str, term_width: usize) -> io::Result<()> {
-    let start = format!("{index:>6}  {term:>term_width$}  {:<14}  ", cell(author));
+fn row(
+    index: &dyn Display,
+    term: &dyn Display,
+    author: &str,
+    applied: &str,
+    effect: &str,
+    term_width: usize,
+) -> io::Result<()> {
+    let start = format!("{index:>6}  {term:>term_width$}  {:<14}  {applied:<20}  ", cell(author));
     let indent = start.width();
     let mut effect = cell(effect);
     // In a pipe, each entry stays on one line.
