@@ -34,7 +34,7 @@ pub(super) const MESH: &str = "/v1/coel/mesh";
 const MARKDOWN_BYTES_MAX: usize = 256 << 10;
 
 /// The name and content of each file.
-const FILES: [(&str, &str); 23] = [
+const FILES: [(&str, &str); 25] = [
     ("index.html", include_str!("page/index.html")),
     ("page.css", include_str!("page/page.css")),
     ("icon.svg", include_str!("page/icon.svg")),
@@ -43,6 +43,8 @@ const FILES: [(&str, &str); 23] = [
     ("text.js", include_str!("page/text.js")),
     ("mesh.js", include_str!("page/mesh.js")),
     ("machines.js", include_str!("page/machines.js")),
+    ("requests.js", include_str!("page/requests.js")),
+    ("requests.css", include_str!("page/requests.css")),
     ("route.js", include_str!("page/route.js")),
     ("experts.js", include_str!("page/experts.js")),
     ("events.js", include_str!("page/events.js")),

@@ -11,6 +11,7 @@ import { read } from "./mesh.js";
 import { chosenModel, lacksModels, pickedId, picker, showModels } from "./models.js";
 import { showNetwork } from "./network.js";
 import { offerPull } from "./pull.js";
+import "./requests.js";
 import { showRoute } from "./route.js";
 import { ask, events, hasKey, setKey } from "./stream.js";
 import { count, element, inline, list, prose, renew } from "./text.js";

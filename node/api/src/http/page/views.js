@@ -2,7 +2,7 @@
 
 const FIRST = "overview";
 /** The views that require the API key. */
-const GUARDED = ["chat", "models"];
+const GUARDED = ["chat", "models", "requests"];
 
 const views = [...document.querySelectorAll("main [data-view]")];
 const tab = (view) => document.querySelector(`nav [href^='#${view}']`);
