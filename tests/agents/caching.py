@@ -51,7 +51,7 @@ def published(name: str, options: argparse.Namespace) -> str:
 def counts(folder: Path) -> list[tuple[int, int]]:
     """The prompt tokens and the cached tokens of each request that the node has finished."""
     log = (folder / "node.log").read_text(errors="replace")
-    found = re.findall(r"prompt_tokens=(\d+).*request finished.*cached_tokens=(\d+)", log)
+    found = re.findall(r"request finished.*prompt_tokens=(\d+).*cached_tokens=(\d+)", log)
     return [(int(tokens), int(cached)) for tokens, cached in found]
 
 

@@ -120,7 +120,7 @@ def claude_transcript(events: str) -> tuple[str, str]:
 
 def reuses_prompts(log: str) -> bool:
     """Whether each turn in this part of the node's log found the previous turn's prompt in the cache."""
-    found = re.findall(r"prompt_tokens=(\d+).*request finished.*cached_tokens=(\d+)", log)
+    found = re.findall(r"request finished.*prompt_tokens=(\d+).*cached_tokens=(\d+)", log)
     requests = [(int(tokens), int(cached)) for tokens, cached in found]
     print("cached tokens:", ", ".join(f"{cached} of {tokens}" for tokens, cached in requests))
     # Side requests, such as for a title, lack the agent's system prompt and tools.

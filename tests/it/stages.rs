@@ -16,7 +16,7 @@ use coel_testnet::progress::Progress;
 use coel_testnet::{Prompts, Shares, network};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, QUESTION, fixture, guarded, has_namespaces, launcher, setting, testnet, turn};
+use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, has_namespaces, launcher, setting, testnet, turn};
 
 const KV_TOKENS: usize = 2048;
 /// Attempts at a step that needs a request to be still running. On a busy machine, the request may end first.
@@ -306,4 +306,14 @@ async fn auto_chooses_stages_on_a_slow_link() {
     stages::assemble(&mut mesh, &fixture(), Goal::STAGED.at_once(), &mut Progress::new()).await.unwrap();
     let reply = client(&mesh, 0).complete(request(&[10, 20, 30], 8, json!({}))).await.unwrap();
     assert_eq!(Route::of_usage(&reply.usage).0.len(), 2, "{}", reply.usage);
+
+    // The other node shows the request too, with a row for each machine and link.
+    let id = reply.usage["coel"]["request_id"].as_str().unwrap();
+    let data = mesh.nodes()[1].data();
+    assert!(coel_at(&data, ["requests"]).await.printed().contains(&id[..8]));
+    let timeline = coel_at(&data, ["requests", id]).await;
+    for row in ["  a (layer", "  b (layer", "  link a -> b ", "  link b -> a "] {
+        let (_, rows) = timeline.printed().split_once("per step").unwrap();
+        assert!(rows.contains(row), "{row}: {timeline:?}");
+    }
 }

@@ -1,6 +1,7 @@
 //! Reports on a running prompt: the result of its cache lookup, and its prefill progress.
 
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Instant;
 
 use coel_os::sync::lock;
 
@@ -60,6 +61,7 @@ pub struct PromptWatch(Arc<Mutex<Watched>>);
 struct Watched {
     lookup: Option<Lookup>,
     position: Option<usize>,
+    admitted_at: Option<Instant>,
 }
 
 impl PromptWatch {
@@ -70,11 +72,17 @@ impl PromptWatch {
     /// Records that the session starts to compute at `position`. Only its first lookup is kept.
     pub(crate) fn start(&self, position: usize, lookup: Lookup) {
         self.lock().lookup.get_or_insert(lookup);
+        self.lock().admitted_at.get_or_insert_with(Instant::now);
         self.advance(position);
     }
 
     pub(crate) fn advance(&self, position: usize) {
         self.lock().position = Some(position);
+    }
+
+    /// The time at which the session first left the engine's queue.
+    pub fn admitted_at(&self) -> Option<Instant> {
+        self.lock().admitted_at
     }
 
     pub fn lookup(&self) -> Lookup {

@@ -29,6 +29,7 @@ use prompts::PromptMetrics;
 use traffic::RequestTraffic;
 
 use crate::memory::MemoryLedger;
+use crate::requests::Journal;
 
 /// Precision as a label.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -172,6 +173,8 @@ metrics! {
         pub load: LoadMetrics,
         pub prompts: PromptMetrics,
         pub traffic: RequestTraffic,
+        /// The records of requests, and the histograms of their latencies.
+        pub journal: Journal,
         pub ledger: MemoryLedger,
         pub memory: MemoryMetrics,
         models: ModelMetrics,
@@ -262,6 +265,7 @@ impl Metrics {
         self.gate.register(&mut registry);
         self.load.register(&mut registry);
         self.prompts.register(&mut registry);
+        self.journal.register(&mut registry);
         self.memory.register(&mut registry);
         self.models.register(&mut registry);
         registry

@@ -557,6 +557,7 @@ impl LayerCall {
                     .map(|arrival| arrival.saturating_duration_since(sent_at));
                 let took = host_and_latency.max(earliest).min(latest);
                 turn.hosts.times(host).note(pairs, bytes, took, at_host);
+                turn.hosts.count(host, took, at_host);
                 turn.hosts.answered(host, Answered { rows: pairs, rows_ahead, took, round_trip });
                 turn.hosts.travelled(host, rows, bytes, took.saturating_sub(host_and_latency), turn.now);
                 let class = turn.hosts.intern_class(host, &class);

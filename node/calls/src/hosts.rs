@@ -77,12 +77,34 @@ struct HostRecord {
     wanted_rows_at: Option<Instant>,
     way: Way,
     times: CallTimes,
+    totals: CallTotals,
     answered_at: Option<Instant>,
     /// Whether the measurements are stale, because the host has not replied recently.
     is_stale: bool,
     classes: Vec<Arc<str>>,
     /// The fraction of the host's CPU that other programs leave free. `None` unless the host counts as busy.
     busy: Option<f64>,
+}
+
+/// Sums over all calls to one host.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CallTotals {
+    /// In both directions.
+    pub on_link: Duration,
+    pub at_host: Duration,
+    pub failures: u64,
+}
+
+impl CallTotals {
+    /// The sums over the calls since `earlier` was read.
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Self {
+        Self {
+            on_link: self.on_link.saturating_sub(earlier.on_link),
+            at_host: self.at_host.saturating_sub(earlier.at_host),
+            failures: self.failures.saturating_sub(earlier.failures),
+        }
+    }
 }
 
 /// The timing of a successful call.
@@ -165,6 +187,17 @@ impl HostTable {
         host.is_stale = false;
     }
 
+    /// Adds a successful call to the host's totals. The host has reported `at_host` itself.
+    pub(crate) fn count(&mut self, node: NodeId, took: Duration, at_host: Duration) {
+        let totals = &mut self.records.entry(node).or_default().totals;
+        totals.on_link += took.saturating_sub(at_host);
+        totals.at_host += at_host.min(took);
+    }
+
+    pub(crate) fn totals(&self) -> BTreeMap<NodeId, CallTotals> {
+        self.records.iter().map(|(&node, host)| (node, host.totals)).collect()
+    }
+
     /// The host's latency model.
     pub fn times(&mut self, node: NodeId) -> &mut CallTimes {
         &mut self.records.entry(node).or_default().times
@@ -226,7 +259,9 @@ impl HostTable {
 
     /// Records a failed call, which starts the host's cooldown.
     pub fn failed(&mut self, node: NodeId, now: Instant) {
-        self.records.entry(node).or_default().failed_at = Some(now);
+        let host = self.records.entry(node).or_default();
+        host.failed_at = Some(now);
+        host.totals.failures += 1;
     }
 
     /// This home's rows that the host has not answered yet.

@@ -10,7 +10,7 @@ use crate::config::StartArgs;
 /// Headings and their commands. A command that is not listed appears under [`OTHER`].
 const GROUPS: [(&str, &[&str]); 5] = [
     ("Everyday commands", &["run", "chat", "launch", "pull", "ls", "show", "ps", "rm"]),
-    ("Node commands", &["up", "restart", "stop", "status", "doctor", "logs", "service"]),
+    ("Node commands", &["up", "restart", "stop", "status", "doctor", "requests", "logs", "service"]),
     ("Mesh commands", &["invite", "join", "key", "plan", "history", "leave", "forget", "kick", "recover"]),
     ("Model commands", &["model", "weights", "cache", "train", "adapter"]),
     ("Standalone commands", &["generate", "eval", "bench", "predictor"]),

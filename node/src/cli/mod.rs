@@ -37,6 +37,7 @@ pub(crate) mod print;
 mod provision;
 mod read_only;
 mod recover;
+mod requests;
 mod restart;
 mod run;
 mod service;
@@ -193,6 +194,10 @@ enum Command {
     ///
     /// Takes the flags of `coel up`, to check a node that is not running. Exits with 1 if it finds a problem.
     Doctor(Box<doctor::Doctor>),
+    /// List running and recent requests, or show one as a timeline by machine.
+    ///
+    /// Asks all members that are up. Each keeps the latest 200 requests that it has received, until it stops.
+    Requests(requests::Requests),
     /// Show the output of a detached node or of the service.
     Logs(logs::Logs),
     /// Run the node as a service that starts at login or at boot.
@@ -499,6 +504,7 @@ fn execute(cli: Cli) -> Result<(), Failure> {
         Command::Recover { data, yes } => block_on(recover::recover(&data.dir, yes)),
         Command::Status { client, watch, verbose } => block_on(client::status(client, watch, verbose)),
         Command::Doctor(doctor) => block_on(doctor.run()),
+        Command::Requests(requests) => block_on(requests.run()),
         Command::Logs(logs) => logs.run(),
         Command::Service(service) => service.run(),
         Command::Plan(plan) => block_on(plan.run()),

@@ -44,6 +44,7 @@ impl Precondition {
         match request {
             Status | Clocks | Stop | OpenToNetwork | OwnerKey | ModelDiskUse => Self::None,
             History { .. } | Invites | KickPreview { .. } | ForgetPreview { .. } | Plan(_) | Train => Self::Synced,
+            Requests { .. } => Self::Synced,
             KeyAdd { .. } | KeyList | KeyRemove { .. } | CacheList | CacheClear => Self::Synced,
             Settings | Replicas { .. } | AutoReplicas | Freeze { .. } | Context { .. } => Self::Synced,
             AdapterList { .. } | AdapterModel | AdapterResolve { .. } | AdapterDownload { .. } => Self::Synced,
@@ -97,7 +98,9 @@ pub(crate) async fn converse(mut conversation: Conversation, node: NodeHandles, 
             conversation.say(&Reply::Done(Value::Null)).await;
             target.node.lifecycle.stop();
         }
-        Ok(Ending::History { follow }) => history::send(conversation, target.node.view.log(), follow).await,
+        Ok(Ending::History { follow }) => {
+            history::send(conversation, target.node.view.log(), &target.node.applied_times, follow).await
+        }
         Ok(Ending::Training) => super::training::converse(conversation, training).await,
         Err(why) => conversation.say(&Reply::Failed(why.to_string())).await,
     }
@@ -133,6 +136,7 @@ impl Target {
             Status => self.status(),
             Clocks => json(&clock_offsets(view).await),
             History { follow } => return Ok(Ending::History { follow }),
+            Requests { id } => json(&node.requests().gather(id.as_deref()).await),
             Leave => return commands::run_leave(client, node).await.map(|()| Ending::Stop),
             Stop => return Ok(Ending::Stop),
             OpenToNetwork => json(&view.gossip().open_to_network().await?),

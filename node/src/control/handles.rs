@@ -9,7 +9,9 @@ use crate::deployment::{LocalDeployment, LocalDeployments};
 use crate::import::Importer;
 use crate::mesh::membership::members::Departure;
 use crate::mesh::planning::reports::ModelMeasurements;
+use crate::mesh::requests::MeshRequests;
 use crate::mesh::{MeshView, ModelView};
+use crate::monitor::history::times::AppliedTimes;
 use crate::monitor::status::StatusSource;
 use crate::util::lifecycle::Lifecycle;
 use crate::weights::ToolHandles;
@@ -20,6 +22,7 @@ pub(crate) struct NodeHandles {
     pub view: MeshView,
     pub deployments: LocalDeployments,
     pub status: StatusSource,
+    pub applied_times: AppliedTimes,
     /// Runs imports and pulls.
     pub importer: Importer,
     /// Admits new generation requests.
@@ -62,6 +65,10 @@ impl NodeHandles {
             parts: self.parts.clone(),
             complain: self.complain.clone(),
         }
+    }
+
+    pub fn requests(&self) -> MeshRequests {
+        MeshRequests { view: self.view.clone(), metrics: self.deployments.metrics().clone() }
     }
 
     pub fn models(&self) -> Vec<ModelHandles> {

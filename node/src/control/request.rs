@@ -43,6 +43,8 @@ pub enum ControlRequest {
     Clocks,
     /// Streams the log's entries. With `follow`, keeps sending them as they are applied.
     History { follow: bool },
+    /// Returns the [`Record`](coel_base::requests::Record)s of the members' requests, or of those that match `id`.
+    Requests { id: Option<String> },
     /// Hands over this node's experts, leaves the mesh and stops.
     Leave,
     /// Stops the node.

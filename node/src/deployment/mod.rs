@@ -147,6 +147,7 @@ impl LocalDeployment {
             view: view.clone(),
             loaded: loaded.clone(),
             stages: Some(stages.clone()),
+            caller: Some(caller.clone()),
             encoders: Some(encoders.clone()),
             readiness: readiness.clone(),
             admitter: admitter.clone(),

@@ -136,6 +136,10 @@ impl NamedKeys for MeshKeys {
         Some(if key.inference_only { KeyScope::Inference } else { KeyScope::Full })
     }
 
+    fn name(&self, hash: &TokenHash) -> Option<String> {
+        self.access().key_with(hash).map(|(name, _)| name.to_owned())
+    }
+
     fn note_use(&self, hash: &TokenHash) {
         let uses = self.view.key_uses();
         lock(&uses.last_ms).insert(*hash, now_ms());

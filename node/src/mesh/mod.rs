@@ -12,6 +12,7 @@
 //! | `weights` | the contents of members' disks, blob sources, and this node's disk quota |
 //! | `prompt_cache` | lists and clears the prompt caches on members' disks |
 //! | `keys` | the named API keys, and when each member last saw them |
+//! | `requests` | gathers the records of the members' requests |
 //! | `rpc` | serving protocols, waiting for a starting member, and request fan-out to all members |
 //! | `foreground` | the work that this machine's own user is waiting for |
 //!
@@ -26,6 +27,7 @@ pub(crate) mod local;
 pub mod membership;
 pub mod planning;
 pub(crate) mod prompt_cache;
+pub(crate) mod requests;
 pub(crate) mod rpc;
 pub(crate) mod view;
 pub(crate) mod weights;

@@ -12,6 +12,7 @@ use coel_api::service::{
     Readiness, Selected, Service, ServiceError, ThinkingLevels,
 };
 use coel_base::memory::MemoryLedger;
+use coel_base::requests::{Journal, Record};
 use coel_base::shell::shell_operand;
 use coel_model::serve::device_name::Device;
 use coel_model::text::images::ChatImages;
@@ -25,6 +26,7 @@ use crate::deployment::generation::{Requests, Resubmit, node_is_leaving, registe
 use crate::deployment::{self, LocalDeployment, LocalDeployments};
 use crate::mesh::advert::api_address;
 use crate::mesh::foreground::Need;
+use crate::mesh::requests::MeshRequests;
 use crate::monitor::dashboard::Dashboard;
 use crate::monitor::status::update_node_metrics;
 
@@ -335,6 +337,16 @@ impl Service for NodeService {
 
     fn other_nodes(&self) -> Vec<NodeApi> {
         api_address::of_members(self.deployments.view())
+    }
+
+    fn journal(&self) -> &Journal {
+        &self.deployments.metrics().journal
+    }
+
+    fn records(&self, id: Option<String>) -> BoxFuture<'_, Vec<Record>> {
+        let requests =
+            MeshRequests { view: self.deployments.view().clone(), metrics: self.deployments.metrics().clone() };
+        async move { requests.gather(id.as_deref()).await }.boxed()
     }
 
     fn metrics(&self) -> String {

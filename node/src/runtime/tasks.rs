@@ -34,7 +34,7 @@ use crate::mesh::{self, MeshView};
 use crate::monitor::dashboard::{self, Dashboard, stats};
 use crate::perception::{self, PerceptionHandles};
 use crate::training::{self, Training};
-use crate::util::ids;
+use crate::util::{ids, log_names};
 use crate::weights::pushing;
 
 /// A started node's tasks, and the handles that its commands and its shutdown need.
@@ -93,6 +93,7 @@ pub(super) fn start(node: &Node, parts: Parts) -> (Running, NodeService) {
         commands: parts.commands,
     };
 
+    starter.start_records();
     starter.start_perception(&training);
     starter.start_consensus();
     starter.start_memory_loans();
@@ -134,6 +135,16 @@ impl Starter<'_> {
         serve: impl FnOnce(Incoming) -> F + Send + 'static,
     ) {
         self.tasks.spawn_boxed(name, self.calls.serve(protocol, Access::Members, serve));
+    }
+
+    /// Keeps what explains events afterwards: the members' names for the log, the times of the placement log's entries,
+    /// and the records of requests, which members may ask for.
+    fn start_records(&mut self) {
+        let log = &self.node.log;
+        self.tasks.spawn("names", log_names::follow(log.clone()));
+        self.tasks.spawn("history", self.commands.applied_times.clone().follow(log.clone()));
+        let requests = self.commands.requests();
+        self.serve_members("requests", mesh::requests::PROTOCOL, |calls| requests.serve(calls));
     }
 
     fn start_perception(&mut self, training: &Training) {

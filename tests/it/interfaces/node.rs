@@ -87,6 +87,9 @@ pub async fn exposed() -> Interfaces {
     for name in NODE_COMMANDS {
         found.command(name, "", &on_node).await;
     }
+    if other_binary().is_none() {
+        found.command("requests", "", &on_node).await;
+    }
     found.command("weights export", "", &[folder.path().join("export").as_os_str(), on_node[0], on_node[1]]).await;
     found.metrics(&get(&format!("{api}/metrics")).await.1);
     found.command("launch", "opencode --print", &on_node).await;

@@ -147,6 +147,7 @@ async fn metrics_are_up_to_date() {
         let kind = lines.next().unwrap().rsplit(' ').next().unwrap();
         let sample = lines.find(|line| !line.starts_with('#')).unwrap().rsplit_once(' ').unwrap().0;
         let (name, labels) = sample.split_once('{').unwrap_or((sample, ""));
+        let name = if kind == "histogram" { name.trim_end_matches("_sum") } else { name };
         let labels: Vec<_> = labels.split(',').filter_map(|label| Some(code(label.split_once('=')?.0))).collect();
         rows.insert(row(&[&code(name), kind, &labels.join(", "), description]));
     }

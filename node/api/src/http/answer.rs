@@ -26,6 +26,7 @@ use super::models::{Catalog, check_kind};
 use super::openai::tools;
 use super::reply::{self, Accepted, Callable, Choices, Completion, Reply, ReplyOptions, Shape, TokenBytes, WaitReason};
 use super::request::{ParsedRequest, Submission};
+use super::requests;
 use super::responses::Keeper;
 use super::routes::{App, unix_seconds};
 use super::stream::{self, Events, Framing, Source};
@@ -183,8 +184,8 @@ pub(super) async fn answer(
     }
     let fitted = until_closing(app, images.fit(&*app.service, &target, &mut asked, &mut turn)).await;
     fitted.map_err(|error| target.refusal(app, &error))?;
-    let wait_reason = include_progress.then(|| target.wait_reason(app));
-    let reply = reply(app, dialect, &target, &mut asked, wait_reason, keeper);
+    let wait_reason = include_progress.then(|| target.wait_reason(app, caller));
+    let reply = reply(app, caller, dialect, &target, &mut asked, wait_reason, keeper);
     respond(app, caller, &target, Prepared { asked, images, options, turn }, reply, Framing::ServerSent).await
 }
 
@@ -255,7 +256,8 @@ pub(super) async fn respond(
     let silent_until = is_streamed.then(|| Instant::now() + LOAD_SILENCE.min(app.keepalive));
     let keepalive = if reply.reports_progress() { app.keepalive.min(PROGRESS_PERIOD) } else { app.keepalive };
     let may_load_tower = !images.files.is_empty();
-    let events = Events::new(app.closing.clone(), app.turns.hold(images.bytes())?);
+    let memory = app.turns.hold(images.bytes())?;
+    let events = Events::new(app.closing.clone(), memory, requests::begin(app, caller, &target.name));
     if let Some(turn) = &mut turn {
         // The decoded files have replaced their Base64 text, which had four characters for every three bytes.
         let base64_bytes = images.bytes() / 3 * 4;
@@ -325,10 +327,13 @@ async fn submit(
 ) -> Submitted {
     let echoed = if asked.echo { asked.prompts.clone() } else { Vec::new() };
     let mut first_prompt_usage: Option<Arc<PromptUsage>> = None;
+    let trace = events.recording.trace().clone();
     for prompt in std::mem::take(&mut asked.prompts) {
         let request = generate_request(&target, &asked, prompt);
-        let submitted = app.service.generate(SubmittedRequest { request, options, images: images.clone() });
-        let answers = events.read_during(until_closing(&app, submitted)).await?;
+        let submitted = SubmittedRequest { request, options, images: images.clone(), trace: trace.clone() };
+        let answers = events.read_during(until_closing(&app, app.service.generate(submitted))).await;
+        let answers = answers.inspect_err(|error| events.recording.fail(ServiceError::from(error.clone()).kind()))?;
+        trace.add_prompt_tokens(answers.first().map_or(0, |answer| answer.prompt.tokens()));
         if first_prompt_usage.is_none() {
             first_prompt_usage = answers.first().map(|answer| answer.prompt.clone());
         }
@@ -443,13 +448,14 @@ fn offered(prompts: &[Prompt]) -> (Vec<&Value>, Vec<&Value>) {
 /// Creates the dialect's reply builder.
 fn reply(
     app: &App,
+    caller: Caller,
     dialect: Dialect,
     target: &Target,
     asked: &mut ParsedRequest,
     wait_reason: Option<WaitReason>,
     keeper: Keeper,
 ) -> Box<dyn Reply> {
-    let entropy = rand::random();
+    let entropy = caller.arrival.id;
     let created = unix_seconds();
     let name = target.name.as_str();
     let callable = callable(asked);

@@ -26,11 +26,11 @@ use data_encoding::BASE64;
 use super::error::ApiError;
 use super::keys::{Caller, KeyScope, beyond_inference, is_named};
 use super::origin::Origin;
-use super::page;
+use super::{page, requests};
 use crate::service::Audience;
 
 /// The routes that a key which is limited to inference cannot use. The dashboard's routes show it only numbers.
-const NOT_INFERENCE: [&str; 2] = ["/metrics", "/api/pull"];
+const NOT_INFERENCE: [&str; 3] = ["/metrics", "/api/pull", requests::PATH];
 
 /// A node's settings for access to its API.
 #[derive(Clone, Default)]
@@ -125,7 +125,7 @@ impl Auth {
         for key in &given {
             let hash = TokenHash::of(key);
             match scope_of(&hash) {
-                Some(scope) => named = named.or(Some(Caller { key: Some(hash), scope })),
+                Some(scope) => named = named.or(Some(Caller { key: Some(hash), scope, ..Caller::default() })),
                 None if is_named(key) => {
                     return Err(ApiError::unauthorized(
                         "the API key is wrong or was removed: `coel key add` creates another",

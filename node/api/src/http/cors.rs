@@ -6,6 +6,8 @@ use axum::http::HeaderValue;
 use axum::http::header::RETRY_AFTER;
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer};
 
+use super::requests::REQUEST_ID;
+
 /// The allowed origins; none by default.
 #[derive(Debug, Clone, Default)]
 pub struct Cors {
@@ -46,7 +48,8 @@ impl Cors {
             }
         };
         // Browsers require Private Network Access permission before a public page may reach a private address.
-        let layer = CorsLayer::new().allow_origin(origin).allow_private_network(true).expose_headers([RETRY_AFTER]);
+        let layer =
+            CorsLayer::new().allow_origin(origin).allow_private_network(true).expose_headers([RETRY_AFTER, REQUEST_ID]);
         Some(layer.allow_headers(AllowHeaders::mirror_request()).allow_methods(AllowMethods::mirror_request()))
     }
 }

@@ -13,6 +13,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::post;
+use coel_base::requests::Phase;
 
 use super::answer::{Target, check_ignored, until_closing};
 use super::body::{self, memory::HELD_BYTES};
@@ -21,6 +22,7 @@ use super::fields::outside;
 use super::keys::Caller;
 use super::models::{self, Catalog};
 use super::ollama::{self, Unload};
+use super::requests;
 use super::routes::{App, refuser};
 use crate::service::{ALIASES, EmbedInput, EmbedRequest, Embeddings, ModelKind, ServiceError};
 use request::Settings;
@@ -97,7 +99,7 @@ async fn handle(app: &App, endpoint: Endpoint, request: Request) -> Result<Respo
         Embeddings::default()
     } else {
         let _unload = settings.unloads.then(|| Unload::new(app, &target));
-        compute(app, &target, batch).await?
+        compute(app, caller, &target, batch).await?
     };
     Ok(reply::write(endpoint, &target.name, began.elapsed(), settings, embeddings, memory))
 }
@@ -131,10 +133,13 @@ fn memory_bytes(batch: &EmbedRequest, settings: &Settings, width: usize) -> Resu
     Ok(total)
 }
 
-async fn compute(app: &App, target: &Target, batch: EmbedRequest) -> Result<Embeddings, ApiError> {
+async fn compute(app: &App, caller: Caller, target: &Target, batch: EmbedRequest) -> Result<Embeddings, ApiError> {
     let has_ids = batch.inputs.iter().any(|input| matches!(input, EmbedInput::Tokens(_)));
     let may_truncate = batch.truncate;
+    let recording = requests::begin(app, caller, &target.name);
+    recording.trace().enter(Phase::Prefill);
     let embeddings = until_closing(app, app.service.embed(batch)).await.map_err(|error| {
+        recording.fail(error.kind());
         let mut refused = target.refusal(app, &error);
         refused.message.push_str(match error {
             ServiceError::ContextExceeded(_) if !may_truncate => ": split it, or set `truncate` to true",
@@ -148,7 +153,10 @@ async fn compute(app: &App, target: &Target, batch: EmbedRequest) -> Result<Embe
     // JSON would have `null` for such a value.
     if embeddings.vectors.iter().flatten().any(|value| !value.is_finite()) {
         let message = format!("the model '{}' returned values that are not finite; check its files", target.name);
+        recording.fail("internal");
         return Err(ApiError::internal(message));
     }
+    recording.trace().add_prompt_tokens(embeddings.tokens);
+    recording.finish();
     Ok(embeddings)
 }

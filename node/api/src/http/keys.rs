@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode};
+use coel_base::requests::Arrival;
 use coel_store::TokenHash;
 use futures::future::BoxFuture;
 
@@ -38,6 +39,9 @@ pub trait NamedKeys: Send + Sync {
     /// The scope of the key with this hash, if it exists.
     fn scope(&self, hash: &TokenHash) -> Option<KeyScope>;
 
+    /// The name of the key with this hash, if it exists.
+    fn name(&self, hash: &TokenHash) -> Option<String>;
+
     /// Records that a request has come with the key.
     fn note_use(&self, hash: &TokenHash);
 
@@ -53,6 +57,7 @@ pub(super) struct Caller {
     /// The hash of its named key. `None` for the node's own key, the owner's, and a request that needs no key.
     pub key: Option<TokenHash>,
     pub scope: KeyScope,
+    pub arrival: Arrival,
 }
 
 impl Caller {

@@ -1,14 +1,14 @@
 //! The HTTP server: OpenAI's, Anthropic's and Ollama's APIs, health, metrics and the dashboard.
 //!
 //! It only translates between these APIs and [`Service`], and sees a node only through that trait. Apart from stored
-//! responses, no state of a generation outlives its connection. Invariants: every error has its API's error shape;
+//! responses and records, no state of a generation outlives its connection. Invariants: every error has its API's shape;
 //! closing a connection cancels its generation, because the response body owns the receiver; and a request body is
 //! limited in size and time before it is parsed.
 //!
 //! | Modules | Job |
 //! |---|---|
 //! | [`openai`], [`responses`], [`anthropic`], `ollama` | Parse and validate each dialect's requests |
-//! | `request` | The parsed request |
+//! | `request`, `requests` | The parsed request; the records of requests |
 //! | `thinking`, `truncation` | Reasoning settings in every dialect; chats that exceed the context |
 //! | `tokens`, `unserved` | The routes for tokenizing; errors for other servers' routes |
 //! | `models`, `answer` | Resolve the model, and submit the request |
@@ -47,6 +47,7 @@ mod page;
 pub mod protection;
 mod reply;
 mod request;
+mod requests;
 pub(crate) mod responses;
 mod routes;
 mod stream;

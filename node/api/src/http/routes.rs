@@ -9,15 +9,16 @@
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use axum::extract::{Request, State};
-use axum::http::StatusCode;
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
+use axum::http::{HeaderValue, StatusCode};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
+use coel_base::requests::Arrival;
 use futures::FutureExt;
 use serde_json::json;
 use tokio_util::sync::CancellationToken;
@@ -30,7 +31,7 @@ use super::error::{ApiError, RETRY_NOT_READY_S};
 use super::keys::{Caller, Gate, NamedKeys};
 use super::origin::Origin;
 use super::responses::store::Store;
-use super::{Cors, Options, anthropic, embeddings, models, ollama, openai, page, responses, tls};
+use super::{Cors, Options, anthropic, embeddings, models, ollama, openai, page, requests, responses, tls};
 use crate::service::{Audience, Service};
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -94,6 +95,7 @@ pub(super) fn router(
         .route("/v1/messages", post(message))
         .route("/v1/messages/count_tokens", post(message_tokens))
         .route("/v1/coel/nodes", get(other_nodes))
+        .route(requests::PATH, get(requests::list))
         .merge(responses::routes::routes())
         .merge(embeddings::routes())
         .merge(super::tokens::routes())
@@ -107,10 +109,12 @@ pub(super) fn router(
         .with_state(app)
 }
 
-/// Opens the request's span, checks the key, and records the caller and its [`Audience`].
+/// Gives the request its id and its span, checks the key, and records the caller and its [`Audience`].
 async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Response {
     let path = request.uri().path();
-    let span = tracing::info_span!("http", method = %request.method(), path);
+    let arrival = Arrival { id: rand::random(), at: Instant::now() };
+    let id = arrival.id_text();
+    let span = tracing::info_span!("http", method = %request.method(), path, %id);
     let refuse = refuser(path);
     let encrypted = tls::check_encrypted(&request);
     let origin = Origin::of(&request);
@@ -119,10 +123,10 @@ async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Resp
             Ok(()) => app.gate.admit(request.uri().path(), request.headers(), origin).await,
             Err(refused) => Err(refused),
         };
-        let response = match allowed {
+        let mut response = match allowed {
             Ok(_) if ollama::is_probe(&request) => ollama::probe(),
             Ok((caller, audience)) => {
-                request.extensions_mut().insert(caller);
+                request.extensions_mut().insert(Caller { arrival, ..caller });
                 request.extensions_mut().insert(audience);
                 let is_local = super::origin::is_made_locally(&request);
                 let handler = super::origin::scope(is_local, next.run(request));
@@ -133,6 +137,7 @@ async fn guard(State(app): State<App>, mut request: Request, next: Next) -> Resp
             }
             Err(refused) => refuse(refused),
         };
+        response.headers_mut().insert(requests::REQUEST_ID, HeaderValue::from_str(&id).expect("it is hexadecimal"));
         tracing::debug!(status = response.status().as_u16(), "sending the response");
         response
     }

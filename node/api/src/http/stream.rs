@@ -15,6 +15,7 @@ use axum::http::HeaderName;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::sse::{self, Sse};
 use axum::response::{IntoResponse, Response};
+use coel_base::requests::Recording;
 use futures::future::BoxFuture;
 use futures::stream::{BoxStream, SelectAll};
 use futures::{StreamExt, stream};
@@ -50,6 +51,7 @@ pub(super) enum Source {
 
 /// The merged events of several completions, each with its completion's index.
 pub(super) struct Events {
+    pub recording: Recording,
     answers: SelectAll<BoxStream<'static, (usize, Event)>>,
     read_ahead: VecDeque<(usize, Event)>,
     /// The number of completions so far. Unlike `answers`, it includes those that have ended.
@@ -61,8 +63,8 @@ pub(super) struct Events {
 
 impl Events {
     /// Creates an empty set of completions. Cancelling `closing` ends them all with an error.
-    pub fn new(closing: CancellationToken, memory: Option<Held>) -> Self {
-        Self { answers: SelectAll::new(), read_ahead: VecDeque::new(), count: 0, closing, _memory: memory }
+    pub fn new(closing: CancellationToken, memory: Option<Held>, recording: Recording) -> Self {
+        Self { recording, answers: SelectAll::new(), read_ahead: VecDeque::new(), count: 0, closing, _memory: memory }
     }
 
     /// Appends completions.
@@ -100,6 +102,14 @@ impl Events {
 
     /// The next event. A generation that is cut short ends with a failure event, like any other failure.
     async fn next(&mut self) -> (usize, Event) {
+        let next = self.receive().await;
+        if let (_, Event::Failed(error)) = &next {
+            self.recording.fail(error.kind());
+        }
+        next
+    }
+
+    async fn receive(&mut self) -> (usize, Event) {
         if let Some(event) = self.read_ahead.pop_front() {
             return event;
         }
@@ -128,6 +138,7 @@ pub(super) async fn whole(mut reply: Box<dyn Reply>, mut events: Events) -> Resu
             (answer, Event::Token(emitted)) => reply.push(answer, &emitted),
             (answer, Event::Finished { reason, usage }) => {
                 if reply.finish(answer, reason, usage) {
+                    events.recording.finish();
                     return Ok(([(CONTENT_TYPE, "application/json")], reply.whole_text()).into_response());
                 }
             }
@@ -221,6 +232,7 @@ impl<F: Fn(&RequestError) -> ApiError> State<F> {
                     let is_last = reply.finish(answer, reason, usage);
                     self.ready.extend(reply.next(answer));
                     if is_last {
+                        events.recording.finish();
                         self.ready.extend(reply.closing());
                         self.reply = None;
                     }

@@ -24,6 +24,7 @@ use std::sync::Arc;
 
 pub use adapters::{AdapterInfo, AdapterUsage, Selected};
 use coel_base::memory::MemoryLedger;
+use coel_base::requests::{Journal, Record, Times};
 use coel_common::rounding::WireMode;
 use coel_kernels::is_batch_invariant;
 use coel_model::text::chat::Conversation;
@@ -39,7 +40,7 @@ pub use overview::{Audience, Overview};
 pub use prefill::{CONTINUE_FINAL_MESSAGE, take_final_message, take_prefill};
 pub use prompt_usage::{PrefillProgress, PromptUsage};
 pub use pull::{Pull, PullProgress, PullRefusal};
-pub use route::{NodeApi, RouteStage, RouteUsage, api_url};
+pub use route::{NodeApi, RouteUsage, api_url};
 use serde::{Deserialize, Serialize};
 pub(crate) use submitted::{RequestError, SubmittedRequest};
 pub use thinking_levels::ThinkingLevels;
@@ -137,6 +138,11 @@ impl Usage {
         self.route.as_ref()?.adapter.as_ref()
     }
 
+    /// The times of the completion that ended last.
+    pub(crate) fn times(&self) -> Option<Times> {
+        self.route.as_ref()?.times
+    }
+
     /// Adds the usage of a completion of the same request that ended later.
     pub fn add(&mut self, other: Self) {
         self.prompt_tokens += other.prompt_tokens;
@@ -212,6 +218,21 @@ pub enum ServiceError {
     /// An internal error of the node.
     #[error("{0}")]
     Internal(String),
+}
+
+impl ServiceError {
+    /// Its name in the record of a request.
+    pub(crate) fn kind(&self) -> &'static str {
+        match self {
+            Self::Invalid { .. } => "invalid",
+            Self::ContextExceeded(_) => "context_exceeded",
+            Self::UnknownModel { .. } => "unknown_model",
+            Self::NotReady(_) => "not_ready",
+            Self::Busy(_) => "busy",
+            Self::MissingExperts(_) => "missing_experts",
+            Self::Internal(_) => "internal",
+        }
+    }
 }
 
 fn list(names: &[String]) -> String {
@@ -402,6 +423,12 @@ pub trait Service: Send + Sync + 'static {
     /// The bytes of `token` in the vocabulary of `model` (an id or a name). They may be part of a character, and are
     /// empty for an unknown token or model.
     fn token_bytes(&self, model: &str, token: u32) -> Vec<u8>;
+
+    /// The records of the requests that this node has received.
+    fn journal(&self) -> &Journal;
+
+    /// The records of all members that reply, newest first: those that [match](Journal::find) `id`, or else all.
+    fn records(&self, id: Option<String>) -> BoxFuture<'_, Vec<Record>>;
 
     /// The node's metrics in the OpenMetrics text format.
     fn metrics(&self) -> String;

@@ -3,26 +3,24 @@
 use std::fmt;
 use std::net::SocketAddr;
 
+use coel_base::requests::{RouteStage, Times, describe_route};
 use serde::{Deserialize, Serialize};
 
 use super::AdapterUsage;
 
-/// One stage of a route.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RouteStage {
-    /// The node's name, or `NAME#ID` if another member has the same name.
-    pub node: String,
-    /// The device's position in that node's `--device` list.
-    pub device: u8,
-    /// The half-open range of layers, as `[start, end]` with `end` excluded.
-    pub layers: [u16; 2],
-}
-
 /// The part of [`Usage`](super::Usage) that says where and how a completion ran. Its JSON ends `usage.coel`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteUsage {
+    /// The id of the request's record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_id: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub times: Option<Times>,
     /// The stages that computed the last token, in order.
     pub route: Vec<RouteStage>,
+    /// The routes that it took before that one.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub earlier_routes: Vec<Vec<RouteStage>>,
     /// The number of times that the request lost its route and continued.
     pub failovers: u32,
     /// Draft tokens that speculative decoding sent for verification.
@@ -82,14 +80,7 @@ impl RouteUsage {
 /// `a (layers 0-11) -> b (device 1, layers 12-23), 1 failover`
 impl fmt::Display for RouteUsage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, RouteStage { node, device, layers: [first, end] }) in self.route.iter().enumerate() {
-            write!(f, "{}{node} (", if index == 0 { "" } else { " -> " })?;
-            if *device > 0 {
-                write!(f, "device {device}, ")?;
-            }
-            let last = end.saturating_sub(1);
-            if *first == last { write!(f, "layer {first})")? } else { write!(f, "layers {first}-{last})")? }
-        }
+        f.write_str(&describe_route(&self.route))?;
         match self.failovers {
             0 => Ok(()),
             1 => f.write_str(", 1 failover"),

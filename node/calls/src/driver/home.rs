@@ -36,7 +36,7 @@ use super::watch::{LiveHosts, ReplicaWatch};
 use crate::call::{AttemptId, CallEffect, CallError, CallInput, HostFailure, LayerCall, LocalError};
 use crate::disks::Paging;
 use crate::dispatch::LayerReplicas;
-use crate::hosts::HostTable;
+use crate::hosts::{CallTotals, HostTable};
 use crate::wire::{CallRequests, PROTOCOL};
 
 /// Users' log filters name this target.
@@ -185,6 +185,11 @@ impl Home {
 
     pub fn has_slow_link(&self) -> bool {
         lock(&self.hosts).has_slow_link()
+    }
+
+    /// The sums over the calls to each host so far.
+    pub fn totals(&self) -> BTreeMap<NodeId, CallTotals> {
+        lock(&self.hosts).totals()
     }
 
     /// The measured call overhead and bandwidth of the link to each host.

@@ -11,6 +11,7 @@ use coel_base::metrics::Metrics;
 use coel_calls::disks::Paging;
 use coel_calls::driver::home::{CallSetup, Home, HomeNode};
 use coel_calls::driver::watch::{LiveHosts, live_hosts};
+use coel_calls::hosts::CallTotals;
 use coel_calls::shares::recruiter::{Recruiter, RecruiterHandles};
 use coel_common::rounding::{WireMode, WirePrecision};
 use coel_gossip::{PeerId, PeerView};
@@ -180,6 +181,11 @@ impl ModelCaller {
             }
         }
         Some(paging)
+    }
+
+    /// The sums over the calls to each host so far.
+    pub(crate) fn totals(&self) -> BTreeMap<NodeId, CallTotals> {
+        self.home.totals()
     }
 
     /// The measured call overhead and bandwidth of the link to each host.

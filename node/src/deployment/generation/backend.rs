@@ -5,7 +5,6 @@
 //! backend and prefills its tokens again. Stages handle their own failover.
 
 use std::ops::Range;
-use std::time::Instant;
 
 use coel_api::service::ServiceError;
 use coel_base::system::run_blocking;
@@ -83,8 +82,8 @@ pub(super) enum Step {
 
 /// How a local session continues after a forward pass has failed.
 enum Recovery {
-    /// On another backend.
-    Reopen,
+    /// On another backend, for this reason.
+    Reopen(&'static str),
     /// On the same session, at once.
     Retry,
     /// On the same session, once these experts have a live host.
@@ -123,7 +122,8 @@ impl Completion {
         // stay much slower.
         let preferred: &[Slot] = if self.has_emitted { &[] } else { &slots_ahead };
         let hints = RouteHints { located: located.as_ref(), preferred, moves: self.moves };
-        let open_route = || stages.as_ref().map(|stages| stages.open(id, prompt, tokens_max, may_store, hints));
+        let trace = self.trace.clone();
+        let open_route = || stages.as_ref().map(|stages| stages.open(id, prompt, tokens_max, may_store, hints, &trace));
         let client = if stays_home { follow_prefix(&slots_ahead, open_route) } else { open_route() };
 
         let is_local = client.as_ref().is_none_or(|client| runs_only_on(client, own));
@@ -139,6 +139,7 @@ impl Completion {
             if let Some(session) = self.open_session(&model, tokens_max, options)? {
                 let layers = 0..self.meta.spec().num_hidden_layers() as u16;
                 self.hops = vec![(Slot::new(own, device), layers)];
+                self.trace_local_route();
                 if let (Some(client), Some(watch)) = (&client, self.prefill.local_watch()) {
                     client.follow_session(watch);
                 }
@@ -308,7 +309,7 @@ impl Completion {
         let outdone = local.client.as_ref().map(|it| it.outdone.clone()).unwrap_or_default();
         loop {
             local.need.make_room(&local.model.engine, position + tokens.len()).await;
-            let began = Instant::now();
+            let start = self.start_step();
             let result = outdone.run_until_cancelled(self.step_once(&mut local.session, tokens, step)).await;
             let error = match result {
                 // `outdone` was cancelled: a much faster route is available.
@@ -318,20 +319,25 @@ impl Completion {
                 }
                 Some(Ok((advanced, sampled))) => {
                     self.record_step(local, position, tokens, &advanced);
-                    self.count_lossy_calls(&advanced, began);
-                    self.helpers.extend(self.node.loaded.help_record().since(began));
+                    self.trace_step(&start, position == 0);
+                    self.count_lossy_calls(&advanced, start.at);
+                    self.helpers.extend(self.node.loaded.help_record().since(start.at));
                     return Ok(Some((advanced, sampled)));
                 }
                 Some(Err(error)) => error,
             };
             let recovery = self.recovery(error, local, step, position..position + tokens.len(), &mut retries_left)?;
             match recovery {
-                Recovery::Reopen => {
+                Recovery::Reopen(cause) => {
+                    self.trace.interrupted(cause.into());
                     self.failovers += 1;
                     return Ok(None);
                 }
                 Recovery::Retry => {}
-                Recovery::AwaitExperts { layer, experts, why } => self.wait_for_experts(layer, experts, why).await?,
+                Recovery::AwaitExperts { layer, experts, why } => {
+                    self.wait_for_experts(layer, experts, why).await?;
+                    self.trace_local_route();
+                }
             }
         }
     }
@@ -368,12 +374,12 @@ impl Completion {
         match as_unavailable(error) {
             EngineError::Failed(why) if local.model.engine.health().has_fallback() => {
                 info!(why, "the GPU has failed; resuming the request");
-                Ok(Recovery::Reopen)
+                Ok(Recovery::Reopen("the GPU has failed"))
             }
             // Any error may come from an engine that hosting is shutting down.
             _ if self.is_retired(&local.model) => {
                 info!("the layout is changing; continuing on the new one");
-                Ok(Recovery::Reopen)
+                Ok(Recovery::Reopen("the layout is changing"))
             }
             EngineError::Source(SourceError::Unavailable { layer, experts, why }) if !is_window => {
                 Ok(Recovery::AwaitExperts { layer, experts, why })
@@ -390,7 +396,7 @@ impl Completion {
                 if is_window || fits_context() =>
             {
                 info!("the request has outgrown this node's KV cache; continuing on a larger one");
-                Ok(Recovery::Reopen)
+                Ok(Recovery::Reopen("the request has outgrown the KV cache"))
             }
             error => Err(engine_error(&error, local.session.used() + positions.len())),
         }
@@ -399,6 +405,7 @@ impl Completion {
     /// Waits until `experts` have a live host. A reload of the model ends the wait, and resets its timeout.
     async fn wait_for_experts(&mut self, layer: u16, experts: Vec<u16>, why: String) -> Result<(), ServiceError> {
         info!(why, "waiting for experts");
+        self.trace.interrupted(why.clone());
         self.stopwatch.pause();
         let _waiting = Counted::new(&self.node.metrics.answers_waiting);
         let waiting = wait::for_hosts(&mut self.waits, &self.node.view, &self.node.loaded, layer, experts);

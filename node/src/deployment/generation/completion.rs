@@ -5,7 +5,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
-use coel_api::service::{Event, PromptUsage, RouteStage, RouteUsage, ServiceError, Usage};
+use coel_api::service::{Event, PromptUsage, RouteUsage, ServiceError, Usage};
+use coel_base::requests::{RouteStage, Trace};
 use coel_calls::wait::ExpertWait;
 use coel_common::rounding::{WireMode, WirePrecision};
 use coel_model::generation::rounds::generate_speculating;
@@ -35,7 +36,7 @@ use super::stopwatch::Stopwatch;
 use super::{Queue, RequestHandles, Resubmit, SharedHitLog, Submission, internal, usage};
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::hosting::LoadedModel;
-use crate::deployment::stages::StageReply;
+use crate::deployment::stages::{StageReply, route_stage};
 use crate::mesh::now_ms;
 use crate::mesh::planning::routing;
 
@@ -96,6 +97,8 @@ pub(super) struct Completion {
     pub treatment: Option<PromptTreatment>,
     pub drafts: DraftCounts,
     pub stopwatch: Stopwatch,
+    /// Its part of the request's record.
+    pub trace: Trace,
 }
 
 /// Why a completion ends early.
@@ -161,9 +164,8 @@ impl Completion {
             };
         }
         match ended {
-            Ok(()) => {}
+            Ok(()) | Err(End::Cancelled) => {}
             Err(End::PoolFull) => info!("the reply has filled the KV cache, which shrank while it ran"),
-            Err(End::Cancelled) => info!("cancelled by the client"),
             Err(End::Failed(error)) => {
                 let error = self.images.explain(error);
                 warn!(%error, "failed");
@@ -232,24 +234,29 @@ impl Completion {
         self.node.view.offer().note_request(prompt_tokens, completion_tokens);
         let (epoch, decoded) = self.stopwatch.read();
         self.node.view.offer().note_decoded(epoch, decoded);
-        let route = self.route_usage();
-        let Usage { cached_tokens, rows_local, rows_remote, .. } = self.usage;
-        info!(cached_tokens, completion_tokens, rows_local, rows_remote, %route, "request finished");
+        let route = self.finish_route();
         let usage = Usage { prompt_tokens, completion_tokens, route: Some(Box::new(route)), ..self.usage.clone() };
         self.events.send(Event::Finished { reason, usage }).await.map_err(|_| End::Cancelled)
     }
 
-    fn route_usage(&self) -> RouteUsage {
+    /// The stages in use, by name.
+    pub fn route(&self) -> Vec<RouteStage> {
         let labels = self.node.view.mesh().labels();
-        let stages = self.hops.iter().map(|(slot, layers)| RouteStage {
-            node: labels.of(slot.node),
-            device: slot.device,
-            layers: [layers.start, layers.end],
-        });
+        self.hops.iter().map(|(slot, layers)| route_stage(&labels, *slot, layers)).collect()
+    }
+
+    /// Ends the completion's timeline, and tells where and how it ran.
+    fn finish_route(&self) -> RouteUsage {
+        let (times, mut earlier_routes) = self.trace.finish();
+        earlier_routes.pop();
+        let labels = self.node.view.mesh().labels();
         let nodes: Vec<_> = self.hops.iter().map(|(slot, _)| slot.node).collect();
         let if_any = |tokens: usize| (tokens > 0).then_some(tokens as u64);
         RouteUsage {
-            route: stages.collect(),
+            request_id: Some(self.trace.id()),
+            times: Some(times),
+            route: self.route(),
+            earlier_routes,
             failovers: self.failovers,
             drafted_tokens: self.drafts.drafted as u64,
             accepted_tokens: self.drafts.accepted as u64,
@@ -330,6 +337,7 @@ impl Completion {
         let Some((log, prompt)) = self.uncounted.take() else { return };
         let found = self.prefill.local_lookup().unwrap_or(self.lookup);
         let cached_tokens = self.usage.cached_tokens;
+        self.trace.add_cached_tokens(cached_tokens);
         // `found` has the maximum over the stages, whereas `cached_tokens` counts only what every stage had.
         let disk_tokens = found.disk_tokens.min(cached_tokens);
         let earlier_tokens = found.earlier_tokens.min(cached_tokens);

@@ -124,6 +124,7 @@ impl Driver for NodeDriver<'_> {
         let epoch = self.completion.node.view.snapshot().epoch();
         let now = Instant::now();
         self.completion.stopwatch.note_token(epoch, now);
+        self.completion.trace.note_token();
         self.completion.node.traffic.note_delivered(now);
         self.completion.events.send(Event::Token(emitted)).await.map_err(|_| End::Cancelled)
     }

@@ -15,6 +15,7 @@ mod form;
 mod hits;
 mod holds;
 mod images;
+mod local_steps;
 pub(crate) mod meter;
 mod overflow;
 mod permits;
@@ -57,6 +58,7 @@ use tokio::sync::Semaphore;
 
 use super::Admitter;
 use super::encoders::Encoders;
+use super::experts::caller::ModelCaller;
 use super::gate::OwnGate;
 use crate::catalog::registry::ModelMeta;
 use crate::deployment::adapters::Adapted;
@@ -92,6 +94,8 @@ pub(crate) struct RequestHandles {
     pub loaded: Loaded,
     /// The router for staged requests. Without it, only a node that runs all layers serves.
     pub stages: Option<Stages>,
+    /// Sends the expert calls of local sessions. Without it, records do not show those.
+    pub caller: Option<Arc<ModelCaller>>,
     /// Encodes images. Without it, only text is served.
     pub encoders: Option<Encoders>,
     /// Whether a request would be served.

@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use coel_base::requests::Phase;
 use coel_model::text::sequence::Sequence;
 use tokio::sync::{OwnedSemaphorePermit, SemaphorePermit};
 use tokio::time::timeout;
@@ -39,6 +40,7 @@ impl Completion {
         sequence: &Sequence,
     ) -> Result<RunSlot<'a>, End> {
         self.prefill.set_tokens(sequence.tokens().len());
+        self.trace.enter(Phase::Queue);
         let running = queue.running.acquire().await.map_err(|_| End::Cancelled)?;
         Ok(RunSlot { backend: self.open(sequence).await?, _running: running, admitted })
     }
@@ -57,6 +59,7 @@ impl Completion {
         let admission = slot.admitted.semaphore().clone();
         drop(slot);
         self.prefill.set_tokens(0);
+        self.trace.enter(Phase::Paused);
         {
             debug!("the client is not reading; pausing its completion");
             let _unread = Counted::new(&self.node.metrics.answers_unread);
@@ -66,6 +69,7 @@ impl Completion {
             self.events.reserve_many(events_max).await.map_err(|_| End::Cancelled)?;
         }
         if self.holds.is_none() {
+            self.trace.enter(Phase::Load);
             let model = self.node.admitter.hold().await.map_err(|error| End::Failed(error.into()))?;
             let open_length = self.is_open_ended.then_some(sequence.tokens().len());
             self.holds = Some(Holds::new(model, &self.node.loaded, sequence.tokens_max(), open_length));

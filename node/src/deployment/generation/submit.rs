@@ -10,6 +10,7 @@ use coel_api::service::submitted::{RequestError, SubmittedRequest};
 use coel_api::service::{
     AnswerStream, GenerateRequest, Prompt, PromptUsage, ServiceError, SubmitOptions, Usage, take_prefill,
 };
+use coel_base::requests::{Phase, Trace};
 use coel_base::system::run_blocking;
 use coel_calls::wait::ExpertWait;
 use coel_model::nn::cost_gate::CostGate;
@@ -90,6 +91,7 @@ struct Common {
     /// counts once.
     uncounted: Option<(SharedHitLog, Fingerprint)>,
     resubmit: Option<Resubmit>,
+    trace: Trace,
 }
 
 impl Requests {
@@ -99,7 +101,8 @@ impl Requests {
         submitted: SubmittedRequest,
         resubmit: Option<Resubmit>,
     ) -> Result<Vec<AnswerStream>, RequestError> {
-        let SubmittedRequest { mut request, options, images } = submitted;
+        let SubmittedRequest { mut request, options, images, trace } = submitted;
+        trace.enter(Phase::Prepare);
         let answering = self.node.answers.begin().ok_or_else(node_is_leaving)?;
         self.wait_for_tokenizer().await;
         let (mut meta, adapter) = self.select(&request.model)?;
@@ -119,6 +122,9 @@ impl Requests {
         let guide = self.compile_guide(&mut prepared).await?;
 
         // The request is valid, so it may now cause the model to be loaded.
+        if loaded_limit.is_none() {
+            trace.enter(Phase::Load);
+        }
         let model = match hold_if_ready {
             Some(hold) => hold,
             None => self.node.admitter.hold().await?,
@@ -131,8 +137,9 @@ impl Requests {
             }
         };
 
+        trace.enter(Phase::Queue);
         let mut guards = Guards { answering: Arc::new(answering), kv, model, permits };
-        let mut common = self.common(&mut prepared, adapter, resubmit);
+        let mut common = self.common(&mut prepared, adapter, resubmit, trace);
         let mut answers = Vec::new();
         for (index, sequence) in sequences.into_iter().enumerate() {
             let (completion, answer) = self.completion(&prepared, &mut common, &guards, index, &sequence);
@@ -246,6 +253,7 @@ impl Requests {
         prepared: &mut Prepared,
         adapter: Option<Arc<RequestAdapter>>,
         resubmit: Option<Resubmit>,
+        trace: Trace,
     ) -> Common {
         let images = prepared.images.take().map(|images| self.node.offer_images(prepared.meta.id, images));
         let images = Arc::new(images.unwrap_or_default());
@@ -259,7 +267,7 @@ impl Requests {
                 self.hits.lock().fingerprint(&prepared.tokens, images.layout.spans(), version, prepared.options.owner);
             (self.hits.clone(), fingerprint)
         });
-        Common { adapter, images, gate, scores, uncounted, resubmit }
+        Common { adapter, images, gate, scores, uncounted, resubmit, trace }
     }
 
     /// Builds the completion with this `index`, and the client's end of it.
@@ -310,13 +318,14 @@ impl Requests {
             treatment: None,
             drafts: DraftCounts::default(),
             stopwatch: Stopwatch::default(),
+            trace: common.trace.fork(),
         };
         (completion, answer)
     }
 
     /// Runs a completion in a task of its own, with one of the request's permits.
     fn spawn_completion(&self, completion: Completion, guards: &mut Guards, sequence: Sequence, guide: Guide) {
-        let span = info_span!("request", prompt_tokens = sequence.prompt().len());
+        let span = info_span!(parent: None, "request", id = %completion.trace.id());
         let permit = guards.permits.split(1).expect("there is one for each answer");
         let answering = guards.answering.clone();
         let queue = self.queue.clone();

@@ -25,6 +25,7 @@ fn requests(view: &ModelView) -> Requests {
         quality: loaded.wire(),
         loaded,
         stages: None,
+        caller: None,
         encoders: None,
         admitter: Admitter::new(readiness.clone(), lifecycle.clone()),
         readiness,

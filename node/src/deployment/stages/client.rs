@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use coel_base::requests::Trace;
 use coel_calls::class;
 use coel_common::rounding::WirePrecision;
 use coel_model::serve::prompt_watch::PromptWatch;
@@ -96,11 +97,13 @@ impl Stages {
         capacity: usize,
         may_store: bool,
         hints: RouteHints<'_>,
+        trace: &Trace,
     ) -> StageClient {
         // The start time is the request's priority. A small clock skew only changes which request is preempted.
         let started_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() % (1 << 63);
-        let nonce = started_ns << 64 | u128::from(rand::random::<u64>());
+        let nonce = started_ns << 64 | u128::from(rand::random::<u32>()) << 32 | u128::from(trace.short_id());
         let id = self.switchboard().open(nonce, model_tag(model), prompt.adapter, capacity);
+        self.switchboard().set_trace(id, trace.clone());
         self.switchboard().set_images(id, images::describe(prompt.images));
         self.switchboard().set_owner(id, prompt.owner);
         let node = &self.0.node;

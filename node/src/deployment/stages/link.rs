@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coel_gossip::{Frame, FrameStream, Incoming, OpenError, PeerId, StreamError};
 use coel_os::sync::lock;
-use coel_pipeline::{ANNEXES_MAX, Body, Message, WireError, read_annex, write_annex};
+use coel_pipeline::{ANNEXES_MAX, Body, Message, WireError, read_frame, write_frame};
 use coel_store::{ModelId, NodeId};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
@@ -144,12 +144,7 @@ async fn write(stages: &Stages, node: NodeId, queue: &Queue) -> Result<Infallibl
 /// annexes do not fit one header.
 async fn send(stages: &Stages, stream: &mut FrameStream, messages: &[Message]) -> Result<(), LinkError> {
     for messages in messages.chunks(ANNEXES_MAX) {
-        let mut header = Vec::new();
-        let mut payload = Vec::new();
-        for message in messages {
-            message.encode(&mut payload);
-            write_annex(message, &mut header);
-        }
+        let (header, payload) = write_frame(messages);
         stages.0.node.metrics.stage.bytes_sent.inc_by((header.len() + payload.len()) as u64);
         stages.0.node.metrics.traffic.note(payload.len() as u64);
         let _priority_over_uploads = stages.0.uploads.get().map(|uploads| uploads.yield_to_call());
@@ -188,11 +183,7 @@ async fn read(stages: &Stages, node: NodeId, mut stream: FrameStream) -> Result<
         }
         stages.0.node.metrics.stage.bytes_received.inc_by((frame.header.len() + frame.payload.len()) as u64);
         stages.0.node.metrics.traffic.note(frame.payload.len() as u64);
-        let mut header = &frame.header[..];
-        let mut bytes = &frame.payload[..];
-        while !bytes.is_empty() {
-            let mut message = Message::decode(&mut bytes)?;
-            read_annex(&mut message, &mut header)?;
+        for message in read_frame(&frame.header, &frame.payload)? {
             stages.switchboard().receive(node, message);
             tokio::task::consume_budget().await;
         }

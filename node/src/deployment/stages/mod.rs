@@ -13,6 +13,7 @@ mod profile;
 mod rounding;
 mod switchboard;
 mod topology;
+mod tracer;
 mod worker;
 
 use std::sync::{Arc, Mutex, OnceLock};
@@ -31,6 +32,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 pub(crate) use topology::{kv_tokens_max, of_model as topology, route, stays_home};
+pub(crate) use tracer::route_stage;
 
 use super::hosting::batches::Batches;
 use super::hosting::loans::Loans;

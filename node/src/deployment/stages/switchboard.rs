@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
+use coel_base::requests::Trace;
 use coel_common::rounding::WireMode;
 use coel_model::serve::prompt_watch::PromptWatch;
 use coel_os::sync::lock;
@@ -17,9 +18,10 @@ use coel_pipeline::{
 use coel_store::{NodeId, Slot};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::{field, info, info_span, warn};
 
 use super::link::Link;
+use super::tracer::Tracer;
 use super::worker::{self, Worker};
 use super::{Stages, profile};
 use crate::mesh::advert::StageLoad;
@@ -49,6 +51,7 @@ pub(super) struct Switchboard {
     outdone: BTreeMap<RequestId, CancellationToken>,
     /// The progress of the requests that run in local sessions.
     watches: BTreeMap<RequestId, PromptWatch>,
+    tracer: Tracer,
     hosts: BTreeMap<u8, Hosted>,
     links: BTreeMap<NodeId, Link>,
     /// Messages from this node to itself.
@@ -70,6 +73,7 @@ impl Switchboard {
             waiters: BTreeMap::new(),
             outdone: BTreeMap::new(),
             watches: BTreeMap::new(),
+            tracer: Tracer::new(),
             hosts: BTreeMap::new(),
             links: BTreeMap::new(),
             loopback: VecDeque::new(),
@@ -99,6 +103,10 @@ impl Locked<'_> {
     pub fn open(&mut self, nonce: u128, model: u64, adapter: Option<AdapterVersion>, capacity: usize) -> RequestId {
         self.stages.0.busy.notify_one();
         self.board.entry.open_adapted(nonce, model, adapter, capacity, self.now)
+    }
+
+    pub fn set_trace(&mut self, id: RequestId, trace: Trace) {
+        self.board.tracer.follow(id, trace);
     }
 
     pub fn keep_off_disk(&mut self, id: RequestId) {
@@ -165,6 +173,7 @@ impl Locked<'_> {
         self.board.waiters.remove(&id);
         self.board.outdone.remove(&id);
         self.board.watches.remove(&id);
+        self.board.tracer.forget(id);
         self.step_entry(|entry, now| entry.close(id, now));
         self.deliver_own();
     }
@@ -306,7 +315,8 @@ impl Locked<'_> {
         }
     }
 
-    fn deliver(&mut self, from: NodeId, message: Message) {
+    fn deliver(&mut self, from: NodeId, mut message: Message) {
+        self.board.tracer.receiving(&self.stages.0.node.view, from, &mut message, self.now);
         if message.is_for_entry() {
             return self.step_entry(|entry, now| entry.receive(from, message, now));
         }
@@ -330,7 +340,8 @@ impl Locked<'_> {
         can_spawn.then(|| &*self.board.links.entry(node).or_insert_with(|| Link::open(self.stages, node)))
     }
 
-    fn send(&mut self, to: NodeId, message: Message) {
+    fn send(&mut self, to: NodeId, mut message: Message) {
+        self.board.tracer.sending(&mut message, self.now);
         if to == self.board.node {
             self.board.loopback.push_back(message);
         } else if let Some(link) = self.link(to) {
@@ -349,7 +360,10 @@ impl Locked<'_> {
                         let _ = waiter.send(result);
                     }
                 }
-                EntryEffect::Interrupted { request, cause } => info!(%request, cause, "a request was interrupted"),
+                EntryEffect::Interrupted { request, cause } => {
+                    info!(%request, cause, "a request was interrupted");
+                    self.board.tracer.interrupted(request, cause);
+                }
                 EntryEffect::Outdone { request, .. } => {
                     if let Some(outdone) = self.board.outdone.remove(&request) {
                         info!(%request, "a faster route is ready; moving the request");
@@ -375,7 +389,11 @@ impl Locked<'_> {
             match (effect, &hosted.serving) {
                 (HostEffect::Send { to, message }, _) => sends.push((to, message)),
                 (HostEffect::Start { session, job }, Some(serving)) => {
-                    let spawn = || Worker::spawn(self.stages, device, session, serving.clone());
+                    let spawn = || {
+                        let request = hosted.host.request(session).map(field::display);
+                        let span = info_span!(parent: None, "stage", request, device);
+                        Worker::spawn(self.stages, device, session, serving.clone(), span)
+                    };
                     hosted.workers.entry(session).or_insert_with(spawn).start(job);
                 }
                 (HostEffect::Cancel { session, .. }, _) => {

@@ -35,6 +35,7 @@ use coel_weights::slices::Precision;
 use futures::FutureExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
+use tracing::{Instrument, Span};
 
 use super::prefixes::Prompt;
 use super::topology::{layers_of, model_tag};
@@ -103,7 +104,7 @@ pub(super) fn serving(model: &LoadedModel) -> Serving {
 }
 
 impl Worker {
-    pub fn spawn(stages: &Stages, device: u8, key: SessionKey, serving: Serving) -> Self {
+    pub fn spawn(stages: &Stages, device: u8, key: SessionKey, serving: Serving, span: Span) -> Self {
         let (jobs, mut queued) = mpsc::channel(1);
         let confirmed = Arc::<AtomicUsize>::default();
         let watch = PromptWatch::default();
@@ -123,7 +124,7 @@ impl Worker {
             began: None,
             confirmed: confirmed.clone(),
         };
-        let task = tokio::spawn(async move {
+        let run = async move {
             while let Some(Queued { job, cancelled }) = work.next_job(&mut queued).await {
                 // Catch panics. If this task died without a result, heartbeats would keep the request waiting forever.
                 let job = AssertUnwindSafe(work.run(job)).catch_unwind();
@@ -139,7 +140,8 @@ impl Worker {
                 }
                 work.stages.switchboard().finished(device, key, result);
             }
-        });
+        };
+        let task = tokio::spawn(run.instrument(span));
         Self { jobs, wanted: None, confirmed, watch, _task: AbortOnDropHandle::new(task) }
     }
 

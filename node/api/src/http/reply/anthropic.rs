@@ -9,7 +9,7 @@ use std::sync::Arc;
 use coel_model::text::sequence::{Emitted, FinishReason};
 use serde_json::{Value, json};
 
-use super::{Accepted, Added, Answer, Block, Call, Callable, Chunk, Reply, with_adapter};
+use super::{Accepted, Added, Answer, Block, Call, Callable, Chunk, Reply, with_extension};
 use crate::http::error::ApiError;
 use crate::service::{PromptUsage, Usage};
 
@@ -83,7 +83,7 @@ impl Message {
             "cache_read_input_tokens": cached_tokens,
             "output_tokens": completion_tokens,
         });
-        with_adapter(usage, self.usage.adapter())
+        with_extension(usage, &self.usage)
     }
 
     fn message(&self, content: Vec<Value>) -> Value {

@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 
 use super::error::ApiError;
 use super::ignored::Entry;
-use crate::service::{AdapterUsage, PromptUsage, ScoredToken, Usage};
+use crate::service::{PromptUsage, ScoredToken, Usage};
 use reasoning::ReasoningCount;
 
 pub(super) use anthropic::Message;
@@ -115,12 +115,15 @@ pub(super) trait Reply: Send {
     }
 }
 
-/// A usage record that also names the adapter, if there is one.
-fn with_adapter(mut usage: Value, adapter: Option<&AdapterUsage>) -> Value {
-    if let Some(adapter) = adapter {
-        usage["coel"] = json!({ "adapter": adapter });
+/// A dialect's token counts, with the part of `usage.coel` that every dialect has.
+fn with_extension(mut counts: Value, usage: &Usage) -> Value {
+    if let Some(adapter) = usage.adapter() {
+        counts["coel"]["adapter"] = json!(adapter);
     }
-    usage
+    if let Some(times) = usage.times() {
+        counts["coel"]["times"] = json!(times);
+    }
+    counts
 }
 
 /// The tools that completions may call.

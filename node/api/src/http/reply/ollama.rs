@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use coel_base::requests::Millis;
 use coel_model::text::chat::Message;
 use coel_model::text::sequence::{Emitted, FinishReason};
 use serde::Serialize;
@@ -12,7 +13,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value, json};
 
 use super::logprobs::{ChatToken, chat_token};
-use super::{Accepted, Answer, Block, Call, Callable, Chunk, Reply, TokenBytes};
+use super::{Answer, Block, Call, Callable, Chunk, Reply, TokenBytes};
 use crate::http::error::ApiError;
 use crate::http::models::rfc3339;
 use crate::http::ollama::context;
@@ -41,9 +42,6 @@ pub struct Ollama {
     /// The `coel` field of the last chunk, or nothing.
     remarks: Map<String, Value>,
     clock: Clock,
-    began: Duration,
-    accepted_at: Duration,
-    first_token: Option<Duration>,
 }
 
 /// The part of a completion that one chunk carries.
@@ -106,7 +104,7 @@ impl ToolCall {
 }
 
 impl Ollama {
-    /// Without `callable`, the completion is raw text. Durations are measured from this call.
+    /// Without `callable`, the completion is raw text.
     pub fn new(
         shape: OllamaShape,
         model: &str,
@@ -116,7 +114,6 @@ impl Ollama {
         callable: Option<Callable>,
         ignored: Vec<String>,
     ) -> Self {
-        let began = clock();
         let mut remarks = Map::new();
         if !ignored.is_empty() {
             remarks.insert("coel".into(), json!({ "ignored": ignored }));
@@ -130,9 +127,6 @@ impl Ollama {
             usage: Usage::default(),
             remarks,
             clock,
-            began,
-            accepted_at: began,
-            first_token: None,
         }
     }
 
@@ -171,22 +165,24 @@ impl Ollama {
 
     /// The fields of the last chunk.
     fn final_fields(&mut self) -> Map<String, Value> {
-        let now = (self.clock)();
-        let first_token = self.first_token.unwrap_or(now);
+        let times = self.usage.times().unwrap_or_default();
         // Durations are at least 1 ns, because clients divide by them.
-        let nanoseconds = |from: Duration, to: Duration| (to.saturating_sub(from).as_nanos() as u64).max(1);
+        let nanoseconds = |time: Millis| (time.0.as_nanos() as u64).max(1);
+        let load = nanoseconds(Millis(times.prepare_ms.0 + times.load_ms.0));
+        let prefill = nanoseconds(times.prefill_ms);
+        let decode = nanoseconds(times.decode_ms);
         let mut end = Map::from_iter([("done_reason".into(), self.answer.finish.map(FinishReason::as_str).into())]);
         if let OllamaShape::Generate(Some(history)) = &mut self.shape {
             history.push(Message::new("assistant", self.answer.text()));
             end.insert("context".into(), context::pack(history).into());
         }
         let figures = [
-            ("total_duration", nanoseconds(self.began, now)),
-            ("load_duration", nanoseconds(self.began, self.accepted_at)),
+            ("total_duration", nanoseconds(times.total_ms).max(load + prefill + decode)),
+            ("load_duration", load),
             ("prompt_eval_count", self.usage.prompt_tokens as u64),
-            ("prompt_eval_duration", nanoseconds(self.accepted_at, first_token)),
+            ("prompt_eval_duration", prefill),
             ("eval_count", self.usage.completion_tokens as u64),
-            ("eval_duration", nanoseconds(first_token, now)),
+            ("eval_duration", decode),
         ];
         end.extend(figures.map(|(name, figure)| (name.to_owned(), figure.into())));
         end.append(&mut self.remarks);
@@ -202,12 +198,7 @@ impl Ollama {
 }
 
 impl Reply for Ollama {
-    fn accept(&mut self, _: Accepted) {
-        self.accepted_at = (self.clock)();
-    }
-
     fn push(&mut self, _: usize, emitted: &Emitted) {
-        self.first_token.get_or_insert_with(&self.clock);
         self.answer.push(&emitted.text);
         if let Some(logprobs) = &emitted.logprobs {
             self.logprobs.push(chat_token(emitted.token, logprobs, &*self.spell));
@@ -270,30 +261,31 @@ impl Reply for Ollama {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use coel_base::requests::Times;
 
     use super::*;
+    use crate::service::RouteUsage;
 
     #[test]
-    fn durations_split_at_the_load_and_at_the_first_token() {
-        let millis = Arc::new(AtomicU64::new(1000));
-        let clock: Clock = Box::new({
-            let millis = millis.clone();
-            move || Duration::from_millis(millis.load(Ordering::Relaxed))
-        });
-        let pass = |time| millis.fetch_add(time, Ordering::Relaxed);
+    fn durations_are_those_of_the_record() {
+        let clock: Clock = Box::new(|| Duration::from_millis(1432));
+        let times =
+            json!({"total_ms": 440, "prepare_ms": 10, "load_ms": 390, "queue_ms": 8, "prefill_ms": 30, "decode_ms": 2});
+        let times: Times = serde_json::from_value(times).unwrap();
+        let route = Some(Box::new(RouteUsage { times: Some(times), ..RouteUsage::default() }));
         let token = Emitted { token: 0, text: "a".into(), logprobs: None, finish: None, stopped_by: None };
         let mut reply = Ollama::new(OllamaShape::Chat, "tiny", 0, clock, Arc::new(|_| Vec::new()), None, Vec::new());
-        pass(400);
-        reply.accept(Accepted::default());
-        pass(30);
         reply.push(0, &token);
-        pass(2);
         reply.push(0, &token);
-        reply.finish(0, FinishReason::Length, Usage { prompt_tokens: 7, completion_tokens: 2, ..Usage::default() });
+        reply.finish(
+            0,
+            FinishReason::Length,
+            Usage { prompt_tokens: 7, completion_tokens: 2, route, ..Usage::default() },
+        );
         let expected = json!({"model": "tiny", "created_at": "1970-01-01T00:00:01.432000Z",
             "message": {"role": "assistant", "content": "aa"}, "done": true, "done_reason": "length",
-            "total_duration": 432_000_000, "load_duration": 400_000_000, "prompt_eval_count": 7,
+            "total_duration": 440_000_000, "load_duration": 400_000_000, "prompt_eval_count": 7,
             "prompt_eval_duration": 30_000_000, "eval_count": 2, "eval_duration": 2_000_000});
         assert_eq!(reply.whole(), expected);
     }

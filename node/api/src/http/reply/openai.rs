@@ -1,5 +1,6 @@
 //! Builds replies of OpenAI's Chat Completions and Completions APIs. `wire` has their JSON types.
 
+mod timings;
 mod wire;
 
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use super::logprobs::{ChatToken, Listed, TextTokens, characters, chat_token};
 use super::{Accepted, Answer, Block, Callable, Chunk, Reply};
 use crate::http::error::ApiError;
 use crate::service::{ScoredToken, Usage};
+use timings::Timings;
 use wire::{Choice, Content, Delta, Envelope, Head, Message, Remarks, ToolCall, UsageCounts, UsageField, chunk_object};
 
 pub use wire::Shape;
@@ -129,6 +131,12 @@ impl Completion {
         counts.coel.rungs.clone_from(&self.accepted.rungs);
         counts.coel.rungs.retain(|precision, _| self.usage.precisions.contains(precision));
         UsageField::Counts(counts.into())
+    }
+
+    /// `None` until all completions have ended.
+    fn timings(&self) -> Option<Timings> {
+        let has_ended = self.answers.iter().all(|answer| answer.finish.is_some());
+        Timings::of(&self.usage, self.answers.len()).filter(|_| has_ended)
     }
 
     fn remarks(&self) -> Option<Remarks> {
@@ -263,7 +271,8 @@ impl Reply for Completion {
             choices.push(Choice { index, said: content, logprobs, finish_reason: reason(answer) });
         }
         let usage = self.usage();
-        let envelope = Envelope { coel: self.remarks(), ..self.head.envelope(object, choices, usage) };
+        let envelope =
+            Envelope { timings: self.timings(), coel: self.remarks(), ..self.head.envelope(object, choices, usage) };
         // The envelope has only strings and finite numbers.
         serde_json::to_value(envelope).expect("a reply is valid JSON")
     }
@@ -315,7 +324,8 @@ impl Reply for Completion {
                 Shape::Text => Content::Text(String::new()),
             };
             let coel = if self.answers[index].dropped.is_empty() { None } else { self.remarks() };
-            chunks.push(Envelope { coel, ..self.chunk(index, content, None, finish_reason) });
+            let timings = self.timings().filter(|_| !self.reply_options.include_usage);
+            chunks.push(Envelope { timings, coel, ..self.chunk(index, content, None, finish_reason) });
         }
         chunks.iter().map(|chunk| Chunk::new(None, chunk)).collect()
     }
@@ -324,7 +334,7 @@ impl Reply for Completion {
         let mut chunks = Vec::new();
         if self.reply_options.include_usage {
             let envelope = self.head.envelope(chunk_object(self.head.shape), Vec::new(), self.usage());
-            chunks.push(Chunk::new(None, &envelope));
+            chunks.push(Chunk::new(None, &Envelope { timings: self.timings(), ..envelope }));
         }
         chunks.push(Chunk { event: None, data: "[DONE]".into() });
         chunks

@@ -6,7 +6,7 @@ use coel_model::text::sequence::{Emitted, FinishReason};
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
-use super::{Answer, Block, Call, Callable, Chunk, Reply, with_adapter};
+use super::{Answer, Block, Call, Callable, Chunk, Reply, with_extension};
 use crate::http::error::ApiError;
 use crate::http::responses::{Keeper, Names, Target, ToolKind};
 use crate::service::Usage;
@@ -80,7 +80,7 @@ impl Response {
                 "output_tokens_details": { "reasoning_tokens": self.answer.reasoning_tokens() },
                 "total_tokens": usage.prompt_tokens + usage.completion_tokens,
             });
-            with_adapter(counts, usage.adapter())
+            with_extension(counts, usage)
         });
         let mut response = json!({
             "id": self.id,

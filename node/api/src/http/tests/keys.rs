@@ -30,6 +30,10 @@ impl NamedKeys for Ring {
         self.scopes.lock().unwrap().get(hash).copied()
     }
 
+    fn name(&self, hash: &TokenHash) -> Option<String> {
+        self.scope(hash).map(|scope| format!("{scope:?}"))
+    }
+
     fn note_use(&self, hash: &TokenHash) {
         self.uses.lock().unwrap().push(*hash);
     }
@@ -117,6 +121,10 @@ impl NamedKeys for Stale {
         self.0.scope(hash)
     }
 
+    fn name(&self, hash: &TokenHash) -> Option<String> {
+        self.0.name(hash)
+    }
+
     fn note_use(&self, _: &TokenHash) {}
 
     fn until_current(&self) -> BoxFuture<'_, ()> {
@@ -168,6 +176,11 @@ async fn a_limited_key_runs_requests_and_manages_nothing() {
         let messages = json!([{"role": "user", "content": "Hi"}]);
         assert_eq!(post("/v1/chat/completions", json!({"model": "tiny", "messages": messages})).await.0, 200);
         assert_eq!(status(&server, LIMITED, "/v1/coel/nodes").await, 200);
+        let (_, listed) = send(&server, FULL, Method::GET, "/v1/coel/requests", Value::Null).await;
+        assert_eq!(listed["requests"][0]["key"], "Inference");
+        for path in ["/v1/coel/requests", "/v1/coel/requests/?id=0"] {
+            assert_eq!(status(&server, LIMITED, path).await, 403, "{path}");
+        }
         assert_eq!(status(&server, FULL, "/metrics").await, 200);
         let (code, reply) = send(&server, LIMITED, Method::GET, "//metrics/", Value::Null).await;
         assert_eq!((code, &reply["error"]["code"]), (403, &json!("insufficient_permissions")));

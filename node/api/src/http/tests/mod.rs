@@ -24,6 +24,7 @@ mod other_servers;
 mod page;
 mod prefixes;
 mod pull;
+mod records;
 mod requests;
 mod responses;
 mod routes;
@@ -39,6 +40,7 @@ use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use coel_base::memory::MemoryLedger;
+use coel_base::requests::{Journal, Record};
 use coel_common::rounding::{WireMode, WirePrecision};
 use coel_model::text::chat::{ChatTemplate, Conversation};
 use coel_model::text::grammar::Form;
@@ -112,6 +114,7 @@ struct Script {
     decode_bytes_max: u64,
     /// The ids of the models that are not loaded. Each request for one of them waits on a receiver of this channel.
     unloaded: watch::Sender<Vec<String>>,
+    journal: Journal,
 }
 
 impl Default for Script {
@@ -150,6 +153,7 @@ impl Default for Script {
             messages_max: usize::MAX,
             counted_max: AtomicUsize::new(0),
             unloaded: watch::Sender::default(),
+            journal: Journal::default(),
         }
     }
 }
@@ -229,7 +233,7 @@ impl Service for Script {
     }
 
     fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<AnswerStream>, RequestError>> {
-        let SubmittedRequest { request, options, images } = submitted;
+        let SubmittedRequest { request, options, images, .. } = submitted;
         let request = GenerateRequest { prompt: with_widths(request.prompt, &images).0, ..request };
         *self.options.lock().unwrap() = options;
         let known = self.models.iter().any(|model| model.id == request.model || model.name == request.model);
@@ -314,6 +318,14 @@ impl Service for Script {
     fn token_bytes(&self, model: &str, token: u32) -> Vec<u8> {
         assert_eq!(model, "5eed");
         VOCABULARY.get(token as usize).copied().unwrap_or_default().to_vec()
+    }
+
+    fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    fn records(&self, id: Option<String>) -> BoxFuture<'_, Vec<Record>> {
+        std::future::ready(id.map_or_else(|| self.journal.list(), |id| self.journal.find(&id))).boxed()
     }
 
     fn metrics(&self) -> String {

@@ -1,7 +1,9 @@
 //! Client-side failover: a request's route, the other nodes, and assistant prefill.
 
+use coel_base::requests::RouteStage;
+
 use super::*;
-use crate::service::{CONTINUE_FINAL_MESSAGE, RouteStage, RouteUsage};
+use crate::service::{CONTINUE_FINAL_MESSAGE, RouteUsage};
 
 fn two_stages() -> RouteUsage {
     let stage = |node: &str, device, layers| RouteStage { node: node.into(), device, layers };

@@ -6,6 +6,7 @@ use coel_common::rounding::WireMode;
 use coel_store::Precision;
 use serde::Serialize;
 
+use super::timings::Timings;
 use crate::http::reply::Call;
 use crate::http::reply::logprobs::Listed;
 use crate::service::{PrefillProgress, RouteUsage, Usage};
@@ -44,6 +45,7 @@ impl Head {
             system_fingerprint: concat!("coel-", env!("CARGO_PKG_VERSION")),
             choices,
             usage,
+            timings: None,
             coel: None,
         }
     }
@@ -60,6 +62,9 @@ pub struct Envelope {
     pub choices: Vec<Choice>,
     #[serde(skip_serializing_if = "UsageField::is_absent")]
     pub usage: UsageField,
+    /// In the reply, or in a stream's last chunk.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timings: Option<Timings>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub coel: Option<Remarks>,
 }
