@@ -225,7 +225,8 @@ async fn shutdown_fails_a_request_that_waits_for_its_model() {
 #[tokio::test]
 async fn earlier_prompts_are_read_while_a_later_one_waits() {
     let (sender, receiver) = mpsc::channel(1);
-    let mut events = crate::http::stream::Events::new(Default::default(), None);
+    let recording = Journal::default().begin(Default::default(), None, "tiny".into());
+    let mut events = crate::http::stream::Events::new(Default::default(), None, recording);
     events.add(vec![AnswerStream { events: receiver, prompt: Arc::default() }]);
     let drained = async {
         for event in paris(None) {
