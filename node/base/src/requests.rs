@@ -107,10 +107,13 @@ mod tests {
         for _ in 0..3 {
             completion.note_token();
         }
+        completion.add_rows(40, 24);
         let (times, _) = completion.finish();
         recording.finish();
         drop(begin(&journal, 2));
-        assert_eq!((journal.list()[0].completion_tokens, journal.list()[0].times), (3, times));
+        let record = journal.list().remove(0);
+        assert_eq!((record.completion_tokens, record.times), (3, times));
+        assert_eq!([record.rows_local, record.rows_remote], [40, 24]);
 
         let mut registry = Registry::default();
         journal.register(&mut registry);

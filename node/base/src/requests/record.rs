@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A summary names a phase or a link if it took at least one part in this many of the request's time.
+/// A summary names a phase that took at least one part in this many of the request's time, and a link that took as much
+/// of the prefill and the decode.
 const NOTABLE_PARTS: u32 = 10;
 
 /// A duration that is a number of milliseconds in JSON, with a resolution of one microsecond.
@@ -237,6 +238,10 @@ pub struct Record {
     pub prompt_tokens: usize,
     pub cached_tokens: usize,
     pub completion_tokens: usize,
+    /// The (token, expert) pairs of its finished completions that this node computed.
+    pub rows_local: u64,
+    /// Those that peers computed.
+    pub rows_remote: u64,
     pub times: Times,
     /// The phases and links that took most of its time, and any failover.
     pub summary: String,
@@ -250,10 +255,10 @@ pub struct Record {
 
 /// The text of [`Record::summary`].
 pub(super) fn summarize(times: &Times, spans: &[Span]) -> String {
-    let is_notable = |time: Millis| !time.0.is_zero() && time.0 >= times.total_ms.0 / NOTABLE_PARTS;
+    let is_notable = |time: Millis, whole: Duration| !time.0.is_zero() && time.0 >= whole / NOTABLE_PARTS;
     let mut clauses = Vec::new();
     for (phase, time) in times.by_phase() {
-        if phase != Phase::Failover && is_notable(time) {
+        if phase != Phase::Failover && is_notable(time, times.total_ms.0) {
             clauses.push(format!("{} {time}", phase.name()));
         }
     }
@@ -262,13 +267,17 @@ pub(super) fn summarize(times: &Times, spans: &[Span]) -> String {
     for link in spans.iter().flat_map(Span::links) {
         *links.entry(link.text.as_str()).or_default() += link.time_ms;
     }
-    let mut links = Vec::from_iter(links.into_iter().filter(|(_, time)| is_notable(*time)));
+    // A long load or failover must not hide a slow link.
+    let computing = times.prefill_ms.0 + times.decode_ms.0;
+    let mut links = Vec::from_iter(links.into_iter().filter(|(_, time)| is_notable(*time, computing)));
     links.sort_by_key(|(_, time)| Reverse(*time));
     clauses.extend(links.iter().map(|(link, time)| format!("{link} {time}")));
 
-    let mut failovers = spans.iter().filter(|span| span.phase == Phase::Failover);
-    if let Some(cause) = failovers.find_map(|span| span.notes.first()) {
-        clauses.push(format!("failover {} ({cause})", times.failover_ms));
+    if !times.failover_ms.0.is_zero() {
+        // A long timeline may have dropped the span with the cause.
+        let cause = spans.iter().filter(|span| span.phase == Phase::Failover).find_map(|span| span.notes.first());
+        let cause = cause.map(|cause| format!(" ({cause})")).unwrap_or_default();
+        clauses.push(format!("failover {}{cause}", times.failover_ms));
     }
     clauses.join(", ")
 }

@@ -245,6 +245,15 @@ mod tests {
     }
 
     #[test]
+    fn a_long_failover_does_not_hide_a_slow_link() {
+        let mut timeline = Timeline::default();
+        timeline.routed("a", route("b"), ms(0));
+        step(&mut timeline, [0, 10, 80, 9, 1], 100);
+        timeline.interrupted("b is down".into());
+        assert_eq!(timeline.record(ms(10_100)).summary, "link a -> b 80 ms, failover 10.00 s (b is down)");
+    }
+
+    #[test]
     fn waits_for_a_first_route_and_for_the_engine_count_as_queue() {
         let mut timeline = Timeline::default();
         timeline.enter(Phase::Queue, ms(0));

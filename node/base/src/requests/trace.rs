@@ -119,6 +119,14 @@ impl Trace {
         self.change_head(|head| head.record.cached_tokens += tokens);
     }
 
+    /// Adds the (token, expert) pairs of a finished completion.
+    pub fn add_rows(&self, local: u64, remote: u64) {
+        self.change_head(|head| {
+            head.record.rows_local += local;
+            head.record.rows_remote += remote;
+        });
+    }
+
     pub fn enter(&self, phase: Phase) {
         self.change(|timeline| timeline.enter(phase, self.now()));
     }
@@ -253,6 +261,8 @@ fn log(record: &Record) {
         prompt_tokens = record.prompt_tokens,
         cached_tokens = record.cached_tokens,
         completion_tokens = record.completion_tokens,
+        rows_local = record.rows_local,
+        rows_remote = record.rows_remote,
         total_ms = f64::from(times.total_ms),
         first_token_ms = times.first_token_ms.map(f64::from),
         load_ms = f64::from(times.load_ms),

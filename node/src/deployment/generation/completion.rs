@@ -234,6 +234,7 @@ impl Completion {
         self.node.view.offer().note_request(prompt_tokens, completion_tokens);
         let (epoch, decoded) = self.stopwatch.read();
         self.node.view.offer().note_decoded(epoch, decoded);
+        self.trace.add_rows(self.usage.rows_local, self.usage.rows_remote);
         let route = self.finish_route();
         let usage = Usage { prompt_tokens, completion_tokens, route: Some(Box::new(route)), ..self.usage.clone() };
         self.events.send(Event::Finished { reason, usage }).await.map_err(|_| End::Cancelled)

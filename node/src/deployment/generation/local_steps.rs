@@ -29,6 +29,16 @@ impl Completion {
         self.node.caller.as_ref().map(|caller| caller.totals()).unwrap_or_default()
     }
 
+    /// The hosts whose calls have ended since `start`. A call serves a whole batch, so it counts for every request.
+    fn calls_since(&self, start: &StepStart) -> BTreeMap<NodeId, CallTotals> {
+        let mut calls = self.call_totals();
+        calls.retain(|host, totals| {
+            *totals = totals.since(start.calls.get(host).copied().unwrap_or_default());
+            *totals != CallTotals::default()
+        });
+        calls
+    }
+
     /// Records a forward pass that has just ended. A session's first pass may have waited for its admission.
     pub(super) fn trace_step(&self, start: &StepStart, is_first: bool) {
         let mut began = start.at;
@@ -37,18 +47,15 @@ impl Completion {
             began = began.max(admitted);
         }
         let took = began.elapsed();
-        // A call serves a whole batch, so all calls that have ended during the step count for it.
-        let mut longest_wait = Duration::ZERO;
         let name = |node: NodeId| self.node.view.mesh().labels().of(node);
-        let totals = self.call_totals();
-        let since_start = |host: NodeId| totals[&host].since(start.calls.get(&host).copied().unwrap_or_default());
-        for &host in totals.keys().filter(|host| since_start(**host).failures > 0) {
-            let cause = format!("an expert call to {} failed", name(host));
+        let mut longest_wait = Duration::ZERO;
+        let calls = self.calls_since(start);
+        for (host, _) in calls.iter().filter(|(_, totals)| totals.failures > 0) {
+            let cause = format!("an expert call to {} failed", name(*host));
             // A prompt is a single step here, and the fault has cost only a part of it.
             if self.has_emitted { self.trace.interrupted(cause) } else { self.trace.note(cause) }
         }
-        for &host in totals.keys() {
-            let CallTotals { on_link, at_host, .. } = since_start(host);
+        for (host, CallTotals { on_link, at_host, .. }) in calls {
             let times = [on_link.min(took), at_host.min(took)];
             self.trace.add_calls(host, times, || [self.node.view.node(), host].map(name));
             longest_wait = longest_wait.max(times[0] + times[1]);
