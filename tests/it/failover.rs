@@ -40,13 +40,7 @@ async fn request_survives_the_permanent_loss_of_a_node() {
             mesh.node(victim).kill();
         }
     });
-    let answer = answer.await.unwrap();
-    assert_eq!(answer.tokens, whole.tokens);
-    let id = answer.usage["coel"]["request_id"].as_str().unwrap();
-    let timeline = coel_at(&mesh.nodes()[0].data(), ["requests", id]).await;
-    // The reply may have ended before the kill took effect.
-    let has_failed_over = answer.usage["coel"]["failovers"].as_u64() > Some(0);
-    assert!(!has_failed_over || timeline.printed().contains("  failover  "), "{timeline:?}");
+    assert_eq!(answer.await.unwrap().tokens, whole.tokens);
     until(&mut mesh, 0, "a placement without the dead node", |status| {
         status.readiness.ready && status.placement.values().flatten().all(|replica| replica.node != dead.node_id)
     })

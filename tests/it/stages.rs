@@ -149,6 +149,11 @@ async fn two_stages_and_an_entry_node_reply_like_one_node() {
         assert_same(&reply, &expected);
         stages::wait_for(&mut mesh, Goal::STAGED.at_once()).await.unwrap();
         if reply.failovers() > 0 {
+            let id = reply.usage["coel"]["request_id"].as_str().unwrap();
+            let timeline = coel_at(&mesh.nodes()[ENTRY].data(), ["requests", id]).await;
+            for row in ["  failover  ", "  ! layer", "  link a -> "] {
+                assert!(timeline.printed().contains(row), "{row}: {timeline:?}");
+            }
             break;
         }
         assert!(attempt < ATTEMPTS, "no kill interrupted the request: {}", reply.usage);

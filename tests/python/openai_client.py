@@ -58,7 +58,8 @@ def counts(usage):
     holds(usage.prompt_tokens > 0 and usage.completion_tokens > 0, "tokens were counted")
     counted = usage.model_dump()
     fields = ["batch_invariant", "failovers", "other_classes", "precisions", "route", "rows_local", "rows_remote"]
-    same(sorted(counted["coel"]), sorted([*fields, "drafted_tokens", "accepted_tokens", "request_id", "times"]), "usage.coel")
+    fields += ["drafted_tokens", "accepted_tokens", "request_id", "times"]
+    same(sorted(counted["coel"]), sorted(fields), "usage.coel")
     return counted
 
 

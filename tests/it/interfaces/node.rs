@@ -275,7 +275,7 @@ impl Found {
         let stored = format!("{responses}/{}", created["id"].as_str().unwrap());
         self.request("GET /v1/responses/{id}", client.get(&stored)).await;
         self.request("DELETE /v1/responses/{id}", client.delete(&stored)).await;
-        for path in ["/api/version", "/api/tags", "/api/ps", "/v1/coel/nodes"] {
+        for path in ["/api/version", "/api/tags", "/api/ps", "/v1/coel/nodes", "/v1/coel/requests"] {
             self.request(&format!("GET {path}"), client.get(format!("{api}{path}"))).await;
         }
         for (path, body) in [
