@@ -184,7 +184,7 @@ pub(super) async fn answer(
     }
     let fitted = until_closing(app, images.fit(&*app.service, &target, &mut asked, &mut turn)).await;
     fitted.map_err(|error| target.refusal(app, &error))?;
-    let wait_reason = include_progress.then(|| target.wait_reason(app, caller));
+    let wait_reason = include_progress.then(|| target.wait_reason(app));
     let reply = reply(app, caller, dialect, &target, &mut asked, wait_reason, keeper);
     respond(app, caller, &target, Prepared { asked, images, options, turn }, reply, Framing::ServerSent).await
 }
