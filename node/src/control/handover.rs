@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use coel_store::{Deployment, ExpertId, MeshState, ModelId, NodeId, Placement};
+use coel_store::{Deployment, MeshState, ModelId, NodeId, Placement};
 
 /// The leaving node's view of the model.
 pub struct Handover<'a> {
@@ -21,31 +21,16 @@ impl Handover<'_> {
 
     /// Whether requests may pass through the node's layers.
     pub fn runs_layers(&self) -> bool {
-        self.placement.trunk_ready.contains(&self.node) || self.deployment.stages_of(self.node).next().is_some()
+        self.deployment.has_loaded(self.placement, self.node) || self.deployment.stages_of(self.node).next().is_some()
     }
 
     /// Whether other nodes that are not `down` have loaded all `layers` and every expert. Having no assignment is not
     /// enough to leave. A new layout unassigns the leaving node at once, even if that node still has the only copy of a
     /// part.
     pub fn is_covered(&self, layers: usize, down: &BTreeSet<NodeId>) -> bool {
-        let is_other = |node: &NodeId| *node != self.node && !down.contains(node);
-        let is_served = |expert: &ExpertId| self.placement.hosts(*expert).any(|(node, _)| is_other(&node));
-        if !self.placement.replicas.keys().all(is_served) {
-            return false;
-        }
-        if !self.deployment.is_staged() {
-            return self.placement.trunk_ready.iter().any(is_other);
-        }
-        let running = self.deployment.running.iter().filter(|(slot, _)| is_other(&slot.node));
-        let ranges: BTreeSet<_> = running.map(|(_, one)| (one.stage.layers.start, one.stage.layers.end)).collect();
-        // The layer boundaries that a chain of these ranges reaches from layer 0.
-        let mut reached = BTreeSet::from([0]);
-        for (start, end) in ranges {
-            if reached.contains(&usize::from(start)) {
-                reached.insert(end.into());
-            }
-        }
-        reached.contains(&layers)
+        let mut absent = down.clone();
+        absent.insert(self.node);
+        self.deployment.is_serving(self.placement, layers as u16, &absent)
     }
 }
 
@@ -95,7 +80,7 @@ pub(crate) fn has_same_weights(before: &MeshState, now: &MeshState) -> bool {
 mod tests {
     use std::sync::Arc;
 
-    use coel_store::{AdapterVersion, BlobId, Epoch, Precision, Replica, RunningStage, Slot, Stage};
+    use coel_store::{AdapterVersion, BlobId, Epoch, ExpertId, Precision, Replica, RunningStage, Slot, Stage};
 
     use super::*;
 

@@ -59,11 +59,10 @@ impl Driver {
     fn topology(&self, state: &MeshState, id: ModelId, down: &BTreeSet<NodeId>) -> Topology {
         let own = self.log.node_id();
         let deployment = state.deployment(id);
-        let mut stages =
-            BTreeMap::from_iter(deployment.running.iter().map(|(slot, it)| (*slot, it.stage.layers.clone())));
         let uses_peers = state.revision > 0 || !self.scene.has(Bug::UsesPeersOnlyAfterAPin);
-        if let Some(placement) = state.placement_of(id).filter(|_| uses_peers && !deployment.is_staged()) {
-            stages.extend(placement.trunk_ready.iter().map(|node| (Slot::new(*node, 0), 0..LAYERS)));
+        let mut stages = BTreeMap::new();
+        if let Some(placement) = state.placement_of(id).filter(|_| uses_peers || deployment.is_staged()) {
+            stages.extend(deployment.loaded(placement, LAYERS));
         }
         stages.retain(|slot, _| slot.node != own && !down.contains(&slot.node));
         if let Some(running) = self.with(id, |it| it.running.clone()) {

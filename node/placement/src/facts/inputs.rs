@@ -346,21 +346,7 @@ pub(crate) fn is_serving(
     placed: &Placement,
     down: &BTreeSet<NodeId>,
 ) -> bool {
-    let mut running: Vec<_> = deployment.running.iter().filter(|(slot, _)| !down.contains(&slot.node)).collect();
-    running.sort_by_key(|(_, running)| running.stage.layers.start);
-    // The layer boundaries that a chain of running stages reaches from layer 0.
-    let mut reached = BTreeSet::from([0]);
-    for (_, running) in running {
-        if reached.contains(&running.stage.layers.start) {
-            reached.insert(running.stage.layers.end);
-        }
-    }
-    let has_route = if deployment.is_staged() {
-        reached.contains(&(sizes.spec().layers().len() as u16))
-    } else {
-        !placed.trunk_ready.is_subset(down)
-    };
-    has_route && placed.replicas.keys().all(|&expert| placed.hosts(expert).any(|(node, _)| !down.contains(&node)))
+    deployment.is_serving(placed, sizes.spec().layers().len() as u16, down)
 }
 
 /// Collects the model's usage statistics and the mesh's measured speeds, with a trunk on each of `homes`.

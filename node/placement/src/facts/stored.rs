@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use coel_store::{Bounds, ExpertId, Layout, NodeId, Precision, Slot, Stages};
+use coel_store::{Bounds, ExpertId, Layout, NodeId, Precision, Slot, Stage, Stages};
 
 use super::inputs::{ModelFacts, PlanFacts};
 use crate::budget::Offer;
@@ -116,8 +116,7 @@ impl PlanFacts {
         let disks: BTreeMap<NodeId, _> = live.map(|node| (node, self.disk(model, node))).collect();
         let deployment = self.state.deployment(model.id);
         let placed = self.state.placement_of(model.id);
-        // A node whose layers change loads everything again.
-        let keeps_layers = |node: &NodeId| ranges(&deployment.stages, *node) == ranges(&layout.stages, *node);
+        let keeps_layers = |node: &NodeId| !deployment.restarts(&layout.stages, *node);
         let undisturbed: BTreeSet<NodeId> = disks.keys().copied().filter(keeps_layers).collect();
         let mut backlogs = BTreeMap::<NodeId, Backlog>::new();
         let mut add = |(part, node): (Backlog, NodeId)| {
@@ -136,13 +135,11 @@ impl PlanFacts {
             add(on_hosts.min()?);
         }
         let trunks = LayerSizes::new(sizes);
-        let has_trunk = |node: NodeId| {
-            deployment.running.keys().any(|slot| slot.node == node)
-                || placed.is_some_and(|it| it.trunk_ready.contains(&node))
-        };
+        let stages = self.explicit_stages(model, &layout.stages);
+        let has_trunk = |node: NodeId| placed.is_some_and(|placed| deployment.has_loaded(placed, node));
         for layer in 0..trunks.count() {
             let layers = layer..layer + 1;
-            let on_hosts = self.trunk_hosts(layout, layer as u16).into_iter().filter_map(|(node, wanted)| {
+            let on_hosts = trunk_hosts(&stages, layer as u16).filter_map(|(node, wanted)| {
                 let is_stored = disks.get(&node)?.as_ref().is_none_or(|disk| disk.serves(disk.trunk(&layers), wanted));
                 let is_loaded = has_trunk(node) && undisturbed.contains(&node);
                 Some((Backlog::of_part(trunks.stored_bytes(&layers, wanted), is_stored, is_loaded), node))
@@ -152,17 +149,20 @@ impl PlanFacts {
         Some(backlogs)
     }
 
-    /// The nodes that run `layer` in `layout`, with the precisions of their trunks.
-    pub(crate) fn trunk_hosts(&self, layout: &Layout, layer: u16) -> Vec<(NodeId, Precision)> {
-        if layout.stages.is_empty() {
-            return self.members.keys().filter_map(|&node| Some((node, self.offer(node)?.trunk?))).collect();
+    /// The stages that a layout's `stages` stand for. If there are none, each node runs one stage over all layers, at
+    /// the precision that it offers.
+    pub(crate) fn explicit_stages(&self, model: &ModelFacts, stages: &Stages) -> Stages {
+        if !stages.is_empty() {
+            return stages.clone();
         }
-        let stages = layout.stages.iter().filter(|(_, stage)| stage.layers.contains(&layer));
-        stages.map(|(slot, stage)| (slot.node, stage.trunk)).collect()
+        let layers = model.sizes.spec().layers().len() as u16;
+        let stage_of = |&node: &NodeId| Some((Slot::new(node, 0), Stage::new(0..layers, self.offer(node)?.trunk?)));
+        self.members.keys().filter_map(stage_of).collect()
     }
 }
 
-/// The layers of each of a node's devices.
-pub(crate) fn ranges(stages: &Stages, node: NodeId) -> Vec<(Slot, Range<u16>)> {
-    stages.iter().filter(|(slot, _)| slot.node == node).map(|(slot, stage)| (*slot, stage.layers.clone())).collect()
+/// The nodes that run `layer`, with the precisions of their trunks.
+pub(crate) fn trunk_hosts(stages: &Stages, layer: u16) -> impl Iterator<Item = (NodeId, Precision)> {
+    let running = stages.iter().filter(move |(_, stage)| stage.layers.contains(&layer));
+    running.map(|(slot, stage)| (slot.node, stage.trunk))
 }

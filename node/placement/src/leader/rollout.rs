@@ -15,7 +15,6 @@ use super::placing::as_plan;
 use super::staging::Aim;
 use crate::experts::safe_step::{is_assigned, next_safe_step};
 use crate::facts::inputs::{ModelFacts, PlanFacts};
-use crate::facts::stored::ranges;
 use crate::plan::Plan;
 use crate::stages::StagedPlan;
 
@@ -253,14 +252,8 @@ impl Rollout {
 /// Whether deploying `stages` would restart the engines of a node that is serving.
 fn interrupts(facts: &PlanFacts, deployment: &Deployment, placed: &Placement, stages: &Stages) -> bool {
     let serves = |node: NodeId| {
-        placed.trunk_ready.contains(&node)
-            || deployment.running.keys().any(|slot| slot.node == node)
-            || placed.of(node).any(|(_, replica)| replica.ready.is_some())
-    };
-    let restarts = |node| {
-        let changes_mode = deployment.stages.is_empty() != stages.is_empty();
-        changes_mode || ranges(&deployment.stages, node) != ranges(stages, node)
+        deployment.has_loaded(placed, node) || placed.of(node).any(|(_, replica)| replica.ready.is_some())
     };
     let down = facts.down();
-    facts.state.members.keys().any(|&node| !down.contains(&node) && restarts(node) && serves(node))
+    facts.state.members.keys().any(|&node| !down.contains(&node) && deployment.restarts(stages, node) && serves(node))
 }

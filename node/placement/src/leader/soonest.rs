@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use coel_store::{ExpertId, Layout, NodeId, Precision};
 
 use crate::facts::inputs::{ModelFacts, PlanFacts};
+use crate::facts::stored::trunk_hosts;
 use crate::stages::StageInput;
 
 /// The seconds that any layout needs beside moving bytes, for log entries and for starting engines.
@@ -71,10 +72,9 @@ impl Precisions {
     /// Ignores the trunks of `absent` members, whose offers outlive them.
     fn of(facts: &PlanFacts, model: &ModelFacts, layout: &Layout, absent: &BTreeSet<NodeId>) -> Self {
         let layers = 0..model.sizes.spec().layers().len() as u16;
-        let trunk = |layer| {
-            let hosts = facts.trunk_hosts(layout, layer).into_iter();
-            hosts.filter(|(node, _)| !absent.contains(node)).map(|(_, precision)| precision).max()
-        };
+        let mut stages = facts.explicit_stages(model, &layout.stages);
+        stages.retain(|slot, _| !absent.contains(&slot.node));
+        let trunk = |layer| trunk_hosts(&stages, layer).map(|(_, precision)| precision).max();
         Self { trunk: layers.map(trunk).collect(), experts: expert_precisions(layout) }
     }
 }

@@ -131,15 +131,11 @@ fn transfer_time(facts: &PlanFacts, model: &ModelFacts, node: NodeId) -> Duratio
     let sizes = &model.sizes;
     let placed = facts.state.placement_of(model.id).into_iter().flat_map(|placed| placed.of(node));
     let expert_bytes: u64 = placed.map(|(expert, replica)| sizes.expert_bytes(expert, replica.precision)).sum();
-    let deployment = facts.state.deployment(model.id);
     let layers = LayerSizes::new(sizes);
-    let trunk_bytes: u64 = if deployment.is_staged() {
-        let stages = deployment.stages_of(node).filter(|(_, stage)| usize::from(stage.layers.end) <= layers.count());
-        let ranges = stages.map(|(_, it)| (usize::from(it.layers.start)..usize::from(it.layers.end), it.trunk));
-        ranges.map(|(range, trunk)| layers.stored_bytes(&range, trunk)).sum()
-    } else {
-        facts.offer(node).and_then(|offer| offer.trunk).map_or(0, |trunk| sizes.stored_trunk_bytes(trunk))
-    };
+    let mut stages = facts.explicit_stages(model, &facts.state.deployment(model.id).stages);
+    stages.retain(|slot, stage| slot.node == node && usize::from(stage.layers.end) <= layers.count());
+    let ranges = stages.values().map(|it| (usize::from(it.layers.start)..usize::from(it.layers.end), it.trunk));
+    let trunk_bytes: u64 = ranges.map(|(range, trunk)| layers.stored_bytes(&range, trunk)).sum();
     let bytes_s = Speeds::measured([], &facts.reports).fetch_bytes_s(node, &Vec::from_iter(facts.up()));
     Duration::try_from_secs_f64((expert_bytes + trunk_bytes) as f64 / bytes_s).unwrap_or(REPLACE_AFTER)
 }

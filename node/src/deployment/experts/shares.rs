@@ -35,11 +35,9 @@ pub(super) fn helper_candidates(view: &ModelView) -> Vec<HelperCandidate> {
 }
 
 fn runs_all(state: &ModelSnapshot, node: NodeId, layers: usize) -> bool {
-    let stages = &state.record().deployment.stages;
-    if stages.is_empty() {
-        return state.placement().is_some_and(|placement| placement.trunk_ready.contains(&node));
-    }
-    stages.iter().any(|(slot, stage)| slot.node == node && stage.layers.len() == layers)
+    let Some(placed) = state.placement() else { return false };
+    let mut loaded = state.record().deployment.loaded(placed, layers as u16);
+    loaded.any(|(slot, range)| slot.node == node && range.len() == layers)
 }
 
 /// Decides whether this node may spend its CPU on the replies of others. Clones share their readings.

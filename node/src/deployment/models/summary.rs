@@ -224,11 +224,11 @@ impl LocalDeployment {
         let embedder = agreed.record(id).details.embedder.as_ref();
         let is_in_placement = |node: NodeId| {
             placement.is_some_and(|placement| {
-                placement.trunk_ready.contains(&node) || placement.of(node).any(|(_, replica)| replica.ready.is_some())
+                agreed.deployment(id).has_loaded(placement, node)
+                    || placement.of(node).any(|(_, replica)| replica.ready.is_some())
             })
         };
-        let runs_stage = |node: NodeId| agreed.deployment(id).running.keys().any(|slot| slot.node == node);
-        let holds_parts = |node: NodeId| encoder_hosts.contains(&node) || runs_stage(node) || is_in_placement(node);
+        let holds_parts = |node: NodeId| encoder_hosts.contains(&node) || is_in_placement(node);
         let peer_problem =
             || peers.iter().find_map(|(&node, it)| Some(format!("{}: {}", labels.of(node), it.problem.as_ref()?)));
         let (local, is_unregistered_in_fork) = view.fork(|fork| (fork.is_local(id), fork.unregistered(id).is_some()));

@@ -66,21 +66,11 @@ pub(super) fn deploy(
 ) -> Step<()> {
     check(&record.registration, layout, members)?;
     place(record, id, expect, &layout.replicas, members)?;
-    let restarting = restarting_nodes(&record.deployment.stages, &layout.stages, members);
+    let restarts = |node: &NodeId| record.deployment.restarts(&layout.stages, *node);
+    let restarting: Vec<NodeId> = members.keys().copied().filter(restarts).collect();
     drop_reports(record, |node| restarting.contains(node));
     record.deployment.stages.clone_from(&layout.stages);
     Ok(())
-}
-
-/// The members whose layers change. Each restarts its engines, and so loses what it had loaded.
-fn restarting_nodes(before: &Stages, after: &Stages, members: &Members) -> Vec<NodeId> {
-    let ranges = |stages: &Stages, node| -> Vec<_> {
-        stages_of(stages, node).map(|(device, stage)| (device, stage.layers.clone())).collect()
-    };
-    // Going from no stages to stages, or back, restarts every member.
-    let is_split_changed = before.is_empty() != after.is_empty();
-    let restarts = |node: &NodeId| is_split_changed || ranges(before, *node) != ranges(after, *node);
-    members.keys().copied().filter(restarts).collect()
 }
 
 /// Drops the readiness reports of the nodes that `is_affected` selects. Always drops the pending layout too.

@@ -2,6 +2,7 @@
 
 use crate::ids::{BlobId, NodeId};
 use crate::precision::Precision;
+use crate::state::Placement;
 use crate::state::command::Assignment;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -197,6 +198,42 @@ impl Deployment {
     /// The stages of `node`, by device.
     pub fn stages_of(&self, node: NodeId) -> impl Iterator<Item = (u8, &Stage)> {
         stages_of(&self.stages, node)
+    }
+
+    /// The layers that each device has loaded, in a model of `layers` layers. Without stages, the log records readiness
+    /// in `placed`, and a node with the whole trunk counts as one stage over all layers.
+    pub fn loaded(&self, placed: &Placement, layers: u16) -> impl Iterator<Item = (Slot, Range<u16>)> {
+        let stages = self.running.iter().map(|(slot, running)| (*slot, running.stage.layers.clone()));
+        let whole = placed.trunk_ready.iter().filter(move |_| !self.is_staged());
+        stages.chain(whole.map(move |node| (Slot::new(*node, 0), 0..layers)))
+    }
+
+    /// Whether `node` has loaded any layer.
+    pub fn has_loaded(&self, placed: &Placement, node: NodeId) -> bool {
+        self.loaded(placed, u16::MAX).any(|(slot, _)| slot.node == node)
+    }
+
+    /// Whether the nodes that are not `absent` have loaded a route through all `layers`, and every expert.
+    pub fn is_serving(&self, placed: &Placement, layers: u16, absent: &BTreeSet<NodeId>) -> bool {
+        let live = self.loaded(placed, layers).filter(|(slot, _)| !absent.contains(&slot.node));
+        let ranges: BTreeSet<(u16, u16)> = live.map(|(_, range)| (range.start, range.end)).collect();
+        // The layer boundaries that a chain of these ranges reaches from layer 0.
+        let mut reached = BTreeSet::from([0]);
+        for (start, end) in ranges {
+            if reached.contains(&start) {
+                reached.insert(end);
+            }
+        }
+        reached.contains(&layers)
+            && placed.replicas.keys().all(|&expert| placed.hosts(expert).any(|(node, _)| !absent.contains(&node)))
+    }
+
+    /// Whether a change to `stages` restarts the engines of `node`, which then loses what it had loaded. Going from no
+    /// stages to stages, or back, restarts every node.
+    pub fn restarts(&self, stages: &Stages, node: NodeId) -> bool {
+        let before = self.stages_of(node).map(|(device, stage)| (device, &stage.layers));
+        let after = stages_of(stages, node).map(|(device, stage)| (device, &stage.layers));
+        self.stages.is_empty() != stages.is_empty() || !before.eq(after)
     }
 
     /// Drops the reports and memory offers of former members, and a pending layout that uses a former member. Their

@@ -95,6 +95,18 @@ fn an_empty_stage_report_clears_trunk_readiness() {
 }
 
 #[test]
+fn a_whole_trunk_counts_as_a_stage_over_all_layers_only_without_stages() {
+    let loaded = |layout: Layout| {
+        let mut mesh = Mesh::new();
+        mesh.deploy(layout).unwrap();
+        mesh.0.default_record_mut().placement.as_mut().unwrap().trunk_ready = [B].into();
+        Vec::from_iter(mesh.0.deployment(MODEL).loaded(mesh.0.placement_of(MODEL).unwrap(), 4))
+    };
+    assert_eq!(loaded(Layout::default()), [(Slot::new(B, 0), 0..4)]);
+    assert_eq!(loaded(layout(&[(A, 0, 0..4)])), []);
+}
+
+#[test]
 fn a_pending_layout_collects_reports_of_its_own_revision_until_it_is_deployed() {
     let mut mesh = Mesh::new();
     let (first, second) = (layout(&[(A, 0, 0..4)]), layout(&[(A, 0, 0..1), (B, 0, 1..4)]));
