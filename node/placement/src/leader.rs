@@ -8,6 +8,7 @@
 pub(crate) mod causes;
 pub(crate) mod flips;
 mod interim;
+mod limits;
 mod placing;
 mod restart;
 mod rollout;
@@ -50,11 +51,6 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// its admission.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The minimum interval between adopting new reports, which change constantly with traffic. A home's first report is
-/// adopted at once.
-const REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// The limit on traffic-driven moves per hour.
-const MOVES_PER_HOUR: usize = 6;
 /// A node whose available CPU share (out of 255) is below this is slowed by outside load, and its measurements are
 /// ignored for `SLOWED_FOR`.
 pub const SLOWED_BELOW: u8 = 153;
@@ -123,8 +119,6 @@ pub struct Leader {
     reports_taken: Option<Instant>,
     /// When outside load last slowed each node, within [`SLOWED_FOR`].
     slowed: BTreeMap<NodeId, Instant>,
-    /// The times of the last hour's traffic-driven moves.
-    moved: Vec<Instant>,
     staging: Staging,
     restart: Restart,
     stall: Stall,
@@ -282,13 +276,11 @@ impl Leader {
         }
         self.stall.advance(now);
         let has_first_report = facts.reports.keys().any(|node| !self.reports.contains_key(node));
-        self.moved.retain(|at| now < *at + HOUR);
-        let has_interval_passed = self.reports_taken.is_none_or(|taken| now >= taken + REPORT_INTERVAL);
         // While a command waits for a model to load, measurements mostly reflect the model's downloads. Moving experts
         // because of them would delay the command.
-        let may_move = self.moved.len() < MOVES_PER_HOUR && !facts.has_waiting_command;
+        let may_move = self.staging.limits.allows_reports(self.reports_taken, now) && !facts.has_waiting_command;
         self.note_slowed(facts, now);
-        if has_first_report || (has_interval_passed && may_move) {
+        if has_first_report || may_move {
             self.take_reports(facts, now);
         }
         self.load.observe(facts.running.clone(), now);

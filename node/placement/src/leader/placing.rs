@@ -264,7 +264,7 @@ impl Leader {
         let reason = reason(&full);
         let is_by_traffic = unchanged.is_none() && previous.as_ref().is_some_and(|target| target.goal == *goal);
         if is_by_traffic && !is_reached(&plan) {
-            self.moved.push(now);
+            self.staging.limits.count(now);
         }
         let reports = unchanged.map_or(reports, |target| &target.reports).clone();
         let follows_load = plan != full || (was_displaced && unchanged.is_some());

@@ -19,9 +19,9 @@ use coel_store::{Cause, Deployment, Layout, MeshState, NodeId, Slot, Split, Stag
 
 use self::goal::{LayoutGoal, first_reason};
 use self::unstaging::without_stages;
-use super::HOUR;
 use super::causes::Reason;
 use super::interim::{Interim, Outage};
+use super::limits::MoveLimits;
 use super::placing::as_plan;
 use super::rollout::{Action, Rollout, RolloutStep};
 use super::unavailable::Unavailable;
@@ -43,8 +43,6 @@ const LARGE_GAIN: f64 = 1.5;
 /// Replaces [`LARGE_GAIN`] while speeds are in doubt. A benchmark that a disturbance slows threefold predicts a gain of
 /// up to 2 between equal machines.
 const DOUBTFUL_GAIN: f64 = 2.5;
-/// The minimum time before layers move again for speed. It doubles with each such move in the last hour.
-const HOLD_FOR: Duration = Duration::from_secs(15);
 /// A gain below `LARGE_GAIN` moves layers only once every node's speed, and the context length of requests, have been
 /// steady for this long.
 const STEADY_FOR: Duration = Duration::from_secs(300);
@@ -161,8 +159,7 @@ pub(super) struct Staging {
     /// The deployed stages predate this leader, or the outage of one of their nodes. A restart replaces the
     /// measurements behind their cut with a single benchmark.
     may_have_restarted: bool,
-    /// The times of the last hour's measurement-driven layer moves.
-    moved: Vec<Instant>,
+    pub limits: MoveLimits,
     /// Each node's speed, and the time since which it has been steady.
     speeds: BTreeMap<NodeId, (SpeedReport, Instant)>,
     /// The devices' timings.
@@ -396,7 +393,7 @@ impl Staging {
     /// Counts a move of layers towards the limits on further ones.
     fn count_move(&mut self, trigger: &Trigger, input: &StageInput<'_>, now: Instant) {
         if trigger.is_by_speed {
-            self.moved.push(now);
+            self.limits.count(now);
         }
         let is_recut = !input.timed.is_empty();
         self.recuts = if trigger.has_changed { 0 } else { self.recuts + usize::from(is_recut) };
@@ -525,8 +522,7 @@ impl Staging {
         let is_steady = are_times_complete
             && self.depth.changed_at.is_none_or(|since| now >= since + STEADY_FOR)
             && self.speeds.values().all(|(_, since)| now >= *since + STEADY_FOR);
-        self.moved.retain(|at| now < *at + HOUR);
-        let hold = HOLD_FOR * 2u32.pow(self.moved.len().min(8) as u32);
+        let hold = self.limits.hold(now);
         let gain_min = match self.deployed.as_ref().map_or(Duration::ZERO, |(_, since)| now.duration_since(*since)) {
             age if age < hold => f64::INFINITY,
             age if age < SETTLE_FOR || !is_steady => LARGE_GAIN,
