@@ -9,29 +9,24 @@ pub(crate) mod causes;
 pub(crate) mod flips;
 mod interim;
 mod limits;
-mod placing;
 mod restart;
 mod rollout;
 mod soonest;
 mod staging;
 mod stall;
 mod steady_disks;
-mod target;
 pub(crate) mod unavailable;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::{Assignment, Command, Move, NodeId, Presence, Update};
+use coel_store::{Command, Move, NodeId, Presence, Update};
 
-use self::placing::PlanInputs;
 use self::restart::Restart;
-use self::rollout::RolloutStep;
 use self::staging::{Hysteresis, Staging};
 use self::stall::Stall;
 use self::steady_disks::SteadyDisks;
-use self::target::Target;
 use self::unavailable::{Absences, Unavailable};
 use crate::cost::report::HomeReport;
 use crate::facts::inputs::{MembershipFacts, PlanFacts};
@@ -108,11 +103,6 @@ pub struct Leader {
     absences: Absences,
     /// Members that were admitted but have not appeared. Unrelated to [`LeaderReport::awaited`].
     unseen_since: Since,
-    /// The last inputs that yielded no proposal.
-    settled: Option<PlanInputs>,
-    target: Option<Target>,
-    /// The latest step that was proposed towards the target.
-    proposed: Option<Assignment>,
     report: LeaderReport,
     /// The homes' reports that plans currently use, and when they were adopted.
     reports: Arc<BTreeMap<NodeId, HomeReport>>,
@@ -187,8 +177,6 @@ impl Leader {
             decisions.effects.extend(membership);
         } else {
             self.absences.observe(facts, now);
-            self.settled = None;
-            self.target = None;
             self.reports = Arc::default();
             self.staging = Staging::default();
             self.restart = Restart::default();
@@ -212,36 +200,17 @@ impl Leader {
         report: &mut LeaderReport,
         now: Instant,
     ) -> Decisions {
-        let mut decisions = Decisions::default();
-        let considered = considered(facts, &unavailable);
-        let former = self.restart.stages();
         let is_stalled = self.stall.is_stalled;
-        match self.staging.step(facts, &unavailable, &self.reports, former, is_stalled, now) {
-            RolloutStep::Experts => {
-                if let Some((effect, moves)) = self.place(facts, unavailable, report, now) {
-                    decisions.effects.push(effect);
-                    decisions.moves = moves;
-                }
-                if report.problem.is_none() {
-                    report.problem = self.staging.rollout.failure().cloned();
-                }
-            }
-            RolloutStep::Wait => {
-                self.idle = None;
-                return decisions;
-            }
-            RolloutStep::Staged(action) => {
-                self.settled = None;
-                self.target = None;
-                *report = LeaderReport { problem: action.problem, awaited: unavailable.waited_for };
-                decisions.effects.extend(action.effect);
-                decisions.moves = action.moves;
-                decisions.update = action.update;
-            }
-        }
+        let Some(action) = self.staging.step(facts, &unavailable, &self.reports, &self.restart, is_stalled, now) else {
+            self.idle = None;
+            return Decisions::default();
+        };
+        let mut decisions =
+            Decisions { effects: Vec::from_iter(action.effect), moves: action.moves, update: action.update };
         if decisions.effects.is_empty() && decisions.update.is_none() {
-            decisions.update = considered;
+            decisions.update = considered(facts, &unavailable);
         }
+        *report = LeaderReport { problem: action.problem, awaited: unavailable.waited_for };
         let has_deadline = facts.state.record().deployment.pending.is_some() || self.staging.has_deadline();
         let is_idle = decisions.effects.is_empty() && decisions.update.is_none() && !has_deadline;
         self.idle = is_idle.then_some(inputs);
@@ -323,11 +292,8 @@ impl Leader {
     fn note_slowed(&mut self, facts: &PlanFacts, now: Instant) {
         let loaded = facts.compute.iter().filter(|(_, left)| **left < SLOWED_BELOW).map(|(node, _)| node);
         let busy = facts.allowances.iter().filter(|(_, allowance)| allowance.busy).map(|(node, _)| node);
-        // These nodes page only because of outside load: the full-budget plan keeps their experts in memory.
-        let paging = self.target.iter().flat_map(|target| {
-            target.plan.paged_bytes.keys().filter(|node| !target.full.paged_bytes.contains_key(node))
-        });
-        self.slowed.extend(loaded.chain(busy).chain(paging).map(|&node| (node, now)));
+        let paging = self.staging.paging_for_load(facts);
+        self.slowed.extend(loaded.chain(busy).chain(&paging).map(|&node| (node, now)));
         self.slowed.retain(|_, at| now < *at + SLOWED_FOR);
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::{Assignment, Bounds, ExpertId, NodeId, Precision, Replica};
+use coel_store::{Assignment, Bounds, ExpertId, NodeId, Placement, Precision, Replica};
 
 use crate::budget::ExpertSizes;
 
@@ -38,6 +38,14 @@ impl Plan {
         precisions.next().filter(|first| precisions.all(|precision| precision == *first))
     }
 
+    /// Fills in `paged_bytes`.
+    pub(crate) fn with_paging(mut self, experts: &ExpertSizes, candidates: &[Candidate]) -> Self {
+        let memories = candidates.iter().map(|c| (c.node, c.expert_bytes_max));
+        let overrun = memories.map(|(node, memory)| (node, self.bytes_on(experts, node).saturating_sub(memory)));
+        self.paged_bytes = overrun.filter(|(_, bytes)| *bytes > 0).collect();
+        self
+    }
+
     /// Bytes of the experts that the plan gives to `node`.
     pub fn bytes_on(&self, experts: &ExpertSizes, node: NodeId) -> u64 {
         let held = self.replicas.iter().filter_map(|(expert, nodes)| Some((expert, *nodes.get(&node)?)));
@@ -53,6 +61,11 @@ pub(crate) fn assignment(current: &Current) -> Assignment {
     let precisions =
         |nodes: &BTreeMap<NodeId, Replica>| nodes.iter().map(|(&node, held)| (node, held.precision)).collect();
     current.iter().map(|(&expert, nodes)| (expert, precisions(nodes))).collect()
+}
+
+/// The placed replicas at their target precisions.
+pub(crate) fn as_plan(placed: Option<&Placement>) -> Plan {
+    Plan { replicas: placed.map(|placed| assignment(&placed.replicas)).unwrap_or_default(), ..Plan::default() }
 }
 
 /// Bytes that `node` must download to get from `now` to `planned`.

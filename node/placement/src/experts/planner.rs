@@ -118,7 +118,7 @@ fn plan_until_stable(
         }
         let (table, missing) = paged(experts, candidates, current, loss, exchange_bytes(experts), replicas);
         return if missing.is_empty() {
-            Ok(planner.with_paging(table.into_plan()))
+            Ok(table.into_plan().with_paging(experts, candidates))
         } else {
             Err(Box::new(planner.shortfall(table, &missing)))
         };
@@ -376,14 +376,6 @@ impl<'a> ExpertPlanner<'a> {
         }
     }
 
-    /// Fills in the plan's `paged_bytes`.
-    fn with_paging(&self, mut plan: Plan) -> Plan {
-        let memories = self.candidates.iter().map(|c| (c.node, c.expert_bytes_max));
-        let overrun = memories.map(|(node, memory)| (node, plan.bytes_on(self.experts, node).saturating_sub(memory)));
-        plan.paged_bytes = overrun.filter(|(_, bytes)| *bytes > 0).collect();
-        plan
-    }
-
     fn shortfall(&self, table: Table<'_>, missing: &[ExpertId]) -> Shortfall {
         let lowest = self.candidates.iter().map(|candidate| candidate.accepts.lowest()).min().unwrap_or(Precision::Q4);
         let bytes = |expert: &ExpertId| {
@@ -399,7 +391,7 @@ impl<'a> ExpertPlanner<'a> {
             needed_bytes,
             available_bytes: needed_bytes - missing_bytes,
             missing_bytes,
-            partial: self.with_paging(table.into_plan()),
+            partial: table.into_plan().with_paging(self.experts, self.candidates),
         }
     }
 }

@@ -124,7 +124,7 @@ impl PlanFacts {
             return BTreeSet::new();
         }
         let offered = self.stage_offers.keys().copied().chain(self.without_share()).collect();
-        if !self.has_stages() || self.state.settings.split == Split::Experts {
+        if !self.has_stages() {
             let is_mute = |node: &NodeId| self.members.get(node).is_some_and(|member| !member.has_known_capacity());
             return (&self.up() - &offered).into_iter().filter(is_mute).collect();
         }
@@ -199,6 +199,7 @@ impl PlanFacts {
                     let has_all = offer.has_all_of(model.id);
                     devices.extend(devices_of(&model.sizes, node, offer, stage_offer, has_all, precisions));
                 }
+                (Some(MemberFacts { offer: Some(_), .. }), None) if !self.has_stages() => {}
                 // An offer is missing. Wait for it if the member is up or the layout relies on it.
                 (Some(MemberFacts { liveness: Liveness::Up, .. }), _) => return None,
                 _ if has_part(node) => return None,
@@ -263,7 +264,7 @@ impl PlanFacts {
             context_floor: deployment.context_floor as usize,
             prefetched: if placed.is_none() { self.prefetched(model, &nodes) } else { BTreeMap::new() },
             sources: nodes.into_iter().filter(has_all).collect(),
-            split: self.state.settings.split,
+            split: if self.has_stages() { self.state.settings.split } else { Split::Experts },
             preference: self.state.precision().preference,
             replicas: self.state.settings.replicas(),
             is_replication_fixed: self.state.settings.replicas.is_some(),

@@ -1,23 +1,22 @@
 //! Chooses the layout to deploy while the mesh does not serve.
 //!
-//! The candidates are the deployed layout, the target, idle nodes' copies of absent stages, and *stand-ins*: the best
+//! The candidates are the deployed layout, the target, live nodes' copies of absent parts, and *stand-ins*: the best
 //! stages that the live members can run from their own disks. The [soonest](super::soonest) wins. If that is not the
 //! target, the target is later prepared and deployed like any other change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use coel_store::{Bounds, Layout, NodeId, Precision, Split, Stages};
+use coel_store::{Bounds, Layout, NodeId, Precision, Replica, Split, Stages};
 
-use super::placing::as_plan;
+use super::rollout::Aim;
 use super::soonest::{Race, Start, expert_precisions};
-use super::staging::Aim;
-use super::unavailable::Unavailable;
+use super::unavailable::{Unavailable, restore_coverage};
 use crate::cost::report::HomeReport;
 use crate::experts::frozen;
 use crate::facts::inputs::{ModelFacts, PlanFacts};
 use crate::facts::stored::Stored;
-use crate::plan::Plan;
+use crate::plan::{Candidate, Plan, as_plan};
 use crate::stages::{Device, StageInput, StagedPlan};
 
 /// A download is predicted from its link's rate until it has been watched for this long.
@@ -50,23 +49,59 @@ impl<'a> Outage<'a> {
         (facts.has_requests() || !is_announced) && self.start_of_deployed().is_none_or(|start| start.download_bytes > 0)
     }
 
-    /// `None` if the deployed stages have no route on the remaining devices.
+    /// Whether the deployed layout is complete on the remaining devices, and fits them.
+    pub fn is_sound(&self) -> bool {
+        if self.is_staged() { self.input.serves(&self.deployed) } else { self.facts.is_whole_sound(self.model) }
+    }
+
+    fn is_staged(&self) -> bool {
+        self.facts.state.deployment(self.model.id).is_staged()
+    }
+
+    /// `None` unless the deployed layout is sound.
     fn start_of_deployed(&self) -> Option<Start> {
-        if self.input.serves(&self.deployed) { self.start_of(&self.deployed) } else { None }
+        if self.is_sound() { self.start_of(&self.deployed) } else { None }
     }
 
     fn start_of(&self, layout: &Layout) -> Option<Start> {
         Start::of(self.facts, self.model, self.input, &self.deployed, layout)
     }
 
-    /// The deployed layout with copies of the absent stages on idle nodes, if those complete a route.
-    fn cover(&self) -> Option<StagedPlan> {
+    /// The deployed layout with copies of the parts of `absent` nodes on the others.
+    fn cover(&self, absent: &BTreeSet<NodeId>) -> Option<StagedPlan> {
+        if !self.is_staged() {
+            return self.cover_experts(absent);
+        }
         let layout = self.input.cover(&self.deployed);
-        if layout == self.deployed || !self.input.serves(&layout) {
+        if !self.input.serves(&layout) {
             return None;
         }
         let experts = Plan { replicas: layout.replicas, ..Plan::default() };
         Some(StagedPlan { stages: layout.stages, experts, candidates: Vec::new() })
+    }
+
+    /// Copies experts within the nodes' allowances first, then within their memory, and the rest to the disks of those
+    /// that may page.
+    fn cover_experts(&self, absent: &BTreeSet<NodeId>) -> Option<StagedPlan> {
+        let Self { facts, model, input, .. } = *self;
+        let candidates = facts.candidates(model, absent, facts.state.precision().bounds)?;
+        let allowed = facts.loads(model, &candidates).limit(&candidates);
+        let with_disk = |host: &Candidate| Candidate {
+            expert_bytes_max: host.expert_bytes_max.max(host.page_bytes_max),
+            ..host.clone()
+        };
+        let paging: Vec<Candidate> = candidates.iter().map(with_disk).collect();
+        let sizes = facts.experts(model, absent);
+        let mut covered = facts.state.placement_of(model.id)?.clone();
+        for budgets in [&allowed, &candidates, &paging] {
+            for (expert, hosts) in restore_coverage(&covered, budgets, absent, &sizes, input.loss.popularity()) {
+                for (node, precision) in hosts {
+                    covered.replicas.entry(expert).or_default().entry(node).or_insert(Replica::wanted(precision));
+                }
+            }
+        }
+        let experts = as_plan(Some(&covered)).with_paging(model.sizes.experts(), &candidates);
+        Some(StagedPlan { stages: Stages::new(), experts, candidates })
     }
 
     /// The best stages on the `stored` layers: first at the deployed precisions, if need be by paging, and then at any.
@@ -82,7 +117,8 @@ impl<'a> Outage<'a> {
     fn at_deployed_precisions(&self, input: &StageInput<'_>, stages_min: usize) -> Option<StagedPlan> {
         let experts = frozen::restrict(input.experts.clone(), Some(&expert_precisions(&self.deployed)), Bounds::AUTO);
         let mut pinned = StageInput { experts: &experts, ..input.clone() };
-        if let Some(trunk) = self.deployed.stages.values().map(|stage| stage.trunk).max() {
+        let stages = self.facts.explicit_stages(self.model, &self.deployed.stages);
+        if let Some(trunk) = stages.values().map(|stage| stage.trunk).max() {
             for device in &mut pinned.devices {
                 device.trunk = device.trunk.and(Bounds::only(trunk)).unwrap_or(device.trunk);
             }
@@ -154,7 +190,7 @@ impl Interim {
             None if serves => self.prepared = None,
             None => {}
         }
-        let may_help = !serves && facts.state.settings.split != Split::Experts;
+        let may_help = !serves && facts.has_stages() && facts.state.settings.split != Split::Experts;
         if !may_help {
             self.stop_waiting();
         }
@@ -162,7 +198,7 @@ impl Interim {
     }
 
     /// A stand-in that serves sooner than the downloads of the deployed layout or of `aim` allow.
-    pub fn stand_in(&mut self, outage: &Outage<'_>, aim: &Aim, now: Instant) -> Option<StagedPlan> {
+    pub fn stand_in(&mut self, outage: &Outage<'_>, aim: &Aim<'_>, now: Instant) -> Option<StagedPlan> {
         let Some(course) = self.course(outage, aim).filter(|course| course.download_bytes > 0) else {
             self.stop_waiting();
             return None;
@@ -172,8 +208,9 @@ impl Interim {
         if !race.has_requests && race.observed_bytes_s.is_none() && course.download_bytes <= AWAITED_BYTES_MAX {
             return None;
         }
-        let plan = race.winner(Some(course), self.stand_ins(outage, aim).into_iter())?;
-        Some(self.begin(plan, aim))
+        let target = aim.stages();
+        let plan = race.winner(Some(course), self.stand_ins(outage, &target).into_iter())?;
+        Some(self.begin(plan, target))
     }
 
     /// The layout that serves soonest without the awaited members, unless that is the deployed one. `aim` is the best
@@ -181,26 +218,26 @@ impl Interim {
     pub fn takeover(
         &mut self,
         outage: &Outage<'_>,
-        aim: &Aim,
+        aim: &Aim<'_>,
         unavailable: &Unavailable,
         now: Instant,
     ) -> Option<StagedPlan> {
         let facts = outage.facts;
         let course = outage.start_of_deployed();
         let race = self.race(facts, course, now);
-        let target = match aim {
-            Aim::Layout { plan, .. } if plan.stages != outage.deployed.stages => Some(plan.clone()),
-            _ => None,
-        };
-        let lasting = outage.cover().into_iter().chain(target);
+        // If the target does not fit, as under `--split experts` until nodes have lowered their trunks, a chain may.
+        let best = if aim.problem.is_some() { outage.input.decide_stored(1) } else { aim.plan.cloned() };
+        let lasting = outage.cover(&unavailable.all()).into_iter().chain(best);
+        let lasting = lasting.filter(|plan| plan.layout() != outage.deployed);
         let lasting = lasting.filter_map(|plan| Some((outage.start_of(&plan.layout())?, plan)));
         let may_download = unavailable.restarting.is_empty() && facts.live_disks(outage.model).is_obtainable();
         let qualifies = |(start, plan): &(Start, StagedPlan)| {
             let costs_nothing = !start.changes_precision && plan.experts.paged_bytes.is_empty();
             (may_download || start.download_bytes == 0) && (race.has_requests || costs_nothing)
         };
-        let plan = race.winner(course, lasting.chain(self.stand_ins(outage, aim)).filter(qualifies))?;
-        Some(self.begin(plan, aim))
+        let target = aim.stages();
+        let plan = race.winner(course, lasting.chain(self.stand_ins(outage, &target)).filter(qualifies))?;
+        Some(self.begin(plan, target))
     }
 
     /// A first layout from the members that have made their offers, while others still fetch the model's files or start
@@ -220,25 +257,19 @@ impl Interim {
         let resources = facts.resources(model, &(absent | &facts.mute()), facts.state.precision().bounds)?;
         let loss = facts.expected_loss();
         let input = facts.stage_input(model, &resources, &loss, reports);
-        let (_, plan) = self.stand_ins(&Outage::new(facts, model, &input), &Aim::Experts).pop()?;
-        Some(self.begin(plan, &Aim::Experts))
+        let (_, plan) = self.stand_ins(&Outage::new(facts, model, &input), &Stages::new()).pop()?;
+        Some(self.begin(plan, Stages::new()))
     }
 
     /// The work that the rollout of `aim` leaves before the mesh serves. `None` if a stand-in cannot help.
-    fn course(&self, outage: &Outage<'_>, aim: &Aim) -> Option<Start> {
+    fn course(&self, outage: &Outage<'_>, aim: &Aim<'_>) -> Option<Start> {
         let Outage { facts, model, deployed, .. } = outage;
         let of_deployed = facts.state.placement_of(model.id).and_then(|_| outage.start_of(deployed));
         let is_prepared = of_deployed.is_some() && self.prepared.as_ref() == Some(&deployed.stages);
-        match aim {
-            _ if is_prepared => None,
-            Aim::Problem(_) => None,
-            Aim::Experts => of_deployed,
-            Aim::Layout { plan, can_wait } => {
-                let of_target = outage.start_of(&plan.layout())?;
-                let is_kept = *can_wait || plan.stages == deployed.stages;
-                of_deployed.filter(|_| is_kept).into_iter().chain([of_target]).min_by_key(|start| start.download_bytes)
-            }
-        }
+        let plan = aim.plan.filter(|_| !is_prepared)?;
+        let of_target = outage.start_of(&plan.layout())?;
+        let is_kept = aim.can_wait || plan.stages == deployed.stages;
+        of_deployed.filter(|_| is_kept).into_iter().chain([of_target]).min_by_key(|start| start.download_bytes)
     }
 
     /// Follows the download of the present `course`.
@@ -251,12 +282,9 @@ impl Interim {
         Race { has_requests: facts.has_requests(), observed_bytes_s }
     }
 
-    /// The stand-ins for `aim`. `--split experts` has none.
-    fn stand_ins(&mut self, outage: &Outage<'_>, aim: &Aim) -> Vec<(Start, StagedPlan)> {
+    /// The stand-ins for the `target` stages.
+    fn stand_ins(&mut self, outage: &Outage<'_>, target: &Stages) -> Vec<(Start, StagedPlan)> {
         let Outage { facts, model, input, .. } = *outage;
-        if input.split == Split::Experts {
-            return Vec::new();
-        }
         let weights = Weights {
             devices: input.devices.clone(),
             stored: facts.stored_layers(model, &input.devices),
@@ -264,7 +292,7 @@ impl Interim {
         };
         self.searched.take_if(|(known, _)| *known != weights);
         let (_, plans) = self.searched.get_or_insert_with(|| {
-            let is_forced = input.split == Split::Layers && stages_of(aim).values().any(|stage| stage.layers.start > 0);
+            let is_forced = input.split == Split::Layers && target.values().any(|stage| stage.layers.start > 0);
             let plans = outage.search_disks(&weights.stored, if is_forced { 2 } else { 1 });
             (weights, plans)
         });
@@ -272,19 +300,11 @@ impl Interim {
         plans.iter().filter_map(|plan| Some((start_of(plan)?, plan.clone()))).collect()
     }
 
-    /// Records that `plan` is about to be deployed on the way to `aim`.
-    fn begin(&mut self, plan: StagedPlan, aim: &Aim) -> StagedPlan {
-        let target = stages_of(aim);
+    /// Records that `plan` is about to be deployed on the way to `target`.
+    fn begin(&mut self, plan: StagedPlan, target: Stages) -> StagedPlan {
         self.bridge = (plan.stages != target).then(|| Bridge { stages: plan.stages.clone(), target });
         self.stop_waiting();
         plan
-    }
-}
-
-fn stages_of(aim: &Aim) -> Stages {
-    match aim {
-        Aim::Layout { plan, .. } => plan.stages.clone(),
-        Aim::Experts | Aim::Problem(_) => Stages::new(),
     }
 }
 

@@ -11,11 +11,9 @@ use coel_store::{Assignment, Command, Deployment, Layout, Move, NodeId, Placemen
 
 use super::Effect;
 use super::causes::Reason;
-use super::placing::as_plan;
-use super::staging::Aim;
 use crate::experts::safe_step::{is_assigned, next_safe_step};
 use crate::facts::inputs::{ModelFacts, PlanFacts};
-use crate::plan::Plan;
+use crate::plan::{Plan, as_plan};
 use crate::stages::StagedPlan;
 
 /// The base timeout for downloading a pending layout. It grows by one second per [`FETCH_BYTES_S_MIN`] bytes of the
@@ -25,29 +23,33 @@ const FETCH_BYTES_S_MIN: u64 = 10_000_000;
 /// A layout that was not downloaded in time is withdrawn, and prepared again after this long.
 const RETRY_AFTER: Duration = Duration::from_secs(600);
 
-/// The leader's next step.
+/// The leader's target layout.
 #[derive(Debug)]
-pub(super) enum RolloutStep {
-    /// The mesh has no stages, and the expert planner is in charge.
-    Experts,
-    /// Some inputs are not available yet.
-    Wait,
-    Staged(Box<Action>),
+pub(super) struct Aim<'a> {
+    /// `None` if the deployed layout has to stay.
+    pub plan: Option<&'a StagedPlan>,
+    /// The deployed layout is complete and fits its nodes, so it serves again once a restarted node has loaded it.
+    pub can_wait: bool,
+    /// The members that the plan no longer uses, but that keep their experts until the new hosts are ready.
+    pub leaving: BTreeSet<NodeId>,
+    /// The error message if no layout holds the whole model.
+    pub problem: Option<String>,
+    pub reason: &'a Reason,
 }
 
-/// A step in a mesh that has stages or is about to get them. The default changes nothing.
+impl Aim<'_> {
+    pub fn stages(&self) -> Stages {
+        self.plan.map(|plan| plan.stages.clone()).unwrap_or_default()
+    }
+}
+
+/// The leader's next step. The default changes nothing.
 #[derive(Debug, Default)]
 pub(super) struct Action {
     pub effect: Option<Effect>,
     pub update: Option<Update>,
     pub moves: Vec<Move>,
     pub problem: Option<String>,
-}
-
-impl From<Action> for RolloutStep {
-    fn from(action: Action) -> Self {
-        Self::Staged(Box::new(action))
-    }
 }
 
 /// The progress of a change.
@@ -82,56 +84,60 @@ impl Rollout {
         &mut self,
         facts: &PlanFacts,
         model: &ModelFacts,
-        aim: &Aim,
-        reason: &Reason,
+        aim: &Aim<'_>,
         is_interim: bool,
         now: Instant,
-    ) -> RolloutStep {
+    ) -> Action {
         let deployment = facts.state.deployment(model.id);
         let withdrawal = deployment.pending.as_ref().map(|_| Update::Prepare { model: model.id, layout: None });
         self.failed.take_if(|FailedDownload { stages, at, .. }| {
-            let is_still_wanted = matches!(aim, Aim::Layout { plan, .. } if plan.stages == *stages);
+            let is_still_wanted = aim.plan.is_some_and(|plan| plan.stages == *stages);
             now >= *at + RETRY_AFTER || !is_still_wanted
         });
-        let (plan, can_wait) = match aim {
-            Aim::Layout { plan, can_wait } => (plan, *can_wait),
-            Aim::Experts if withdrawal.is_none() => return RolloutStep::Experts,
-            Aim::Experts => return Action { update: withdrawal, ..Action::default() }.into(),
-            Aim::Problem(why) => {
-                return Action { update: withdrawal, problem: Some(why.clone()), ..Action::default() }.into();
-            }
+        let Some(plan) = aim.plan else {
+            return Action { update: withdrawal, problem: aim.problem.clone(), ..Action::default() };
         };
         let keeps_stages = plan.stages == deployment.stages;
         // A placement that neither serves nor will serve again is replaced at once.
-        let is_usable = keeps_stages || can_wait || facts.is_served(model);
+        let is_usable = keeps_stages || aim.can_wait || facts.is_served(model);
         // An interim layout counts as serving while it loads.
         let needs_preparing =
             |placed: &Placement| (is_interim && !keeps_stages) || interrupts(facts, deployment, placed, &plan.stages);
         let mut action = match facts.state.placement_of(model.id).filter(|_| is_usable) {
-            None => self.deploy(facts, model, deployment, plan, plan.layout(), reason),
-            Some(placed) if keeps_stages && withdrawal.is_none() && self.is_done(plan, placed) => Action::default(),
+            None => self.deploy(facts, model, plan, plan.experts.clone(), aim.reason),
+            Some(_) if keeps_stages && withdrawal.is_some() => Action { update: withdrawal, ..Action::default() },
+            Some(placed) if keeps_stages && self.is_done(plan, placed) => Action::default(),
             Some(placed) if needs_preparing(placed) => match self.prepare(facts, model, deployment, plan, now) {
-                Some(step) => return step,
-                None => self.deploy(facts, model, deployment, plan, plan.layout(), reason),
+                Some(action) => return action,
+                None => self.deploy(facts, model, plan, plan.experts.clone(), aim.reason),
             },
             Some(placed) => {
-                let present: BTreeSet<NodeId> = plan.candidates.iter().map(|candidate| candidate.node).collect();
-                // A live node that the plan no longer uses serves its experts until their new hosts are ready.
-                let leaving = &(&facts.up() - &present) - &facts.without_share();
-                let next =
-                    next_safe_step(plan.experts.clone(), placed, &plan.candidates, &leaving, model.sizes.experts());
-                if !keeps_stages {
-                    let layout = Layout::new(plan.stages.clone(), next.replicas);
-                    self.deploy(facts, model, deployment, plan, layout, reason)
-                } else if withdrawal.is_some() {
-                    Action { update: withdrawal, ..Action::default() }
+                let next = safe_step(model, placed, plan, &aim.leaving);
+                if keeps_stages {
+                    self.place(facts, model, placed, plan, next, aim.reason)
                 } else {
-                    self.place(facts, model, placed, plan, next, reason)
+                    self.deploy(facts, model, plan, next, aim.reason)
                 }
             }
         };
-        action.problem = facts.frozen_problem(model.id, &plan.experts);
-        action.into()
+        action.problem = aim.problem.clone().or_else(|| facts.frozen_problem(model.id, &plan.experts));
+        action
+    }
+
+    /// The step towards `plan` in a mesh that does not serve, where preparing it would gain nothing.
+    pub fn begin(
+        &mut self,
+        facts: &PlanFacts,
+        model: &ModelFacts,
+        plan: &StagedPlan,
+        leaving: &BTreeSet<NodeId>,
+        reason: &Reason,
+    ) -> Action {
+        let keeps_stages = plan.stages == facts.state.deployment(model.id).stages;
+        match facts.state.placement_of(model.id).filter(|_| keeps_stages) {
+            Some(placed) => self.place(facts, model, placed, plan, safe_step(model, placed, plan, leaving), reason),
+            None => self.deploy(facts, model, plan, plan.experts.clone(), reason),
+        }
     }
 
     /// Whether the experts of `plan` are placed and their moves recorded. This is a fast path that avoids copying the
@@ -142,9 +148,9 @@ impl Rollout {
             && is_assigned(placed, &plan.experts.replicas)
     }
 
-    /// The reason that the latest layout was withdrawn, until it is retried.
-    pub fn failure(&self) -> Option<&String> {
-        self.failed.as_ref().map(|failed| &failed.why)
+    /// Whether a layout was withdrawn and will be prepared again.
+    pub fn awaits_retry(&self) -> bool {
+        self.failed.is_some()
     }
 
     /// The step to take while `plan` is being downloaded; `None` once every node has its weights.
@@ -155,21 +161,15 @@ impl Rollout {
         deployment: &Deployment,
         plan: &StagedPlan,
         now: Instant,
-    ) -> Option<RolloutStep> {
+    ) -> Option<Action> {
         let prepare = |layout| Some(Update::Prepare { model: model.id, layout });
         if let Some(FailedDownload { why, .. }) = &self.failed {
             let update = if deployment.pending.is_some() { prepare(None) } else { None };
-            // Until the retry, withdraw the layout. After that, a mesh without stages goes back to the expert planner.
-            let stays_unstaged = update.is_none() && !deployment.is_staged();
-            return Some(if stays_unstaged {
-                RolloutStep::Experts
-            } else {
-                Action { update, problem: Some(why.clone()), ..Action::default() }.into()
-            });
+            return Some(Action { update, problem: Some(why.clone()), ..Action::default() });
         }
         let layout = plan.layout();
         let Some(pending) = deployment.pending.as_ref().filter(|pending| pending.layout == layout) else {
-            return Some(Action { update: prepare(Some(layout)), ..Action::default() }.into());
+            return Some(Action { update: prepare(Some(layout)), ..Action::default() });
         };
         let mut needed: BTreeSet<NodeId> = layout.stages.keys().map(|slot| slot.node).collect();
         needed.extend(plan.candidates.iter().map(|candidate| candidate.node));
@@ -187,7 +187,7 @@ impl Rollout {
         let download_bytes = expert_bytes + model.sizes.stored_trunk_bytes(Precision::Exact);
         let wait = FETCH_WAIT + Duration::from_secs(download_bytes / FETCH_BYTES_S_MIN);
         if now < since + wait {
-            return Some(Action::default().into());
+            return Some(Action::default());
         }
         let why = format!(
             "{} did not download the weights for new stages within {} minutes, so the present layout stays and the change is \
@@ -196,21 +196,26 @@ impl Rollout {
             wait.as_secs() / 60
         );
         self.failed = Some(FailedDownload { stages: plan.stages.clone(), at: now, why: why.clone() });
-        Some(Action { update: prepare(None), problem: Some(why), ..Action::default() }.into())
+        Some(Action { update: prepare(None), problem: Some(why), ..Action::default() })
     }
 
-    pub fn deploy(
+    /// Proposes the stages of `plan`, with `step` as the first step towards its experts.
+    fn deploy(
         &mut self,
         facts: &PlanFacts,
         model: &ModelFacts,
-        deployment: &Deployment,
         plan: &StagedPlan,
-        layout: Layout,
+        step: Plan,
         reason: &Reason,
     ) -> Action {
+        let deployment = facts.state.deployment(model.id);
         let before = as_plan(facts.state.placement_of(model.id));
         let moves = reason.stage_moves((&deployment.stages, &before), (&plan.stages, &plan.experts));
-        self.recorded = Some(Recorded { plan: plan.experts.clone(), first_step: layout.replicas.clone() });
+        self.recorded = Some(Recorded { plan: plan.experts.clone(), first_step: step.replicas.clone() });
+        if plan.stages == deployment.stages {
+            return Action { effect: Some(proposal(facts, model, plan, step)), moves, ..Action::default() };
+        }
+        let layout = Layout::new(plan.stages.clone(), step.replicas);
         let update = Some(Update::Deploy { expect: facts.state.epoch(), model: model.id, layout });
         Action { update, moves, ..Action::default() }
     }
@@ -243,10 +248,19 @@ impl Rollout {
         if is_placed && moves.is_empty() {
             return Action::default();
         }
-        let command = Command::Place { expect: facts.state.epoch(), model: model.id, replicas: next.replicas };
-        let effect = Effect::Propose { command, nodes: plan.candidates.len(), paged_bytes: next.paged_bytes };
-        Action { effect: Some(effect), moves, ..Action::default() }
+        Action { effect: Some(proposal(facts, model, plan, next)), moves, ..Action::default() }
     }
+}
+
+/// The part of the experts of `plan` that may be proposed now.
+fn safe_step(model: &ModelFacts, placed: &Placement, plan: &StagedPlan, leaving: &BTreeSet<NodeId>) -> Plan {
+    next_safe_step(plan.experts.clone(), placed, &plan.candidates, leaving, model.sizes.experts())
+}
+
+/// Places the experts of `step` under the deployed stages.
+fn proposal(facts: &PlanFacts, model: &ModelFacts, plan: &StagedPlan, step: Plan) -> Effect {
+    let command = Command::Place { expect: facts.state.epoch(), model: model.id, replicas: step.replicas };
+    Effect::Propose { command, nodes: plan.candidates.len(), paged_bytes: step.paged_bytes }
 }
 
 /// Whether deploying `stages` would restart the engines of a node that is serving.

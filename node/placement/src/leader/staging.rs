@@ -8,22 +8,22 @@
 //! The first cut relies on benchmarks. The timings of real requests may correct it for a small gain, but only twice.
 
 mod goal;
-mod unstaging;
+mod pool;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::{Cause, Deployment, Layout, MeshState, NodeId, Slot, Split, Stages};
+use coel_store::{Cause, Deployment, MeshState, NodeId, Rounded, Slot, Stages};
 
 use self::goal::{LayoutGoal, first_reason};
-use self::unstaging::without_stages;
+use self::pool::{Pool, Pools};
 use super::causes::Reason;
 use super::interim::{Interim, Outage};
 use super::limits::MoveLimits;
-use super::placing::as_plan;
-use super::rollout::{Action, Rollout, RolloutStep};
+use super::restart::Restart;
+use super::rollout::{Action, Aim, Rollout};
 use super::unavailable::Unavailable;
 use crate::budget::StageTimes;
 use crate::budget::disk_rate::DiskRates;
@@ -34,7 +34,8 @@ use crate::cost::timed::is_too_small_to_time;
 use crate::experts::loss::ExpectedLoss;
 use crate::facts::devices::Resources;
 use crate::facts::inputs::{ModelFacts, PlanFacts};
-use crate::stages::{Decision, GAIN_MIN, Mode, NoChain, Pressure, SETTLED_GAIN, StageInput, StagedPlan};
+use crate::plan::Candidate;
+use crate::stages::{Decision, GAIN_MIN, Mode, NoChain, Pressure, SETTLED_GAIN, StageInput};
 use crate::usage::concurrency::Concurrency;
 
 /// After layers have moved, they stay this long unless another layout is [`LARGE_GAIN`] times as fast.
@@ -55,21 +56,7 @@ const PING_WAIT: Duration = Duration::from_secs(2);
 
 const NO_SOURCE: &str = "the model stays split by layers, because no member has the whole trunk at the precision that \
                          a node would need; import the model again, or limit that node's --trunk";
-
-/// The leader's target layout.
-#[derive(Debug)]
-pub(super) enum Aim {
-    /// There are no stages and none are wanted, so the expert planner is in charge.
-    Experts,
-    /// Roll out this layout. It has no stages if the mesh returns to running all layers on every node.
-    Layout {
-        plan: StagedPlan,
-        /// The deployed layout is complete and fits its nodes, so it serves again once a restarted node has loaded it.
-        can_wait: bool,
-    },
-    /// No layout fits. Holds the error message.
-    Problem(String),
-}
+const NO_POOL: &str = "the model stays split by layers, because it cannot be split by experts: ";
 
 /// The present conditions for measurements alone to move layers.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -100,10 +87,10 @@ struct Situation<'a> {
     model: &'a ModelFacts,
     deployment: &'a Deployment,
     reports: &'a Arc<BTreeMap<NodeId, HomeReport>>,
-    /// Earlier stages, which the planner prefers as it does the deployed ones.
-    former: Option<&'a Stages>,
-    /// The members that are awaited or given up.
-    absent: BTreeSet<NodeId>,
+    restart: &'a Restart,
+    unavailable: &'a Unavailable,
+    /// The nodes that can run all layers, with their capacities for experts.
+    candidates: Vec<Candidate>,
     loss: ExpectedLoss,
     now: Instant,
 }
@@ -138,20 +125,22 @@ impl<T: PartialEq> Tracked<T> {
 struct LayoutTarget {
     goal: LayoutGoal,
     seen: Observations,
-    aim: Aim,
+    /// The chosen layout, or the error message if none fits.
+    mode: Result<Mode, String>,
+    /// See [`Aim::can_wait`].
+    can_wait: bool,
     reason: Reason,
     /// See [`Decision::queue_routes`].
     queue_routes: usize,
 }
 
-/// The leader's state for stages.
+/// The leader's state for one model's layout.
 #[derive(Debug, Default)]
 pub(super) struct Staging {
     target: Option<LayoutTarget>,
-    pub rollout: Rollout,
+    pools: Pools,
+    rollout: Rollout,
     interim: Interim,
-    /// The nodes with complete copies, while there are no stages.
-    pub copies: BTreeSet<NodeId>,
     /// The load to plan for.
     pub concurrency: Concurrency,
     /// The deployed stages, and the time when this leader first saw them.
@@ -170,8 +159,6 @@ pub(super) struct Staging {
     recuts: usize,
     /// The time since which a plan has been waiting for a first ping.
     unpinged_since: Option<Instant>,
-    /// Whether `--split experts` was in force when the target was last cleared.
-    was_forbidden: bool,
     /// Layers have moved because of outside load that is still present.
     is_displaced: bool,
     /// The inputs and the result of the latest decision, until the driver logs them.
@@ -179,91 +166,96 @@ pub(super) struct Staging {
 }
 
 impl Staging {
-    /// The next step towards the target layout for these facts. The planner prefers the `former` stages, as it does the
-    /// deployed ones.
+    /// The next step towards the target layout for these facts. `None` while some inputs are missing.
     pub fn step(
         &mut self,
         facts: &PlanFacts,
         unavailable: &Unavailable,
         reports: &Arc<BTreeMap<NodeId, HomeReport>>,
-        former: Option<&Stages>,
+        restart: &Restart,
         is_stalled: bool,
         now: Instant,
-    ) -> RolloutStep {
-        let Some((_, model)) = facts.served() else { return RolloutStep::Experts };
+    ) -> Option<Action> {
+        let Some((_, model)) = facts.served() else { return Some(Action::default()) };
         let deployment = facts.state.deployment(model.id);
-        if !deployment.is_staged() && (!facts.has_stages() || facts.state.settings.split == Split::Experts) {
-            self.clear_target(facts.state.settings.split);
-            return self.rollout.step(facts, model, &Aim::Experts, &Reason::Mesh(Cause::Setting), false, now);
-        }
         self.track_deployed(facts, deployment, now);
-        if !deployment.is_staged() && !unavailable.waited_for.is_empty() {
-            return RolloutStep::Experts;
-        }
         let absent = unavailable.all();
-        let Some(resources) = facts.resources(model, &absent, facts.state.precision().bounds) else {
-            return self.interim.before_offers(facts, model, &absent, reports).map_or(RolloutStep::Wait, |plan| {
-                let reason = Reason::Mesh(Cause::FirstPlacement);
-                self.rollout.deploy(facts, model, deployment, &plan, plan.layout(), &reason).into()
-            });
+        let bounds = facts.state.precision().bounds;
+        let Some(resources) = facts.resources(model, &absent, bounds) else {
+            let plan = self.interim.before_offers(facts, model, &absent, reports)?;
+            return Some(self.rollout.begin(
+                facts,
+                model,
+                &plan,
+                &BTreeSet::new(),
+                &Reason::Mesh(Cause::FirstPlacement),
+            ));
         };
+        let candidates = facts.candidates(model, &absent, bounds)?;
         let loss = facts.expected_loss().with_stall(is_stalled);
-        let situation = Situation { facts, model, deployment, reports, former, absent, loss, now };
+        let situation = Situation { facts, model, deployment, reports, restart, unavailable, candidates, loss, now };
         let goal = LayoutGoal::new(facts, model.id, resources, is_stalled);
         if !unavailable.waited_for.is_empty() {
-            return self.take_over(&situation, goal, unavailable);
+            return self.take_over(&situation, &goal);
         }
         let seen = self.observe(&situation);
         if !self.target.as_ref().is_some_and(|target| target.is_current(&goal, &seen, deployment)) {
-            let Some(target) = self.replan(&situation, goal, seen) else { return RolloutStep::Wait };
-            self.target = Some(target);
+            self.target = Some(self.replan(&situation, goal, seen)?);
         }
-        let Some(LayoutTarget { aim, reason, goal, .. }) = &self.target else { return RolloutStep::Wait };
+        let target = self.target.as_ref()?;
+        let pool = target.pool(&situation, &mut self.pools, &mut self.limits);
+        self.pools.follow(pool.as_ref());
+        let aim = target.aim(&situation, pool.as_deref());
         if self.interim.may_help(facts, model) {
-            let input = situation.stage_input(&goal.resources);
-            if let Some(plan) = self.interim.stand_in(&Outage::new(facts, model, &input), aim, now) {
-                return self.rollout.deploy(facts, model, deployment, &plan, plan.layout(), reason).into();
+            let input = situation.stage_input(&target.goal.resources);
+            if let Some(plan) = self.interim.stand_in(&Outage::new(facts, model, &input), &aim, now) {
+                return Some(self.rollout.begin(facts, model, &plan, &aim.leaving, aim.reason));
             }
         }
         let is_interim = self.interim.target(&deployment.stages).is_some();
-        self.rollout.step(facts, model, aim, reason, is_interim, now)
+        Some(self.rollout.step(facts, model, &aim, is_interim, now))
     }
 
     /// The step while members are awaited: if the mesh does not serve, the layout that does so soonest without them.
     /// Unless one is deployed, the target stays, so that their return moves nothing.
-    fn take_over(&mut self, situation: &Situation<'_>, goal: LayoutGoal, unavailable: &Unavailable) -> RolloutStep {
-        let Situation { facts, model, deployment, now, .. } = *situation;
+    fn take_over(&mut self, situation: &Situation<'_>, goal: &LayoutGoal) -> Option<Action> {
+        let Situation { facts, model, unavailable, now, .. } = *situation;
         let input = situation.stage_input(&goal.resources);
         let outage = Outage::new(facts, model, &input);
         if facts.is_served(model) || !outage.calls_for_takeover(&unavailable.waited_for) {
             self.interim.stop_waiting();
-            return Action::default().into();
+            return Some(Action::default());
         }
         if goal.has_down_node(facts) {
-            return RolloutStep::Wait;
+            return None;
         }
-        let aim = self.adopt(situation, &goal, &input, input.decide_under(&goal.pressure));
-        let Some(plan) = self.interim.takeover(&outage, &aim, unavailable, now) else {
-            return Action::default().into();
+        let target = LayoutTarget {
+            goal: goal.clone(),
+            seen: self.observe(situation),
+            mode: situation.mode_of(&input, input.decide_under(&goal.pressure)),
+            can_wait: outage.is_sound(),
+            reason: Reason::Nodes(unavailable.waited_for.iter().map(|&node| (node, Cause::Down)).collect()),
+            queue_routes: 0,
         };
-        let reason = Reason::Nodes(unavailable.waited_for.iter().map(|&node| (node, Cause::Down)).collect());
-        let action = self.rollout.deploy(facts, model, deployment, &plan, plan.layout(), &reason);
-        let seen = self.observe(situation);
-        self.target = Some(LayoutTarget { goal, seen, aim, reason, queue_routes: 0 });
-        action.into()
+        let pool = target.pool(situation, &mut self.pools, &mut self.limits);
+        let aim = target.aim(situation, pool.as_deref());
+        let Some(plan) = self.interim.takeover(&outage, &aim, unavailable, now) else {
+            return Some(Action::default());
+        };
+        let action = self.rollout.begin(facts, model, &plan, &aim.leaving, &target.reason);
+        self.pools.follow(pool.as_ref());
+        self.target = Some(target);
+        Some(action)
     }
 
     /// Whether time alone may change the next step.
     pub fn has_deadline(&self) -> bool {
-        self.rollout.failure().is_some() || self.interim.has_deadline()
+        self.rollout.awaits_retry() || self.interim.has_deadline()
     }
 
-    /// Leaves the placement to the expert planner.
-    fn clear_target(&mut self, split: Split) {
-        self.copies.clear();
-        self.target = None;
-        self.interim = Interim::default();
-        self.was_forbidden = split == Split::Experts;
+    /// The nodes that run all layers, and page only because of outside load.
+    pub fn paging_for_load(&self, facts: &PlanFacts) -> BTreeSet<NodeId> {
+        if facts.state.record().deployment.is_staged() { BTreeSet::new() } else { self.pools.paging_for_load() }
     }
 
     /// Records since when the stages have been deployed, and whether their nodes may have restarted.
@@ -291,12 +283,12 @@ impl Staging {
 
     /// Plans a new target. `None` if the plan has to wait.
     fn replan(&mut self, situation: &Situation<'_>, goal: LayoutGoal, seen: Observations) -> Option<LayoutTarget> {
-        let Situation { facts, now, .. } = *situation;
+        let Situation { facts, model, now, .. } = *situation;
         if goal.has_down_node(facts) {
             return None;
         }
         self.interim.search_again();
-        let change = self.change_to(&goal, &facts.state);
+        let change = self.target.as_ref().and_then(|target| target.goal.change_to(&goal, &facts.state));
         let mut trigger = self.trigger(&goal, change.is_some(), &facts.state);
         // An interim layout gets no more protection than any other has when a node joins.
         let deployed = &situation.deployment.stages;
@@ -309,40 +301,34 @@ impl Staging {
         }
         let decision = self.decide(situation, &goal, &mut input, seen.hysteresis);
         self.explanation = Some(self.explain(&input, &goal.pressure, &decision));
-        let moves_layers = decision.as_ref().is_ok_and(|decision| !decision.is_incumbent);
+        let is_new = decision.as_ref().is_ok_and(|decision| !decision.is_incumbent);
+        let queue_routes = decision.as_ref().map_or(0, |decision| decision.queue_routes);
+        let mode = situation.mode_of(&input, decision);
+        let keeps_stages = mode.as_ref().is_ok_and(|mode| mode.stages() == deployed);
+        let moves_layers = is_new && !keeps_stages;
         if moves_layers {
             self.count_move(&trigger, &input, now);
         }
         self.is_displaced = goal.pressure != Pressure::default() && (self.is_displaced || moves_layers);
-        let queue_routes = decision.as_ref().map_or(0, |decision| decision.queue_routes);
-        let aim = self.adopt(situation, &goal, &input, decision);
-        let change = change.or_else(|| self.change_of_queues(deployed, &aim, queue_routes));
-        if is_interim && matches!(&aim, Aim::Layout { plan, .. } if plan.stages == *deployed) {
+        let can_wait = Outage::new(facts, model, &input).is_sound();
+        let change = change.or_else(|| self.change_of_queues(deployed, mode.as_ref().ok()?.stages(), queue_routes));
+        if is_interim && keeps_stages {
             self.interim.keep();
         }
         let reason = match self.target.take_if(|_| is_interim && change.is_none()) {
             Some(awaited) => awaited.reason,
             None => self.reason(facts, &goal, change).given(facts),
         };
-        Some(LayoutTarget { goal, seen, aim, reason, queue_routes })
+        Some(LayoutTarget { goal, seen, mode, can_wait, reason, queue_routes })
     }
 
-    /// The cause of the change from the `deployed` stages to `aim`, if it adds or drops routes for queued requests.
-    fn change_of_queues(&self, deployed: &Stages, aim: &Aim, queue_routes: usize) -> Option<Reason> {
-        let Aim::Layout { plan, .. } = aim else { return None };
+    /// The cause of the change from the `deployed` to the `planned` stages, if it adds or drops routes for queues.
+    fn change_of_queues(&self, deployed: &Stages, planned: &Stages, queue_routes: usize) -> Option<Reason> {
         let routes_before = self.target.as_ref()?.queue_routes;
-        match (plan.stages.len().cmp(&deployed.len()), queue_routes.cmp(&routes_before)) {
+        match (planned.len().cmp(&deployed.len()), queue_routes.cmp(&routes_before)) {
             (Ordering::Greater, Ordering::Greater) => Some(Reason::Mesh(Cause::Queueing)),
             (Ordering::Less, Ordering::Less) => Some(Reason::Mesh(Cause::QueueingEnded)),
             _ => None,
-        }
-    }
-
-    /// The cause of the change from the present target to `goal`. `None` if only measurements differ.
-    fn change_to(&self, goal: &LayoutGoal, state: &MeshState) -> Option<Reason> {
-        match &self.target {
-            Some(target) => target.goal.change_to(goal, state),
-            None => self.was_forbidden.then_some(Reason::Mesh(Cause::Setting)),
         }
     }
 
@@ -355,7 +341,7 @@ impl Staging {
         hysteresis: Hysteresis,
     ) -> StageInput<'a> {
         let mut input = situation.stage_input(&goal.resources);
-        input.incumbents.extend(situation.former.cloned());
+        input.incumbents.extend(situation.restart.stages().cloned());
         input.incumbents.extend(self.interim.target(&situation.deployment.stages).cloned());
         input.concurrency = self.concurrency.clone();
         input.gain_min = if trigger.is_urgent { GAIN_MIN } else { hysteresis.gain_min };
@@ -397,33 +383,6 @@ impl Staging {
         }
         let is_recut = !input.timed.is_empty();
         self.recuts = if trigger.has_changed { 0 } else { self.recuts + usize::from(is_recut) };
-    }
-
-    /// Turns `decision` into an aim. If the mesh stays without stages, records the nodes with complete copies.
-    fn adopt(
-        &mut self,
-        situation: &Situation<'_>,
-        goal: &LayoutGoal,
-        input: &StageInput<'_>,
-        decision: Result<Decision, NoChain>,
-    ) -> Aim {
-        let Situation { facts, model, deployment, reports, .. } = *situation;
-        let has_homes = input.devices.iter().any(|device| device.whole_trunk.is_some());
-        let can_wait = situation.can_wait(input);
-        match decision.map(|decision| decision.mode) {
-            Ok(Mode::Staged(plan)) => Aim::Layout { plan, can_wait },
-            Ok(Mode::Whole(_)) if !input.can_be_whole() => Aim::Problem(NO_SOURCE.into()),
-            Ok(Mode::Whole(copies)) if deployment.is_staged() => {
-                without_stages(facts, model, goal, &situation.absent, &copies, reports, can_wait)
-            }
-            Ok(Mode::Whole(copies)) => {
-                self.copies = copies;
-                Aim::Experts
-            }
-            // The expert planner reports the shortfall, and keeps a partial placement accurate.
-            Err(_) if has_homes && !deployment.is_staged() => Aim::Experts,
-            Err(no_chain) => Aim::Problem(facts.explain(model, no_chain.to_string())),
-        }
     }
 
     /// Classifies the step from the present target to `goal`. `has_changed` means that more than measurements differ.
@@ -537,13 +496,18 @@ impl Situation<'_> {
         self.facts.stage_input(self.model, resources, &self.loss, self.reports)
     }
 
-    /// Whether the deployed layout is complete and fits its nodes.
-    fn can_wait(&self, input: &StageInput<'_>) -> bool {
-        if !self.deployment.is_staged() {
-            return self.facts.is_whole_sound(self.model);
+    /// The layout that `decision` calls for, or the reason that it cannot be deployed.
+    fn mode_of(&self, input: &StageInput<'_>, decision: Result<Decision, NoChain>) -> Result<Mode, String> {
+        let is_staged = self.deployment.is_staged();
+        let has_homes = !self.candidates.is_empty();
+        match decision.map(|decision| decision.mode) {
+            Ok(Mode::Whole(_)) if !input.can_be_whole() => Err(NO_SOURCE.into()),
+            Ok(Mode::Whole(_)) if is_staged && !has_homes => Err(no_trunk(self.facts, self.model)),
+            Ok(mode) => Ok(mode),
+            // The expert planner reports the shortfall, and keeps a partial placement accurate.
+            Err(_) if has_homes && !is_staged => Ok(Mode::Whole(BTreeSet::new())),
+            Err(no_chain) => Err(self.facts.explain(self.model, no_chain.to_string())),
         }
-        let placed = as_plan(self.facts.state.placement_of(self.model.id));
-        input.serves(&Layout::new(self.deployment.stages.clone(), placed.replicas))
     }
 }
 
@@ -552,9 +516,60 @@ impl LayoutTarget {
     /// considered again.
     fn is_current(&self, goal: &LayoutGoal, seen: &Observations, deployment: &Deployment) -> bool {
         let pending = deployment.pending.as_ref().map(|pending| &pending.layout.stages);
-        let is_under_way = matches!(&self.aim, Aim::Layout { plan, .. } if pending == Some(&plan.stages));
+        let is_under_way = self.mode.as_ref().is_ok_and(|mode| pending == Some(mode.stages()));
         self.goal == *goal && (self.seen == *seen || is_under_way)
     }
+
+    /// The plan for its experts, if every host runs all layers.
+    fn pool(&self, situation: &Situation<'_>, pools: &mut Pools, limits: &mut MoveLimits) -> Option<Arc<Pool>> {
+        let Ok(Mode::Whole(copies)) = &self.mode else { return None };
+        pools.plan(situation, &self.goal, copies, limits)
+    }
+
+    /// The layout to roll out, given the result of [`Self::pool`].
+    fn aim<'a>(&'a self, situation: &Situation<'_>, pool: Option<&'a Pool>) -> Aim<'a> {
+        let Situation { facts, model, deployment, unavailable, .. } = *situation;
+        let can_wait = self.can_wait;
+        let hold = |problem| Aim { plan: None, can_wait, leaving: BTreeSet::new(), problem, reason: &self.reason };
+        let pool = match (&self.mode, pool) {
+            (Err(why), _) => return hold(Some(why.clone())),
+            (Ok(Mode::Staged(plan)), _) => {
+                let used: BTreeSet<NodeId> = plan.candidates.iter().map(|candidate| candidate.node).collect();
+                let leaving = &(&facts.up() - &used) - &facts.without_share();
+                return Aim { plan: Some(plan), can_wait, leaving, problem: None, reason: &self.reason };
+            }
+            (Ok(Mode::Whole(_)), None) => return hold(None),
+            (Ok(Mode::Whole(_)), Some(pool)) => pool,
+        };
+        let prefix = if deployment.is_staged() { NO_POOL } else { "" };
+        let problem = pool.shortfall.as_ref().map(|why| facts.explain(model, format!("{prefix}{why}")));
+        // A new layout must cover the model. An existing one follows a partial plan, so that the log reflects what
+        // nodes hold.
+        if problem.is_some() && (deployment.is_staged() || facts.state.placement_of(model.id).is_none()) {
+            return hold(problem);
+        }
+        let leaving = facts.state.members.iter().filter(|(_, member)| member.leaving).map(|(&node, _)| node);
+        let leaving = leaving.chain(unavailable.gone.iter().copied()).collect();
+        let reason = if deployment.is_staged() { &self.reason } else { &pool.reason };
+        Aim { plan: Some(&pool.plan), can_wait, leaving, problem, reason }
+    }
+}
+
+/// The refusal of `--split experts`, with an amount that holds the trunk under any member's settings.
+fn no_trunk(facts: &PlanFacts, model: &ModelFacts) -> String {
+    let missing = facts.stage_offers.iter().filter_map(|(node, stages)| {
+        let offer = facts.members.get(node)?.offer.as_ref()?;
+        let kv = offer.kv.unwrap_or_default();
+        let needed = model.sizes.fixed_bytes_with(offer.kv_tokens as usize, kv, stages.trunk.lowest());
+        let missing = needed.saturating_sub(stages.devices.first()?.fixed_bytes_max);
+        Some(missing * stages.devices.len() as u64)
+    });
+    let amount = missing.max().filter(|bytes| *bytes > 0).map(|bytes| format!(" by {}", Rounded::Up(bytes)));
+    format!(
+        "the model stays split by layers, because --split experts needs a node that holds the whole trunk; raise \
+         --memory on a node{}, or use --split auto",
+        amount.unwrap_or_default()
+    )
 }
 
 /// Whether `decision` only changes the boundaries or the order of the `deployed` stages.

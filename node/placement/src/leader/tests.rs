@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use coel_kernels::kv::KvPrecision;
 use coel_store::{
-    BlobEntry, BlobId, Bounds, Epoch, ExpertId, MANIFEST_FORMAT as FORMAT, Manifest, Member, MeshState, Model, ModelId,
-    ModelRecord, PartEntry, Peer, Placement, Precision, Replica, Slices,
+    Assignment, BlobEntry, BlobId, Bounds, Epoch, ExpertId, MANIFEST_FORMAT as FORMAT, Manifest, Member, MeshState,
+    Model, ModelId, ModelRecord, PartEntry, Peer, Placement, Precision, Replica, Slices,
 };
 use coel_weights::config::ModelSpec;
 

@@ -2,16 +2,15 @@
 //!
 //! Most members that go down return soon, after a process restart or a brief link failure. Replanning without one makes
 //! the others fetch, slice and load its weights, at lower precision if memory is short, and its return costs as much
-//! again. So a mesh that serves, or has no requests, waits first. Requests end the wait of a mesh without stages, and
-//! one with stages deploys a [takeover](super::interim) meanwhile. Invariants: while a mesh without stages waits, no
-//! placed replica moves or changes precision; an expert without a live replica gets another only if it fits at its
-//! current precision.
+//! again. So a mesh waits first, and if it does not serve, deploys a [takeover](super::interim) meanwhile. Restoring
+//! coverage moves no placed replica and changes no precision: an expert without a live replica gets another only if it
+//! fits at its current precision.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use coel_store::{Assignment, ExpertId, NodeId, Placement, Precision, Split};
+use coel_store::{Assignment, ExpertId, NodeId, Placement, Precision};
 
 use crate::budget::layers::LayerSizes;
 use crate::budget::{ExpertSizes, Offer};
@@ -60,8 +59,6 @@ pub struct Absences {
     down_since: Since,
     /// The down members that have had a part during their outage, and the time that a transfer of it would take.
     transfers: BTreeMap<NodeId, Duration>,
-    /// The down members whose wait was ended by requests.
-    given_up: BTreeSet<NodeId>,
 }
 
 impl Absences {
@@ -69,12 +66,10 @@ impl Absences {
     pub fn observe(&mut self, facts: &PlanFacts, now: Instant) -> Unavailable {
         let down = &facts.down() - &facts.incompatible;
         self.track(facts, &down, now);
-        let is_staged = facts.state.record().deployment.is_staged();
         let without_share = facts.without_share();
-        // A takeover of its stage does not end the wait for a member.
+        // A takeover of its part does not end the wait for a member.
         let is_expected = |node: &NodeId| {
-            !without_share.contains(node)
-                && (has_part(facts, *node) || (is_staged && self.transfers.contains_key(node)))
+            !without_share.contains(node) && (has_part(facts, *node) || self.transfers.contains_key(node))
         };
         let mut unavailable = self.down_since.unavailable_if(is_expected, now);
         // An announced shutdown is no false alarm.
@@ -91,18 +86,14 @@ impl Absences {
         }
         let (outdated, idle): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
             facts.incompatible.iter().copied().partition(is_expected);
-        if !is_staged && !unavailable.waited_for.is_empty() && is_wait_in_the_way(facts) {
-            self.given_up.extend(&unavailable.waited_for - &unavailable.restarting);
-        }
-        unavailable.waited_for = &(&unavailable.waited_for - &self.given_up) | &outdated;
-        unavailable.gone.extend(&self.given_up | &idle);
+        unavailable.waited_for.extend(outdated);
+        unavailable.gone.extend(idle);
         unavailable
     }
 
     fn track(&mut self, facts: &PlanFacts, down: &BTreeSet<NodeId>, now: Instant) {
         self.down_since.update(down, now);
         self.transfers.retain(|node, _| down.contains(node));
-        self.given_up.retain(|node| down.contains(node));
         let Some((_, model)) = facts.served() else { return };
         for &node in down.iter().filter(|node| has_part(facts, **node)) {
             self.transfers.entry(node).or_insert_with(|| transfer_time(facts, model, node));
@@ -114,10 +105,7 @@ impl Absences {
 fn has_part(facts: &PlanFacts, node: NodeId) -> bool {
     let Some(placed) = facts.state.placement() else { return false };
     // If the last node that runs all layers is down, replacement stages have no other source of weights.
-    let is_last_whole = facts.has_stages()
-        && facts.state.settings.split != Split::Experts
-        && placed.trunk_ready.contains(&node)
-        && placed.trunk_ready.is_subset(&facts.down());
+    let is_last_whole = placed.trunk_ready.contains(&node) && placed.trunk_ready.is_subset(&facts.down());
     placed.of(node).next().is_some()
         || facts.state.deployment(placed.model).stages_of(node).next().is_some()
         || is_last_whole
@@ -145,30 +133,6 @@ fn hosts(facts: &PlanFacts) -> Vec<Option<&Offer>> {
     let excluded = &facts.down() | &facts.without_share();
     let members = facts.state.members.iter().filter(|(node, member)| !member.leaving && !excluded.contains(node));
     members.map(|(node, _)| facts.offer(*node)).filter(|offer| offer.is_none_or(|offer| !offer.store_only)).collect()
-}
-
-/// Whether requests wait for a model that the live members could serve.
-fn is_wait_in_the_way(facts: &PlanFacts) -> bool {
-    let Some((_, model)) = facts.served() else { return false };
-    facts.has_requests()
-        && !facts.is_served(model)
-        && facts.live_disks(model).is_obtainable()
-        && have_memory(facts, model)
-}
-
-/// Whether the live members have the memory for `model`, by a rough estimate.
-fn have_memory(facts: &PlanFacts, model: &ModelFacts) -> bool {
-    let sizes = &model.sizes;
-    let shrunk = facts.with_trunks_down_to(Precision::Q4);
-    // The fraction of the model that a host's memory holds. A host that pages needs no memory for experts.
-    let fraction_held = |offer: &Offer| {
-        let lowest =
-            sizes.expert_bounds(offer.accepts, facts.state.precision().bounds).unwrap_or(offer.accepts).lowest();
-        let experts = if offer.disk_bytes.is_some() { 0 } else { sizes.experts_bytes(lowest) };
-        let fixed = sizes.fixed_bytes_with(offer.kv_tokens as usize, offer.kv.unwrap_or_default(), Precision::Q4);
-        offer.memory_bytes as f64 / fixed.saturating_add(experts) as f64
-    };
-    hosts(&shrunk).into_iter().flatten().map(fraction_held).sum::<f64>() >= 1.0
 }
 
 /// The current placement, plus a replica of each expert whose holders are all `unavailable`. Popular experts come

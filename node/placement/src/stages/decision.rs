@@ -20,6 +20,17 @@ pub(crate) enum Mode {
     Staged(StagedPlan),
 }
 
+impl Mode {
+    /// The stages as the log records them.
+    pub fn stages(&self) -> &Stages {
+        static NONE: Stages = Stages::new();
+        match self {
+            Self::Whole(_) => &NONE,
+            Self::Staged(plan) => &plan.stages,
+        }
+    }
+}
+
 /// The planner's result.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Decision {
@@ -82,19 +93,26 @@ impl StageInput<'_> {
     /// # Errors
     /// [`NoChain`].
     pub fn decide(&self) -> Result<Decision, NoChain> {
+        let is_incumbent = self.incumbents.iter().any(Stages::is_empty);
+        let pooled = Decision { mode: Mode::Whole(BTreeSet::new()), is_incumbent, merit: None, queue_routes: 0 };
+        if self.split == Split::Experts {
+            return Ok(pooled);
+        }
         let planner = Planner::new(self);
         if let Some(decision) = planner.choose().and_then(|chosen| planner.decision(chosen)) {
             return Ok(decision);
         }
         if self.rules_out_chains() || (self.can_be_whole() && planner.is_whole_feasible()) {
-            let is_incumbent = self.incumbents.iter().any(Stages::is_empty);
-            return Ok(Decision { mode: Mode::Whole(BTreeSet::new()), is_incumbent, merit: None, queue_routes: 0 });
+            return Ok(pooled);
         }
         Err(self.lack_of_space().unwrap_or_else(|| planner.no_chain()))
     }
 
     /// The best stages that the nodes' disks can serve from now. See [`Self::unstored`].
     pub fn decide_stored(&self, stages_min: usize) -> Option<StagedPlan> {
+        if self.devices.is_empty() {
+            return None;
+        }
         let planner = Planner::new(self);
         match planner.decision(planner.pick(planner.chains(stages_min))?)?.mode {
             Mode::Staged(plan) => Some(plan),

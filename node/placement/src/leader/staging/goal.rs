@@ -2,13 +2,40 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use coel_store::{Cause, MeshState, ModelId, NodeId, Split, Stages};
+use coel_store::{
+    Bounds, Cause, ExpertId, MeshState, ModelId, ModelSnapshot, NodeId, Precision, Preference, Split, Stages,
+};
 
 use crate::facts::devices::Resources;
 use crate::facts::inputs::PlanFacts;
 use crate::leader::causes::Reason;
-use crate::leader::target::{Settings, why_absent};
 use crate::stages::{Device, Pressure};
+
+/// The mesh's placement settings.
+#[derive(Debug, Clone, PartialEq)]
+pub(super) struct Settings {
+    pub preferred: BTreeMap<ExpertId, Precision>,
+    pub preference: Preference,
+    pub precisions: Bounds,
+    pub replicas: usize,
+    pub is_replication_fixed: bool,
+    pub context_floor: u32,
+    pub frozen: Option<BTreeMap<ExpertId, Precision>>,
+}
+
+impl Settings {
+    fn of(state: &ModelSnapshot) -> Self {
+        Self {
+            preferred: state.precision().preferred.clone(),
+            preference: state.precision().preference,
+            precisions: state.precision().bounds,
+            replicas: state.settings.replicas(),
+            is_replication_fixed: state.settings.replicas.is_some(),
+            context_floor: state.record().deployment.context_floor,
+            frozen: state.precision().frozen.clone(),
+        }
+    }
+}
 
 /// A layout's inputs other than measurements.
 #[derive(Debug, Clone, PartialEq)]
@@ -59,32 +86,55 @@ impl LayoutGoal {
     /// The cause of the change from this goal to `new`. Routing counts and stalls only affect expert precisions, and
     /// are ignored.
     pub(super) fn change_to(&self, new: &Self, state: &MeshState) -> Option<Reason> {
-        let before = self.nodes();
-        let after = new.nodes();
-        let absent = before.difference(&after).map(|&node| (node, why_absent(node, state)));
-        let members = absent.chain(after.difference(&before).map(|&node| (node, Cause::Joined))).collect();
-        let load = after.iter().filter_map(|&node| {
-            let allowed_bytes = |goal: &Self| goal.pressure.memory_bytes.get(&node).copied().unwrap_or(u64::MAX);
-            let old_bytes = allowed_bytes(self);
-            let new_bytes = allowed_bytes(new);
-            let was_busy = self.pressure.busy.contains(&node);
-            let is_busy = new.pressure.busy.contains(&node);
-            if new_bytes < old_bytes {
-                Some((node, Cause::MemoryPressure))
-            } else if is_busy && !was_busy {
-                Some((node, Cause::Busy))
-            } else {
-                (new_bytes > old_bytes || is_busy != was_busy).then_some((node, Cause::LoadEnded))
-            }
-        });
-        let resized = new.resources.devices.iter().filter(|device| !self.resources.devices.contains(device));
-        let nodes = |causes: BTreeMap<NodeId, Cause>| (!causes.is_empty()).then_some(Reason::Nodes(causes));
         let has_new_settings = self.settings != new.settings || self.split != new.split;
-        nodes(members)
+        let change = self.hosts().change_to(&new.hosts(), has_new_settings, state);
+        change.or_else(|| (self.resources != new.resources).then_some(Reason::Mesh(Cause::Budget)))
+    }
+
+    fn hosts(&self) -> Hosts<'_, Vec<&Device>> {
+        let mut budgets = BTreeMap::<NodeId, Vec<&Device>>::new();
+        for device in &self.resources.devices {
+            budgets.entry(device.slot.node).or_default().push(device);
+        }
+        Hosts { budgets, allowed_bytes: &self.pressure.memory_bytes, busy: &self.pressure.busy }
+    }
+}
+
+/// The nodes that a plan may use, with their budgets and their outside load.
+pub(super) struct Hosts<'a, Budget> {
+    pub budgets: BTreeMap<NodeId, Budget>,
+    /// The memory that is left to each node under pressure.
+    pub allowed_bytes: &'a BTreeMap<NodeId, u64>,
+    pub busy: &'a BTreeSet<NodeId>,
+}
+
+impl<Budget: PartialEq> Hosts<'_, Budget> {
+    /// The cause of the change to `new`: members go before settings, outside load and budgets.
+    pub(super) fn change_to(&self, new: &Self, has_new_settings: bool, state: &MeshState) -> Option<Reason> {
+        let absent = self.budgets.keys().filter(|node| !new.budgets.contains_key(*node));
+        let absent = absent.map(|&node| (node, why_absent(node, state)));
+        let joined = new.budgets.keys().filter(|node| !self.budgets.contains_key(*node));
+        let members = absent.chain(joined.map(|&node| (node, Cause::Joined)));
+        let load = new.budgets.keys().filter_map(|&node| Some((node, self.load_change(new, node)?)));
+        let resized = new.budgets.iter().filter(|(node, budget)| self.budgets.get(*node) != Some(*budget));
+        let resized = resized.map(|(&node, _)| (node, Cause::Budget));
+        first_of([members.collect()])
             .or_else(|| has_new_settings.then_some(Reason::Mesh(Cause::Setting)))
-            .or_else(|| nodes(load.collect()))
-            .or_else(|| nodes(resized.map(|device| (device.slot.node, Cause::Budget)).collect()))
-            .or_else(|| (self.resources != new.resources).then_some(Reason::Mesh(Cause::Budget)))
+            .or_else(|| first_of([load.collect(), resized.collect()]))
+    }
+
+    fn load_change(&self, new: &Self, node: NodeId) -> Option<Cause> {
+        let old_bytes = self.allowed_bytes.get(&node).copied().unwrap_or(u64::MAX);
+        let new_bytes = new.allowed_bytes.get(&node).copied().unwrap_or(u64::MAX);
+        let was_busy = self.busy.contains(&node);
+        let is_busy = new.busy.contains(&node);
+        if new_bytes < old_bytes {
+            Some(Cause::MemoryPressure)
+        } else if is_busy && !was_busy {
+            Some(Cause::Busy)
+        } else {
+            (new_bytes > old_bytes || is_busy != was_busy).then_some(Cause::LoadEnded)
+        }
     }
 }
 
@@ -92,10 +142,19 @@ impl LayoutGoal {
 pub(super) fn first_reason(goal: &LayoutGoal, deployed: &Stages, state: &MeshState) -> Reason {
     let present = goal.nodes();
     let absent = deployed.keys().filter(|slot| !present.contains(&slot.node));
-    let causes: [BTreeMap<_, _>; 3] = [
+    let by_priority = [
         absent.map(|slot| (slot.node, why_absent(slot.node, state))).collect(),
         goal.pressure.memory_bytes.keys().map(|&node| (node, Cause::MemoryPressure)).collect(),
         goal.pressure.busy.iter().map(|&node| (node, Cause::Busy)).collect(),
     ];
-    causes.into_iter().find(|nodes| !nodes.is_empty()).map_or(Reason::Mesh(Cause::Budget), Reason::Nodes)
+    first_of(by_priority).unwrap_or(Reason::Mesh(Cause::Budget))
+}
+
+/// The first of `causes` that names any node.
+pub(super) fn first_of<const N: usize>(causes: [BTreeMap<NodeId, Cause>; N]) -> Option<Reason> {
+    causes.into_iter().find(|nodes| !nodes.is_empty()).map(Reason::Nodes)
+}
+
+pub(super) fn why_absent(node: NodeId, state: &MeshState) -> Cause {
+    if state.members.get(&node).is_none_or(|member| member.leaving) { Cause::Left } else { Cause::Down }
 }

@@ -14,13 +14,26 @@ fn pair_with_empty_spare() -> Mesh {
     let half = Node { accepts: Bounds::only(Precision::Exact), ..holding(DENSE, 0.6) };
     let mut mesh = Mesh::new(DENSE, vec![half.clone(); 2]).with(Split::Auto, 1);
     mesh.start(3, Node { speed: 0.1, ..half });
-    let holds = coel_store::Holdings::of(MODEL, &mesh.facts.model.as_ref().unwrap().manifest, |_| false);
-    Arc::make_mut(mesh.facts.members.get_mut(&NodeId(3)).unwrap().offer.as_mut().unwrap()).holds = holds;
+    mesh.empty_disk(3);
     assert_eq!((mesh.settle(), mesh.staged_nodes()), (vec![], [1, 2].into()));
     mesh
 }
 
 impl Mesh {
+    /// Lets a node advertise that it stores none of the model.
+    fn empty_disk(&mut self, id: u64) {
+        let holds = coel_store::Holdings::of(MODEL, &self.facts.model.as_ref().unwrap().manifest, |_| false);
+        Arc::make_mut(self.facts.members.get_mut(&NodeId(id)).unwrap().offer.as_mut().unwrap()).holds = holds;
+    }
+
+    fn is_served(&self) -> bool {
+        self.facts.is_served(self.facts.model.as_ref().unwrap())
+    }
+
+    fn has_exact_experts(&self) -> bool {
+        self.layout().replicas.values().flat_map(BTreeMap::values).all(|held| *held == Precision::Exact)
+    }
+
     fn stop(&mut self, id: u64) {
         self.set(id, Liveness::Down);
         self.facts.stopped.insert(NodeId(id));
@@ -66,6 +79,38 @@ fn a_survivor_pages_to_keep_the_precision_until_the_wait_ends() {
     assert_eq!((mesh.after(27), mesh.report.awaited.clone()), (vec![], [NodeId(2)].into()));
     mesh.after(1);
     assert!(mesh.precisions().first() < Some(&Precision::Exact), "the best layout holds everything in memory");
+}
+
+#[test]
+fn a_survivor_that_runs_all_layers_pages_the_lost_experts_until_the_wait_ends() {
+    let half = Node { disk_bytes: Some(100 * GB), ..holding(SMALL, 0.6) };
+    let mut mesh = Mesh::new(SMALL, vec![half; 2]).with(Split::Experts, 1);
+    assert!(mesh.has_exact_experts());
+    mesh.set(2, Liveness::Down);
+    assert!([mesh.settle(), mesh.after(2)].concat().is_empty(), "nobody waits");
+    mesh.facts.has_waiting_requests = true;
+    assert_eq!((mesh.settle(), mesh.stages()), (vec!["place"], vec![]));
+    assert!(mesh.is_served() && mesh.has_exact_experts());
+    assert_eq!((mesh.after(27), mesh.report.awaited.clone()), (vec![], [NodeId(2)].into()));
+    mesh.after(1);
+    assert!(!mesh.has_exact_experts(), "the best layout holds everything in memory");
+}
+
+#[test]
+fn after_a_clean_stop_one_complete_disk_is_enough_to_serve_a_split_by_experts() {
+    let third = holding(SMALL, 0.45);
+    let importer = Node { disk_bytes: Some(100 * GB), ..third.clone() };
+    let mut mesh = Mesh::new(SMALL, [importer, third.clone(), third.clone()]).with(Split::Experts, 1);
+    mesh.empty_disk(3);
+    mesh.stop(2);
+    assert!(mesh.settle().is_empty() && !mesh.is_served(), "nobody waits");
+    mesh.facts.has_waiting_requests = true;
+    mesh.settle();
+    assert!(mesh.is_served() && mesh.has_exact_experts(), "{:?}", mesh.log);
+    mesh.facts.stopped.clear();
+    mesh.start(2, third);
+    mesh.after(5);
+    assert!(mesh.is_served() && mesh.stages().is_empty(), "{:?}", mesh.log);
 }
 
 #[test]
