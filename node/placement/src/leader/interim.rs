@@ -190,7 +190,7 @@ impl Interim {
             None if serves => self.prepared = None,
             None => {}
         }
-        let may_help = !serves && facts.has_stages() && facts.state.settings.split != Split::Experts;
+        let may_help = !serves && facts.has_stages();
         if !may_help {
             self.stop_waiting();
         }

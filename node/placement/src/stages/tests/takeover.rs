@@ -114,6 +114,22 @@ fn after_a_clean_stop_one_complete_disk_is_enough_to_serve_a_split_by_experts() 
 }
 
 #[test]
+fn the_importer_serves_a_request_while_the_hosts_of_a_split_by_experts_download() {
+    let half = Node { disk_bytes: Some(100 * GB), ..holding(SMALL, 0.6) };
+    let mut mesh = Mesh::new(SMALL, vec![half; 2]);
+    mesh.empty_disk(2);
+    mesh.stuck.insert(NodeId(2));
+    mesh.facts.has_waiting_requests = true;
+    let mut mesh = mesh.with(Split::Experts, 1);
+    assert_eq!((mesh.log.as_slice(), mesh.stages()), (&["deploy", "prepare"][..], vec![(1, 0..8)]));
+    assert!(mesh.is_served());
+    mesh.stuck.clear();
+    mesh.work();
+    mesh.settle();
+    assert!(mesh.is_served() && mesh.stages().is_empty() && mesh.has_exact_experts(), "{:?}", mesh.log);
+}
+
+#[test]
 fn a_stopped_nodes_part_is_downloaded_once_it_has_been_away_for_as_long_as_that_takes() {
     let mut mesh = pair_with_empty_spare();
     mesh.facts.has_waiting_requests = true;
