@@ -24,6 +24,7 @@ pub use trace::{Arrival, Recording, Trace};
 const ENDED_MAX: usize = 200;
 /// The most records that a search returns. More than one already means that the id was too short.
 const MATCHES_MAX: usize = 4;
+const ID_DIGITS: usize = 32;
 
 /// A node's records, oldest first.
 #[derive(Debug, Default)]
@@ -53,9 +54,10 @@ impl Journal {
         traces.iter().map(|trace| Record { spans: Vec::new(), ..trace.record() }).collect()
     }
 
-    /// The records whose id starts with `id`, which may have the prefix of a reply's id, such as `chatcmpl-`.
+    /// The records whose id starts with `id`, which may also be a reply's id, such as `chatcmpl-…`.
     pub fn find(&self, id: &str) -> Vec<Record> {
         let start = id.rsplit(['-', '_']).next().unwrap_or_default();
+        let start = start.get(..ID_DIGITS).unwrap_or(start);
         let traces = lock(&self.traces).clone();
         let matches = traces.iter().filter(|trace| !start.is_empty() && trace.id().starts_with(start));
         matches.take(MATCHES_MAX).map(Trace::record).collect()

@@ -223,7 +223,7 @@ impl State {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// 32 hexadecimal digits: the `x-request-id` header, and the end of the reply's id.
+    /// 32 hexadecimal digits: the `x-request-id` header, and a part of the reply's id.
     pub id: String,
     /// The node that received it. Whoever gathers the members' records fills it in.
     pub node: String,

@@ -58,7 +58,8 @@ impl Response {
             tools.extend(aliases);
         }
         let answer = Answer::new(Some(callable), entropy as u64);
-        let id = format!("resp_{entropy:032x}");
+        // The id gives access to the stored response, so it has more digits than logs and lists of requests show.
+        let id = format!("resp_{entropy:032x}{:016x}", rand::random::<u64>());
         let model = model.to_owned();
         let progress = custom::Progress::default();
         Self { id, model, created, answer, usage: None, repeated, ignored, names, progress, events_sent: 0, keeper }

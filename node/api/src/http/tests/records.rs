@@ -35,6 +35,17 @@ async fn the_header_the_reply_and_the_record_have_one_id() {
 }
 
 #[tokio::test]
+async fn a_record_does_not_open_a_stored_response() {
+    let server = Server::start(timed()).await;
+    let reply = json_of(server.post("/v1/responses", &json!({"model": "tiny", "input": "Hi"})).await).await;
+    let id = reply["id"].as_str().unwrap();
+    let found = json_of(server.get(&format!("{REQUESTS}?id={id}")).await).await;
+    let listed = found["requests"][0]["id"].as_str().unwrap();
+    assert_eq!(server.get(&format!("/v1/responses/{id}")).await.status(), 200);
+    assert_eq!(server.get(&format!("/v1/responses/resp_{listed}")).await.status(), 404);
+}
+
+#[tokio::test]
 async fn a_failure_is_recorded_without_its_message() {
     let error = ServiceError::Invalid { param: None, message: "the template refuses 'France'".into() };
     for script in [Script::refusing(error.clone()), Script::saying(vec![Event::Failed(error)])] {
