@@ -63,6 +63,7 @@ async fn check(precision: &str, percent: u64) {
         assert_eq!(status.device.as_deref(), Some(classes[home]));
         assert_eq!(answer.text, tuned["text"], "{usage}");
         assert!(usage["rows_local"].as_u64() > Some(0) && usage["rows_remote"].as_u64() > Some(0), "{usage}");
+        assert!(usage["expert_hosts"][0].is_string(), "{usage}");
         let host = json!(format!("{}/{precision}", classes[1 - home]));
         assert!(usage["other_classes"].as_array().unwrap().contains(&host), "{usage}");
         assert_eq!(usage["batch_invariant"], false, "{usage}");

@@ -326,6 +326,7 @@ impl InFlightBatch {
                 let advanced = &mut entry.advanced;
                 advanced.pairs_here = advanced.pairs_here.saturating_sub(1);
                 advanced.pairs_elsewhere += 1;
+                advanced.expert_hosts.insert(share.host);
                 advanced.note_class(class.clone());
                 let is_draft = later_rows < entry.drafts;
                 if is_draft {

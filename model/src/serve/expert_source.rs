@@ -99,6 +99,8 @@ pub struct ExpertOutputs {
 /// Slots that were computed by one host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
+    /// The source's id of the host. The engine only passes it on.
+    pub host: u64,
     /// The host's kernel class and precision, or `None` if the host is this machine.
     pub elsewhere: Option<String>,
     /// Whether the host was a fallback for the usual one. Its outputs must then not enter the prefix cache.

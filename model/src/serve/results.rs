@@ -35,6 +35,8 @@ pub struct Advanced {
     pub precisions: BTreeSet<Precision>,
     /// (row, expert) pairs computed on other nodes.
     pub pairs_elsewhere: u64,
+    /// The [hosts](super::expert_source::Share::host) that computed those pairs.
+    pub expert_hosts: BTreeSet<u64>,
     /// The distinct kernel classes and precisions of other nodes, and of the CPU under CPU offload.
     pub classes: Vec<String>,
 }
@@ -58,6 +60,7 @@ impl Advanced {
     pub(crate) fn add(&mut self, other: &Self) {
         self.pairs_here += other.pairs_here;
         self.pairs_elsewhere += other.pairs_elsewhere;
+        self.expert_hosts.extend(&other.expert_hosts);
         self.cached_tokens += other.cached_tokens;
         self.add_origin(&other.origin());
     }

@@ -619,7 +619,7 @@ impl LayerCall {
         let slots = assignment.pairs.iter().map(|pair| pair.slot).collect();
         let is_fallback =
             elsewhere.as_ref().is_some_and(|class| precisions(class) != self.usual_precisions(assignment));
-        self.shares.push(Share { elsewhere, is_fallback, slots });
+        self.shares.push(Share { host: assignment.host.0, elsewhere, is_fallback, slots });
     }
 
     /// The precisions at which the pairs' experts are computed if nothing fails.

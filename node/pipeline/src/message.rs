@@ -1,5 +1,6 @@
 //! The messages between an entry node and its stages.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -226,6 +227,8 @@ pub struct Tally {
     pub rounded: WirePrecision,
     /// The nodes that have shared a stage's matmuls, each once.
     pub helpers: Vec<NodeId>,
+    /// The nodes that have computed experts for a stage. They travel in the annex, as far as it has room.
+    pub expert_hosts: BTreeSet<NodeId>,
     /// The precision of each stage's input. Stages append theirs to `Open`, and chunks carry the whole list. It is
     /// empty for a lossless request.
     pub(crate) inputs: Vec<WirePrecision>,
@@ -311,6 +314,8 @@ impl Tally {
                 self.helpers.push(helper);
             }
         }
+        let room = HOPS_MAX.saturating_sub(self.expert_hosts.len());
+        self.expert_hosts.extend(other.expert_hosts.into_iter().take(room));
         for class in other.classes {
             if self.classes.len() < CLASSES_MAX && !self.classes.contains(&class) {
                 self.classes.push(class);

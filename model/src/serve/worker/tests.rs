@@ -365,7 +365,7 @@ fn outputs(bench: &mut Bench, call: &ExpertCall) -> Vec<f32> {
 fn serve(bench: &mut Bench, request: ExpertRequest, class: &str) {
     let sums = request.call.sums(&outputs(bench, &request.call));
     let slots = (0..request.call.slots() as u32).collect();
-    let shares = vec![Share { elsewhere: Some(class.into()), is_fallback: false, slots }];
+    let shares = vec![Share { host: 2, elsewhere: Some(class.into()), is_fallback: false, slots }];
     request.reply.answer(Ok(ExpertOutputs { sums, shares }));
 }
 
@@ -393,6 +393,7 @@ fn remote_experts_are_bit_identical_and_counted_per_request() {
         let elsewhere = routes.iter().flatten().flatten().filter(|route| route.expert % 3 == 0).count() as u64;
         let all = routes.iter().flatten().flatten().count() as u64;
         assert_eq!((advanced.pairs_elsewhere, advanced.pairs_here), (elsewhere, all - elsewhere));
+        assert_eq!(Vec::from_iter(advanced.expert_hosts.iter().copied()), [2]);
         assert_eq!(advanced.classes, ["avx2/q4"]);
     }
 }

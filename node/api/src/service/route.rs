@@ -41,6 +41,9 @@ pub struct RouteUsage {
     /// The nodes on other machines that slowed the request because other programs kept their CPUs busy.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub busy_nodes: Vec<String>,
+    /// The nodes that computed experts for the request's stages.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub expert_hosts: Vec<String>,
     /// The idle nodes that computed parts of the request's matmuls.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub helpers: Vec<String>,
@@ -55,8 +58,12 @@ pub struct RouteUsage {
 impl RouteUsage {
     /// Adds a completion of the same request that ended later.
     pub(super) fn add(&mut self, mut later: Self) {
-        // `later` gets the busy nodes and helpers of both. All fields that are not summed below come from it.
-        for (own, all) in [(&mut self.busy_nodes, &mut later.busy_nodes), (&mut self.helpers, &mut later.helpers)] {
+        // `later` gets the lists of nodes of both. All fields that are not summed below come from it.
+        for (own, all) in [
+            (&mut self.busy_nodes, &mut later.busy_nodes),
+            (&mut self.expert_hosts, &mut later.expert_hosts),
+            (&mut self.helpers, &mut later.helpers),
+        ] {
             own.retain(|node| !all.contains(node));
             all.append(own);
         }

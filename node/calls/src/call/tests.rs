@@ -226,6 +226,7 @@ fn outputs_do_not_depend_on_reply_order() {
     let outputs = home.completes(two.done());
     let shares: Vec<_> = outputs.shares.iter().map(|share| (share.elsewhere.as_deref(), &*share.slots)).collect();
     assert_eq!(shares, [(Some(CLASS), &[1, 2][..]), (Some(CLASS), &[0, 4, 3, 5][..])]);
+    assert_eq!(Vec::from_iter(outputs.shares.iter().map(|share| share.host)), [3, 2]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! The jobs that a [`Host`](super::Host) gives its engine, and their outcomes.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -118,6 +119,8 @@ pub struct Outcome {
     pub pairs_here: u64,
     /// Pairs that other nodes computed for it.
     pub pairs_elsewhere: u64,
+    /// Those nodes.
+    pub expert_hosts: BTreeSet<NodeId>,
     /// The kernel classes and precisions that computed the rows.
     pub classes: Vec<String>,
     /// This stage's timing and load.

@@ -425,6 +425,7 @@ impl Session {
             reuse: outcome.reuse,
             rounded: outcome.rounded,
             helpers: mem::take(&mut outcome.helpers),
+            expert_hosts: mem::take(&mut outcome.expert_hosts),
             ..Tally::default()
         });
         if let Some(lineage) = outcome.lineage {

@@ -6,14 +6,18 @@
 //! annex  := length u8, then nothing or:
 //!           may store u8, disk tokens u32, earlier tokens u32, miss u8, provenance list, then nothing or:
 //!           joining stages u8, rows u16, then nothing or:
-//!           open-ended u8, then nothing or:
+//!           in Forward and Done: expert hosts u8, a u64 for each, ignored bytes
+//!           in Open: open-ended u8, then nothing or:
 //!           owner 32 bytes, ignored bytes
 //! stamps := count u32, then for each: received u64, sent u64, ping u32
 //! ```
 
+use std::collections::BTreeSet;
+
+use coel_store::NodeId;
+
 use super::{Reader, WireError, Writer};
-use crate::message::{Body, Done, Joining, Message, Open, Reuse};
-use crate::stamps::{STAMPS_MAX, Stamp};
+use crate::message::{Body, Done, Forward, Joining, Message, Open, Reuse};
 
 /// Maximum messages that are written to one frame. This many annexes of 256 bytes always fit in the header, with their
 /// stamps.
@@ -101,8 +105,21 @@ pub(crate) fn write_annex(message: &Message, header: &mut Vec<u8>) {
             out.put(owner);
         }
     }
+    if let Body::Forward(Forward { tally, .. }) | Body::Done(Done { tally, .. }) = &message.body
+        && !tally.expert_hosts.is_empty()
+    {
+        write_hosts(&tally.expert_hosts, &mut annex);
+    }
     header.push(annex.len() as u8);
     header.extend(annex);
+}
+
+/// Appends as many of `hosts` as the annex has room for.
+fn write_hosts(hosts: &BTreeSet<NodeId>, annex: &mut Vec<u8>) {
+    let room = (usize::from(u8::MAX) - annex.len() - 1) / size_of::<u64>();
+    let count = hosts.len().min(room);
+    annex.push(count as u8);
+    annex.extend(hosts.iter().take(count).flat_map(|host| host.0.to_le_bytes()));
 }
 
 /// Takes the annex of `message` from the front of `header`. An empty header leaves the message unchanged.
@@ -140,6 +157,12 @@ pub(crate) fn read_annex(message: &mut Message, header: &mut &[u8]) -> Result<()
     if let Body::Open(open) = &mut message.body {
         open.is_open_ended = input.0.first() == Some(&1);
         open.owner = input.0.get(1..).and_then(|rest| rest.first_chunk().copied());
+    }
+    if let Body::Forward(Forward { tally, .. }) | Body::Done(Done { tally, .. }) = &mut message.body
+        && !input.0.is_empty()
+    {
+        let count = input.u8()?;
+        tally.expert_hosts = (0..count).map(|_| input.u64().map(NodeId)).collect::<Result<_, _>>()?;
     }
     Ok(())
 }
@@ -194,5 +217,25 @@ mod tests {
         assert_eq!(receive(&[]).unwrap(), plain);
         assert_matches!(&plain[0].body, Body::Open(open) if !open.may_store);
         assert_eq!(receive(&header[..20]), Err(WireError::Truncated));
+    }
+
+    #[test]
+    fn expert_hosts_travel_as_far_as_the_annex_has_room() {
+        let plain = crate::fuzzing::messages().concat();
+        let done = plain.iter().find(|message| matches!(message.body, Body::Done(_))).unwrap();
+        let with_hosts = |count: u64| {
+            let mut message = done.clone();
+            if let Body::Done(done) = &mut message.body {
+                done.tally.expert_hosts = (0..count).map(NodeId).collect();
+            }
+            message
+        };
+        for (sent, arrived) in [(2, 2), (60, 29)] {
+            let mut header = Vec::new();
+            write_annex(&with_hosts(sent), &mut header);
+            let mut received = done.clone();
+            read_annex(&mut received, &mut header.as_slice()).unwrap();
+            assert_eq!(received, with_hosts(arrived));
+        }
     }
 }

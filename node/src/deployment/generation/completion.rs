@@ -93,6 +93,8 @@ pub(super) struct Completion {
     pub reduced: Option<ReducedRows>,
     /// The nodes that have shared its matmuls.
     pub helpers: BTreeSet<NodeId>,
+    /// The nodes that have computed experts for its stages.
+    pub expert_hosts: BTreeSet<NodeId>,
     /// Which prompt rows the first local session fused and pruned. Later sessions are opened with the same choice.
     pub treatment: Option<PromptTreatment>,
     pub drafts: DraftCounts,
@@ -265,14 +267,16 @@ impl Completion {
             rows_pruned: self.reduced.map(|rows| rows.pruned),
             adapter: self.adapter.as_ref().map(|adapter| adapter.usage.clone()),
             busy_nodes: self.node.view.busy_nodes(&nodes),
+            expert_hosts: self.expert_hosts.iter().map(|&node| labels.of(node)).collect(),
             helpers: self.helpers.iter().map(|&node| labels.of(node)).collect(),
             cached_tokens_disk: if_any(self.lookup.disk_tokens),
             cached_tokens_earlier_plan: if_any(self.lookup.earlier_tokens),
         }
     }
 
-    /// Records the precisions and kernel classes of a local advance.
+    /// Records the precisions, kernel classes and expert hosts of a local advance.
     pub fn count_local(&mut self, model: &LoadedModel, advanced: &Advanced) {
+        self.expert_hosts.extend(advanced.expert_hosts.iter().copied().map(NodeId));
         let local: BTreeSet<_> = advanced.precisions.iter().map(|&p| to_store_precision(p)).collect();
         // The trunk may have been replaced since the session was opened.
         let trunk = self.node.loaded.whole().map_or(model.trunk, |now| now.trunk.min(model.trunk));
@@ -320,6 +324,7 @@ impl Completion {
         usage::add_classes(&mut self.usage, reply.classes.iter().cloned(), self.own_class.as_deref());
         self.count_rounding(reply.rounded);
         self.helpers.extend(&reply.helpers);
+        self.expert_hosts.extend(&reply.expert_hosts);
         if self.node.gate_biased && reply.route.hops.iter().any(|hop| hop.slot.node == self.node.view.node()) {
             self.count_gate();
         }

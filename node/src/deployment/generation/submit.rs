@@ -315,6 +315,7 @@ impl Requests {
             moves: 0,
             reduced: None,
             helpers: Default::default(),
+            expert_hosts: Default::default(),
             treatment: None,
             drafts: DraftCounts::default(),
             stopwatch: Stopwatch::default(),

@@ -1,6 +1,6 @@
 //! The handle by which a generation runs its tokens on stages.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -76,6 +76,8 @@ pub(crate) struct StageReply {
     pub rounded: WirePrecision,
     /// The nodes that have shared a stage's matmuls.
     pub helpers: Vec<NodeId>,
+    /// The nodes that have computed experts for a stage.
+    pub expert_hosts: BTreeSet<NodeId>,
     pub route: Arc<Route>,
     /// The request's failovers so far.
     pub failovers: u32,
@@ -218,6 +220,7 @@ impl StageClient {
             classes: tally.classes.into_iter().filter(|name| class::check(name)).collect(),
             rounded: tally.rounded,
             helpers: tally.helpers,
+            expert_hosts: tally.expert_hosts,
             route,
             failovers,
             compute: tally.profile.compute,

@@ -30,7 +30,7 @@ use coel_pipeline::{
 use coel_placement::SLOWED_BELOW;
 use coel_placement::budget::disk_rate::DISK_BYTES_S;
 use coel_placement::ids::to_store_precision;
-use coel_store::BlobId;
+use coel_store::{BlobId, NodeId};
 use coel_weights::slices::Precision;
 use futures::FutureExt;
 use tokio::sync::{mpsc, oneshot};
@@ -465,10 +465,11 @@ fn provenance(session: &StageSession) -> Vec<u8> {
     session.provenance().map_or_else(Vec::new, |provenance| provenance.encode())
 }
 
-/// Adds a run's pair counts and kernel classes to `outcome`.
+/// Adds a run's pair counts, expert hosts and kernel classes to `outcome`.
 fn count(outcome: &mut Outcome, model: &LoadedModel, advanced: &mut Advanced) {
     outcome.pairs_here += advanced.pairs_here;
     outcome.pairs_elsewhere += advanced.pairs_elsewhere;
+    outcome.expert_hosts.extend(advanced.expert_hosts.iter().copied().map(NodeId));
     outcome.classes.extend(classes(model, std::mem::take(&mut advanced.classes), &advanced.precisions));
 }
 

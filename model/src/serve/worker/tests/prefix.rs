@@ -154,7 +154,7 @@ fn remote_rows_are_reused_only_under_the_same_arrangement() {
                     values.iter_mut().for_each(|value| *value = f32::from_bits(value.to_bits() ^ 1));
                 }
                 let slots = (0..call.slots() as u32).collect();
-                let shares = vec![Share { elsewhere: Some(class.into()), is_fallback, slots }];
+                let shares = vec![Share { host: 2, elsewhere: Some(class.into()), is_fallback, slots }];
                 reply.answer(Ok(ExpertOutputs { sums: call.sums(&values), shares }));
             }
             some
