@@ -187,8 +187,7 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     // `metadata` is applied by being echoed and stored.
     fields.consume(&["metadata"]);
     fields.labels(LABELS);
-    let truncates = fields.peek("truncation") == "auto";
-    fields.no_effect("truncation", |mode| mode == "disabled" || mode == "auto");
+    let truncates = openai::truncates(&mut fields);
     let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS).into_iter().chain(thinking.budget).min();
     let memory_only = openai::memory_only(&mut fields)?;
     let submission = Submission::new(openai::finish(asked, fields)?, budget, memory_only);

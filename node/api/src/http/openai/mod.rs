@@ -99,7 +99,16 @@ pub(super) fn read_chat(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -
     fields.unsupported("modalities", |value| *value == serde_json::json!(["text"]))?;
     let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS).into_iter().chain(thinking.budget).min();
     let memory_only = memory_only(&mut fields)?;
-    Ok(Submission { images, include_progress, ..Submission::new(finish(asked, fields)?, budget, memory_only) })
+    let truncates = truncates(&mut fields);
+    let submission = Submission::new(finish(asked, fields)?, budget, memory_only);
+    Ok(Submission { images, include_progress, truncates, ..submission })
+}
+
+/// Reads `truncation`, by which a chat lets the node drop old turns that do not fit the context.
+pub(super) fn truncates(fields: &mut Fields) -> bool {
+    let is_auto = fields.peek("truncation") == "auto";
+    fields.no_effect("truncation", |mode| mode == "disabled" || mode == "auto");
+    is_auto
 }
 
 /// Reads a chat's `logprobs` and `top_logprobs`: the number of alternatives to list for each token, or `None` for no

@@ -228,7 +228,8 @@ fn short_context() -> Script {
 async fn a_full_chat_is_truncated_in_blocks() {
     let direct = Direct::strict(short_context());
     let responses = json!({"truncation": "auto", "store": false, "max_output_tokens": 14});
-    for (path, more) in [(OLLAMA, json!({"options": {"num_predict": 14}})), (RESPONSES, responses)] {
+    let chat = json!({"truncation": "auto", "max_tokens": 14});
+    for (path, more) in [(OLLAMA, json!({"options": {"num_predict": 14}})), (RESPONSES, responses), (CHAT, chat)] {
         for step in [Step::Call, Step::Turn] {
             let mut earlier = Vec::new();
             let mut computed = 0;
