@@ -32,7 +32,7 @@ pub enum Event {
     Back { node: NodeId },
     /// A node became the leader.
     Leads { node: NodeId },
-    /// The placement changed.
+    /// A new placement has added or removed replicas, compared with the previous one.
     Placed { epoch: u64, added: usize, removed: usize },
     /// The stages changed. `stages` is 0 if each node runs all layers.
     Split { stages: usize },
@@ -46,9 +46,6 @@ impl Event {
     /// Merges `later` into this event if it continues the same activity.
     fn and(self, later: Self) -> Option<Self> {
         match (self, later) {
-            (Self::Placed { added, removed, .. }, Self::Placed { epoch, added: more_added, removed: more_removed }) => {
-                Some(Self::Placed { epoch, added: added + more_added, removed: removed + more_removed })
-            }
             (Self::Loaded { node, .. }, Self::Loaded { node: later_node, .. }) if node == later_node => Some(later),
             (Self::Fetched { node, bytes }, Self::Fetched { node: later_node, bytes: more }) if node == later_node => {
                 Some(Self::Fetched { node, bytes: bytes.saturating_add(more) })
@@ -208,12 +205,13 @@ fn placed(before: Option<&Placement>, record: &ModelRecord) -> Vec<Event> {
         }
     }
     let replicas_before = before.map_or(0, |before| before.replicas.values().map(BTreeMap::len).sum());
+    let removed = replicas_before - kept;
     let is_new_epoch = before.is_none_or(|before| before.epoch != now.epoch);
-    let placed = Event::Placed { epoch: now.epoch.0, added, removed: replicas_before - kept };
+    let placed = (is_new_epoch && added + removed > 0).then_some(Event::Placed { epoch: now.epoch.0, added, removed });
     let loaded = loaded
         .into_iter()
         .map(|node| Event::Loaded { node, experts: Role::of(record, node, Condition::Computing).experts });
-    is_new_epoch.then_some(placed).into_iter().chain(loaded).collect()
+    placed.into_iter().chain(loaded).collect()
 }
 
 #[cfg(test)]
@@ -298,13 +296,26 @@ mod tests {
         history.note(at(placement(1, &[&[(A, true)], &[(A, false), (B, true)]])), 2);
         history.note(at(placement(2, &[&[(A, true)], &[(A, true)]])), 3);
         let loaded = |node, experts| Event::Loaded { node, experts };
-        assert_eq!(events(&history), [loaded(B, 1), Event::Placed { epoch: 2, added: 3, removed: 1 }, loaded(A, 2)]);
+        let placed = |epoch, added, removed| Event::Placed { epoch, added, removed };
+        assert_eq!(events(&history), [placed(1, 3, 0), loaded(B, 1), placed(2, 0, 1), loaded(A, 2)]);
         let later = 4 + MERGE_WINDOW_MS;
         history.note(at(placement(2, &[&[(A, true)], &[(A, true), (B, true)]])), later);
-        assert_eq!(events(&history)[3..], [loaded(B, 1)], "a later occurrence is a separate event");
+        assert_eq!(events(&history)[4..], [loaded(B, 1)], "a later occurrence is a separate event");
         history.note(at(placement(3, &[&[(A, true)], &[(A, true)]])), later);
         history.note(at(placement(4, &[&[(A, true), (B, true)], &[(A, true)]])), later);
         assert_eq!(events(&history).last(), Some(&loaded(B, 1)), "the dropped expert no longer counts");
+    }
+
+    #[test]
+    fn each_placement_counts_only_its_own_replicas() {
+        let mut history = History::default();
+        let alone: &[_] = &[(A, false)];
+        let both: &[_] = &[(A, false), (B, false)];
+        for (epoch, holders) in [(1, alone), (2, both), (3, alone), (4, both), (5, both)] {
+            history.note(seen(&[A, B], &[], placement(epoch, &[holders])), epoch);
+        }
+        let placed = |epoch, added, removed| Event::Placed { epoch, added, removed };
+        assert_eq!(events(&history), [placed(2, 1, 0), placed(3, 0, 1), placed(4, 1, 0)]);
     }
 
     #[test]

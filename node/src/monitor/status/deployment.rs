@@ -210,7 +210,7 @@ impl Facts<'_> {
         });
         DeploymentStatus {
             stages: self.hops(&deployment.stages).into_iter().map(stage).collect(),
-            entry_only: computing().filter(is_entry_only).collect(),
+            entry_only: computing().filter(|node| !self.down.contains(node)).filter(is_entry_only).collect(),
             route: route.iter().flat_map(|route| &route.hops).map(|hop| self.hop(hop.slot, &hop.layers)).collect(),
             kv_tokens: route.map(|route| route.kv_tokens as u64),
             pending,
@@ -273,6 +273,15 @@ mod tests {
         let loaded = RunningStage::new(Stage::new(0..4, Precision::Q8), 64);
         deployment.running.insert(Slot::new(NodeId(4), 0), loaded);
         assert_eq!(status(&deployment).replicas_min(), 1);
+    }
+
+    #[test]
+    fn a_node_that_is_down_takes_no_requests() {
+        let mut deployment = Deployment::default();
+        for (node, layers) in [(1, 0..4), (2, 4..8)] {
+            deployment.stages.insert(Slot::new(NodeId(node), 0), Stage::new(layers, Precision::Q8));
+        }
+        assert_eq!(status(&deployment).entry_only, [NodeId(4)]);
     }
 
     #[test]
