@@ -240,6 +240,6 @@ fn why_no_model(view: &MeshView, imports: &Imports) -> String {
     } else {
         "no chat model is registered, so only embeddings are served"
     };
-    let none = || format!("{cause}; import one with `coel model import DIR`");
+    let none = || format!("{cause}; add one with `coel pull ORG/NAME`");
     view.import_progress(None).or_else(helping).unwrap_or_else(none)
 }

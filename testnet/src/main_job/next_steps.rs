@@ -40,13 +40,21 @@ pub(crate) fn while_running(job: &Job, report: &Report) -> String {
     format!(
         "\nThe mesh stays up until Ctrl-C. Every node serves the API:\n  curl --noproxy '*' \
          {api}/v1/chat/completions \\\n    -H 'content-type: application/json' \\\n    -d {body}\n\
-         and reports its status:\n  {coel} status --data {data}\n\
-         Stop one with `kill -9 {pid}` and ask again: the others take over.{hint}",
+         and reports its status:\n  {coel} status --data {data}{failover}{hint}",
         api = first.api,
         body = shell_word(&body.to_string()),
         data = shell_word(&first.data),
-        pid = first.pid,
+        failover = failover_advice(report.nodes.iter().map(|node| (node.name.as_str(), node.pid))),
     )
+}
+
+/// A line that suggests killing one of `nodes`, each a name with its process id. It spares the first, whose address the
+/// other suggestions use.
+fn failover_advice<'a>(nodes: impl Iterator<Item = (&'a str, u32)>) -> String {
+    match nodes.skip(1).last() {
+        Some((name, pid)) => format!("\nStop {name} with `kill -9 {pid}` and ask again: the others take over."),
+        None => String::new(),
+    }
 }
 
 /// The shell commands that run this program and `coel`.
@@ -114,6 +122,13 @@ mod tests {
         assert_eq!(commands("dist", ".cargo-lock", true), "cargo run --profile dist -p coel-node --");
         assert_eq!(commands("bin", "other", false), format!("coel{INSTALL_HINT}"));
         assert_eq!(commands("bin", &coel, false), shell_word(&target.path().join("bin").join(&coel).to_string_lossy()));
+    }
+
+    #[test]
+    fn the_node_to_kill_is_not_the_one_to_ask() {
+        let nodes = [("node-1", 11), ("node-2", 12), ("node-3", 13)];
+        assert!(failover_advice(nodes.into_iter()).starts_with("\nStop node-3 with `kill -9 13`"));
+        assert_eq!(failover_advice(nodes.into_iter().take(1)), "");
     }
 
     #[test]

@@ -236,7 +236,7 @@ impl ServiceError {
 }
 
 fn list(names: &[String]) -> String {
-    if names.is_empty() { "none (use `coel model import DIR`)".into() } else { names.join(", ") }
+    if names.is_empty() { "none (add one with `coel pull ORG/NAME`)".into() } else { names.join(", ") }
 }
 
 /// A registered model.

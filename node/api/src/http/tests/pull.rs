@@ -61,6 +61,12 @@ async fn a_failed_pull_is_reported_in_the_status_or_the_last_line() {
     }
 }
 
+#[test]
+fn a_mesh_without_models_advises_a_pull() {
+    let unknown = ServiceError::UnknownModel { asked: "llama3".into(), known: Vec::new() };
+    assert!(unknown.to_string().ends_with("registered: none (add one with `coel pull ORG/NAME`)"), "{unknown}");
+}
+
 #[tokio::test]
 async fn a_pull_is_cancelled_by_a_disconnect_or_a_shutdown() {
     let (server, body) = (Server::start(Script::default()).await, json!({"model": "owner/new"}));
