@@ -26,7 +26,7 @@ pub(super) enum Key {
     Add {
         /// A name for the key, such as that of the app that gets it; up to 64 bytes.
         name: String,
-        /// Limit the key to running requests and listing models and nodes: no metrics, dashboard, pulls or unloading.
+        /// Limit the key to running requests and listing models and nodes: no metrics, warnings, pulls or unloading.
         #[arg(long)]
         inference_only: bool,
         #[command(flatten)]

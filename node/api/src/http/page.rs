@@ -7,6 +7,7 @@ mod markdown;
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{RawQuery, Request, State};
 use axum::http::header::{
@@ -22,7 +23,7 @@ use serde_json::json;
 use super::body;
 use super::error::ApiError;
 use super::fields::Fields;
-use super::keys::Caller;
+use super::keys::{Caller, Gate};
 use super::routes::App;
 use super::stream::UNBUFFERED;
 use crate::service::{Audience, Overview};
@@ -34,7 +35,7 @@ pub(super) const MESH: &str = "/v1/coel/mesh";
 const MARKDOWN_BYTES_MAX: usize = 256 << 10;
 
 /// The name and content of each file.
-const FILES: [(&str, &str); 25] = [
+const FILES: [(&str, &str); 27] = [
     ("index.html", include_str!("page/index.html")),
     ("page.css", include_str!("page/page.css")),
     ("icon.svg", include_str!("page/icon.svg")),
@@ -60,6 +61,10 @@ const FILES: [(&str, &str); 25] = [
     ("exchange.js", include_str!("page/exchange.js")),
     ("pull.js", include_str!("page/pull.js")),
     ("network.js", include_str!("page/network.js")),
+    ("session.js", include_str!("page/session.js")),
+    ("key.js", include_str!("page/key.js")),
+    ("draft.js", include_str!("page/draft.js")),
+    ("conversations.js", include_str!("page/conversations.js")),
 ];
 
 pub(super) fn routes() -> Router<App> {
@@ -132,9 +137,17 @@ async fn mesh(
             overviews.changed().await.ok()?;
         }
     });
-    // The stream could otherwise outlast the removal of its key for any length of time.
+    // A removed key gets no further news, and its stream also ends while there is none.
+    let removal = until_removed(app.gate.clone(), caller, app.keepalive);
     let gate = app.gate;
     let news = news.take_while(move |_| std::future::ready(gate.still_admits(caller)));
-    let news = news.take_until(app.stopping.cancelled_owned());
+    let news = news.take_until(removal).take_until(app.stopping.cancelled_owned());
     ([UNBUFFERED], Sse::new(news).keep_alive(KeepAlive::new().interval(app.keepalive))).into_response()
+}
+
+/// Returns within `period` of the removal of the caller's key.
+async fn until_removed(gate: Gate, caller: Caller, period: Duration) {
+    while gate.still_admits(caller) {
+        tokio::time::sleep(period).await;
+    }
 }

@@ -1,165 +1,155 @@
 // The chat's view: the list of conversations, the open one, and the form that adds to it.
 
+import { chats, isBusy, isLoaded, isRefused, onChange, remove, send, stop } from "./conversations.js";
+import { clearDraft, openDraft, restoreDraft, shownDraft } from "./draft.js";
 import { exchangeView } from "./exchange.js";
-import { restoreImages, takeImages } from "./images.js";
-import { chosenModel, pick } from "./models.js";
-import { fetchReply } from "./reply.js";
-import { clearStorageProblem, loadExchanges, loadImages, newId, removeExchanges, saveExchange, saveImages } from "./storage.js";
+import { offerImages, untilImagesRead } from "./images.js";
+import { chosenModel, findModel, pick } from "./models.js";
+import { recall, remember } from "./session.js";
+import { clearStorageProblem, loadImages, newId } from "./storage.js";
 import { element, inline, renew } from "./text.js";
 import { address, go, onView } from "./views.js";
 
-/** How often a growing reply is stored. */
-const SAVE_PERIOD_MS = 1_000;
 const TITLE_LENGTH_MAX = 80;
 
 const section = document.querySelector("#chat");
 const log = section.querySelector("[role=log]");
 const form = section.querySelector("form");
 const question = section.querySelector("#question");
+const sendButton = section.querySelector("#send");
 const chatList = section.querySelector("#chats");
 const listToggle = section.querySelector("#show-chats");
 
-/** The conversations by id. Each has `exchanges`, and a `running` controller while a reply is written. */
-const chats = new Map();
 /** The view of each exchange that has been shown. */
 const views = new WeakMap();
-/** The conversation in the log. A new one joins `chats` with its first message. */
-let open = newChat();
+/** The id of the conversation in the log. It is empty until a new one has its first message. */
+let openId = "";
 
-function newChat(id = newId()) {
-  return { id, exchanges: [] };
-}
+const openChat = () => chats.get(openId);
 
-// The page does not wait for the storage, which may be slow or never reply.
-let isLoaded = false;
-loadExchanges().then((exchanges) => {
-  const stored = new Map();
-  for (const exchange of exchanges) {
-    if (exchange.state === "writing") Object.assign(exchange, { state: "stopped", note: "Interrupted when the page was closed." });
-    if (!stored.has(exchange.chat)) stored.set(exchange.chat, newChat(exchange.chat));
-    stored.get(exchange.chat).exchanges.push(exchange);
-  }
-  for (const [id, chat] of stored) if (!chats.has(id)) chats.set(id, chat);
-  isLoaded = true;
+onView(() => {
+  if (address().view !== "chat") return;
   followAddress();
+  listToggle.ariaExpanded = false;
+  // On a phone, the keyboard would cover the conversation.
+  if (!matchMedia("(pointer: coarse)").matches) question.focus();
 });
-onView(followAddress);
+onChange((exchange) => (exchange ? views.get(exchange)?.update() : followAddress()));
 
-form.addEventListener("submit", async (event) => {
+form.addEventListener("submit", (event) => {
   event.preventDefault();
-  const chat = open;
-  if (chat.running) return chat.running.abort();
-  await chat.restored;
-  const images = await takeImages();
-  const text = question.value.trim();
-  if (text || images.length) answer(chat, text, images);
+  submit();
+});
+sendButton.addEventListener("click", (event) => {
+  // The first click has turned Send into Stop, or Stop into Send.
+  const isSecondClick = event.detail > 1;
+  if (isSecondClick || isBusy(openChat())) event.preventDefault();
+  if (!isSecondClick && isBusy(openChat())) stop(openId);
 });
 question.addEventListener("keydown", (event) => {
   if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
   event.preventDefault();
-  if (!open.running) form.requestSubmit();
+  submit();
 });
 question.addEventListener("input", fitQuestion);
 section.querySelector("#new-chat").addEventListener("click", () => go("#chat"));
 listToggle.addEventListener("click", () => (listToggle.ariaExpanded = listToggle.ariaExpanded !== "true"));
 chatList.addEventListener("click", ({ target }) => {
-  if (target.matches("button")) remove(chats.get(target.value));
-  else if (target.matches("a")) listToggle.ariaExpanded = false;
+  if (target.matches("a")) listToggle.ariaExpanded = false;
+  if (!target.matches("button") || !confirm("Delete this conversation?")) return;
+  clearStorageProblem();
+  clearDraft(target.value);
+  remove(target.value);
 });
 
-/** Opens the conversation that the address names, or else an empty one. */
+/** Shows the conversation that the address names, or else an empty one. */
 function followAddress() {
-  const { view, item } = address();
+  const { view, item = "" } = address();
   if (view !== "chat") return;
-  const named = chats.get(item);
-  if (item && !named && isLoaded) return go("#chat", { replace: true });
-  if (named && named !== open) pick(named.exchanges.at(-1).model);
-  open = named ?? (chats.has(open.id) ? newChat() : open);
-  listToggle.ariaExpanded = false;
+  if (item && !chats.has(item) && isLoaded) return go("#chat", { replace: true });
+  openId = item;
+  openDraft(openId);
+  fitQuestion();
+  pickModel();
   showControls();
-  showLog(open);
-  // On a phone, the keyboard would cover the conversation.
-  if (matchMedia("(pointer: coarse)").matches) return;
-  question.focus();
+  showChatModel();
+  showLog();
 }
 
-async function showLog(chat) {
-  chat.restored ??= Promise.all(chat.exchanges.map(async (exchange) => (exchange.images ??= await loadImages(exchange))));
-  await chat.restored;
-  if (chat !== open) return;
-  const roots = chat.exchanges.map((exchange) => viewOf(exchange).root);
+/** Picks the model of a conversation when it is opened. A later pick stays, also after a reload. */
+function pickModel() {
+  if (recall("chat") === openId || (openId && !openChat())) return;
+  remember("chat", openId);
+  pick(lastModel()?.id);
+}
+
+/** The model of the open conversation's last exchange, if the mesh still has it. */
+function lastModel() {
+  const last = openChat()?.exchanges.at(-1);
+  return last && findModel(last.model, last.modelName);
+}
+
+/** Shows what depends on the chosen model. */
+export function showChatModel() {
+  const model = chosenModel();
+  offerImages(model);
+  log.dataset.invitation = model ? `Ask ${model.name} anything.` : "";
+  const last = openChat()?.exchanges.at(-1);
+  const isRemoved = model && last?.model && !lastModel();
+  renew(section.querySelector("#model-notice"), ...(isRemoved ? [`The model of this conversation was removed. ${model.name} will continue it.`] : []));
+}
+
+/** Resolves once the exchanges of the open conversation have their images. */
+const loadOpenImages = () => Promise.all(openChat()?.exchanges.map(async (exchange) => (exchange.images ??= await loadImages(exchange))) ?? []);
+
+/** The number of the latest call of `showLog`, which alone may finish. */
+let showing = 0;
+
+async function showLog() {
+  const turn = ++showing;
+  await loadOpenImages();
+  if (turn !== showing) return;
+  const shown = openChat()?.exchanges.map(viewOf) ?? [];
+  const roots = shown.map(({ root }) => root);
+  const hasNewEnd = roots.at(-1) !== log.lastChild;
   // Exchanges that are already there stay, or a screen reader would read them again.
-  if (log.firstChild !== roots[0]) log.replaceChildren();
-  log.append(...roots.slice(log.children.length));
-  log.scrollTop = log.scrollHeight;
+  for (const root of [...log.children]) if (!roots.includes(root)) root.remove();
+  for (const [index, root] of roots.entries()) if (log.children[index] !== root) log.insertBefore(root, log.children[index] ?? null);
+  if (hasNewEnd) log.scrollTop = log.scrollHeight;
+  await Promise.all(shown.map(({ update }) => update()));
+  if (turn === showing) log.ariaBusy = isBusy(openChat()) || null;
 }
 
 function viewOf(exchange) {
-  if (!views.has(exchange)) {
-    views.set(exchange, exchangeView(exchange, scrolling));
-    views.get(exchange).update();
-  }
+  if (!views.has(exchange)) views.set(exchange, exchangeView(exchange, scrolling));
   return views.get(exchange);
 }
 
 function showControls() {
   const newestFirst = [...chats.values()].sort((a, b) => b.exchanges.at(-1).at - a.exchanges.at(-1).at);
   renew(chatList, ...newestFirst.map(listItem));
-  section.querySelector("#send").textContent = open.running ? "Stop" : "Send";
-  log.ariaBusy = open.running ? true : null;
+  renew(sendButton, isBusy(openChat()) ? "Stop" : "Send");
+  if (isBusy(openChat())) log.ariaBusy = true;
 }
 
 function listItem(chat) {
   const [{ question: first }] = chat.exchanges;
   const title = inline(first.slice(0, TITLE_LENGTH_MAX).replace(/\s+/g, " ")) || "Image";
-  const link = element("a", { href: `#chat/${chat.id}`, title, "aria-current": chat === open || undefined }, title);
+  const link = element("a", { href: `#chat/${chat.id}`, title, "aria-current": chat.id === openId || undefined }, title);
   return element("li", {}, link, element("button", { type: "button", value: chat.id, title: "Delete", "aria-label": `Delete ${title}` }, "×"));
 }
 
-function remove(chat) {
-  if (!confirm("Delete this conversation?")) return;
-  chats.delete(chat.id);
-  chat.running?.abort();
+async function submit() {
+  await Promise.all([loadOpenImages(), untilImagesRead()]);
+  const { text, images } = shownDraft();
+  if (isBusy(openChat()) || (!text && !images.length)) return;
+  clearDraft();
   clearStorageProblem();
-  removeExchanges(chat.exchanges);
-  if (chat !== open) return showControls();
-  open = newChat();
-  go("#chat", { replace: true });
-}
-
-async function answer(chat, text, images) {
-  const model = chosenModel();
-  const earlier = [...chat.exchanges];
-  const note = model && model.state !== "loaded" ? `Loading ${model.name} …` : "…";
-  // The time orders the exchanges, even if the clock is set back.
-  const at = Math.max(Date.now(), (earlier.at(-1)?.at ?? 0) + 1);
-  const exchange = { id: newId(), chat: chat.id, at, model: model?.id ?? "", question: text, images, imageCount: images.length, thought: "", reply: "", note, state: "writing" };
-  chat.exchanges.push(exchange);
-  chat.running = new AbortController();
-  chats.set(chat.id, chat);
-  open = chat;
-  setQuestion("");
-  go(`#chat/${chat.id}`, { replace: true });
-
-  const save = () => chats.has(chat.id) && saveExchange(exchange);
-  clearStorageProblem();
-  save();
-  if (images.length) saveImages(exchange);
-  const saving = setInterval(save, SAVE_PERIOD_MS);
-  const { update } = viewOf(exchange);
-  await fetchReply(exchange, earlier, model, chat.running.signal, update);
-  clearInterval(saving);
-  await Promise.all([save(), update()]);
-  chat.running = undefined;
-  showControls();
-  if (exchange.state === "failed" && !exchange.reply && chat === open && !question.value) {
-    setQuestion(text);
-    restoreImages(images);
-  }
-}
-
-function setQuestion(text) {
-  question.value = text;
+  const id = openChat()?.id ?? newId();
+  const replying = send(id, text, images, chosenModel());
+  go(`#chat/${id}`, { replace: true });
+  if (!isRefused(await replying)) return;
+  restoreDraft(id, text, images);
   fitQuestion();
 }
 

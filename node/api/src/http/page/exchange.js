@@ -2,7 +2,7 @@
 
 import { thumbnail } from "./images.js";
 import { markdownView } from "./markdown.js";
-import { count, element, printable, renew } from "./text.js";
+import { count, element, printable, prose, renew } from "./text.js";
 
 /**
  * Returns the exchange's `root` element, and an `update` function that resolves once the exchange is shown as it is now.
@@ -22,7 +22,7 @@ export function exchangeView(exchange, change) {
       thoughts.hidden = !exchange.thought;
       extend(thought, printable(exchange.thought));
       note.classList.toggle("error", exchange.state === "failed");
-      renew(note, printable(exchange.note));
+      renew(note, ...(exchange.modelName ? [`${exchange.modelName}: `] : []), ...prose(printable(exchange.note)));
     });
     return showReply(exchange.reply);
   };

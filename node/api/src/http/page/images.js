@@ -56,19 +56,18 @@ async function read(file) {
     reader.onloadend = () => (reader.error ? reject(new Error(`${name} cannot be read.`)) : resolve(reader.result));
     reader.readAsDataURL(file);
   });
-  show([...attached, { name, url }]);
+  showImages([...attached, { name, url }]);
 }
 
-function show(images) {
+export function showImages(images) {
   attached = images;
-  question.required = !images.length;
   tray.replaceChildren(...images.map(removable));
 }
 
 function removable(image) {
   const remove = element("button", { type: "button", title: "Remove", "aria-label": `Remove ${image.name}` }, thumbnail(image));
   remove.addEventListener("click", () => {
-    show(attached.filter((other) => other !== image));
+    showImages(attached.filter((other) => other !== image));
     question.focus();
   });
   return remove;
@@ -78,17 +77,13 @@ export const thumbnail = ({ name, url }) => element("img", { src: url, alt: name
 
 export const offerImages = (model) => (button.hidden = model?.kind !== "vision");
 
-/** Removes and returns the attached images, once all are read. */
-export async function takeImages() {
-  await reading;
-  const taken = attached;
-  problem.textContent = "";
-  show([]);
-  return taken;
-}
+export const attachedImages = () => attached;
 
-/** Attaches the images of a message that failed again. */
-export const restoreImages = (images) => show([...images, ...attached]);
+/** Resolves once the files that are being attached are read. It also clears the message about one that was refused. */
+export async function untilImagesRead() {
+  await reading;
+  problem.textContent = "";
+}
 
 /** The API's messages for these turns, and the number of images left out: the oldest that exceed a request's size, or all for a text model. */
 export function withImages(turns, model) {

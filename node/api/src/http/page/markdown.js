@@ -21,14 +21,24 @@ function build(node) {
   return made;
 }
 
+/** The `blocks` of a text. If the node does not parse it, they show it as it was written, and `mayRetry` says whether that may change. */
 async function render(text) {
+  const plain = (mayRetry) => ({ blocks: [element("p", {}, printable(text))], mayRetry });
   try {
     const response = await post("/v1/coel/markdown", { text }, AbortSignal.timeout(TIMEOUT_MS));
-    if (response.ok) return (await response.json()).nodes.map(build);
+    return response.ok ? { blocks: (await response.json()).nodes.map(build) } : plain(response.status !== 400);
   } catch {
-    // The reply is shown as it was written.
+    return plain(true);
   }
-  return [element("p", {}, printable(text))];
+}
+
+/** A function for each reply that is plain text because the node was unavailable. */
+const retries = new Set();
+
+/** Formats those replies, now that the node is there. */
+export function retryMarkdown() {
+  for (const retry of retries) retry();
+  retries.clear();
 }
 
 /** Replaces only the blocks that differ, so that a selection in the earlier ones stays. */
@@ -49,12 +59,17 @@ export function markdownView(parent, change) {
   let wanted = "", shown = "", running;
   const run = async () => {
     do {
-      const text = wanted, blocks = await render(text);
+      shown = wanted;
+      const { blocks, mayRetry } = await render(shown);
       change(() => update(parent, blocks));
-      shown = text;
+      if (mayRetry) retries.add(retry);
       await new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
     } while (shown !== wanted);
     running = undefined;
+  };
+  const retry = () => {
+    shown = undefined;
+    running ??= run();
   };
   return (text) => {
     wanted = text;

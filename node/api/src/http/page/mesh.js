@@ -48,7 +48,6 @@ export function read(parts) {
     // The model keeps its layout and takes requests while it is unloaded. Its state needs the API key, but these facts do not.
     isUnloaded: parts.health?.ready && deployment.layers > 0 && !deployment.route.length && [...machines.values()].every(holdsNothing),
     words,
-    isKeyHolder: Boolean(parts.words),
     models: parts.models,
     access: parts.access,
     name,

@@ -1,13 +1,12 @@
 // The mesh's models: each one's state, progress and load button, and the picker that chooses the model for the rest of the page and the chat.
 
-import { post } from "./stream.js";
+import { recall, remember } from "./session.js";
+import { ask, post, reconnect, refusal } from "./stream.js";
 import { bytes, count, element, inline, list, prose, renew } from "./text.js";
 
 const section = document.querySelector("#models");
-export const picker = document.querySelector("#picker");
+const picker = document.querySelector("#picker");
 
-/** The id that the user picked. Until then the page follows the default model. */
-let picked;
 let models = [], steps = [];
 
 /** What the button of a model does, by its state. */
@@ -17,30 +16,43 @@ const KINDS = { vision: "reads images", embedding: "embeddings", reranker: "rera
 /** By model id: the action that is running, or that failed with `error`. */
 const attempts = new Map();
 
-picker.addEventListener("change", () => (picked = picker.value));
+picker.addEventListener("change", () => pick(picker.value));
 section.addEventListener("click", ({ target }) => {
   if (target.matches("button:not([aria-disabled])")) act(target.value, target.dataset.action);
 });
 
-export const pickedId = () => picked;
+/** The id that the user picked. While it is empty, the page follows the default model. */
+export const pickedId = () => recall("model");
 
-/** Picks a model as the user would, if the picker offers it. */
+/** Picks a model, if the picker offers it. */
 export function pick(id) {
   if (id === chosenModel()?.id || ![...picker.options].some(({ value }) => value === id)) return;
   picker.value = id;
-  picker.dispatchEvent(new Event("change"));
+  remember("model", id);
+  reconnect();
+}
+
+/** The model with this id, or else with this name, which an update keeps. */
+export const findModel = (id, name) => models.find((model) => model.id === id) ?? models.find((model) => model.name === name);
+
+/** The chat models in the form of the stream's `models` part, for a key that gets none. */
+export async function listModels(signal) {
+  const response = await ask("/v1/models", { signal });
+  const listed = (await response.json()).data.map(({ coel }) => coel).filter(({ adapter, capabilities }) => !adapter && capabilities.includes("completion"));
+  const summary = (model) => ({ ...model, name: inline(model.name), kind: model.capabilities.includes("vision") ? "vision" : "text", aliases: [], nodes: [] });
+  return { all: listed.map(summary), progress: [] };
 }
 
 /** Whether the mesh is known to have no model, and to import none. */
 export const lacksModels = (part) => Boolean(part) && !part.all.length && !part.progress.length && !part.importing;
 
 /** The summary of the model that the page is about, if there is one. */
-export const chosenModel = () => models.find(({ id }) => id === picked) ?? models.find((model) => model.default);
+export const chosenModel = () => models.find(({ id }) => id === pickedId()) ?? models.find((model) => model.default);
 
 export function showModels(part) {
   models = part?.all ?? [];
   steps = part?.progress ?? [];
-  if (part && !models.some(({ id }) => id === picked)) picked = undefined;
+  if (part && !models.some(({ id }) => id === pickedId())) remember("model", "");
   const chosen = chosenModel();
   const chatting = models.filter(({ kind }) => kind !== "embedding" && kind !== "reranker");
   picker.hidden = chatting.length < 2;
@@ -65,7 +77,7 @@ async function act(id, action) {
   showRows();
   try {
     const response = await post("/api/generate", { model: id, keep_alive: action === "Load" ? -1 : 0 });
-    if (!response.ok) attempt.error = (await response.json().catch(() => undefined))?.error ?? `status ${response.status}`;
+    if (!response.ok) attempt.error = await refusal(response);
   } catch {
     attempt.error = "lost the connection to this node";
   }

@@ -1,25 +1,28 @@
 // Follows the mesh, and has each part of the page show it.
 
 import { showApi } from "./api.js";
-import "./chat.js";
+import { showChatModel } from "./chat.js";
 import "./copy.js";
 import { showEvents } from "./events.js";
 import { showExperts } from "./experts.js";
-import { offerImages } from "./images.js";
+import { offerKey } from "./key.js";
 import { showMachines } from "./machines.js";
+import { retryMarkdown } from "./markdown.js";
 import { read } from "./mesh.js";
-import { chosenModel, lacksModels, pickedId, picker, showModels } from "./models.js";
+import { chosenModel, lacksModels, listModels, pickedId, showModels } from "./models.js";
 import { showNetwork } from "./network.js";
 import { offerPull } from "./pull.js";
 import "./requests.js";
 import { showRoute } from "./route.js";
-import { ask, events, hasKey, setKey } from "./stream.js";
+import { ask, events, hasKey } from "./stream.js";
 import { count, element, inline, list, prose, renew } from "./text.js";
 import { admit, onView } from "./views.js";
 
 /** Heartbeats come more often, so that silence means a broken connection. */
 const SILENCE_MS = 20_000;
 const PAUSE_MS = 1_000;
+/** The reason to end a connection whose key or model has changed. */
+const OUTDATED = Symbol("outdated");
 
 /** What a model that takes requests is doing, when it is not serving them at once. */
 const IDLE = {
@@ -30,20 +33,22 @@ const IDLE = {
 
 const find = (what) => document.querySelector(what);
 let mesh, selected;
+/** What the node lets this viewer do: "full", "inference" or "none". */
+let access;
 
 function show() {
   if (!mesh?.self) return;
   const { words } = mesh;
-  find("#model").textContent = words.model ?? "";
   document.title = words.names[mesh.self] ? `${words.names[mesh.self]} – coel` : "coel";
   showModels(mesh.models);
+  find("#model").textContent = words.model ?? chosenModel()?.name ?? "";
   if (chosenModel()) mesh.isUnloaded = chosenModel().state === "unloaded";
   // After the models, because opening a conversation picks its model.
-  admit(mesh.isKeyHolder);
+  admit(access);
+  offerKey(access);
   offerPull(mesh.access?.api_pull);
-  offerImages(chosenModel());
-  find("#chat .log").dataset.invitation = chosenModel() ? `Ask ${chosenModel().name} anything.` : "";
-  showApi(chosenModel(), hasKey() || !find("#key").hidden);
+  showChatModel();
+  showApi(chosenModel(), hasKey() || access !== "full");
   say(...health());
   renew(find("#warnings"), ...words.warnings.map((warning) => element("li", {}, ...prose(warning))));
   const { context_tokens: tokens, context_advice: advice, pending } = mesh.deployment;
@@ -103,69 +108,80 @@ function say(how, headline, ...details) {
   renew(find("#health"), element("b", {}, headline), " ", ...details.filter(Boolean));
 }
 
-/** Follows the picked model until the connection ends. Returns true if the page is to reconnect at once, for another model. */
+/** Marks what the page shows as outdated, and says why. */
+function showOutage(headline, ...details) {
+  document.body.classList.add("stale");
+  say("bad", headline, ...details);
+}
+
+function showRefusal({ code, message }) {
+  access = "none";
+  admit(access);
+  if (code === "invalid_api_key") offerKey(access);
+  showOutage("Refused.", ...prose(inline(message)));
+}
+
+/** Applies an event of the stream to `parts`. */
+function merge(parts, data) {
+  const news = JSON.parse(data, (_, value) => (typeof value === "string" ? inline(value) : value));
+  for (const [name, part] of Object.entries(news)) {
+    if (part === null) delete parts[name];
+    else parts[name] = part;
+  }
+}
+
+/** Follows the picked model until the connection ends. Returns true if the page is to reconnect at once. */
 async function follow() {
-  let parts = {};
+  const parts = {};
   const connection = new AbortController();
+  const { signal } = connection;
   let silence;
   const heard = () => {
     clearTimeout(silence);
     silence = setTimeout(() => connection.abort(), SILENCE_MS);
   };
-  const hide = () => document.hidden && connection.abort();
-  document.addEventListener("visibilitychange", hide);
-  const model = pickedId();
-  const repick = () => connection.abort();
-  picker.addEventListener("change", repick);
+  document.addEventListener("visibilitychange", () => document.hidden && connection.abort(), { signal });
+  document.addEventListener("reconnect", () => connection.abort(OUTDATED), { signal });
   try {
     heard();
-    const response = await ask(`/v1/coel/mesh${model ? `?model=${model}` : ""}`, { signal: connection.signal });
-    if (!response.ok) {
-      admit(false);
-      const { error } = await response.json();
-      find("#key").hidden = error.code !== "invalid_api_key";
-      return say("bad", "Refused.", inline(error.message));
-    }
+    const response = await ask(`/v1/coel/mesh${pickedId() ? `?model=${pickedId()}` : ""}`, { signal });
+    if (!response.ok) return showRefusal((await response.json()).error);
     for await (const data of events(response)) {
       heard();
-      if (!data) continue;
-      for (const [name, part] of Object.entries(JSON.parse(data, (_, value) => (typeof value === "string" ? inline(value) : value)))) part === null ? delete parts[name] : (parts[name] = part);
-      find("#key").hidden = Boolean(parts.words);
+      if (data) merge(parts, data);
+      if (!parts.health) continue;
+      // The node refuses a wrong key, so one that gets no names is limited to inference.
+      access = parts.words ? "full" : hasKey() ? "inference" : "none";
+      if (access !== "none") retryMarkdown();
+      // Such a key is told of no change to the models, so heartbeats prompt it to look.
+      if (access === "inference" && !(data && parts.models)) parts.models = await listModels(signal);
+      else if (!data) continue;
       document.body.classList.remove("stale");
       mesh = read(parts);
       // By itself, so that a fault in it is none of the connection's.
       queueMicrotask(show);
     }
-    // The node ends the stream of a model that was removed.
-    if (model && parts.health) return true;
+    // The node ends the stream of a model or a key that was removed.
+    if (parts.health) return true;
   } catch {
     // Told below, whatever broke it.
   } finally {
     clearTimeout(silence);
-    document.removeEventListener("visibilitychange", hide);
-    picker.removeEventListener("change", repick);
+    connection.abort();
   }
-  if (pickedId() !== model) return true;
-  if (document.hidden) return;
-  document.body.classList.add("stale");
-  say("bad", "This node is not responding.", "Reconnecting …");
+  if (signal.reason === OUTDATED) return true;
+  if (!document.hidden) showOutage("This node is not responding.", "Reconnecting …");
 }
 
 /** Tokens a second over the last two minutes. */
 const speeds = Array(120).fill(0);
 setInterval(() => {
   speeds.shift();
-  speeds.push(mesh?.tokensPerSecond ?? 0);
+  speeds.push(mesh && !document.body.matches(".stale") ? mesh.tokensPerSecond : 0);
   const most = Math.max(1, ...speeds);
   find("#speed polyline").setAttribute("points", speeds.map((speed, x) => `${x},${27 - (26 * speed) / most}`).join(" "));
   find("#speed output").textContent = mesh ? speeds.at(-1).toFixed(1) : "–";
 }, 1000);
-
-find("#key").addEventListener("submit", (event) => {
-  event.preventDefault();
-  setKey(find("#key-value").value);
-  location.reload();
-});
 
 for (;;) {
   if (await follow()) continue;

@@ -1,20 +1,20 @@
 // Adds a model: by Ollama's pull request where the node allows that, and otherwise by a command to copy.
 
-import { lines, post } from "./stream.js";
-import { bytes, element, inline, printable, prose, renew } from "./text.js";
+import { lines, post, refusal } from "./stream.js";
+import { element, inline, printable, prose, renew } from "./text.js";
 
 const section = document.querySelector("#pull");
 const form = section.querySelector("form");
 const field = form.querySelector("input");
 const button = form.querySelector("button");
-const bar = section.querySelector("progress");
+const cancel = section.querySelector("#pull-cancel");
 const state = section.querySelector("#pull-state");
 
 /** Cancels the running pull. */
 let running;
 
-/** The name in the field, or the example. A model's address on the Hub's site counts as its name. */
-const wantedName = () => field.value.trim().replace(/^https:\/\/(huggingface|hf)\.co\//, "") || field.placeholder;
+/** The name in the field. The address of a model's main page counts as its name, and the node reads any other. */
+const wantedName = () => field.value.trim().replace(/^(?:https:\/\/)?(?:huggingface|hf)\.co\/([^/]+\/[^/]+)(?:\/tree\/main)?\/?$/, "$1");
 
 /** Offers the button if this node pulls for API clients, and the command otherwise. */
 export function offerPull(mayPull) {
@@ -23,19 +23,21 @@ export function offerPull(mayPull) {
 }
 
 function showCommand() {
-  const name = printable(wantedName());
+  const name = printable(wantedName() || field.placeholder);
   const word = /^[\w./:@+-]+$/.test(name) ? name : `'${name.replaceAll("'", "'\\''")}'`;
   section.querySelector("#pull-command").textContent = `coel pull ${name.startsWith("-") ? "-- " : ""}${word}`;
 }
 
 showCommand();
 field.addEventListener("input", showCommand);
-// Enter in the field must not cancel a pull, so only a click does.
-field.addEventListener("keydown", (event) => event.key === "Enter" && running && event.preventDefault());
 form.addEventListener("submit", (event) => {
   event.preventDefault();
-  if (running) running.abort();
-  else if (!button.hidden) pull(wantedName());
+  if (!wantedName()) field.focus();
+  else if (!running && !button.hidden) pull(wantedName());
+});
+cancel.addEventListener("click", () => {
+  running.abort();
+  field.focus();
 });
 // The node cancels a pull when its connection closes.
 addEventListener("beforeunload", (event) => running && event.preventDefault());
@@ -45,7 +47,7 @@ async function pull(name) {
   field.value = name;
   showRunning();
   try {
-    showProgress({ status: "starting" });
+    showStep("starting");
     await follow(await post("/api/pull", { model: name }, running.signal));
     field.value = "";
     say("good", `Pulled ${inline(name)}.`);
@@ -58,33 +60,26 @@ async function pull(name) {
   showRunning();
 }
 
-/** Shows the pull's progress, and returns once it has succeeded. */
+/** Shows the pull's steps, and returns once it has succeeded. */
 async function follow(response) {
-  if (!response.ok) throw new Error((await response.json().catch(() => undefined))?.error ?? `status ${response.status}`);
+  if (!response.ok) throw new Error(await refusal(response));
   for await (const line of lines(response)) {
     const step = JSON.parse(line);
     if (step.error) throw new Error(step.error);
     if (step.status === "success") return;
-    showProgress(step);
+    showStep(step.status);
   }
   throw new TypeError("the stream broke off");
 }
 
 function showRunning() {
   field.readOnly = Boolean(running);
-  bar.hidden = !running;
-  button.textContent = running ? "Cancel" : "Pull";
-  button.classList.toggle("primary", !running);
+  button.ariaDisabled = running ? true : null;
+  cancel.hidden = !running;
 }
 
-function showProgress({ status, completed, total }) {
-  const isDownloading = completed < total;
-  // Without a value, the bar only shows that something goes on.
-  if (isDownloading) bar.value = completed / total;
-  else bar.removeAttribute("value");
-  const amount = isDownloading ? `: ${bytes(completed)} of ${bytes(total)}` : " …";
-  say("", inline(status), amount, element("small", {}, "Closing this page cancels the pull."));
-}
+/** The table of models has the progress bar, as for a pull that was started elsewhere. */
+const showStep = (status) => say("", inline(status), " …", element("small", {}, "Closing this page cancels the pull."));
 
 function say(how, ...words) {
   state.className = how;

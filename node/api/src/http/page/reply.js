@@ -1,10 +1,9 @@
 // Asks the model over the API that every client uses, and follows its reply.
 
 import { withImages } from "./images.js";
-import { picker } from "./models.js";
 import { layerRange } from "./route.js";
-import { events, post } from "./stream.js";
-import { count, inline } from "./text.js";
+import { events, post, refusal } from "./stream.js";
+import { count, inline, list } from "./text.js";
 
 /**
  * Fills in the `thought`, `reply`, `note` and `state` of `exchange`, which follows the `earlier` ones, and calls `changed` after each step.
@@ -14,14 +13,10 @@ export async function fetchReply(exchange, earlier, model, signal, changed) {
   try {
     const turns = [...earlier.filter(isAnswered).flatMap((one) => [asked(one), { role: "assistant", content: one.reply }]), asked(exchange)];
     const { messages, omitted } = withImages(turns, model);
-    const request = { model: model?.id, messages, stream: true, stream_options: { include_usage: true, include_progress: true } };
+    const request = { model: model?.id, messages, truncation: "auto", stream: true, stream_options: { include_usage: true, include_progress: true } };
     const response = await post("/v1/chat/completions", request, signal);
-    if (!response.ok) {
-      const refusal = await response.json().catch(() => undefined);
-      throw new Error(refusal?.error?.message ?? `Request failed with status ${response.status}.`);
-    }
-    const figures = await follow(response, exchange, omitted, changed);
-    exchange.note = (model && !picker.hidden ? `${model.name}: ` : "") + figures;
+    if (!response.ok) throw new Error(await refusal(response));
+    exchange.note = await follow(response, exchange, omitted, changed);
     exchange.state = "done";
   } catch (error) {
     const cause = error instanceof TypeError ? "Lost the connection to this node. Is it still running?" : error.message;
@@ -37,7 +32,7 @@ const asked = ({ question, images }) => ({ role: "user", content: question, imag
 
 /** Returns the figures of the finished reply. `unsent` images were left out of the request. */
 async function follow(response, exchange, unsent, changed) {
-  let omitted = unsent;
+  const ignored = [];
   let usage;
   let began;
   let finish;
@@ -46,7 +41,7 @@ async function follow(response, exchange, unsent, changed) {
     const chunk = JSON.parse(data);
     if (chunk.error) throw new Error(chunk.error.message);
     usage = chunk.usage ?? usage;
-    omitted += chunk.coel?.ignored?.filter((entry) => entry.endsWith("image omitted)")).length ?? 0;
+    ignored.push(...(chunk.coel?.ignored ?? []));
     exchange.note = delay(chunk.coel) ?? exchange.note;
     const [choice] = chunk.choices;
     finish = choice?.finish_reason ?? finish;
@@ -60,7 +55,14 @@ async function follow(response, exchange, unsent, changed) {
     changed();
   }
   if (!finish) throw new TypeError("the stream broke off");
-  return summary(usage, performance.now() - began, finish) + (omitted ? `, ${count(omitted, "image")} omitted` : "");
+  return [...summary(usage, performance.now() - began, finish), ...omissions(ignored, unsent)].join(", ");
+}
+
+/** What the model did not see, by the entries of `coel.ignored`. */
+function omissions(ignored, unsentImages) {
+  const images = unsentImages + ignored.filter((entry) => entry.endsWith("image omitted)")).length;
+  const messages = ignored.map((entry) => Number(entry.match(/^the oldest (\d+) messages/)?.[1])).find(Boolean);
+  return [images && `${count(images, "image")} omitted`, messages && `${count(messages, "earlier message")} left out to fit the context`].filter(Boolean);
 }
 
 /** Why the reply does not advance, if a keep-alive says so. A prefill stands still while the mesh waits. */
@@ -75,16 +77,25 @@ function prefilling({ done, total, seconds_left: seconds }) {
   return `Prefilling: ${done} of ${total} tokens${seconds ? `, about ${left} left` : ""}`;
 }
 
-/** "31 tokens, 84.2 tokens/s, exact" */
+/** ["31 tokens", "84.2 tokens/s", "exact", "on desk"] */
 function summary(usage, ms, finish) {
-  if (!usage) return "";
+  if (!usage) return [];
   const tokens = usage.completion_tokens;
   const said = [`${tokens} tokens`];
   if (tokens > 1) said.push(`${(((tokens - 1) * 1000) / ms).toFixed(1)} tokens/s`);
   if (usage.coel?.precisions) said.push(usage.coel.precisions.map((precision) => usage.coel.rungs?.[precision] ?? precision).join(" and "));
   if (finish === "length") said.push("token limit reached");
-  const { route = [], failovers } = usage.coel ?? {};
-  if (route.length > 1) said.push(`via ${route.map(({ node, layers }) => `${inline(node)} ${layerRange(layers)}`).join(" → ")}`);
-  if (failovers) said.push(count(failovers, "failover"));
-  return said.join(", ");
+  return [...said, ...machines(usage.coel ?? {})];
+}
+
+/** The machines that served a reply. */
+function machines({ route = [], expert_hosts: hosts, helpers, failovers }) {
+  const stages = route.map(({ node, layers }) => `${inline(node)} ${layerRange(layers)}`);
+  return [
+    route.length === 1 && `on ${inline(route[0].node)}`,
+    route.length > 1 && `via ${stages.join(" → ")}`,
+    hosts && `experts on ${list(hosts.map(inline))}`,
+    helpers && `helped by ${list(helpers.map(inline))}`,
+    failovers && count(failovers, "failover"),
+  ].filter(Boolean);
 }

@@ -7,7 +7,7 @@
 const DATABASE = "coel";
 const STORES = ["exchanges", "images"];
 /** The type of each field of a stored exchange. */
-const FIELDS = { id: "string", chat: "string", at: "number", model: "string", question: "string", imageCount: "number", thought: "string", reply: "string", note: "string", state: "string" };
+const FIELDS = { id: "string", chat: "string", at: "number", model: "string", modelName: "string", question: "string", imageCount: "number", thought: "string", reply: "string", note: "string", state: "string" };
 
 const problem = document.querySelector("#storage-problem");
 let connection;
@@ -16,11 +16,12 @@ let writing = Promise.resolve();
 
 export const newId = () => crypto.getRandomValues(new BigUint64Array(1))[0].toString(36);
 
-/** All stored exchanges, oldest first. */
+/** All stored exchanges. */
 export async function loadExchanges() {
   const records = await transact("exchanges", "readonly", (store) => store.getAll()).catch(() => []);
-  const isValid = (record) => Object.entries(FIELDS).every(([name, type]) => typeof record?.[name] === type) && /^\w+$/.test(record.chat);
-  return records.filter(isValid).map(storedFields).sort((a, b) => a.at - b.at);
+  const isValid = (record) => Object.entries(FIELDS).every(([name, type]) => typeof record[name] === type) && /^\w+$/.test(record.chat);
+  // Earlier releases stored no model name.
+  return records.map((record) => ({ modelName: "", ...record })).filter(isValid).map(storedFields);
 }
 
 /** Those of an exchange's images that were stored. */
@@ -44,7 +45,7 @@ export function removeExchanges(exchanges) {
 
 export const clearStorageProblem = () => (problem.textContent = "");
 
-const storedFields = (exchange) => Object.fromEntries(Object.keys(FIELDS).map((name) => [name, exchange[name]]));
+export const storedFields = (exchange) => Object.fromEntries(Object.keys(FIELDS).map((name) => [name, exchange[name]]));
 
 function write(name, request, consequence) {
   const report = (error) => {

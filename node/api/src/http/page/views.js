@@ -1,29 +1,31 @@
 // The page's views. The address names one as `#VIEW` or `#VIEW/ITEM`, so that reloading and going back keep it.
 
 const FIRST = "overview";
-/** The views that require the API key. */
-const GUARDED = ["chat", "models", "requests"];
+/** The views that require an API key, with the kinds of access that open each. */
+const GUARDED = { chat: ["full", "inference"], models: ["full"] };
 
 const views = [...document.querySelectorAll("main [data-view]")];
 const tab = (view) => document.querySelector(`nav [href^='#${view}']`);
 
 /** Undefined until the node has replied. */
-let isAdmitted;
+let access;
+
+const isOpen = (view) => GUARDED[view]?.includes(access) ?? true;
 
 /** The `view` to show, and the `item` within it. */
 export function address() {
   const [view, item] = location.hash.slice(1).split("/");
   const exists = views.some(({ dataset }) => dataset.view === view);
   if (!exists) return { view: FIRST };
-  if (isAdmitted || !GUARDED.includes(view)) return { view, item };
-  return isAdmitted === undefined ? {} : { view: FIRST };
+  if (isOpen(view)) return { view, item };
+  return access === undefined ? {} : { view: FIRST };
 }
 
-/** Sets whether the viewer may see the guarded views. */
-export function admit(isKeyHolder) {
-  if (isAdmitted === isKeyHolder) return;
-  isAdmitted = isKeyHolder;
-  for (const view of GUARDED) tab(view).hidden = !isAdmitted;
+/** Sets the viewer's access: "full", "inference" or "none". */
+export function admit(granted) {
+  if (access === granted) return;
+  access = granted;
+  for (const view of Object.keys(GUARDED)) tab(view).hidden = !isOpen(view);
   show();
 }
 

@@ -221,6 +221,13 @@ async fn the_dashboard_shows_a_limited_key_no_names_and_ends_for_a_removed_one()
     ring.remove(FULL);
     publish(8);
     assert!(!full.text().await.unwrap().contains("speed"));
+
+    // An idle node has no news, and ends the stream all the same.
+    let mut idle = follow(LIMITED).await;
+    let first_news = idle.chunk().await.unwrap().unwrap();
+    assert!(str::from_utf8(&first_news).unwrap().contains("speed"));
+    ring.remove(LIMITED);
+    tokio::time::timeout(HANG, idle.text()).await.unwrap().unwrap();
 }
 
 #[tokio::test]
