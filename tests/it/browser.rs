@@ -1,6 +1,8 @@
 //! Drives headless Chromium over the DevTools protocol.
 //!
-//! Messages go over a pipe and end with a zero byte. Console errors are recorded whichever call is in progress.
+//! Messages go over a pipe and end with a zero byte. Console errors are recorded whichever call is in progress, and
+//! dialogs are accepted. Clicks and keys go through the browser's input handling, as a person's do, so they fail on an
+//! element that is hidden or covered, and are subject to a form's validation.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -26,6 +28,9 @@ pub struct Browser {
     pub complaints: Vec<String>,
 }
 
+/// A tab that is not the current one.
+pub struct Tab(Option<String>);
+
 impl Browser {
     /// `None` where there is no Chromium, unless `COEL_REQUIRE_CHROMIUM` is set.
     pub async fn start() -> Option<Self> {
@@ -36,26 +41,44 @@ impl Browser {
         let pipe = BufReader::new(pipe);
         let mut browser =
             Self { _process: process, pipe, session: None, calls: 0, navigations: 0, complaints: Vec::new() };
-        let target = browser.call("Target.createTarget", json!({ "url": "about:blank" })).await;
-        let attached = json!({ "targetId": target["targetId"], "flatten": true });
-        browser.session =
-            browser.call("Target.attachToTarget", attached).await["sessionId"].as_str().map(str::to_owned);
-        for domain in ["Runtime", "Log", "Page"] {
-            browser.call(&format!("{domain}.enable"), json!({})).await;
-        }
+        browser.new_tab().await;
         Some(browser)
     }
 
-    async fn call(&mut self, method: &str, params: Value) -> Value {
+    /// Makes an empty tab the current one, and returns the previous one.
+    pub async fn new_tab(&mut self) -> Tab {
+        let previous = Tab(self.session.take());
+        let target = self.call("Target.createTarget", json!({ "url": "about:blank" })).await;
+        let attached = json!({ "targetId": target["targetId"], "flatten": true });
+        self.session = self.call("Target.attachToTarget", attached).await["sessionId"].as_str().map(str::to_owned);
+        for domain in ["Runtime", "Log", "Page"] {
+            self.call(&format!("{domain}.enable"), json!({})).await;
+        }
+        previous
+    }
+
+    /// Exchanges the current tab with `other`.
+    pub async fn switch_tab(&mut self, other: &mut Tab) {
+        std::mem::swap(&mut self.session, &mut other.0);
+        self.call("Page.bringToFront", json!({})).await;
+    }
+
+    /// Sends a command, and returns its id.
+    async fn send(&mut self, method: &str, params: Value) -> u64 {
         self.calls += 1;
         let mut message = json!({ "id": self.calls, "method": method, "params": params });
         if let Some(session) = &self.session {
             message["sessionId"] = json!(session);
         }
         self.pipe.get_mut().write_all(format!("{message}\0").as_bytes()).await.unwrap();
+        self.calls
+    }
+
+    async fn call(&mut self, method: &str, params: Value) -> Value {
+        let id = self.send(method, params).await;
         loop {
             let mut message = self.receive().await;
-            if message["id"] == self.calls {
+            if message["id"] == id {
                 assert!(message["error"].is_null(), "{method}: {message}");
                 return message["result"].take();
             }
@@ -67,6 +90,9 @@ impl Browser {
         guarded(self.pipe.read_until(0, &mut message)).await.unwrap();
         let message: Value = serde_json::from_slice(message.strip_suffix(&[0]).expect("the browser ended")).unwrap();
         self.navigations += u64::from(message["method"] == "Page.frameNavigated");
+        if message["method"] == "Page.javascriptDialogOpening" {
+            self.send("Page.handleJavaScriptDialog", json!({ "accept": true })).await;
+        }
         let params = &message["params"];
         let is_complaint = match message["method"].as_str() {
             Some("Runtime.exceptionThrown") => true,
@@ -110,16 +136,78 @@ impl Browser {
         assert_eq!(shown, "", "never: {condition}\n{:?}", self.complaints);
     }
 
-    /// Types into the focused element.
+    /// Scrolls the first match of `selector` into view, and moves the mouse to its middle once it is there uncovered.
+    async fn aim(&mut self, selector: &str) -> [f64; 2] {
+        let script = format!(
+            "(() => {{ const target = document.querySelector({}); \
+             if (!target?.checkVisibility()) return false; \
+             target.scrollIntoView({{ block: 'nearest' }}); \
+             const {{ x, y, width, height }} = target.getBoundingClientRect(); \
+             globalThis.aimed = [x + width / 2, y + height / 2]; \
+             return target.contains(document.elementFromPoint(...aimed)); }})()",
+            json!(selector)
+        );
+        self.until(&script).await;
+        let point = serde_json::from_value(self.value("aimed").await).unwrap();
+        self.move_mouse(point).await;
+        point
+    }
+
+    pub async fn move_mouse(&mut self, [x, y]: [f64; 2]) {
+        self.call("Input.dispatchMouseEvent", json!({ "type": "mouseMoved", "x": x, "y": y })).await;
+    }
+
+    pub async fn click(&mut self, selector: &str) {
+        self.click_times(selector, 1).await;
+    }
+
+    /// Clicks repeatedly without moving the mouse, as in a double click.
+    pub async fn click_times(&mut self, selector: &str, times: u32) {
+        let [x, y] = self.aim(selector).await;
+        for count in 1..=times {
+            for kind in ["mousePressed", "mouseReleased"] {
+                let event = json!({ "type": kind, "x": x, "y": y, "button": "left", "clickCount": count });
+                self.call("Input.dispatchMouseEvent", event).await;
+            }
+        }
+    }
+
+    /// Types into the focused element, a key for each character.
     pub async fn write(&mut self, text: &str) {
-        self.call("Input.insertText", json!({ "text": text })).await;
+        for key in text.chars() {
+            for kind in ["keyDown", "keyUp"] {
+                self.call("Input.dispatchKeyEvent", json!({ "type": kind, "key": key, "text": key })).await;
+            }
+        }
+    }
+
+    /// Clicks a field, and replaces its text.
+    pub async fn fill(&mut self, selector: &str, text: &str) {
+        self.click(selector).await;
+        self.call("Input.dispatchKeyEvent", json!({ "type": "keyDown", "commands": ["selectAll"] })).await;
+        self.press("Backspace").await;
+        self.write(text).await;
+    }
+
+    /// Presses Tab until `selector` matches the focused element.
+    pub async fn tab_to(&mut self, selector: &str) {
+        let is_there = format!("document.activeElement.matches({})", json!(selector));
+        for _ in 0..100 {
+            if self.value(&is_there).await == true {
+                return;
+            }
+            self.press("Tab").await;
+        }
+        panic!("the keyboard does not reach {selector}");
     }
 
     /// Presses a key, such as `Enter`.
     pub async fn press(&mut self, key: &str) {
         let code = match key {
+            "Backspace" => 8,
             "Tab" => 9,
             "Enter" => 13,
+            "ArrowUp" => 38,
             "ArrowRight" => 39,
             "ArrowDown" => 40,
             _ => panic!("{key} has no code here"),
@@ -149,10 +237,10 @@ impl Browser {
         self.call("Input.dispatchKeyEvent", json!({ "type": "keyDown", "commands": ["paste"] })).await;
     }
 
-    /// Presses Enter and waits for the reload that follows, which would abort a running script.
-    pub async fn submit(&mut self) {
+    /// Clicks and waits for the reload that follows, which would abort a running script.
+    pub async fn click_to_reload(&mut self, selector: &str) {
         let before = self.navigations;
-        self.press("Enter").await;
+        self.click(selector).await;
         self.until_navigation(before).await;
     }
 
@@ -166,6 +254,22 @@ impl Browser {
         while self.navigations == navigations_before {
             self.receive().await;
         }
+    }
+
+    /// Leaves the current tab's requests for `path` unanswered.
+    pub async fn hold_requests(&mut self, path: &str) {
+        self.call("Fetch.enable", json!({ "patterns": [{ "urlPattern": format!("*{path}") }] })).await;
+    }
+
+    pub async fn release_requests(&mut self) {
+        self.call("Fetch.disable", json!({})).await;
+    }
+
+    /// Fails the current tab's requests for these paths, and for no others.
+    pub async fn block_requests(&mut self, paths: &[&str]) {
+        let urls: Vec<_> = paths.iter().map(|path| format!("*{path}")).collect();
+        self.call("Network.enable", json!({})).await;
+        self.call("Network.setBlockedURLs", json!({ "urls": urls })).await;
     }
 
     /// Limits what the pages of `origin` may store. Call it before the first of them is opened.

@@ -3,15 +3,18 @@
 //! Screenshots are kept in `page/` below the build folder's `tmp`.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use coel_cloud::testing::Hub;
-use coel_cloud::testing::controls::{hold_from, release};
+use coel_cloud::testing::controls::{delay, hold_from, release};
+use coel_cloud::testing::{Fault, Hub};
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
 use crate::browser::Browser;
-use crate::support::{Copy, QUESTION, coel_at, fixture, launcher, mesh, post, spec, turn};
+use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, mesh, post, spec, turn};
+
+const CHAT: &str = "/v1/chat/completions";
 
 fn picture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("page").join(name)
@@ -20,7 +23,7 @@ fn picture(name: &str) -> PathBuf {
 /// Adds `fields` to the chat's next requests, and keeps the last request in `globalThis.sent`.
 async fn add_to_requests(browser: &mut Browser, fields: Value) {
     let script = format!(
-        "globalThis.plainFetch ??= fetch; globalThis.fetch = (path, options) => plainFetch(path, !path.endsWith('/v1/chat/completions') \
+        "globalThis.plainFetch ??= fetch; globalThis.fetch = (path, options) => plainFetch(path, !path.endsWith('{CHAT}') \
          ? options : {{ ...options, body: JSON.stringify(globalThis.sent = {{ ...JSON.parse(options.body), ...{fields} }}) }}); 0"
     );
     browser.value(&script).await;
@@ -28,14 +31,27 @@ async fn add_to_requests(browser: &mut Browser, fields: Value) {
 
 /// Opens a view by its tab.
 async fn visit(browser: &mut Browser, view: &str) {
-    let tab = format!("document.querySelector('nav [href^=\"#{view}\"]:not([hidden])')");
-    browser.until(&tab).await;
-    browser.value(&format!("{tab}.click()")).await;
+    browser.click(&format!("nav [href^='#{view}']")).await;
     browser.until(&format!("document.body.dataset.view === '{view}'")).await;
 }
 
-async fn click(browser: &mut Browser, selector: &str) {
-    browser.value(&format!("document.querySelector('{selector}').click()")).await;
+/// Waits until the text of the first element that matches `selector` matches the regular expression.
+async fn until_match(browser: &mut Browser, selector: &str, pattern: &str) {
+    browser.until(&format!("/{pattern}/.test(document.querySelector('{selector}')?.textContent ?? '')")).await;
+}
+
+async fn until_visible(browser: &mut Browser, selector: &str, is_visible: bool) {
+    browser.until(&format!("document.querySelector('{selector}')?.checkVisibility() === {is_visible}")).await;
+}
+
+async fn until_draft(browser: &mut Browser, text: &str) {
+    browser.until(&format!("document.querySelector('#question')?.value === {}", json!(text))).await;
+}
+
+/// Checks that the console has no errors but those of requests that were refused with `status`.
+fn check_only_refusals(browser: &mut Browser, status: u16) {
+    browser.complaints.retain(|complaint| !complaint.contains(&format!("status of {status}")));
+    assert_eq!(browser.complaints, [] as [&str; 0]);
 }
 
 /// Waits until the elements that match `selector` have exactly these texts.
@@ -46,11 +62,11 @@ async fn until_texts(browser: &mut Browser, selector: &str, texts: &[&str]) {
 
 /// Sends a message from the chat's view, and waits until its reply has ended.
 async fn send(browser: &mut Browser, message: &str) {
-    let earlier =
-        browser.value("document.querySelector('#question').focus(); document.querySelectorAll('article').length").await;
-    browser.write(message).await;
-    browser.press("Enter").await;
-    browser.until(&format!("document.querySelectorAll('.log:not([aria-busy]) article').length > {earlier}")).await;
+    let earlier = browser.value("document.querySelectorAll('article:not(:has(.error))').length").await;
+    browser.fill("#question", message).await;
+    browser.click("#send").await;
+    let ended = "document.querySelectorAll('.log:not([aria-busy]) article:not(:has(.error))').length";
+    browser.until(&format!("{ended} > {earlier}")).await;
 }
 
 /// Checks that the current view fits a phone's width, and returns to a wide window.
@@ -85,9 +101,7 @@ async fn dashboard_shows_the_mesh_and_serves_a_chat() {
     }
 
     // Use only the keyboard: tab to the chat, and later to an expert.
-    while browser.value("document.activeElement.text ?? ''").await != "Chat" {
-        browser.press("Tab").await;
-    }
+    browser.tab_to("nav [href^='#chat']").await;
     browser.press("Enter").await;
     browser.until("document.activeElement.id === 'question' && chat.offsetWidth === innerWidth").await;
     // Force greedy decoding, because with sampling the bundled model sometimes names another city.
@@ -97,24 +111,24 @@ async fn dashboard_shows_the_mesh_and_serves_a_chat() {
     browser
         .until("document.querySelector('#chat .assistant')?.textContent === 'The capital of France is Paris.'")
         .await;
-    browser.until("/^[0-9]+ tokens, .* tokens.s, exact$/.test(document.querySelector('.log .note').textContent)").await;
+    until_match(&mut browser, ".log .note", "^.+: [0-9]+ tokens, .* tokens.s, exact, on node-[1-3]").await;
     browser.until("Number(document.querySelector('#speed output').textContent) > 0").await;
     check_on_phone(&mut browser, "chat").await;
     visit(&mut browser, "overview").await;
-    while browser.value("document.activeElement.tagName").await != "CANVAS" {
-        browser.press("Tab").await;
-    }
+    browser.tab_to("canvas").await;
     for key in ["ArrowRight", "ArrowRight", "ArrowDown"] {
         browser.press(key).await;
     }
     browser.until("/^Layer 1, expert 1: on node-. .exact..* and node-. .exact.; usage/.test(document.querySelector('#expert').textContent)").await;
     // The pointer finds the expert that the axes' labels name.
-    let point = "{ const [x, y] = ['x', 'y'].map((axis) => document.querySelector(`.ticks.${axis} :last-child`)); \
-                 const clientX = x.getBoundingClientRect().x + x.offsetWidth / 2; \
-                 const clientY = y.getBoundingClientRect().y + y.offsetHeight / 2; \
-                 document.querySelector('canvas').dispatchEvent(new PointerEvent('pointermove', { clientX, clientY })); \
-                 expert.textContent.startsWith(`Layer ${y.textContent}, expert ${x.textContent}:`) }";
-    assert_eq!(browser.value(point).await, true);
+    let point = "['x', 'y'].map((axis) => document.querySelector(`.ticks.${axis} :last-child`).getBoundingClientRect()) \
+                 .map(({ x, y, width, height }, isY) => (isY ? y + height / 2 : x + width / 2))";
+    let point = serde_json::from_value(browser.value(point).await).unwrap();
+    browser.move_mouse(point).await;
+    let label = |axis| format!("document.querySelector('.ticks.{axis} :last-child').textContent");
+    browser
+        .until(&format!("expert.textContent.startsWith(`Layer ${{{}}}, expert ${{{}}}:`)", label("y"), label("x")))
+        .await;
     check_on_phone(&mut browser, "overview").await;
 
     mesh.node(2).kill();
@@ -122,6 +136,18 @@ async fn dashboard_shows_the_mesh_and_serves_a_chat() {
     browser.until("document.querySelector('#health').textContent.includes('node-3 is down')").await;
     until_texts(&mut browser, "#each [data-presence=down] h3", &["node-3 Down"]).await;
     assert_eq!(browser.complaints, [] as [&str; 0]);
+
+    // Without its own node, the page claims no speed, and the chat stays readable.
+    mesh.node(0).kill();
+    until_match(&mut browser, "#health", "^This node is not responding").await;
+    until_visible(&mut browser, "#speed", false).await;
+    visit(&mut browser, "chat").await;
+    browser.fill("#question", "Hello").await;
+    browser.click("#send").await;
+    until_match(&mut browser, ".log .error", "Lost the connection").await;
+    until_draft(&mut browser, "Hello").await;
+    let opacities = "['main', '#chat'].map((it) => getComputedStyle(document.querySelector(it)).opacity)";
+    assert_eq!(browser.value(opacities).await, json!(["1", "1"]));
 }
 
 const MARKDOWN: &str = "# Title\n\n- **bold** and `code`\n\n```\n<b>x</b>\n```\n\n<img src=x onerror=\"document.title=1\">\n\n\
@@ -149,9 +175,11 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
     browser.until(&states("<i>second unloaded first loaded")).await;
     assert_eq!(browser.value("document.querySelector('#picker').selectedOptions[0].text").await, "first");
 
-    let pick = "picker.selectedIndex = 0; picker.dispatchEvent(new Event('change')); picker.value";
-    let picked = browser.value(pick).await;
-    browser.until("document.querySelector('#health').textContent.startsWith('Not loaded.')").await;
+    browser.tab_to("#picker").await;
+    browser.press("ArrowUp").await;
+    let picked = browser.value("picker.value").await;
+    browser.reload().await;
+    until_match(&mut browser, "#health", "^Not loaded").await;
     until_texts(&mut browser, "#each .badge", &["Idle"]).await;
     // The page now shows the selected model instead of the default one.
     browser.until("document.querySelector('#model').textContent === '<i>second'").await;
@@ -171,8 +199,11 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
         link("c")
     );
     assert_eq!(browser.value("document.querySelector('#chat .assistant').innerHTML").await, html);
-    // A reload shows the same reply, and picks the conversation's model again.
+    // A reload shows the same reply and model. The reply is plain text only until the node can parse it.
+    browser.block_requests(&["/v1/coel/markdown"]).await;
     browser.reload().await;
+    until_texts(&mut browser, ".assistant", &[MARKDOWN]).await;
+    browser.block_requests(&[]).await;
     browser.until(&format!("document.querySelector('#chat .assistant')?.innerHTML === {}", json!(html))).await;
     assert_eq!(browser.value("picker.value").await, picked);
     visit(&mut browser, "models").await;
@@ -180,13 +211,12 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
     check_on_phone(&mut browser, "models").await;
 
     // Without --api-pull, the page shows the command.
-    browser.value("document.querySelector('#pull-name').focus()").await;
-    browser.write("org/it's").await;
+    browser.fill("#pull-name", "org/it's").await;
     until_texts(&mut browser, "#pull-by-command:not([hidden]) #pull-command", &[r"coel pull 'org/it'\''s'"]).await;
     assert_eq!(browser.value("document.querySelector('#pull form button').hidden").await, true);
 
     // The button keeps the focus while its row changes.
-    browser.value("document.querySelector('#models button').focus()").await;
+    browser.tab_to("#models tr:first-child button").await;
     for state in ["unloaded", "loaded"] {
         browser.press("Enter").await;
         browser.until(&states(&format!("<i>second {state} first loaded"))).await;
@@ -194,9 +224,9 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
 
     let api = mesh.nodes()[0].api().unwrap();
     assert_eq!(browser.value("document.querySelector('#openai-url').textContent").await, format!("{api}/v1"));
-    browser
-        .value("navigator.clipboard.writeText = (text) => (globalThis.copied = text); snippet.nextSibling.click()")
-        .await;
+    visit(&mut browser, "api").await;
+    browser.value("navigator.clipboard.writeText = (text) => (globalThis.copied = text); 0").await;
+    browser.click("#snippet + button").await;
     let copied = browser.value("copied").await;
     let quoted: Vec<_> = copied.as_str().unwrap().split('\'').collect();
     let mut request: Value = serde_json::from_str(quoted[5]).unwrap();
@@ -206,6 +236,8 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
     coel_at(&data, ["model", "rm", "<i>second"]).await.printed();
     browser.until(&states("first loaded")).await;
     browser.until("picker.hidden && document.querySelector('#model').textContent === 'first'").await;
+    visit(&mut browser, "chat").await;
+    until_match(&mut browser, "#model-notice", "was removed. first will continue it").await;
 
     // A download of the bundled model is over too soon to be seen, so inject a mock one.
     let loading = json!({
@@ -222,6 +254,7 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
         browser.value(&script).await,
         json!([[0.25, "1.0 KiB of 4.0 KiB"], [0.75, "<b>slicing"], [0.5, "downloading"]])
     );
+    browser.complaints.retain(|complaint| !complaint.contains("/v1/coel/markdown"));
     assert_eq!(browser.complaints, [] as [&str; 0]);
 }
 
@@ -256,7 +289,7 @@ async fn pasted_and_dropped_images_get_the_same_reply_as_in_the_terminal() {
     browser.drop_file(&second).await;
     browser.until(&shown("#attached", 3)).await;
     browser.screenshot(&picture("attached.png")).await;
-    browser.value("document.querySelector('#attached button').click()").await;
+    browser.click("#attached button").await;
     add_to_requests(&mut browser, json!({ "temperature": 0, "max_tokens": 12 })).await;
     send(&mut browser, QUESTION).await;
     browser.until(&format!("{} && {}", shown(".user", 2), shown("#attached", 0))).await;
@@ -298,6 +331,82 @@ async fn edit_storage(browser: &mut Browser, statements: &str) {
     browser.value(&script).await;
 }
 
+/// Each conversation has its own draft, which survives a reload. Starts and ends in the first of two conversations.
+async fn check_drafts(browser: &mut Browser) {
+    browser.fill("#question", "Not sent yet").await;
+    browser.click("#chats li:nth-child(2) a").await;
+    until_draft(browser, "").await;
+    browser.reload().await;
+    browser.click("#chats li:nth-child(1) a").await;
+    until_draft(browser, "Not sent yet").await;
+}
+
+/// Two tabs follow, stop and delete one new conversation.
+async fn check_stop_in_two_tabs(browser: &mut Browser, api: &str) {
+    let mut other = browser.new_tab().await;
+    browser.resize(1280, 900, "light").await;
+    browser.open(api).await;
+    visit(browser, "chat").await;
+    browser.hold_requests(CHAT).await;
+
+    // The second click of a double click does not stop the reply, but a later one does, with an empty message box.
+    browser.fill("#question", "A long story").await;
+    browser.click_times("#send", 2).await;
+    until_texts(browser, "#send", &["Stop"]).await;
+    browser.click("#send").await;
+    until_match(browser, ".log .note", "^.+: Stopped.$").await;
+    browser.fill("#question", "Another").await;
+    browser.press("Enter").await;
+
+    browser.switch_tab(&mut other).await;
+    until_match(browser, "#chats a", "^A long story$").await;
+    browser.click("#chats a").await;
+    until_texts(browser, ".user", &["A long story", "Another"]).await;
+    until_texts(browser, "#send", &["Stop"]).await;
+    browser.click("#send").await;
+    until_match(browser, "article:last-child .note", "Stopped.$").await;
+
+    // It is deleted here while the other tab writes a further reply.
+    browser.switch_tab(&mut other).await;
+    browser.fill("#question", "A third").await;
+    browser.press("Enter").await;
+    browser.switch_tab(&mut other).await;
+    until_texts(browser, ".user", &["A long story", "Another", "A third"]).await;
+    browser.click("#chats button").await;
+    browser.switch_tab(&mut other).await;
+    until_texts(browser, ".user", &[]).await;
+    browser.release_requests().await;
+    edit_storage(browser, "").await;
+    browser.reload().await;
+    until_texts(browser, "#chats a", &[QUESTION, "Cut off"]).await;
+    browser.switch_tab(&mut other).await;
+}
+
+/// A retry takes the place of a refused message, and a history that exceeds the context loses its oldest turns.
+async fn check_refusal_and_long_history(browser: &mut Browser) {
+    let turn = json!({
+        "chat": "long", "model": "", "question": "Go on. ".repeat(100), "imageCount": 0, "thought": "",
+        "reply": "And so on. ".repeat(100), "note": "", "state": "done",
+    });
+    let store_turns =
+        format!("for (let at = 2; at < 22; at++) store.put({{ ...{turn}, id: `t${{at}}`, at }}, `t${{at}}`)");
+    edit_storage(browser, &store_turns).await;
+    browser.reload().await;
+    browser.click("#chats [href='#chat/long']").await;
+    browser.until("document.querySelectorAll('article').length === 20").await;
+    add_to_requests(browser, json!({ "min_tokens": 5 })).await;
+    browser.fill("#question", "hi").await;
+    browser.click("#send").await;
+    until_match(browser, ".log .error code", "^min_tokens$").await;
+    until_draft(browser, "hi").await;
+    check_only_refusals(browser, 400);
+
+    add_to_requests(browser, json!({ "max_tokens": 2 })).await;
+    send(browser, "hi").await;
+    until_match(browser, "article:last-child .note", "earlier messages left out to fit the context").await;
+    assert_eq!(browser.value("document.querySelectorAll('article').length").await, 21);
+}
+
 #[tokio::test]
 async fn conversations_survive_a_reload_and_bad_storage_does_not_break_the_chat() {
     const MARKUP: &str = "<img src=x onerror=alert(1)>";
@@ -307,14 +416,16 @@ async fn conversations_survive_a_reload_and_bad_storage_does_not_break_the_chat(
     let api = mesh.nodes()[0].api().unwrap();
     let short = json!({ "temperature": 0, "max_tokens": 12 });
     browser.limit_storage(&api, 1 << 20).await;
+    browser.resize(1280, 900, "light").await;
     browser.open(&api).await;
     visit(&mut browser, "chat").await;
     add_to_requests(&mut browser, short.clone()).await;
     send(&mut browser, QUESTION).await;
-    click(&mut browser, "#new-chat").await;
+    browser.click("#new-chat").await;
     until_texts(&mut browser, ".user", &[]).await;
     send(&mut browser, MARKUP).await;
     assert_eq!(browser.value("sent.messages.length").await, 1);
+    check_drafts(&mut browser).await;
 
     let cut_off = json!({
         "id": "a", "chat": "a", "at": 1, "model": "", "question": "Cut off", "imageCount": 1, "thought": "",
@@ -325,28 +436,33 @@ async fn conversations_survive_a_reload_and_bad_storage_does_not_break_the_chat(
     browser.reload().await;
     until_texts(&mut browser, "#chats a", &[MARKUP, QUESTION, "Cut off"]).await;
     until_texts(&mut browser, ".user", &[MARKUP]).await;
-    click(&mut browser, "#chats li:nth-child(3) a").await;
+    browser.click("#chats li:nth-child(3) a").await;
     let shown = ["1 image not kept", "Half", "Interrupted when the page was closed."];
     until_texts(&mut browser, ".log :is(small, .assistant, .note)", &shown).await;
 
     // A stored conversation continues with its history, and moves to the top.
-    click(&mut browser, "#chats li:nth-child(2) a").await;
+    browser.click("#chats li:nth-child(2) a").await;
     until_texts(&mut browser, ".assistant", &["The capital of France is Paris."]).await;
     add_to_requests(&mut browser, short.clone()).await;
     send(&mut browser, "And of Italy?").await;
     let sent = browser.value("sent.messages.map(({ content }) => content)").await;
     assert_eq!(sent, json!([QUESTION, "The capital of France is Paris.", "And of Italy?"]));
-    browser.value("confirm = () => true; document.querySelector('#chats li:nth-child(2) button').click()").await;
+    browser.click("#chats li:nth-child(2) button").await;
     // Transactions commit in order, so this one waits for the deletion.
     edit_storage(&mut browser, "").await;
     browser.reload().await;
     until_texts(&mut browser, "#chats a", &[QUESTION, "Cut off"]).await;
     until_texts(&mut browser, ".user", &[QUESTION, "And of Italy?"]).await;
 
+    check_stop_in_two_tabs(&mut browser, &api).await;
+    check_refusal_and_long_history(&mut browser).await;
+    browser.click("#chats li:nth-last-child(2) a").await;
+    until_texts(&mut browser, ".user", &[QUESTION, "And of Italy?"]).await;
+
     // An image that exceeds the quota does not cost the text. Its random bytes cannot be compressed.
     let paste = "{ const noise = Array.from({ length: 64 }, () => crypto.getRandomValues(new Uint8Array(3 << 14))); \
                  const url = `data:image/png;base64,${noise.map((part) => btoa(String.fromCharCode(...part))).join('')}`; \
-                 import('/page/images.js').then((images) => (images.restoreImages([{ name: 'large', url }]), 0)) }";
+                 import('/page/images.js').then((images) => (images.showImages([{ name: 'large', url }]), 0)) }";
     browser.value(paste).await;
     add_to_requests(&mut browser, short.clone()).await;
     send(&mut browser, "And this?").await;
@@ -378,26 +494,55 @@ async fn with_api_pull_the_page_pulls_a_model_with_progress() {
     browser.resize(1280, 900, "light").await;
     browser.open(&mesh.nodes()[0].api().unwrap()).await;
     until_texts(&mut browser, "#health a", &["Add a model"]).await;
-    click(&mut browser, "#health a").await;
+    browser.click("#health a").await;
     browser.until("document.querySelector('#pull form button').checkVisibility()").await;
     assert_eq!(browser.value("document.querySelector('#pull-command').checkVisibility()").await, false);
 
+    browser.click("#pull form button").await;
+    until_texts(&mut browser, "#pull-state", &[""]).await;
+
     let pull = async |browser: &mut Browser, name: &str, state: &str| {
-        browser.value("document.querySelector('#pull-name').focus(); document.activeElement.select()").await;
-        browser.write(name).await;
+        browser.fill("#pull-name", name).await;
         browser.press("Enter").await;
-        browser.until(&format!("/{state}/.test(document.querySelector('#pull-state').textContent)")).await;
+        until_match(browser, "#pull-state", state).await;
     };
+    let cancel = async |browser: &mut Browser| {
+        browser.click("#pull-cancel").await;
+        until_match(browser, "#pull-state", "^Cancelled").await;
+        until_visible(browser, "#models", false).await;
+    };
+    pull(&mut browser, "llama3", "^The pull failed: .*coel pull ORG.NAME.*Only Hugging Face").await;
+    check_only_refusals(&mut browser, 404);
     pull(&mut browser, "coel/absent", "^The pull failed: .*coel.absent").await;
+
+    // A Hub that refuses, one that asks for patience, and one that never replies.
+    hub.misbehave([Fault::status(403)]);
+    pull(&mut browser, "coel/tiny", "^The pull failed: .*403").await;
+    hub.misbehave([Fault::Status(429, vec![("retry-after", "300".into())])]);
+    pull(&mut browser, "coel/tiny", "Waiting 300 s").await;
+    cancel(&mut browser).await;
+    delay(&hub, Duration::from_secs(3600));
+    let earlier_requests = hub.requests().len();
+    pull(&mut browser, "coel/tiny", "Closing this page cancels").await;
+    guarded(async {
+        while hub.requests().len() == earlier_requests {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+    cancel(&mut browser).await;
+    delay(&hub, Duration::ZERO);
+
+    // A double click starts one pull, which has one progress bar while the Hub stalls.
     hold_from(&hub, fixture().join("model.safetensors").metadata().unwrap().len() / 2);
-    pull(&mut browser, "coel/tiny", "MiB of .* MiB").await;
-    let position = browser.value("document.querySelector('#pull progress').position").await;
-    assert!((0.01..1.0).contains(&position.as_f64().unwrap()), "{position}");
+    browser.click_times("#pull form button", 2).await;
+    until_match(&mut browser, "#models .importing", "MiB").await;
+    let bars = "[...document.querySelectorAll('progress')]";
+    browser.until(&format!("{bars}.length === 1 && {bars}[0].position > 0.01 && {bars}[0].position < 1")).await;
     check_on_phone(&mut browser, "pull").await;
-    click(&mut browser, "#pull form button").await;
-    browser.until("document.querySelector('#pull-state').textContent.startsWith('Cancelled.')").await;
+    cancel(&mut browser).await;
     release(&hub);
-    pull(&mut browser, "coel/tiny", "^Pulled coel.tiny").await;
+    pull(&mut browser, "https://huggingface.co/coel/tiny/tree/main", "^Pulled coel.tiny").await;
 
     until_texts(&mut browser, "#models b", &["coel/tiny"]).await;
     visit(&mut browser, "chat").await;
@@ -420,16 +565,41 @@ async fn node_names_and_chat_require_the_api_key() {
     browser.until("document.querySelector('#chat').hidden && !document.querySelector('#key').hidden").await;
     assert_eq!(browser.value("document.documentElement.outerHTML.includes('anna')").await, false);
     browser.screenshot(&picture("without-key.png")).await;
-    browser.value("document.querySelector('#key-value').focus()").await;
-    browser.write("s3cret").await;
-    browser.submit().await;
-    browser
-        .until(
-            "document.querySelector('#each')?.textContent.includes('anna') && !document.querySelector('#chat').hidden",
-        )
-        .await;
+    let enter = async |browser: &mut Browser, key: &str| {
+        browser.fill("#key-value", key).await;
+        browser.click("#key button").await;
+    };
+    enter(&mut browser, "s3cret").await;
+    until_match(&mut browser, "#each", "anna").await;
+    until_visible(&mut browser, "#chat", true).await;
     browser
         .until("snippet.textContent.includes('$COEL_API_KEY') && !document.body.textContent.includes('s3cret')")
         .await;
+    browser.fill("#question", QUESTION).await;
+    browser.click_to_reload("#forget-key").await;
+    until_match(&mut browser, "#each", "node 1").await;
     assert_eq!(browser.complaints, [] as [&str; 0]);
+
+    // A key is removed while a message is being written.
+    let data = mesh.nodes()[0].data();
+    coel_at(&data, ["model", "import", fixture().to_str().unwrap(), "--name", "tiny"]).await.printed();
+    let editor = coel_at(&data, ["key", "add", "editor"]).await;
+    let bot = coel_at(&data, ["key", "add", "bot", "--inference-only"]).await;
+    enter(&mut browser, editor.printed()).await;
+    until_visible(&mut browser, "#chat", true).await;
+    coel_at(&data, ["key", "rm", "editor"]).await.printed();
+    until_match(&mut browser, "#health", "^Refused.*was removed: coel key add").await;
+
+    // A key that is limited to inference can send it.
+    enter(&mut browser, bot.printed()).await;
+    until_visible(&mut browser, "#chat", true).await;
+    until_draft(&mut browser, QUESTION).await;
+    add_to_requests(&mut browser, json!({ "temperature": 0 })).await;
+    browser.click("#send").await;
+    until_texts(&mut browser, ".assistant", &["The capital of France is Paris."]).await;
+    until_texts(&mut browser, "nav a:not([hidden])[href^=\"#models\"]", &[]).await;
+    visit(&mut browser, "overview").await;
+    until_match(&mut browser, "#key:not([hidden]) .note", "limited to inference").await;
+    check_on_phone(&mut browser, "limited-key").await;
+    check_only_refusals(&mut browser, 401);
 }

@@ -102,11 +102,11 @@ async fn check_dashboard(browser: &mut Browser) {
     let texts = |what: &str| format!("[...document.querySelectorAll('{what}')].map((one) => one.textContent).join()");
     browser.until(&format!("{} === '{LABEL}#1,{LABEL}#2'", texts("#each button"))).await;
     browser.until(&format!("/^.+#1,.+#2$/.test({})", texts("#graph g text"))).await;
-    browser.value("document.querySelector('#each button').click(), location.hash = 'chat'").await;
+    browser.click("#each button").await;
+    browser.click("nav [href^='#chat']").await;
     browser.until("document.body.dataset.view === 'chat'").await;
-    browser.value("document.querySelector('#question').focus()").await;
-    browser.write(&format!("\u{202e}{}", "x".repeat(200))).await;
-    browser.value("document.querySelector('#chat form').requestSubmit()").await;
+    browser.fill("#question", &format!("\u{202e}{}", "x".repeat(200))).await;
+    browser.click("#send").await;
     browser.until("document.querySelector('#chat .user')?.textContent.startsWith('<U+202E>xx')").await;
     assert_eq!(browser.value("document.body.textContent.includes('\\u202e')").await, false);
     let overflowing = "[...document.querySelectorAll('html, header, section, #events ol, #chat .log, td, th')] \
@@ -115,7 +115,7 @@ async fn check_dashboard(browser: &mut Browser) {
         browser.resize(width, 900, "light").await;
         browser.until(&format!("document.documentElement.clientWidth <= {width}")).await;
         for view in ["chat", "models", "api", "overview"] {
-            browser.value(&format!("location.hash = '{view}'")).await;
+            browser.click(&format!("nav [href^='#{view}']")).await;
             browser.until(&format!("document.body.dataset.view === '{view}'")).await;
             assert_eq!(browser.value(overflowing).await, "", "{view} at {width} px");
         }
