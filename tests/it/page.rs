@@ -509,7 +509,8 @@ async fn with_api_pull_the_page_pulls_a_model_with_progress() {
     let cancel = async |browser: &mut Browser| {
         browser.click("#pull-cancel").await;
         until_match(browser, "#pull-state", "^Cancelled").await;
-        until_visible(browser, "#models", false).await;
+        // The node has ended the pull once the page offers a first model again.
+        until_texts(browser, "#health a", &["Add a model"]).await;
     };
     pull(&mut browser, "llama3", "^The pull failed: .*coel pull ORG.NAME.*Only Hugging Face").await;
     check_only_refusals(&mut browser, 404);
@@ -536,9 +537,10 @@ async fn with_api_pull_the_page_pulls_a_model_with_progress() {
     // A double click starts one pull, which has one progress bar while the Hub stalls.
     hold_from(&hub, fixture().join("model.safetensors").metadata().unwrap().len() / 2);
     browser.click_times("#pull form button", 2).await;
-    until_match(&mut browser, "#models .importing", "MiB").await;
-    let bars = "[...document.querySelectorAll('progress')]";
-    browser.until(&format!("{bars}.length === 1 && {bars}[0].position > 0.01 && {bars}[0].position < 1")).await;
+    until_match(&mut browser, "#pull-state", "MiB of .* MiB").await;
+    until_texts(&mut browser, "#health a", &[]).await;
+    let bars = "[...document.querySelectorAll('progress')].map(({ position }) => position > 0.01 && position < 1)";
+    assert_eq!(browser.value(bars).await, json!([true]));
     check_on_phone(&mut browser, "pull").await;
     cancel(&mut browser).await;
     release(&hub);

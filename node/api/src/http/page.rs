@@ -35,7 +35,7 @@ pub(super) const MESH: &str = "/v1/coel/mesh";
 const MARKDOWN_BYTES_MAX: usize = 256 << 10;
 
 /// The name and content of each file.
-const FILES: [(&str, &str); 27] = [
+const FILES: [(&str, &str); 29] = [
     ("index.html", include_str!("page/index.html")),
     ("page.css", include_str!("page/page.css")),
     ("icon.svg", include_str!("page/icon.svg")),

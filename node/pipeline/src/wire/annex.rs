@@ -18,6 +18,7 @@ use coel_store::NodeId;
 
 use super::{Reader, WireError, Writer};
 use crate::message::{Body, Done, Forward, Joining, Message, Open, Reuse};
+use crate::stamps::{STAMPS_MAX, Stamp};
 
 /// Maximum messages that are written to one frame. This many annexes of 256 bytes always fit in the header, with their
 /// stamps.

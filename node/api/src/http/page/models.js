@@ -1,5 +1,6 @@
 // The mesh's models: each one's state, progress and load button, and the picker that chooses the model for the rest of the page and the chat.
 
+import { isPulling } from "./pull.js";
 import { recall, remember } from "./session.js";
 import { ask, post, reconnect, refusal } from "./stream.js";
 import { bytes, count, element, inline, list, prose, renew } from "./text.js";
@@ -51,7 +52,8 @@ export const chosenModel = () => models.find(({ id }) => id === pickedId()) ?? m
 
 export function showModels(part) {
   models = part?.all ?? [];
-  steps = part?.progress ?? [];
+  // The page's own pull has a bar of its own.
+  steps = part?.progress.filter(({ kind }) => kind !== "import" || !isPulling()) ?? [];
   if (part && !models.some(({ id }) => id === pickedId())) remember("model", "");
   const chosen = chosenModel();
   const chatting = models.filter(({ kind }) => kind !== "embedding" && kind !== "reranker");

@@ -21,6 +21,8 @@ import { admit, onView } from "./views.js";
 /** Heartbeats come more often, so that silence means a broken connection. */
 const SILENCE_MS = 20_000;
 const PAUSE_MS = 1_000;
+/** How often the models are listed for a key whose stream lacks them. */
+const LISTING_PERIOD_MS = 4_000;
 /** The reason to end a connection whose key or model has changed. */
 const OUTDATED = Symbol("outdated");
 
@@ -135,6 +137,7 @@ async function follow() {
   const parts = {};
   const connection = new AbortController();
   const { signal } = connection;
+  let listedAt = -Infinity;
   let silence;
   const heard = () => {
     clearTimeout(silence);
@@ -153,9 +156,10 @@ async function follow() {
       // The node refuses a wrong key, so one that gets no names is limited to inference.
       access = parts.words ? "full" : hasKey() ? "inference" : "none";
       if (access !== "none") retryMarkdown();
-      // Such a key is told of no change to the models, so heartbeats prompt it to look.
-      if (access === "inference" && !(data && parts.models)) parts.models = await listModels(signal);
-      else if (!data) continue;
+      if (access === "inference" && performance.now() - listedAt > LISTING_PERIOD_MS) {
+        parts.models = await listModels(signal);
+        listedAt = performance.now();
+      }
       document.body.classList.remove("stale");
       mesh = read(parts);
       // By itself, so that a fault in it is none of the connection's.

@@ -1,17 +1,20 @@
 // Adds a model: by Ollama's pull request where the node allows that, and otherwise by a command to copy.
 
 import { lines, post, refusal } from "./stream.js";
-import { element, inline, printable, prose, renew } from "./text.js";
+import { bytes, element, inline, printable, prose, renew } from "./text.js";
 
 const section = document.querySelector("#pull");
 const form = section.querySelector("form");
 const field = form.querySelector("input");
 const button = form.querySelector("button");
 const cancel = section.querySelector("#pull-cancel");
+const bar = section.querySelector("progress");
 const state = section.querySelector("#pull-state");
 
 /** Cancels the running pull. */
 let running;
+
+export const isPulling = () => Boolean(running);
 
 /** The name in the field. The address of a model's main page counts as its name, and the node reads any other. */
 const wantedName = () => field.value.trim().replace(/^(?:https:\/\/)?(?:huggingface|hf)\.co\/([^/]+\/[^/]+)(?:\/tree\/main)?\/?$/, "$1");
@@ -47,7 +50,7 @@ async function pull(name) {
   field.value = name;
   showRunning();
   try {
-    showStep("starting");
+    showProgress({ status: "starting" });
     await follow(await post("/api/pull", { model: name }, running.signal));
     field.value = "";
     say("good", `Pulled ${inline(name)}.`);
@@ -60,14 +63,14 @@ async function pull(name) {
   showRunning();
 }
 
-/** Shows the pull's steps, and returns once it has succeeded. */
+/** Shows the pull's progress, and returns once it has succeeded. */
 async function follow(response) {
   if (!response.ok) throw new Error(await refusal(response));
   for await (const line of lines(response)) {
     const step = JSON.parse(line);
     if (step.error) throw new Error(step.error);
     if (step.status === "success") return;
-    showStep(step.status);
+    showProgress(step);
   }
   throw new TypeError("the stream broke off");
 }
@@ -75,11 +78,18 @@ async function follow(response) {
 function showRunning() {
   field.readOnly = Boolean(running);
   button.ariaDisabled = running ? true : null;
+  bar.hidden = !running;
   cancel.hidden = !running;
 }
 
-/** The table of models has the progress bar, as for a pull that was started elsewhere. */
-const showStep = (status) => say("", inline(status), " …", element("small", {}, "Closing this page cancels the pull."));
+function showProgress({ status, completed, total }) {
+  const isDownloading = completed < total;
+  // Without a value, the bar only shows that something goes on.
+  if (isDownloading) bar.value = completed / total;
+  else bar.removeAttribute("value");
+  const amount = isDownloading ? `: ${bytes(completed)} of ${bytes(total)}` : " …";
+  say("", inline(status), amount, element("small", {}, "Closing this page cancels the pull."));
+}
 
 function say(how, ...words) {
   state.className = how;

@@ -2,7 +2,7 @@
 
 const FIRST = "overview";
 /** The views that require an API key, with the kinds of access that open each. */
-const GUARDED = { chat: ["full", "inference"], models: ["full"] };
+const GUARDED = { chat: ["full", "inference"], models: ["full"], requests: ["full"] };
 
 const views = [...document.querySelectorAll("main [data-view]")];
 const tab = (view) => document.querySelector(`nav [href^='#${view}']`);

@@ -48,7 +48,7 @@ async fn the_page_is_self_contained() {
         assert!(!is_above_a_prefix, "{path}");
         assert!(!text.contains("innerHTML") && !text.contains("eval("), "{path}");
     }
-    assert_eq!(files.len(), 27, "{files:?}");
+    assert_eq!(files.len(), 29, "{files:?}");
     assert_eq!(server.get("/page/routes.rs").await.status(), 401);
 }
 
