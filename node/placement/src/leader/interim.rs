@@ -227,6 +227,8 @@ impl Interim {
         let race = self.race(facts, course, now);
         // If the target does not fit, as under `--split experts` until nodes have lowered their trunks, a chain may.
         let best = if aim.problem.is_some() { outage.input.decide_stored(1) } else { aim.plan.cloned() };
+        // Only requests justify replanning pooled experts. Unlike copies, it unassigns members that may soon return.
+        let best = best.filter(|plan| race.has_requests || outage.is_staged() || !plan.stages.is_empty());
         let lasting = outage.cover(&unavailable.all()).into_iter().chain(best);
         let lasting = lasting.filter(|plan| plan.layout() != outage.deployed);
         let lasting = lasting.filter_map(|plan| Some((outage.start_of(&plan.layout())?, plan)));

@@ -97,6 +97,18 @@ fn a_survivor_that_runs_all_layers_pages_the_lost_experts_until_the_wait_ends() 
 }
 
 #[test]
+fn while_nobody_waits_a_failed_host_keeps_its_pooled_experts_beside_their_copies() {
+    let mut mesh = Mesh::new(SMALL, vec![holding(SMALL, 0.7); 3]).with(Split::Experts, 1);
+    let before = mesh.layout().replicas;
+    mesh.set(2, Liveness::Down);
+    mesh.settle();
+    mesh.after(2);
+    let after = mesh.layout().replicas;
+    assert!(mesh.is_served(), "{:?}", mesh.log);
+    assert!(before.iter().all(|(expert, hosts)| hosts.keys().all(|node| after[expert].contains_key(node))));
+}
+
+#[test]
 fn after_a_clean_stop_one_complete_disk_is_enough_to_serve_a_split_by_experts() {
     let third = holding(SMALL, 0.45);
     let importer = Node { disk_bytes: Some(100 * GB), ..third.clone() };
