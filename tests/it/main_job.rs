@@ -181,7 +181,7 @@ async fn a_node_without_a_model_is_alive_and_not_ready() {
     let api = mesh.nodes()[0].api().unwrap();
     assert_eq!(get(&format!("{api}/healthz")).await.0, 200);
     let (status, body) = get(&format!("{api}/readyz")).await;
-    assert!(status == 503 && body.contains("model import"), "{status} {body}");
+    assert!(status == 503 && body.contains("coel pull"), "{status} {body}");
     let body = json!({"model": MODEL, "messages": [{"role": "user", "content": QUESTION}]});
     let (status, reply) = post(&format!("{api}/v1/chat/completions"), body.to_string()).await;
     assert!(status == 404 && reply["error"]["code"] == "model_not_found", "{status} {reply}");
