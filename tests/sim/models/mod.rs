@@ -405,7 +405,7 @@ fn planted_bugs_in_the_handling_of_models_are_caught() {
     }
 }
 
-/// With stages allowed, an interim layout would hide the planted bug.
+/// With the planted bug, an interim layout serves for good.
 #[test]
 fn a_pooling_node_keeps_to_the_trunk_that_it_can_obtain() {
     let script = async |run: &mut Run| {
@@ -422,7 +422,12 @@ fn a_pooling_node_keeps_to_the_trunk_that_it_can_obtain() {
         importer.import(model);
         run.sleep(5000).await?;
         run.serves(&host, model, rest::REST_S, "at first").await?;
-        run.lose_the_importer(model).await
+        run.lose_the_importer(model).await?;
+        run.within(rest::REST_S, "without its importer", |run| {
+            let is_staged = run.scene.truth().latest.deployment(model).is_staged();
+            is_staged.then(|| "an interim layout still serves".into())
+        })
+        .await
     };
     assert_eq!(play(1, None, script).0.violation, None);
     let violation = play(1, Some(Bug::AssumesAnyTrunk), script).0.violation;
