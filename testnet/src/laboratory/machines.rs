@@ -72,7 +72,7 @@ pub async fn start(scenario: &Scenario, mesh: &mut Mesh, progress: &mut Progress
     Ok(links)
 }
 
-/// What the nodes of a scenario are set up from.
+/// The inputs for starting a scenario's nodes.
 struct Setup<'a> {
     scenario: &'a Scenario,
     /// `None` if the nodes run other programs.

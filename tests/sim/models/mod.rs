@@ -405,7 +405,7 @@ fn planted_bugs_in_the_handling_of_models_are_caught() {
     }
 }
 
-/// With the planted bug, an interim layout serves for good.
+/// With the planted bug, the interim layout is never replaced.
 #[test]
 fn a_pooling_node_keeps_to_the_trunk_that_it_can_obtain() {
     let script = async |run: &mut Run| {

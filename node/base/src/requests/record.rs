@@ -82,7 +82,7 @@ pub fn describe_route(route: &[RouteStage]) -> String {
     Vec::from_iter(route.iter().map(ToString::to_string)).join(" -> ")
 }
 
-/// What a request is doing. It is in exactly one phase at any time.
+/// A phase of a request. Phases do not overlap.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {

@@ -32,7 +32,7 @@ pub struct SingleCopy {
 }
 
 impl SingleCopy {
-    /// Those of `all` that a disk failure would lose for good. A stalled one is among the status's warnings.
+    /// The entries of `all` that a disk failure would lose permanently. Stalled ones are reported as status warnings.
     pub(crate) fn at_risk(all: &[Self]) -> impl Iterator<Item = &Self> {
         all.iter().filter(|single| !single.has_source)
     }
