@@ -161,6 +161,12 @@ impl<R: CubeRuntime> GpuKernels<R> {
         if is_portable { Decoder::Portable } else { launch.decoder }
     }
 
+    /// Whether [`gate_up`] can run `table`. On CUDA, two portable decoders exceed a thread's registers.
+    fn can_activate(&self, table: &Table<Words>) -> bool {
+        let is_specialized = |launch| self.packed_decoder(launch).is_specialized();
+        table.is_paired && (self.instructions.language != Language::Cuda || table.launches.iter().all(is_specialized))
+    }
+
     /// Rows per unit, when a matrix of `table` gets up to `rows` rows, and `usual_rows` on average. A unit should hold all
     /// of a matrix's rows, since each reads it again.
     pub(super) fn unit_rows<W>(&self, rows: usize, usual_rows: usize, table: &Table<W>) -> usize {
@@ -315,7 +321,7 @@ impl<R: CubeRuntime> GpuKernels<R> {
         let work = 2 * values * x.dims()[1];
         // LoRA terms are added between the matmul and the activation.
         if let [(activation, _)] = activations
-            && gate_up.is_paired
+            && self.can_activate(gate_up)
             && plan.unit_rows == 1
             && terms.is_empty()
         {

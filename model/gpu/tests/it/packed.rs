@@ -347,7 +347,9 @@ fn a_single_row_is_activated_within_its_matmul_with_the_bits_of_a_batch() {
         let before = kernels.routing().unwrap().counts();
         let alone = kernels.experts(&x, &work);
         let launches = (kernels.routing().unwrap().counts() - before).launches;
-        assert_eq!(launches, 4, "the int8 form of x, the hidden values, and two forms of down");
+        // CUDA activates only the specialized types within their matmul.
+        let activations = u64::from(encoding == Encoding::Q3_K && cuda::probe(0).is_ok());
+        assert_eq!(launches - activations, 4, "the int8 form of x, the hidden values, and two forms of down");
         check(&kernels.download(alone), &together[2..].concat(), &encoding.to_string());
     }
 }
