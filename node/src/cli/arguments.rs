@@ -88,7 +88,7 @@ impl Kind {
             Self::Size | Self::Rate => is_unit && (both.parse::<Size>().is_ok() || both.parse::<Rate>().is_ok()),
             // A number after a unit starts the next component of a duration, like the `30` in `1 hour 30 min`.
             Self::Time if value.ends_with(char::is_alphabetic) && next.parse::<u64>().is_ok() => true,
-            Self::Time | Self::Whole(..) => !next.starts_with('-') && spelling::parse_duration(&both, None).is_ok(),
+            Self::Time | Self::Whole(..) => !next.starts_with('-') && spelling::duration(&both, None).is_ok(),
             Self::Ranges if next.starts_with(',') => true,
             Self::Ranges if value.ends_with(',') => is_item,
             // Without a comma, the next word could be a positional argument: a required one, or a model such as `7b`.
@@ -114,15 +114,15 @@ fn plain(arg: &Arg, value: &str) -> anyhow::Result<String> {
             }
             word(value)
         }
-        Kind::Whole(unit, seconds) => match spelling::parse_duration(value, Some(unit))? {
+        Kind::Whole(unit, seconds) => match spelling::duration(value, Some(unit))? {
             time if time.subsec_nanos() == 0 && time.as_secs() % seconds == 0 => (time.as_secs() / seconds).to_string(),
             _ => bail!("'{value}' is not a whole number of {unit}"),
         },
-        Kind::Tokens => spelling::parse_tokens(value)?.to_string(),
+        Kind::Tokens => spelling::tokens(value)?.to_string(),
         Kind::Percent => spelling::whole_number(unquote(value).trim_end_matches('%'))?.to_string(),
         Kind::Count => spelling::whole_number(value)?.to_string(),
         Kind::Decimal if value.parse::<f64>().is_ok() => value.to_owned(),
-        Kind::Decimal => spelling::parse_decimal(value, "")?.to_string(),
+        Kind::Decimal => spelling::decimal(value, "")?.to_string(),
         Kind::Boolean => spelling::boolean(value)?.to_string(),
         // Do not lower-case an invite, or the error message would not recognize and hide it.
         Kind::Keyword if !invite::is_in(value) => word(value).to_ascii_lowercase(),

@@ -590,7 +590,7 @@ async fn until_ctrl_c<T>(work: impl Future<Output = T>) -> Option<T> {
 
 /// Parses an invite's lifetime.
 fn lifetime(text: &str) -> anyhow::Result<Duration> {
-    match spelling::parse_duration(text, Some("s"))? {
+    match spelling::duration(text, Some("s"))? {
         time if time.as_secs() == 0 => {
             Err(anyhow!("the invite's lifetime must be greater than zero seconds, e.g. 30m"))
         }

@@ -141,8 +141,8 @@ fn rates<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Rate>, D::Error> {
 
 fn ping_ms<'de, D: Deserializer<'de>>(from: D) -> Result<Option<f64>, D::Error> {
     spelling::optional(from, |text| {
-        let as_decimal = spelling::parse_decimal(text, "ms");
-        let as_duration = || spelling::parse_duration(text, None).map(|time| time.as_secs_f64() * 1e3);
+        let as_decimal = spelling::decimal(text, "ms");
+        let as_duration = || spelling::duration(text, None).map(|time| time.as_secs_f64() * 1e3);
         // If neither spelling parses, report the error of the first.
         match as_decimal.or_else(|error| as_duration().or(Err(error)))? {
             ping_ms @ 0.0..=60e3 => Ok(ping_ms),

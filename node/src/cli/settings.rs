@@ -124,7 +124,7 @@ fn context_floor(text: &str) -> anyhow::Result<Floor> {
     if text.eq_ignore_ascii_case("auto") {
         return Ok(Floor(0));
     }
-    let tokens = spelling::parse_tokens(text)?;
+    let tokens = spelling::tokens(text)?;
     u32::try_from(tokens).map(Floor).map_err(|_| anyhow!("no model has a context that long"))
 }
 

@@ -22,7 +22,7 @@ pub(crate) fn keyword<'de, D: Deserializer<'de>, T: FromStr<Err: Display>>(from:
 }
 
 pub(crate) fn tokens<'de, D: Deserializer<'de>>(from: D) -> Result<Option<usize>, D::Error> {
-    optional(from, |text| spelling::parse_tokens(text).map(|tokens| usize::try_from(tokens).unwrap_or(usize::MAX)))
+    optional(from, |text| spelling::tokens(text).map(|tokens| usize::try_from(tokens).unwrap_or(usize::MAX)))
 }
 
 pub(crate) fn switch<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {

@@ -314,7 +314,7 @@ impl File {
             read => read.map_err(|error| fault(without_path(path, &error)))?,
         };
         let document = Document::parse(&text).map_err(|error| fault(error.to_string()))?;
-        let table = DeTable::parse(document.text()).map_err(|error| fault(document.explain(&error)))?;
+        let table = DeTable::parse(document.text()).map_err(|error| fault(document.explain(&error).to_string()))?;
         let keys = table.get_ref().keys().map(|key| key.get_ref().to_string());
         // `wire` is an alias of `quality`, and is listed under that name.
         let keys: Vec<_> = keys.map(|key| if key == "wire" { "quality".into() } else { key }).collect();

@@ -11,7 +11,7 @@ use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 
 /// Text that is not a value of the expected kind.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum BadValue {
+pub enum BadValue {
     #[error("'{text}' is not {expected}; {hint}")]
     Malformed { text: String, expected: &'static str, hint: &'static str },
     #[error("'{text}' is not {expected}: {cause}")]
@@ -55,15 +55,7 @@ fn is_integer(number: Decimal, text: &str) -> bool {
 }
 
 /// A number of tokens. `k` is 1024 and `M` is 1024², as in model cards.
-///
-/// # Errors
-/// A message with the cause and a suggested fix.
-pub fn tokens(text: &str) -> Result<u64, String> {
-    parse_tokens(text).map_err(|error| error.to_string())
-}
-
-/// Like [`tokens`], with a typed error.
-pub(crate) fn parse_tokens(text: &str) -> Result<u64, BadValue> {
+pub fn tokens(text: &str) -> Result<u64, BadValue> {
     let read = Decimal::split(text).and_then(|(number, unit)| {
         match unit.to_ascii_lowercase().trim_end_matches("tokens").trim_end() {
             "" if is_integer(number, text) => number.times(1),
@@ -79,12 +71,7 @@ pub(crate) fn parse_tokens(text: &str) -> Result<u64, BadValue> {
 ///
 /// # Errors
 /// The text has another unit, or a comma that may be a thousands separator.
-pub fn decimal(text: &str, unit: &str) -> Result<f64, String> {
-    parse_decimal(text, unit).map_err(|error| error.to_string())
-}
-
-/// Like [`decimal`], with a typed error.
-pub(crate) fn parse_decimal(text: &str, unit: &str) -> Result<f64, BadValue> {
+pub fn decimal(text: &str, unit: &str) -> Result<f64, BadValue> {
     let bare = unquote(text);
     let bare = bare.strip_suffix(unit).unwrap_or(bare).trim_matches(is_blank);
     let with_point = decimal_point(bare).map_err(|error| bad(text, "a number", error, ""))?;
@@ -115,15 +102,7 @@ pub(crate) fn boolean(text: &str) -> Result<bool, BadValue> {
 }
 
 /// A time with units, such as `20ms`, `1.5 hours` or `1h 30m`. A bare number has `default_unit`, if given.
-///
-/// # Errors
-/// A message with the cause and a suggested fix.
-pub fn duration(text: &str, default_unit: Option<&str>) -> Result<Duration, String> {
-    parse_duration(text, default_unit).map_err(|error| error.to_string())
-}
-
-/// Like [`duration`], with a typed error.
-pub(crate) fn parse_duration(text: &str, default_unit: Option<&str>) -> Result<Duration, BadValue> {
+pub fn duration(text: &str, default_unit: Option<&str>) -> Result<Duration, BadValue> {
     let hint = "write a number with a unit, e.g. 20ms, 1.5s, 30m, 24h or 7d";
     let refuse = |error| bad(text, "a time", error, hint);
     let bare = unquote(text).replace(is_blank, " ").replace('_', "").replace(['µ', 'μ'], "u");
@@ -170,15 +149,7 @@ pub(crate) fn range_texts(text: &str) -> Result<Vec<(String, String)>, BadValue>
 }
 
 /// A list of numbers and ranges, such as `0-3,5`.
-///
-/// # Errors
-/// A message with the invalid item and a suggested fix.
-pub fn ranges(text: &str) -> Result<Vec<RangeInclusive<u64>>, String> {
-    parse_ranges(text).map_err(|error| error.to_string())
-}
-
-/// Like [`ranges`], with a typed error.
-pub(crate) fn parse_ranges(text: &str) -> Result<Vec<RangeInclusive<u64>>, BadValue> {
+pub fn ranges(text: &str) -> Result<Vec<RangeInclusive<u64>>, BadValue> {
     let number = |text: &str| {
         if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'+') {
             whole_number(text)

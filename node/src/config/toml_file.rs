@@ -27,7 +27,7 @@ const REPEATED: &str = "this is set twice; remove one";
 
 /// A mistake in a TOML file.
 #[derive(Debug, thiserror::Error)]
-pub(crate) struct BadToml {
+pub struct BadToml {
     /// The number of the line at fault, from 1.
     line: Option<usize>,
     /// The part of that line that may be shown. Empty for a blank line.
@@ -60,15 +60,7 @@ pub struct Document(String);
 
 impl Document {
     /// Checks the syntax. Curly quotes, no-break spaces and backslashes that are not valid escapes are repaired.
-    ///
-    /// # Errors
-    /// The line at fault, and the cause.
-    pub fn new(text: &str) -> Result<Self, String> {
-        Self::parse(text).map_err(|error| error.to_string())
-    }
-
-    /// Like [`Self::new`], with a typed error.
-    pub(crate) fn parse(text: &str) -> Result<Self, BadToml> {
+    pub fn parse(text: &str) -> Result<Self, BadToml> {
         if DeTable::parse(text).is_ok() {
             return Ok(Self(text.to_owned()));
         }
@@ -79,29 +71,17 @@ impl Document {
     }
 
     /// The text after any repairs. The spans of errors passed to [`Self::explain`] must refer to this text.
-    pub fn text(&self) -> &str {
+    pub(super) fn text(&self) -> &str {
         &self.0
     }
 
     /// Reads the whole document.
-    ///
-    /// # Errors
-    /// A message from [`Self::explain`].
-    pub fn deserialize<T: DeserializeOwned>(&self) -> Result<T, String> {
-        self.read().map_err(|error| error.to_string())
+    pub fn read<T: DeserializeOwned>(&self) -> Result<T, BadToml> {
+        toml::from_str(&self.0).map_err(|error| self.explain(&error))
     }
 
-    /// Like [`Self::deserialize`], with a typed error.
-    pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, BadToml> {
-        toml::from_str(&self.0).map_err(|error| self.bad_value(&error))
-    }
-
-    /// Formats a deserialization error as one line: the line's number and text, and the cause without Rust type names.
-    pub fn explain(&self, error: &Error) -> String {
-        self.bad_value(error).to_string()
-    }
-
-    fn bad_value(&self, error: &Error) -> BadToml {
+    /// Gives a deserialization error its line's number and text, and a cause without Rust type names.
+    pub(super) fn explain(&self, error: &Error) -> BadToml {
         // A missing top-level key has no line to point to.
         let span = error.span().filter(|span| span.end > 0);
         let on_secret = if error.message().starts_with("unknown field") { OnSecret::Show } else { OnSecret::Hide };
@@ -312,7 +292,7 @@ mod tests {
     }
 
     fn read(text: &str) -> Result<File, String> {
-        Document::new(text)?.deserialize()
+        Document::parse(text).and_then(|document| document.read()).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use coel_node::config::spelling;
+use coel_node::config::spelling::{self, BadValue};
 use coel_placement::size::{BadSize, Size};
 
 /// A malformed value in a scenario.
 #[derive(Debug, thiserror::Error)]
 pub enum ValueError {
-    /// The message of [`spelling::duration`].
-    #[error("{0}")]
-    Duration(String),
+    #[error(transparent)]
+    Duration(BadValue),
     #[error("'{text}' is not a share; write one from 0% to 100%, e.g. 12.5%")]
     Share { text: String },
     #[error("{0}; or the share of the experts that fits, e.g. 70%")]

@@ -35,7 +35,7 @@ fn layers(text: &str) -> anyhow::Result<List<u64>> {
         bail!("for the whole model, leave out --layer; `fetch` and `push` then take --all");
     }
     // `coel weights ls` prints layers as `layer.N`.
-    Ok(List(spelling::parse_ranges(&text.replace("layer.", ""))?))
+    Ok(List(spelling::ranges(&text.replace("layer.", ""))?))
 }
 
 fn experts(text: &str) -> anyhow::Result<List<Expert>> {

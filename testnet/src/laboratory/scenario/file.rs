@@ -24,8 +24,7 @@ impl Scenario {
 
     /// Parses and validates a scenario whose paths are relative to `folder`.
     pub(in crate::laboratory) fn parse(text: &str, folder: &Path) -> Result<Self> {
-        let document = toml_file::Document::new(text).map_err(anyhow::Error::msg)?;
-        let mut scenario: Self = document.deserialize().map_err(anyhow::Error::msg)?;
+        let mut scenario: Self = toml_file::Document::parse(text)?.read()?;
         scenario.check()?;
         scenario.resolve_paths(folder)?;
         let load_events = scenario.events.extract_if(.., |event| event.action.is_load()).collect();

@@ -201,7 +201,7 @@ fn tokens<'de, D: Deserializer<'de>>(deserializer: D) -> Result<usize, D::Error>
 /// A list of core numbers, or of ranges in `taskset`'s syntax.
 fn cores<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<usize>, D::Error> {
     let ranges = spelling::list(deserializer, |text| {
-        let ranges = spelling::ranges(text)?;
+        let ranges = spelling::ranges(text).map_err(|error| error.to_string())?;
         if ranges.iter().all(|range| *range.end() < CORES_MAX) {
             Ok(ranges)
         } else {
