@@ -62,12 +62,7 @@ impl Assembly {
     }
 
     /// Like [`of`](Self::of), but fuses experts and renames tensors to match the family's published checkpoints.
-    pub fn as_published(spec: &ModelSpec, parts: &[Part], shard_bytes: u64) -> Self {
-        Self::with_tower(spec, parts, false, shard_bytes)
-    }
-
-    /// Like [`as_published`](Self::as_published). With `has_tower`, the last part is a vision tower, whose tensors keep
-    /// their names.
+    /// With `has_tower`, the last part is a vision tower, whose tensors keep their names.
     pub fn with_tower(spec: &ModelSpec, parts: &[Part], has_tower: bool, shard_bytes: u64) -> Self {
         let by_name = placed(parts).into_iter().map(|placed| (placed.tensor.name.clone(), placed));
         let mut tensors: BTreeMap<_, _> = by_name.collect();
@@ -381,7 +376,7 @@ mod tests {
             let parts = parts(&checkpoint);
             let files = [source];
             let blobs: Vec<_> = parts.iter().map(|part| blob(part, &files)).collect();
-            let assembly = Assembly::as_published(checkpoint.spec(), &parts, SHARD_BYTES);
+            let assembly = Assembly::with_tower(checkpoint.spec(), &parts, false, SHARD_BYTES);
             assert_eq!(assembly.index, None);
             let written = written(&assembly, &blobs);
             if !WITH_OTHER_TENSORS.iter().any(|name| dir.ends_with(name)) {

@@ -98,20 +98,7 @@ pub(crate) struct ExtraFilesError {
 }
 
 impl ModelMeta {
-    /// Builds the metadata from a manifest and the model's files.
-    ///
-    /// # Errors
-    /// The files do not describe a supported model.
-    pub fn new(
-        id: ModelId,
-        manifest: Manifest,
-        manifest_bytes: u64,
-        files: &BTreeMap<String, Vec<u8>>,
-    ) -> Result<Self, String> {
-        Self::build(id, manifest, manifest_bytes, files, None).map_err(|error| error.to_string())
-    }
-
-    /// Like [`Self::new`]. Passing `text` avoids parsing the tokenizer again.
+    /// Builds the metadata from a manifest and the model's files. Passing `text` avoids parsing the tokenizer again.
     pub(crate) fn build(
         id: ModelId,
         manifest: Manifest,

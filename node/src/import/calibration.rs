@@ -237,7 +237,7 @@ mod tests {
             trunk: Vec::new(),
             experts: BTreeMap::new(),
         };
-        let meta = ModelMeta::new(ModelId([1; 32]), manifest, 0, &files).unwrap();
+        let meta = ModelMeta::build(ModelId([1; 32]), manifest, 0, &files, None).unwrap();
         Input::of(&meta).unwrap();
         meta.text.tokenizer.idle_since(Instant::now()).is_some()
     }

@@ -26,7 +26,7 @@ use super::link::ChunkReader;
 use super::pacer::Pacer;
 use super::sources::{BlobSource, Likelihood, Priority, Source, SourceFault};
 use super::watch::{CloudClaim, DownloadWatch};
-use super::wire::{Ask, BLOBS_MAX, ChunkReply, HELD, PROTOCOL, READ, WANTED, ask_held, decode_header, request};
+use super::wire::{Ask, BLOBS_MAX, ChunkReply, HELD, PROTOCOL, READ, WANTED, ask_held, decode, request};
 
 /// Timeout for one chunk: 1 MiB at the slowest supported rate, about 300 kbit/s.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -453,7 +453,7 @@ impl Fetcher {
                 // An empty payload also asks the peer to promise to keep the blob.
                 let payload = if is_promised { Bytes::new() } else { Bytes::from_static(&[1]) };
                 stream.send(&Frame { payload, ..request(Ask::Verify { blob }) }).await.ok()?;
-                decode_header::<ChunkReply>(&stream.recv().await.ok()??).ok()
+                decode::<ChunkReply>(&stream.recv().await.ok()??).ok()
             };
             match timeout(VERIFY_TIMEOUT, asking).await {
                 Ok(Some(reply)) => verified.extend((reply == ChunkReply::Verified).then_some(blob)),
@@ -478,7 +478,7 @@ impl Fetcher {
             for some in blobs.chunks(BLOBS_MAX) {
                 stream.send(&ask_held(some)).await.ok()?;
                 let answer = stream.recv().await.ok()??;
-                if decode_header::<ChunkReply>(&answer).ok()? != ChunkReply::Held {
+                if decode::<ChunkReply>(&answer).ok()? != ChunkReply::Held {
                     return None;
                 }
                 status.extend(answer.payload.iter().take(some.len()));
@@ -558,7 +558,7 @@ fn unreachable(why: &dyn fmt::Display) -> SourceFault {
 async fn next_chunk(stream: &mut FrameStream, wanted: u32) -> Result<Bytes, SourceFault> {
     let frame = timeout(CHUNK_TIMEOUT, stream.recv()).await.map_err(|_| unreachable(&"timed out"))?;
     let frame = frame.map_err(|error| unreachable(&error))?.ok_or_else(|| unreachable(&"the stream ended"))?;
-    match decode_header(&frame) {
+    match decode(&frame) {
         Ok(ChunkReply::Chunk(chunk)) if chunk == wanted => Ok(frame.payload),
         Ok(ChunkReply::Chunk(chunk)) => Err(unreachable(&format!("chunk {chunk} instead of {wanted}"))),
         Ok(ChunkReply::NotHeld) => Err(SourceFault::NotHeld),

@@ -25,7 +25,7 @@ use tokio::time::timeout;
 use super::pacer::Pacer;
 use super::pacing::{PIECE_BYTES, after_piece};
 use super::sources::{Place, Source, SourceFault};
-use super::wire::{Ask, ChunkReply, PROTOCOL, Request, ask_piece, decode_header, encode, shortened};
+use super::wire::{Ask, ChunkReply, PROTOCOL, Request, ask_piece, decode, encode, shortened};
 
 /// Timeout for sending a request. Requests are small and the peer always reads, so it rarely expires.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -281,7 +281,7 @@ fn interpret(
     pace: &Pace,
 ) -> Result<Answer, Answer> {
     let frame = frame.map_err(broken)?.ok_or_else(|| broken("the stream ended"))?;
-    let reply: ChunkReply = decode_header(&frame).map_err(broken)?;
+    let reply: ChunkReply = decode(&frame).map_err(broken)?;
     if let ChunkReply::Refused(reason) = &reply {
         return Err(Answer::Broke { why: shortened(reason), is_final: true });
     }

@@ -74,8 +74,8 @@ pub enum ChunkReply {
 }
 
 /// A frame that cannot be read.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum WireError {
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum WireError {
     #[error("malformed header: {0}")]
     Malformed(CborError),
     #[error("weight protocol version {0}; this node uses version {VERSION}")]
@@ -134,33 +134,22 @@ pub(crate) fn blobs_asked(frame: &Frame) -> Vec<BlobId> {
 }
 
 /// Decodes a frame's header.
-///
-/// # Errors
-/// A message if the header is malformed.
-pub fn decode<T: serde::de::DeserializeOwned>(frame: &Frame) -> Result<T, String> {
-    decode_header(frame).map_err(|error| error.to_string())
-}
-
-/// [`decode`] with a typed error.
-pub(super) fn decode_header<T: serde::de::DeserializeOwned>(frame: &Frame) -> Result<T, WireError> {
+pub fn decode<T: serde::de::DeserializeOwned>(frame: &Frame) -> Result<T, WireError> {
     cbor::from_slice(&frame.header, HEADER_BYTES_MAX).map_err(WireError::Malformed)
 }
 
-/// Decodes a request and checks its version.
-///
-/// # Errors
-/// A message to send back to the requester.
-pub fn asked(frame: &Frame) -> Result<Ask, String> {
-    decode_request(frame).map(|request| request.ask).map_err(|error| error.to_string())
+/// The operation of a valid request.
+pub fn asked(frame: &Frame) -> Result<Ask, WireError> {
+    decode_request(frame).map(|request| request.ask)
 }
 
-/// [`asked`] with the whole header and a typed error.
+/// Decodes a request and checks its version.
 pub(super) fn decode_request(frame: &Frame) -> Result<Request, WireError> {
-    let Head { version } = decode_header(frame)?;
+    let Head { version } = decode(frame)?;
     if version != VERSION {
         return Err(WireError::Version(version));
     }
-    decode_header(frame)
+    decode(frame)
 }
 
 #[cfg(test)]
@@ -183,7 +172,7 @@ mod tests {
         let ask = Ask::Chunk { blob: BlobId([1; 32]), chunk: 3 };
         assert_eq!(asked(&request(ask.clone())), Ok(ask.clone()));
         let newer = encode(&Request { version: 7, ask, is_background: false }, Bytes::new());
-        assert!(asked(&newer).unwrap_err().contains("version 7; this node uses version 5"));
+        assert!(asked(&newer).unwrap_err().to_string().contains("version 7; this node uses version 5"));
         // Even if the other fields differ.
         #[derive(Serialize)]
         struct Older {
@@ -191,7 +180,7 @@ mod tests {
             first: u32,
         }
         let older = encode(&Older { version: 1, first: 0 }, Bytes::new());
-        assert!(asked(&older).unwrap_err().contains("version 1;"));
+        assert!(asked(&older).unwrap_err().to_string().contains("version 1;"));
     }
 
     #[test]
