@@ -14,7 +14,7 @@ use crate::support::{coel_at, lone_node, post, run, turn, unloaded, until};
 fn announcing(name: &str, architecture: &str) -> (Writer, i64) {
     let file = fs::read(format!("{}/../model/tests/gguf/{name}.gguf", env!("CARGO_MANIFEST_DIR"))).unwrap();
     let header = Header::parse(&file, file.len() as u64).unwrap();
-    let blocks = header.metadata.integer(&format!("{architecture}.block_count")).unwrap().unwrap();
+    let blocks = header.metadata.get_integer(&format!("{architecture}.block_count")).unwrap().unwrap();
     let mut writer = Writer::new(header.metadata);
     writer.metadata.insert(format!("{architecture}.nextn_predict_layers"), 1u32);
     for tensor in header.tensors {

@@ -220,7 +220,7 @@ fn corrupt_metadata_values_never_panic() {
     for name in CONVERTED {
         let file = fs::read(converted(name)).unwrap();
         let metadata = Header::parse(&file, file.len() as u64).unwrap().metadata;
-        let prefix = format!("{}.", metadata.string("general.architecture").unwrap().unwrap());
+        let prefix = format!("{}.", metadata.get_string("general.architecture").unwrap().unwrap());
         let mut refused = 0;
         for (key, _) in metadata.iter().filter(|(key, _)| key.starts_with(&prefix)) {
             let stored = [&(key.len() as u64).to_le_bytes(), key.as_bytes()].concat();

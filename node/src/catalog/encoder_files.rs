@@ -220,7 +220,7 @@ pub(crate) fn projector_beside(model: &Path) -> Option<PathBuf> {
         let projector = folder.join(choose_projector(&names.iter().map(String::as_str).collect(), name)?);
         // Many repositories name the file `mmproj-F16.gguf`, so in a folder of downloads it may be another model's.
         // Reject it if its title differs from this model's and matches that of another model in the folder.
-        let title = |path: &Path| Some(header(path).ok()?.metadata.string("general.name").ok()??.to_lowercase());
+        let title = |path: &Path| Some(header(path).ok()?.metadata.get_string("general.name").ok()??.to_lowercase());
         let foreign_title = title(&projector).filter(|made_for| title(model).as_ref() != Some(made_for));
         let is_owner = |name: &String| is_model_name(name) && title(&folder.join(name)) == foreign_title;
         let has_other_owner = foreign_title.is_some() && names.iter().any(is_owner);

@@ -22,7 +22,7 @@ const POOLING_RANK: i64 = 4;
 impl EmbedderConfig {
     /// Describes a GGUF file, and checks the names and shapes of its tensors.
     pub fn from_gguf(metadata: &Metadata, tensors: &Tensors) -> Result<Self, EmbedderConfigError> {
-        let string = |key: &str| metadata.string(key).map_err(EmbedderConfigError::metadata);
+        let string = |key: &str| metadata.get_string(key).map_err(EmbedderConfigError::metadata);
         let architecture = string("general.architecture")?.unwrap_or_default();
         let family = match architecture {
             "bert" if string("tokenizer.ggml.model")? == Some("t5") => Family::XlmRoberta,
@@ -85,7 +85,7 @@ impl EmbedderConfig {
 fn pooling(metadata: &Metadata, key: &str, family: Family, tensors: &Tensors) -> Result<Pooling, EmbedderConfigError> {
     let classifier_layers =
         ["cls.weight", "cls.output.weight"].into_iter().filter_map(|name| tensors.get(name)).count();
-    let pooling_type = metadata.integer(key).map_err(EmbedderConfigError::metadata)?;
+    let pooling_type = metadata.get_integer(key).map_err(EmbedderConfigError::metadata)?;
     match (pooling_type, classifier_layers) {
         (Some(POOLING_MEAN), 0) => Ok(Pooling::Mean),
         (Some(POOLING_CLS), 0) => Ok(Pooling::First),

@@ -1,5 +1,7 @@
 //! The reasons to refuse a vision tower. Each message includes its cause.
 
+use coel_weights::gguf::KeyError;
+
 use crate::{SettingsError, SpecError};
 
 /// A configuration that is invalid or unsupported, or that does not match the tower's tensors or its language model.
@@ -10,9 +12,9 @@ pub enum TowerConfigError {
     #[error("coel does not support the vision tower of {0:?} models")]
     ModelType(String),
 
-    /// The message of a getter of [`Metadata`](coel_weights::gguf::Metadata), for a GGUF key of the wrong type.
-    #[error("{0}")]
-    Metadata(String),
+    /// A GGUF key of the wrong type.
+    #[error(transparent)]
+    Metadata(KeyError),
     #[error("metadata key {key} is missing or not positive")]
     MissingSize { key: String },
     #[error("metadata key {key} has a negative value")]

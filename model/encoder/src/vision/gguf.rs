@@ -32,30 +32,30 @@ impl Keys<'_> {
     /// Treats 0 as missing, because Ollama writes 0 for a size that its source lacks.
     fn size(&self, keys: &[&str], default: Option<usize>) -> Result<usize, TowerConfigError> {
         let key = self.name(keys);
-        let value = self.metadata.integer(&key).map_err(TowerConfigError::Metadata)?;
+        let value = self.metadata.get_integer(&key).map_err(TowerConfigError::Metadata)?;
         let value = value.and_then(|value| usize::try_from(value).ok()).filter(|value| *value > 0);
         value.or(default).ok_or(TowerConfigError::MissingSize { key })
     }
 
     fn list(&self, keys: &[&str]) -> Result<Vec<usize>, TowerConfigError> {
         let key = self.name(keys);
-        let values = self.metadata.integers(&key).map_err(TowerConfigError::Metadata)?;
+        let values = self.metadata.get_integers(&key).map_err(TowerConfigError::Metadata)?;
         let values = values.unwrap_or_default().into_iter().map(usize::try_from);
         values.collect::<Result<_, _>>().map_err(|_| TowerConfigError::NegativeValue { key })
     }
 
     fn float(&self, key: &str, default: f32) -> Result<f32, TowerConfigError> {
-        Ok(self.metadata.float(&self.name(&[key])).map_err(TowerConfigError::Metadata)?.unwrap_or(default))
+        Ok(self.metadata.get_float(&self.name(&[key])).map_err(TowerConfigError::Metadata)?.unwrap_or(default))
     }
 
     fn channels(&self, key: &str, default: [f32; 3]) -> Result<[f32; 3], TowerConfigError> {
-        let values = self.metadata.floats(&self.name(&[key])).map_err(TowerConfigError::Metadata)?;
+        let values = self.metadata.get_floats(&self.name(&[key])).map_err(TowerConfigError::Metadata)?;
         Ok(values.and_then(|values| values.first_chunk().copied()).unwrap_or(default))
     }
 }
 
 fn string<'a>(metadata: &'a Metadata, key: &str) -> Result<Option<&'a str>, TowerConfigError> {
-    metadata.string(key).map_err(TowerConfigError::Metadata)
+    metadata.get_string(key).map_err(TowerConfigError::Metadata)
 }
 
 impl TowerConfig {
@@ -114,7 +114,7 @@ impl TowerConfig {
         let expected_taps = text.size(&["n_deepstack_layers"], Some(if is_vl { taps } else { 0 }))?;
         let projected = vision.size(&["projection_dim"], Some(output))?;
         let placeholder = config.placeholder();
-        let vocabulary = || model.strings("tokenizer.ggml.tokens").map_err(TowerConfigError::Metadata);
+        let vocabulary = || model.get_strings("tokenizer.ggml.tokens").map_err(TowerConfigError::Metadata);
         let mismatch = if projected != output {
             Mismatch::Width { tower: projected, model: output }
         } else if taps != expected_taps {

@@ -167,7 +167,7 @@ impl From<Vec<String>> for Value {
     }
 }
 
-/// Values by key. Each getter returns `Ok(None)` for a missing key, and an error message for a value of another type.
+/// Values by key. Each getter returns `Ok(None)` for a missing key, and an error for a value of another type.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Metadata(BTreeMap<String, Value>);
 
@@ -190,53 +190,21 @@ impl Metadata {
         self.0.remove(key)
     }
 
-    pub fn string(&self, key: &str) -> Result<Option<&str>, String> {
-        self.get_string(key).map_err(|error| error.to_string())
-    }
-
-    pub fn integer(&self, key: &str) -> Result<Option<i64>, String> {
-        self.get_integer(key).map_err(|error| error.to_string())
-    }
-
-    pub fn float(&self, key: &str) -> Result<Option<f32>, String> {
-        self.get_float(key).map_err(|error| error.to_string())
-    }
-
-    pub fn boolean(&self, key: &str) -> Result<Option<bool>, String> {
-        self.get_boolean(key).map_err(|error| error.to_string())
-    }
-
-    pub fn strings(&self, key: &str) -> Result<Option<&[String]>, String> {
-        self.get_strings(key).map_err(|error| error.to_string())
-    }
-
-    pub fn floats(&self, key: &str) -> Result<Option<Vec<f32>>, String> {
-        self.get_floats(key).map_err(|error| error.to_string())
-    }
-
-    /// An array of integers. Booleans count as 0 and 1.
-    pub fn integers(&self, key: &str) -> Result<Option<Vec<i64>>, String> {
-        self.get_integers(key).map_err(|error| error.to_string())
-    }
-}
-
-/// The getters above, with typed errors.
-impl Metadata {
-    pub(crate) fn get_string(&self, key: &str) -> Result<Option<&str>, KeyError> {
+    pub fn get_string(&self, key: &str) -> Result<Option<&str>, KeyError> {
         self.read(key, "a string", |value| match value {
             Stored::String(text) => Some(text.as_str()),
             _ => None,
         })
     }
 
-    pub(crate) fn get_integer(&self, key: &str) -> Result<Option<i64>, KeyError> {
+    pub fn get_integer(&self, key: &str) -> Result<Option<i64>, KeyError> {
         self.read(key, "an integer below 2^63", |value| match value {
             Stored::Number(kind, bytes) => kind.integer(bytes),
             _ => None,
         })
     }
 
-    pub(crate) fn get_float(&self, key: &str) -> Result<Option<f32>, KeyError> {
+    pub fn get_float(&self, key: &str) -> Result<Option<f32>, KeyError> {
         self.read(key, "a number", |value| match value {
             Stored::Number(kind, bytes) => kind.float(bytes),
             _ => None,
@@ -250,21 +218,22 @@ impl Metadata {
         })
     }
 
-    pub(crate) fn get_strings(&self, key: &str) -> Result<Option<&[String]>, KeyError> {
+    pub fn get_strings(&self, key: &str) -> Result<Option<&[String]>, KeyError> {
         self.read(key, "an array of strings", |value| match value {
             Stored::Strings(texts) => Some(texts.as_slice()),
             _ => None,
         })
     }
 
-    pub(crate) fn get_floats(&self, key: &str) -> Result<Option<Vec<f32>>, KeyError> {
+    pub fn get_floats(&self, key: &str) -> Result<Option<Vec<f32>>, KeyError> {
         self.read(key, "an array of numbers", |value| match value {
             Stored::Numbers(kind, bytes) => bytes.chunks_exact(kind.size()?).map(|one| kind.float(one)).collect(),
             _ => None,
         })
     }
 
-    pub(crate) fn get_integers(&self, key: &str) -> Result<Option<Vec<i64>>, KeyError> {
+    /// An array of integers. Booleans count as 0 and 1.
+    pub fn get_integers(&self, key: &str) -> Result<Option<Vec<i64>>, KeyError> {
         self.read(key, "an array of integers", |value| match value {
             Stored::Numbers(kind, bytes) => bytes.chunks_exact(kind.size()?).map(|one| kind.integer(one)).collect(),
             _ => None,

@@ -33,7 +33,7 @@ pub(crate) use self::{
 pub use self::{
     find::{is_model_name, shard_names},
     header::{Header, HeaderError},
-    metadata::Metadata,
+    metadata::{KeyError, Metadata},
     model::{check, check_gguf_architecture, gguf_tensors, gguf_tensors_where, is_embedder_gguf},
     types::TensorType,
     writer::Writer,

@@ -89,8 +89,11 @@ fn versions_2_and_3_are_read() {
     for version in [2, 3] {
         let file = by_hand(version, &SEVEN, &[3, 2], 0, 0);
         let header = Header::parse(&file, file.len() as u64).unwrap();
-        assert_eq!((header.metadata.integer("k"), header.metadata.float("k")), (Ok(Some(7)), Ok(Some(7.0))));
-        assert_eq!(header.metadata.string("k").unwrap_err(), "metadata key k is a value of type I16, not a string");
+        assert_eq!((header.metadata.get_integer("k"), header.metadata.get_float("k")), (Ok(Some(7)), Ok(Some(7.0))));
+        assert_eq!(
+            header.metadata.get_string("k").unwrap_err().to_string(),
+            "metadata key k is a value of type I16, not a string"
+        );
         let expected =
             TensorInfo { name: "t".into(), shape: vec![2, 3], kind: DType::F32.into(), offset: 96, bytes: 24 };
         assert_eq!((header.tensors, header.bytes), (vec![expected], 80));

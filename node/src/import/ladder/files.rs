@@ -135,7 +135,7 @@ mod tests {
         };
         let (mut longer, mut retokenized) = (high.clone(), high.clone());
         longer.metadata.insert("qwen2moe.context_length", 77_777u32);
-        let mut merges = high.metadata.strings("tokenizer.ggml.merges").unwrap().unwrap().to_vec();
+        let mut merges = high.metadata.get_strings("tokenizer.ggml.merges").unwrap().unwrap().to_vec();
         merges.swap(0, 1);
         retokenized.metadata.insert("tokenizer.ggml.merges", merges);
         for (other, cause) in [

@@ -16,7 +16,7 @@ fn renamed(usual: &Writer, replacements: &[(&str, &str)]) -> Writer {
     for (key, value) in usual.metadata.iter() {
         copy.metadata.insert(rename(key), value.clone());
     }
-    copy.metadata.insert(ARCHITECTURE, rename(usual.metadata.string(ARCHITECTURE).unwrap().unwrap()));
+    copy.metadata.insert(ARCHITECTURE, rename(usual.metadata.get_string(ARCHITECTURE).unwrap().unwrap()));
     for tensor in &usual.tensors {
         copy.add(rename(&tensor.name), &tensor.shape, tensor.kind, tensor.bytes.clone());
     }
