@@ -187,7 +187,7 @@ async fn exchange(stream: &mut FrameStream, frame: &Frame) -> Result<Stager, Lin
     Ok(stager)
 }
 
-/// Asks a member which parts it has and needs. Returns no link if the member is down or runs an earlier release.
+/// Asks a member which parts it has and needs. Returns no link if the member is down or does not serve yet.
 async fn greet(importer: &Importer, node: NodeId, greeting: &Frame) -> Result<(Option<Link>, Stager), StagingError> {
     let view = &importer.view;
     let began = Instant::now();
@@ -205,7 +205,7 @@ async fn greet(importer: &Importer, node: NodeId, greeting: &Frame) -> Result<(O
                 Ok(stager) => return Ok((Some(Link::Member(stream.into())), stager)),
                 Err(error) => error,
             },
-            Err(OpenError::Unsupported { .. }) => return absent("it runs an earlier release"),
+            Err(OpenError::Unsupported { .. }) => return absent("it is starting or stopping"),
             Err(error) => LinkError::Open(Box::new(error)),
         };
         if is_last_attempt && !view.down().contains(&node) {

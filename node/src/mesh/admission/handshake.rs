@@ -62,10 +62,8 @@ pub enum Message {
         name: String,
         addresses: Vec<String>,
         /// The mesh that the joiner's data folder belongs to.
-        #[serde(default)]
         former: Option<MeshId>,
         /// The joiner has no log of this mesh. If it is already a member, that means it has lost its log.
-        #[serde(default)]
         anew: bool,
     },
     /// Host: the joiner's node id and the member list.
