@@ -30,7 +30,7 @@ fn usual(variable: &str, linux: &str, macos: &str, windows: &str) -> Option<Path
 }
 
 /// The folder in the XDG `variable`, or else `below_home` in the home folder.
-pub fn user_folder(variable: &str, below_home: &str) -> Option<PathBuf> {
+pub(crate) fn user_folder(variable: &str, below_home: &str) -> Option<PathBuf> {
     folder_by(|name| std::env::var_os(name), variable, below_home)
 }
 
