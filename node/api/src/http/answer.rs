@@ -465,9 +465,12 @@ fn reply(
         Dialect::Completion => Shape::Text,
         Dialect::Response => {
             let repeated = std::mem::take(&mut asked.repeated);
-            return Box::new(reply::Response::new(name, entropy, created, callable, repeated, ignored, keeper));
+            let response = reply::Response::new(name, entropy, created, callable, repeated, ignored, keeper);
+            return Box::new(response.with_display(asked.reasoning_display));
         }
-        Dialect::Message => return Box::new(reply::Message::new(name, entropy, callable, ignored)),
+        Dialect::Message => {
+            return Box::new(reply::Message::new(name, entropy, callable, asked.reasoning_display, ignored));
+        }
     };
     let logprobs = asked.params.logprobs.is_some();
     let reply_options = ReplyOptions { logprobs, include_usage: asked.include_usage, wait_reason, ignored, callable };

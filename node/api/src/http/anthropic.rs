@@ -2,11 +2,12 @@
 
 mod billing;
 mod content;
+pub(super) mod signature;
 mod tool_changes;
 
 use coel_model::text::sampling::{SamplingParams, SamplingPreferences};
 use coel_model::text::sequence::GenerateParams;
-use serde_json::{Map, json};
+use serde_json::{Map, Value, json};
 
 use super::error::ApiError;
 use super::fields::{Fields, missing, outside, quote, shorten, whole};
@@ -14,7 +15,7 @@ use super::ignored::is_unset;
 use super::images::TakesImages;
 use super::openai::tools::{Choice, Offered, Tools};
 use super::openai::{descriptions, memory_only, sampling};
-use super::request::{ParsedRequest, Submission};
+use super::request::{ParsedRequest, ReasoningDisplay, Submission};
 use super::thinking::Thinking;
 use crate::service::CONTINUE_FINAL_MESSAGE;
 pub(super) use billing::without_billing_line;
@@ -75,6 +76,7 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
         thinking.variables.extend(config.take("effort").map(|effort| ("reasoning_effort".to_owned(), effort)));
     }
     thinking.variables.extend(effort.map(|effort| ("reasoning_effort".to_owned(), effort)));
+    let reasoning_display = take_display(&mut fields);
     thinking.read(&mut fields)?;
     thinking.read_context_management(&mut fields, &mut messages)?;
     let budget = sampling::reasoning_budget(&mut fields, &sampling::BUDGETS).into_iter().chain(thinking.budget).min();
@@ -105,12 +107,28 @@ pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Res
         strict_format: is_strict.then_some("output_config.format"),
         one_call,
         echo: false,
+        reasoning_display,
         stream,
         include_usage: true,
         repeated: Map::new(),
         ignored,
     };
     Ok(Submission { images, ..Submission::new(asked, budget, memory_only) })
+}
+
+/// Takes `thinking.display`, unless its value is unknown.
+fn take_display(fields: &mut Fields) -> ReasoningDisplay {
+    let Some(thinking) = fields.peek_mut("thinking").and_then(Value::as_object_mut) else {
+        return ReasoningDisplay::Text;
+    };
+    let display = match thinking.get("display").and_then(Value::as_str) {
+        Some("summarized") => ReasoningDisplay::Text,
+        // Open models write no updates or titles, so those modes have nothing to show.
+        Some("omitted" | "updates" | "titles") => ReasoningDisplay::Omitted,
+        _ => return ReasoningDisplay::Text,
+    };
+    thinking.shift_remove("display");
+    display
 }
 
 /// Converts a custom tool to OpenAI's format, which templates expect. Any other type is either predefined, and so

@@ -31,6 +31,8 @@ pub(super) struct ParsedRequest {
     pub one_call: bool,
     /// Whether each completion begins with its prompt.
     pub echo: bool,
+    /// How the reply returns the model's reasoning.
+    pub reasoning_display: ReasoningDisplay,
     /// Whether the reply is streamed.
     pub stream: bool,
     /// Whether a stream ends with a chunk that holds the usage.
@@ -39,6 +41,16 @@ pub(super) struct ParsedRequest {
     pub repeated: Map<String, Value>,
     /// Fields that were not applied.
     pub ignored: Vec<Entry>,
+}
+
+/// How a reply returns the model's reasoning.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReasoningDisplay {
+    Text,
+    /// Responses: as the `summary` of its item, unabridged.
+    Summary,
+    /// Messages: only in the [signature](super::anthropic::signature) of its block.
+    Omitted,
 }
 
 /// A request with its images, and the options of its submission and reply.

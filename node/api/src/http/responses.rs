@@ -26,7 +26,7 @@ use super::ignored::{Entry, Ignored};
 use super::images::{self, Images, TakesImages};
 use super::openai::tools::Choice;
 use super::openai::{self, common, descriptions, sampling};
-use super::request::Submission;
+use super::request::{ReasoningDisplay, Submission};
 use super::thinking::Thinking;
 use items::History;
 use references::References;
@@ -147,6 +147,7 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     }
     descriptions::add_to_chat(&mut history.messages, about_format);
     thinking.variables.extend(updates.effort.map(|effort| ("reasoning_effort".to_owned(), effort)));
+    let reasoning_display = take_summary(&mut fields)?;
     thinking.read(&mut fields)?;
     // A response has one completion.
     fields.unsupported("n", |value| whole(value) == Some(1))?;
@@ -166,6 +167,7 @@ fn read(body: Value, references: References, seed: u64, takes_images: TakesImage
     // A required tool call overrides `text.format`, which overrides the other structured output settings.
     asked.form = tools.form()?.or(form).or(asked.form);
     asked.one_call = !tools.several;
+    asked.reasoning_display = reasoning_display;
     asked.prompts = vec![tools.into_chat(history.messages, thinking.variables)];
 
     let repeated_size = Size::of(&serde_json::to_vec(&repeated).expect("it was parsed from JSON"));
@@ -217,6 +219,27 @@ fn read_updates(input: &mut [Input], offer: &mut Offer, ignored: &Ignored) -> Re
         updates.load_all();
     }
     Ok(updates)
+}
+
+/// Takes `reasoning.summary` and its older name, unless their values are unknown.
+fn take_summary(fields: &mut Fields) -> Result<ReasoningDisplay, ApiError> {
+    let mut display = ReasoningDisplay::Text;
+    let Some(reasoning) = fields.peek_mut("reasoning").and_then(Value::as_object_mut) else { return Ok(display) };
+    for name in ["summary", "generate_summary"] {
+        match reasoning.get(name).and_then(Value::as_str) {
+            Some("auto" | "detailed") => {
+                reasoning.shift_remove(name);
+                display = ReasoningDisplay::Summary;
+            }
+            Some("concise") => {
+                let path = format!("reasoning.{name}");
+                let message = format!("`{path}` cannot be concise, because a summary is the whole reasoning: use auto");
+                return Err(ApiError::unsupported(path, message));
+            }
+            _ => {}
+        }
+    }
+    Ok(display)
 }
 
 fn refuse_logprobs(fields: &mut Fields) -> Result<(), ApiError> {

@@ -11,7 +11,7 @@ use coel_model::text::chat::{Message, ToolCall};
 use serde_json::{Value, json};
 
 use super::tool_changes::ToolChanges;
-use super::without_billing_line;
+use super::{signature, without_billing_line};
 use crate::http::error::ApiError;
 use crate::http::fields::{Fields, missing, mistyped, outside, shorten};
 use crate::http::ignored::{Entry, Ignored};
@@ -142,7 +142,7 @@ impl Chat {
                     let text = block.string("text")?.unwrap_or_default();
                     turn.content.push_str(if role == "system" { without_billing_line(&text) } else { &text });
                 }
-                "thinking" => thoughts.push_str(&block.string("thinking")?.unwrap_or_default()),
+                "thinking" => thoughts.push_str(&reasoning(&mut block)?),
                 // Only Anthropic can decrypt it.
                 "redacted_thinking" => {}
                 // The summary replaces all that precedes it. A failed compaction has none.
@@ -234,6 +234,18 @@ impl Chat {
         }
         self.messages.push(reply);
     }
+}
+
+/// The text of a `thinking` block, or else the reasoning in its signature.
+fn reasoning(block: &mut Fields) -> Result<String, ApiError> {
+    let text = block.string("thinking")?.unwrap_or_default();
+    if text.is_empty()
+        && let Some(omitted) = block.peek("signature").as_str().and_then(signature::decode)
+    {
+        block.consume(&["signature"]);
+        return Ok(omitted);
+    }
+    Ok(text)
 }
 
 fn is_empty(turn: &Message) -> bool {

@@ -12,7 +12,7 @@ use crate::http::ignored::{Entry, abridge, texts};
 use crate::http::images::{Images, TakesImages};
 use crate::http::openai::tools::{self, Tools};
 use crate::http::openai::{CHAT_TOP_LOGPROBS_MAX, memory_only, sampling};
-use crate::http::request::ParsedRequest;
+use crate::http::request::{ParsedRequest, ReasoningDisplay};
 use crate::http::thinking::{Thinking, as_switch};
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt, SubmitOptions};
 
@@ -164,6 +164,7 @@ fn common(mut fields: Fields, seed: u64, images: Images) -> Result<(Read, Map<St
         strict_format: None,
         one_call: false,
         echo: false,
+        reasoning_display: ReasoningDisplay::Text,
         stream: fields.boolean("stream")?.unwrap_or(true),
         include_usage: true,
         repeated: Map::new(),

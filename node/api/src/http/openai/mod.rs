@@ -20,7 +20,7 @@ use super::error::ApiError;
 use super::fields::{Fields, missing, mistyped, outside, quote};
 use super::ignored::is_unset;
 use super::images::{Images, TakesImages};
-use super::request::{ParsedRequest, Submission};
+use super::request::{ParsedRequest, ReasoningDisplay, Submission};
 use super::thinking::Thinking;
 use crate::service::{CONTINUE_FINAL_MESSAGE, Prompt};
 use tools::Tools;
@@ -183,6 +183,7 @@ pub(super) fn common(fields: &mut Fields, seed: u64) -> Result<(ParsedRequest, b
         form: tools::form(fields)?,
         one_call: false,
         echo: false,
+        reasoning_display: ReasoningDisplay::Text,
         stream,
         include_usage,
         repeated: Map::new(),

@@ -10,7 +10,9 @@ use coel_model::text::sequence::{Emitted, FinishReason};
 use serde_json::{Value, json};
 
 use super::{Accepted, Added, Answer, Block, Call, Callable, Chunk, Reply, with_extension};
+use crate::http::anthropic::signature;
 use crate::http::error::ApiError;
+use crate::http::request::ReasoningDisplay;
 use crate::service::{PromptUsage, Usage};
 
 /// The builder of one reply.
@@ -18,6 +20,7 @@ pub struct Message {
     id: String,
     model: String,
     answer: Answer,
+    omits_reasoning: bool,
     prompt: Arc<PromptUsage>,
     /// Empty until the completion has ended.
     usage: Usage,
@@ -29,12 +32,19 @@ pub struct Message {
 
 impl Message {
     /// `entropy` makes ids unique.
-    pub fn new(model: &str, entropy: u128, callable: Callable, ignored: Vec<String>) -> Self {
+    pub fn new(
+        model: &str,
+        entropy: u128,
+        callable: Callable,
+        display: ReasoningDisplay,
+        ignored: Vec<String>,
+    ) -> Self {
         let answer = Answer::new(Some(callable), entropy as u64).with_object_arguments();
         Self {
             id: format!("msg_{entropy:032x}"),
             model: model.to_owned(),
             answer,
+            omits_reasoning: display == ReasoningDisplay::Omitted,
             prompt: Arc::default(),
             usage: Usage::default(),
             has_started: false,
@@ -65,6 +75,19 @@ impl Message {
         message["stop_reason"] = Value::Null;
         message["stop_sequence"] = Value::Null;
         Some(event("message_start", json!({ "message": message })))
+    }
+
+    /// The events that end a block.
+    fn end(&self, index: usize) -> Vec<Chunk> {
+        let mut events = Vec::new();
+        if self.omits_reasoning
+            && let Block::Thought(text) = &self.answer.blocks[index]
+        {
+            let delta = json!({ "type": "signature_delta", "signature": signature::encode(text) });
+            events.push(event("content_block_delta", json!({ "index": index, "delta": delta })));
+        }
+        events.push(event("content_block_stop", json!({ "index": index })));
+        events
     }
 
     fn usage(&self) -> Value {
@@ -106,8 +129,11 @@ impl Message {
 }
 
 /// The JSON of a complete block.
-fn block(block: &Block) -> Value {
+fn block(block: &Block, omits_reasoning: bool) -> Value {
     match block {
+        Block::Thought(text) if omits_reasoning => {
+            json!({ "type": "thinking", "thinking": "", "signature": signature::encode(text) })
+        }
         Block::Thought(text) => json!({ "type": "thinking", "thinking": text, "signature": "" }),
         Block::Text(text) => json!({ "type": "text", "text": text }),
         Block::Call(Call { id, name, arguments }) => {
@@ -118,8 +144,8 @@ fn block(block: &Block) -> Value {
 }
 
 /// Like [`block`], as text. A call's input stays exactly as the model wrote it, because parsing could round its numbers.
-fn block_text(content: &Block) -> String {
-    let mut value = block(content);
+fn block_text(content: &Block, omits_reasoning: bool) -> String {
+    let mut value = block(content, omits_reasoning);
     if let Block::Call(call) = content
         && serde_json::from_str::<Value>(&call.arguments).is_ok_and(|input| input.is_object())
     {
@@ -136,17 +162,21 @@ fn event(name: &'static str, mut data: Value) -> Chunk {
 }
 
 /// The JSON of a block's empty start, and of the delta.
-fn start_and_delta(added: &Added) -> (Value, Value) {
-    match &added.what {
+fn start_and_delta(added: &Added, omits_reasoning: bool) -> (Value, Value) {
+    let (begun, delta) = match &added.what {
         Block::Thought(text) => {
-            (block(&Block::Thought(String::new())), json!({ "type": "thinking_delta", "thinking": text }))
+            // Omitted reasoning still has empty deltas, because a client may count pings as silence.
+            let shown = if omits_reasoning { "" } else { text.as_str() };
+            (Block::Thought(String::new()), json!({ "type": "thinking_delta", "thinking": shown }))
         }
-        Block::Text(text) => (block(&Block::Text(String::new())), json!({ "type": "text_delta", "text": text })),
+        Block::Text(text) => (Block::Text(String::new()), json!({ "type": "text_delta", "text": text })),
         Block::Call(call) => {
             let begun = Block::Call(Call { arguments: String::new(), ..call.clone() });
-            (block(&begun), json!({ "type": "input_json_delta", "partial_json": call.arguments }))
+            (begun, json!({ "type": "input_json_delta", "partial_json": call.arguments }))
         }
-    }
+    };
+    // A block starts without a signature.
+    (block(&begun, false), delta)
 }
 
 impl Reply for Message {
@@ -166,11 +196,12 @@ impl Reply for Message {
     }
 
     fn whole(&mut self) -> Value {
-        self.message(self.answer.blocks.iter().map(block).collect())
+        self.message(self.answer.blocks.iter().map(|content| block(content, self.omits_reasoning)).collect())
     }
 
     fn whole_text(&mut self) -> String {
-        let content = self.answer.blocks.iter().map(block_text).collect::<Vec<_>>().join(",");
+        let blocks = self.answer.blocks.iter().map(|content| block_text(content, self.omits_reasoning));
+        let content = blocks.collect::<Vec<_>>().join(",");
         // Quotes are escaped inside strings, so the pattern matches only the field.
         self.message(Vec::new()).to_string().replacen(r#""content":[]"#, &format!(r#""content":[{content}]"#), 1)
     }
@@ -182,19 +213,18 @@ impl Reply for Message {
 
     fn next(&mut self, _: usize) -> Vec<Chunk> {
         let mut events = Vec::from_iter(self.start());
-        let stop = |index: usize| event("content_block_stop", json!({ "index": index }));
         for added in std::mem::take(&mut self.answer.added) {
-            let (begun, delta) = start_and_delta(&added);
+            let (begun, delta) = start_and_delta(&added, self.omits_reasoning);
             if added.begins {
                 if added.block > 0 {
-                    events.push(stop(added.block - 1));
+                    events.extend(self.end(added.block - 1));
                 }
                 events.push(event("content_block_start", json!({ "index": added.block, "content_block": begun })));
             }
             events.push(event("content_block_delta", json!({ "index": added.block, "delta": delta })));
         }
         if self.answer.finish.is_some() && !self.answer.blocks.is_empty() {
-            events.push(stop(self.answer.blocks.len() - 1));
+            events.extend(self.end(self.answer.blocks.len() - 1));
         }
         events
     }
@@ -227,7 +257,7 @@ mod tests {
 
     fn opened() -> (Message, Arc<PromptUsage>) {
         let prompt = Arc::new(PromptUsage::new(100));
-        let mut reply = Message::new("tiny", 1, Callable::default(), Vec::new());
+        let mut reply = Message::new("tiny", 1, Callable::default(), ReasoningDisplay::Text, Vec::new());
         reply.accept(Accepted { prompt: prompt.clone(), ..Accepted::default() });
         assert_eq!(reply.opening(), []);
         (reply, prompt)

@@ -8,10 +8,62 @@ use serde_json::{Map, Value, json};
 
 use super::{Answer, Block, Call, Callable, Chunk, Reply, with_extension};
 use crate::http::error::ApiError;
+use crate::http::request::ReasoningDisplay;
 use crate::http::responses::{Keeper, Names, Target, ToolKind};
 use crate::service::Usage;
 
 const CUSTOM_DELTA: &str = "response.custom_tool_call_input.delta";
+
+/// The names that differ between the kinds of text in an item.
+struct TextKind {
+    /// The item's field that lists its parts.
+    list: &'static str,
+    /// The events' field for the position in that list.
+    index: &'static str,
+    part_type: &'static str,
+    part_added: &'static str,
+    delta: &'static str,
+    text_done: &'static str,
+    part_done: &'static str,
+}
+
+const OUTPUT: TextKind = TextKind {
+    list: "content",
+    index: "content_index",
+    part_type: "output_text",
+    part_added: "response.content_part.added",
+    delta: "response.output_text.delta",
+    text_done: "response.output_text.done",
+    part_done: "response.content_part.done",
+};
+
+const REASONING: TextKind = TextKind {
+    part_type: "reasoning_text",
+    delta: "response.reasoning_text.delta",
+    text_done: "response.reasoning_text.done",
+    ..OUTPUT
+};
+
+const SUMMARY: TextKind = TextKind {
+    list: "summary",
+    index: "summary_index",
+    part_type: "summary_text",
+    part_added: "response.reasoning_summary_part.added",
+    delta: "response.reasoning_summary_text.delta",
+    text_done: "response.reasoning_summary_text.done",
+    part_done: "response.reasoning_summary_part.done",
+};
+
+impl TextKind {
+    fn part(&self, text: &str) -> Value {
+        let mut part = json!({ "type": self.part_type, "text": text });
+        if self.part_type == OUTPUT.part_type {
+            part["annotations"] = json!([]);
+            part["logprobs"] = json!([]);
+        }
+        part
+    }
+}
 
 /// The builder of one reply.
 pub struct Response {
@@ -19,6 +71,8 @@ pub struct Response {
     model: String,
     created: u64,
     answer: Answer,
+    /// The kind of text in reasoning items.
+    reasoning: &'static TextKind,
     usage: Option<Usage>,
     /// The request fields that the reply echoes, such as `instructions` and `tools`.
     repeated: Map<String, Value>,
@@ -62,7 +116,25 @@ impl Response {
         let id = format!("resp_{entropy:032x}{:016x}", rand::random::<u64>());
         let model = model.to_owned();
         let progress = custom::Progress::default();
-        Self { id, model, created, answer, usage: None, repeated, ignored, names, progress, events_sent: 0, keeper }
+        Self {
+            id,
+            model,
+            created,
+            answer,
+            reasoning: &REASONING,
+            usage: None,
+            repeated,
+            ignored,
+            names,
+            progress,
+            events_sent: 0,
+            keeper,
+        }
+    }
+
+    pub fn with_display(mut self, display: ReasoningDisplay) -> Self {
+        self.reasoning = if display == ReasoningDisplay::Summary { &SUMMARY } else { &REASONING };
+        self
     }
 
     fn response(&self, output: Vec<Value>) -> Value {
@@ -129,18 +201,31 @@ impl Response {
         self.names.target(&call.name).map_or(ToolKind::Function, |target| target.kind)
     }
 
+    /// `None` for a call.
+    fn text_kind(&self, block: &Block) -> Option<&'static TextKind> {
+        match block {
+            Block::Thought(_) => Some(self.reasoning),
+            Block::Text(_) => Some(&OUTPUT),
+            Block::Call(_) => None,
+        }
+    }
+
     /// An item of the output. One that is in progress has no content yet.
     fn item(&self, index: usize, status: &str) -> Value {
         let block = &self.answer.blocks[index];
         let has_content = status != "in_progress";
         let id = |kind: &str| format!("{kind}_{}_{index}", &self.id["resp_".len()..]);
-        let parts = if has_content { vec![part(block)] } else { Vec::new() };
+        let parts = |kind: &TextKind, text: &str| Value::from_iter(has_content.then(|| kind.part(text)));
         match block {
-            Block::Thought(_) => {
-                json!({ "type": "reasoning", "id": id("rs"), "summary": [], "status": status, "content": parts })
+            Block::Thought(text) => {
+                let mut item =
+                    json!({ "type": "reasoning", "id": id("rs"), "summary": [], "status": status, "content": [] });
+                item[self.reasoning.list] = parts(self.reasoning, text);
+                item
             }
-            Block::Text(_) => {
-                json!({ "type": "message", "id": id("msg"), "role": "assistant", "status": status, "content": parts })
+            Block::Text(text) => {
+                let content = parts(&OUTPUT, text);
+                json!({ "type": "message", "id": id("msg"), "role": "assistant", "status": status, "content": content })
             }
             Block::Call(call) if self.kind(call) == ToolKind::Search => {
                 let arguments: Option<Value> =
@@ -185,23 +270,20 @@ impl Response {
         let item = self.item(index, "in_progress");
         let id = item["id"].clone();
         let mut events = vec![self.event("response.output_item.added", json!({ "output_index": index, "item": item }))];
-        let empty_part = match &self.answer.blocks[index] {
-            Block::Thought(_) => part(&Block::Thought(String::new())),
-            Block::Text(_) => part(&Block::Text(String::new())),
-            Block::Call(_) => return events,
-        };
-        let data = json!({ "item_id": id, "output_index": index, "content_index": 0, "part": empty_part });
-        events.push(self.event("response.content_part.added", data));
+        if let Some(kind) = self.text_kind(&self.answer.blocks[index]) {
+            let data = json!({ "item_id": id, "output_index": index, (kind.index): 0, "part": kind.part("") });
+            events.push(self.event(kind.part_added, data));
+        }
         events
     }
 
     /// The event that adds `content` to an item. `None` for a call that has no new input.
     fn delta(&mut self, index: usize, content: Block) -> Option<Chunk> {
         let id = self.item(index, "in_progress")["id"].clone();
-        let is_call = matches!(content, Block::Call(_));
+        let text_kind = self.text_kind(&content);
         let (name, delta) = match (content, &self.answer.blocks[index]) {
-            (Block::Thought(text), _) => ("response.reasoning_text.delta", text),
-            (Block::Text(text), _) => ("response.output_text.delta", text),
+            (Block::Thought(text), _) => (self.reasoning.delta, text),
+            (Block::Text(text), _) => (OUTPUT.delta, text),
             // A search has no events for its arguments.
             (_, Block::Call(call)) if self.kind(call) == ToolKind::Search => return None,
             // A custom tool's input is decoded from all of the call's arguments so far.
@@ -210,12 +292,12 @@ impl Response {
             }
             (Block::Call(call), _) => ("response.function_call_arguments.delta", call.arguments),
         };
-        if is_call && delta.is_empty() {
+        if text_kind.is_none() && delta.is_empty() {
             return None;
         }
         let mut data = json!({ "item_id": id, "output_index": index, "delta": delta });
-        if !is_call {
-            data["content_index"] = 0.into();
+        if let Some(kind) = text_kind {
+            data[kind.index] = 0.into();
             data["logprobs"] = json!([]);
         }
         Some(self.event(name, data))
@@ -253,13 +335,10 @@ impl Response {
                 vec![self.event("response.function_call_arguments.done", done)]
             }
             Block::Text(text) | Block::Thought(text) => {
-                let name = match block {
-                    Block::Text(_) => "response.output_text.done",
-                    _ => "response.reasoning_text.done",
-                };
-                let text_done = about_item(json!({ "content_index": 0, "text": text, "logprobs": [] }));
-                let part_done = about_item(json!({ "content_index": 0, "part": part(&block) }));
-                vec![self.event(name, text_done), self.event("response.content_part.done", part_done)]
+                let kind = self.text_kind(&block).expect("it is no call");
+                let text_done = about_item(json!({ (kind.index): 0, "text": text, "logprobs": [] }));
+                let part_done = about_item(json!({ (kind.index): 0, "part": kind.part(text) }));
+                vec![self.event(kind.text_done, text_done), self.event(kind.part_done, part_done)]
             }
         };
         events.push(self.event("response.output_item.done", json!({ "output_index": index, "item": item })));
@@ -273,15 +352,6 @@ fn aliases(tool: &Value, names: &Names) -> Vec<Value> {
     let (parameters, strict) = (&function["parameters"], &function["strict"]);
     let copy = |alias| json!({ "function": { "name": alias, "parameters": parameters, "strict": strict } });
     names.aliases(function["name"].as_str().unwrap_or_default()).iter().map(copy).collect()
-}
-
-/// The content part of a text or reasoning item.
-fn part(block: &Block) -> Value {
-    match block {
-        Block::Thought(text) => json!({ "type": "reasoning_text", "text": text }),
-        Block::Text(text) => json!({ "type": "output_text", "text": text, "annotations": [], "logprobs": [] }),
-        Block::Call(_) => Value::Null,
-    }
 }
 
 impl Reply for Response {

@@ -121,6 +121,54 @@ async fn a_call_at_the_end_of_open_reasoning_is_returned() {
     }
 }
 
+/// The data of the events that stream the reply to `body`.
+async fn streamed_events(direct: &Direct, path: &str, body: Value) -> Vec<Value> {
+    let (_, stream) = direct.post(path, merge(body, json!({"stream": true}))).await;
+    sent(&stream).iter().map(|event| serde_json::from_str(&event.data).unwrap()).collect()
+}
+
+#[tokio::test]
+async fn omitted_reasoning_returns_to_the_prompt_through_its_signature() {
+    let direct = Direct::strict(saying("<think>Hm.</think>Paris"));
+    let user = json!({"role": "user", "content": "Hi"});
+    let body = json!({"messages": [user], "thinking": {"type": "adaptive", "display": "omitted"}});
+    let content = direct.reply(MESSAGES, &body).await["content"].take();
+    assert_eq!(content[0], json!({"type": "thinking", "thinking": "", "signature": "coelSG0u"}));
+
+    let events = streamed_events(&direct, MESSAGES, body).await;
+    let of_reasoning: Vec<_> = events.iter().filter(|event| event["index"] == 0).collect();
+    let [start, deltas @ .., signature, stop] = &of_reasoning[..] else { panic!("{events:?}") };
+    assert_eq!(start["content_block"], json!({"type": "thinking", "thinking": "", "signature": ""}));
+    assert!(deltas.iter().all(|event| event["delta"]["thinking"] == ""), "{deltas:?}");
+    assert_eq!(signature["delta"], json!({"type": "signature_delta", "signature": "coelSG0u"}));
+    assert_eq!(stop["type"], "content_block_stop");
+
+    let next = json!({"messages": [user, {"role": "assistant", "content": content}, user]});
+    assert_eq!(direct.reply(MESSAGES, &next).await["coel"]["ignored"], Value::Null);
+    assert_eq!(direct.conversation().messages[1].reasoning.as_deref(), Some("Hm."));
+}
+
+#[tokio::test]
+async fn a_summary_is_the_whole_reasoning_and_returns_to_the_prompt() {
+    let direct = Direct::strict(saying("<think>Hm.</think>Paris"));
+    let body = |summary: &str| json!({"input": "Hi", "reasoning": {"summary": summary}});
+    let first = direct.reply(RESPONSES, &body("auto")).await;
+    assert_eq!(first["output"][0]["summary"], json!([{"type": "summary_text", "text": "Hm."}]));
+    assert_eq!(first["output"][0]["content"], json!([]));
+
+    let events = streamed_events(&direct, RESPONSES, body("detailed")).await;
+    let of_summary = events.iter().filter(|event| event["summary_index"] == 0);
+    let mut names: Vec<_> = of_summary.map(|event| event["type"].as_str().unwrap()).collect();
+    names.dedup();
+    let expected = ["part.added", "text.delta", "text.done", "part.done"];
+    assert_eq!(names, expected.map(|name| format!("response.reasoning_summary_{name}")));
+
+    direct.reply(RESPONSES, &json!({"input": "And?", "previous_response_id": first["id"]})).await;
+    assert_eq!(direct.conversation().messages[1].reasoning.as_deref(), Some("Hm."));
+    let (status, refusal) = direct.post(RESPONSES, body("concise")).await;
+    assert!(status == 400 && refusal.contains("reasoning.summary"), "{refusal}");
+}
+
 #[tokio::test]
 async fn a_reasoning_budget_reaches_the_service_under_each_of_its_names() {
     let direct = Direct::strict(Script::default());

@@ -6,8 +6,8 @@
 
 use super::*;
 
-/// Fields whose samples show no effect, because they need server state or a longer history, or request the default
-/// behaviour. Other tests cover them.
+/// Fields whose samples show no effect, because they need server state, a longer history or reasoning, or request the
+/// default behaviour. Other tests cover them.
 const APPLIED: &[&str] = &[
     "clear_at",
     "previous_response_id",
@@ -19,6 +19,9 @@ const APPLIED: &[&str] = &[
     "num_ctx",
     "keep",
     "keep.value",
+    "thinking.display",
+    "reasoning.summary",
+    "reasoning.generate_summary",
 ];
 
 /// The observable result of a request.
@@ -156,7 +159,7 @@ async fn a_strict_node_accepts_labels_and_nested_fields_and_lists_each_once() {
         ),
         (
             "/v1/responses",
-            json!({"input": "Hi", "text": {"format": schema}, "reasoning": {"summary": "auto"}, "truncation": "other"}),
+            json!({"input": "Hi", "text": {"format": schema}, "reasoning": {"summary": "other"}, "truncation": "other"}),
             vec!["text.format.name", "reasoning.summary", "truncation"],
         ),
         (
