@@ -30,6 +30,10 @@ const LABELS: &[&str] =
 /// schema and the client cannot work if they are silently omitted.
 const PREDEFINED_TOOLS: [&str; 5] = ["bash_", "browser_", "computer_", "memory_", "text_editor_"];
 
+/// The type prefix of Anthropic's tool for waiting on running calls. The client runs it, and must offer it once its
+/// history has such a call.
+const WAIT_TOOL: &str = "wait_";
+
 /// Reads the body of `POST /v1/messages`.
 pub(super) fn read(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Result<Submission, ApiError> {
     let mut fields = Fields::parse(body)?;
@@ -131,10 +135,13 @@ fn take_display(fields: &mut Fields) -> ReasoningDisplay {
     display
 }
 
-/// Converts a custom tool to OpenAI's format, which templates expect. Any other type is either predefined, and so
-/// refused, or hosted by Anthropic.
+/// Converts a custom tool or the wait tool to OpenAI's format, which templates expect. Any other type is either
+/// predefined, and so refused, or hosted by Anthropic.
 fn tool(tool: &mut Fields, changes: &ToolChanges) -> Result<Offered, ApiError> {
     if let Some(kind) = tool.string("type")?.filter(|kind| kind != "custom") {
+        if kind.starts_with(WAIT_TOOL) {
+            return wait_tool(tool);
+        }
         let is_predefined = PREDEFINED_TOOLS.iter().any(|prefix| kind.starts_with(prefix));
         return if is_predefined { Offered::other(tool, kind) } else { Ok(Offered::Hosted(shorten(&kind))) };
     }
@@ -149,6 +156,20 @@ fn tool(tool: &mut Fields, changes: &ToolChanges) -> Result<Offered, ApiError> {
     if changes.defers {
         tool.consume(&["defer_loading"]);
     }
+    Ok(Offered::Function(json!({ "type": "function", "function": function })))
+}
+
+fn wait_tool(tool: &mut Fields) -> Result<Offered, ApiError> {
+    let name = tool.string("name")?.ok_or_else(|| missing(&tool.path("name"), "name the tool"))?;
+    let mut timeout = json!({ "type": "integer", "description": "The longest time to wait, in seconds." });
+    if let Some(seconds) = tool.integer("max_wait_seconds", 0, i64::MAX)? {
+        timeout["maximum"] = seconds.into();
+    }
+    let function = json!({
+        "name": name,
+        "description": "Waits until a running tool call has a result. Call it when there is nothing else to do.",
+        "parameters": { "type": "object", "properties": { "timeout_seconds": timeout } },
+    });
     Ok(Offered::Function(json!({ "type": "function", "function": function })))
 }
 

@@ -6,7 +6,7 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::Value;
 
-use super::PREDEFINED_TOOLS;
+use super::{PREDEFINED_TOOLS, WAIT_TOOL};
 use crate::http::fields::Fields;
 
 #[derive(Debug, Default)]
@@ -43,9 +43,11 @@ impl ToolChanges {
     pub fn read(&mut self, block: &Value) -> bool {
         let (tool, definition) = (&block["tool"], &block["tool"]["definition"]);
         let Some(name) = tool["name"].as_str().or(definition["name"].as_str()) else { return false };
-        let is_run_by_client = definition["type"]
-            .as_str()
-            .is_none_or(|kind| kind == "custom" || PREDEFINED_TOOLS.iter().any(|prefix| kind.starts_with(prefix)));
+        let is_run_by_client = definition["type"].as_str().is_none_or(|kind| {
+            kind == "custom"
+                || kind.starts_with(WAIT_TOOL)
+                || PREDEFINED_TOOLS.iter().any(|prefix| kind.starts_with(prefix))
+        });
         match (block["type"].as_str(), tool["type"].as_str()) {
             (Some("tool_removal"), Some("tool_reference")) => {
                 self.removed.insert(name.to_owned());

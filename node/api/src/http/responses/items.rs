@@ -97,8 +97,9 @@ impl History {
             }
             "function_call_output" | "custom_tool_call_output" => {
                 let call_id = fields.string("call_id")?;
+                let name = if call_id.is_none() { tool_name(&mut fields, ToolKind::Function, names)? } else { None };
                 let output = text(&mut fields, "output", &mut self.images)?;
-                self.push(Message { call_id, ..Message::new("tool", output) });
+                self.push(Message { call_id, name, ..Message::new("tool", output) });
             }
             "additional_tools" => fields.consume(&["role"]),
             // `Updates` has read it.
@@ -106,6 +107,10 @@ impl History {
             "current_time_reminder" => {
                 let time = fields.string("current_time")?.unwrap_or_default();
                 self.push(Message::new("system", format!("The current time is {time}.")));
+            }
+            "reasoning_deadline" => {
+                let deadline = fields.string("deadline")?.unwrap_or_default();
+                self.push(Message::new("system", format!("The deadline for this turn is {deadline}.")));
             }
             "compaction_trigger" => {
                 let message = format!("`{path}` asks for a compaction, which is not supported: ask for a summary");
@@ -172,16 +177,21 @@ fn append(text: &mut String, more: &str) {
 }
 
 fn call(mut fields: Fields, custom: bool, names: &Names) -> Result<ToolCall, ApiError> {
-    let name = fields.string("name")?.ok_or_else(|| missing(&fields.path("name"), "name the tool"))?;
-    let namespace = fields.string("namespace")?.filter(|namespace| !namespace.is_empty());
+    let kind = if custom { ToolKind::Custom } else { ToolKind::Function };
+    let name = tool_name(&mut fields, kind, names)?.ok_or_else(|| missing(&fields.path("name"), "name the tool"))?;
     let arguments = if custom {
         json!({ CUSTOM_INPUT: fields.string("input")?.unwrap_or_default() })
     } else {
         messages::arguments(fields.take("arguments"))
     };
-    let kind = if custom { ToolKind::Custom } else { ToolKind::Function };
-    let name = names.name(&Target { namespace, name, kind });
     Ok(ToolCall { id: fields.string("call_id")?.unwrap_or_default(), name, arguments })
+}
+
+/// The model's name for the tool that an item names, if it names one.
+fn tool_name(fields: &mut Fields, kind: ToolKind, names: &Names) -> Result<Option<String>, ApiError> {
+    let Some(name) = fields.string("name")? else { return Ok(None) };
+    let namespace = fields.string("namespace")?.filter(|namespace| !namespace.is_empty());
+    Ok(Some(names.name(&Target { namespace, name, kind })))
 }
 
 /// A field's text, with placeholders for the parts that the model does not take.

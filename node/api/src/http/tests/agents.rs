@@ -170,6 +170,17 @@ async fn a_summary_is_the_whole_reasoning_and_returns_to_the_prompt() {
 }
 
 #[tokio::test]
+async fn a_deadline_and_the_name_of_a_result_without_a_call_id_are_read() {
+    let direct = Direct::strict(Script::default());
+    let deadline = json!({"type": "reasoning_deadline", "deadline": "2027-01-02T03:04:05Z"});
+    let result = json!({"type": "function_call_output", "name": "f", "output": "1"});
+    direct.reply(RESPONSES, &json!({"input": [deadline, result], "tools": [{"name": "f"}]})).await;
+    let messages = direct.conversation().messages;
+    assert_eq!(messages[0].content, "The deadline for this turn is 2027-01-02T03:04:05Z.");
+    assert_eq!(messages[1].name.as_deref(), Some("f"));
+}
+
+#[tokio::test]
 async fn a_reasoning_budget_reaches_the_service_under_each_of_its_names() {
     let direct = Direct::strict(Script::default());
     let budget = async |path: &str, body: &Value, more: Value| {

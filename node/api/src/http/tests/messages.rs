@@ -172,3 +172,13 @@ fn a_deferred_tool_is_offered_once_something_refers_to_it() {
     assert_eq!(offered(json!({"name": "search"}), found), json!(["search", "b"]));
     assert_eq!(offered(json!({"type": "tool_search_tool_bm25_20251119"}), json!("Hi")), json!(["a", "b"]));
 }
+
+#[test]
+fn the_wait_tool_is_offered_as_a_function() {
+    let wait = json!({"type": "wait_20261101", "name": "wait", "max_wait_seconds": 30});
+    let (chat, ignored) = read(json!({"messages": [said("user", "Hi")], "tools": [wait]}));
+    let function = &chat.tools[0]["function"];
+    assert_eq!(function["name"], "wait");
+    assert_eq!(function["parameters"]["properties"]["timeout_seconds"]["maximum"], 30);
+    assert!(ignored.is_empty(), "{ignored:?}");
+}
