@@ -18,7 +18,9 @@ use crate::text::{
 };
 
 /// The numbers of samplers and searches that coel lacks, with the values that turn them off.
-const UNSUPPORTED_NUMBERS: [(&str, f64); 12] = [
+const UNSUPPORTED_NUMBERS: [(&str, f64); 14] = [
+    ("encoder_no_repeat_ngram_size", 0.0),
+    ("encoder_repetition_penalty", 1.0),
     ("epsilon_cutoff", 0.0),
     ("eta_cutoff", 0.0),
     ("guidance_scale", 1.0),
@@ -34,7 +36,7 @@ const UNSUPPORTED_NUMBERS: [(&str, f64); 12] = [
 ];
 
 /// Further settings that coel lacks. They are off if they are null, false or an empty list.
-const UNSUPPORTED: [&str; 11] = [
+const UNSUPPORTED: [&str; 12] = [
     "bad_words_ids",
     "begin_suppress_tokens",
     "dola_layers",
@@ -42,6 +44,8 @@ const UNSUPPORTED: [&str; 11] = [
     "force_words_ids",
     "forced_bos_token_id",
     "forced_eos_token_id",
+    // `GGUF_DEFAULTS` has this key only if coel cannot follow the sequence.
+    "general.sampling.sequence",
     "sequence_bias",
     "token_healing",
     "top_h",
@@ -219,5 +223,7 @@ mod tests {
         assert!(keys(met).is_empty());
         let unmet = json!({"temperature": "0.7", "stop_strings": [""], "num_beams": 4, "bad_words_ids": [[1, 2]]});
         assert_eq!(keys(unmet), ["temperature", "stop_strings", "num_beams", "bad_words_ids"]);
+        let unmet = json!({"encoder_repetition_penalty": 1.2, "general.sampling.sequence": "infill"});
+        assert_eq!(keys(unmet), ["encoder_repetition_penalty", "general.sampling.sequence"]);
     }
 }
