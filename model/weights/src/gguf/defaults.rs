@@ -64,8 +64,8 @@ pub fn file(metadata: &Metadata) -> Result<Option<String>, KeyError> {
     Ok((!config.is_empty()).then(|| Value::Object(config).to_string()))
 }
 
-/// Turns off the samplers that [`SEQUENCE`] leaves out. A sequence that coel cannot follow is copied instead, so that it
-/// is reported as an unsupported setting.
+/// Turns off the samplers that [`SEQUENCE`] leaves out. A sequence that coel cannot follow is copied instead, so that
+/// it is reported as an unsupported setting.
 fn apply_sequence(metadata: &Metadata, config: &mut Map<String, Value>) {
     // llama.cpp reads it only from a string.
     let Ok(Some(text)) = metadata.get_string(SEQUENCE) else { return };

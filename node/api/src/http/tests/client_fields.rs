@@ -159,7 +159,7 @@ async fn a_strict_node_accepts_labels_and_nested_fields_and_lists_each_once() {
         ),
         (
             "/v1/responses",
-            json!({"input": "Hi", "text": {"format": schema}, "reasoning": {"summary": "other"}, "truncation": "other"}),
+            json!({"input": "Hi", "text": {"format": schema}, "reasoning": {"summary": "x"}, "truncation": "other"}),
             vec!["text.format.name", "reasoning.summary", "truncation"],
         ),
         (
