@@ -52,6 +52,13 @@ pub(super) struct Action {
     pub problem: Option<String>,
 }
 
+impl Action {
+    /// Whether it leaves the log as it is.
+    pub fn is_empty(&self) -> bool {
+        self.effect.is_none() && self.update.is_none()
+    }
+}
+
 /// The progress of a change.
 #[derive(Debug, Default)]
 pub(super) struct Rollout {
@@ -79,6 +86,14 @@ struct Recorded {
 }
 
 impl Rollout {
+    /// Forgets a download that timed out, once its retry is due or `aim` has other stages.
+    pub fn expire_failure(&mut self, aim: &Aim<'_>, now: Instant) {
+        self.failed.take_if(|FailedDownload { stages, at, .. }| {
+            let is_still_wanted = aim.plan.is_some_and(|plan| plan.stages == *stages);
+            now >= *at + RETRY_AFTER || !is_still_wanted
+        });
+    }
+
     /// The next step towards `aim`. `is_interim` means that the deployed layout stands in for it.
     pub fn step(
         &mut self,
@@ -90,10 +105,6 @@ impl Rollout {
     ) -> Action {
         let deployment = facts.state.deployment(model.id);
         let withdrawal = deployment.pending.as_ref().map(|_| Update::Prepare { model: model.id, layout: None });
-        self.failed.take_if(|FailedDownload { stages, at, .. }| {
-            let is_still_wanted = aim.plan.is_some_and(|plan| plan.stages == *stages);
-            now >= *at + RETRY_AFTER || !is_still_wanted
-        });
         let Some(plan) = aim.plan else {
             return Action { update: withdrawal, problem: aim.problem.clone(), ..Action::default() };
         };

@@ -213,7 +213,16 @@ impl Staging {
             }
         }
         let is_interim = self.interim.target(&deployment.stages).is_some();
-        Some(self.rollout.step(facts, model, &aim, is_interim, now))
+        self.rollout.expire_failure(&aim, now);
+        let action = self.rollout.step(facts, model, &aim, is_interim, now);
+        if action.is_empty()
+            && self.rollout.awaits_retry()
+            && let Some(pool) = self.pools.continue_deployed(&situation, &target.goal, &mut self.limits)
+        {
+            let meanwhile = self.rollout.step(facts, model, &target.aim(&situation, Some(&*pool)), false, now);
+            return Some(Action { problem: meanwhile.problem.or(action.problem), ..meanwhile });
+        }
+        Some(action)
     }
 
     /// The step while members are awaited: if the mesh does not serve, the layout that does so soonest without them.
@@ -526,20 +535,20 @@ impl LayoutTarget {
         pools.plan(situation, &self.goal, copies, limits)
     }
 
-    /// The layout to roll out, given the result of [`Self::pool`].
+    /// The layout to roll out: `pool` if there is one, and otherwise the stages of this target.
     fn aim<'a>(&'a self, situation: &Situation<'_>, pool: Option<&'a Pool>) -> Aim<'a> {
         let Situation { facts, model, deployment, unavailable, .. } = *situation;
         let can_wait = self.can_wait;
         let hold = |problem| Aim { plan: None, can_wait, leaving: BTreeSet::new(), problem, reason: &self.reason };
         let pool = match (&self.mode, pool) {
-            (Err(why), _) => return hold(Some(why.clone())),
-            (Ok(Mode::Staged(plan)), _) => {
+            (_, Some(pool)) => pool,
+            (Err(why), None) => return hold(Some(why.clone())),
+            (Ok(Mode::Staged(plan)), None) => {
                 let used: BTreeSet<NodeId> = plan.candidates.iter().map(|candidate| candidate.node).collect();
                 let leaving = &(&facts.up() - &used) - &facts.without_share();
                 return Aim { plan: Some(plan), can_wait, leaving, problem: None, reason: &self.reason };
             }
             (Ok(Mode::Whole(_)), None) => return hold(None),
-            (Ok(Mode::Whole(_)), Some(pool)) => pool,
         };
         let prefix = if deployment.is_staged() { NO_POOL } else { "" };
         let problem = pool.shortfall.as_ref().map(|why| facts.explain(model, format!("{prefix}{why}")));

@@ -99,6 +99,26 @@ impl Pools {
         Some(pool)
     }
 
+    /// Plans and follows the experts of the deployed layout, while the change to `layout` is put off. `None` if that
+    /// layout has stages, or while the placement has to stay.
+    pub fn continue_deployed(
+        &mut self,
+        situation: &Situation<'_>,
+        layout: &LayoutGoal,
+        limits: &mut MoveLimits,
+    ) -> Option<Arc<Pool>> {
+        if situation.deployment.is_staged() {
+            return None;
+        }
+        let copies = match &self.followed {
+            Some(pool) => pool.goal.copies.clone(),
+            None => situation.stage_input(&layout.resources).complete,
+        };
+        let pool = self.plan(situation, layout, &copies, limits);
+        self.follow(pool.as_ref());
+        pool
+    }
+
     /// Records that `pool`, if there is one, is being rolled out. Later plans start from it.
     pub fn follow(&mut self, pool: Option<&Arc<Pool>>) {
         self.latest = None;

@@ -53,6 +53,19 @@ fn a_pending_layout_is_withdrawn_when_it_is_outdated_or_does_not_arrive() {
 }
 
 #[test]
+fn experts_are_planned_while_a_withdrawn_layout_awaits_its_retry() {
+    let mut mesh = Mesh::settled(SMALL, [holding(SMALL, 0.6)]);
+    mesh.start(2, holding(SMALL, 0.6));
+    mesh.stuck.insert(NodeId(2));
+    assert_eq!(mesh.settle(), ["prepare"]);
+    assert!(mesh.after(700).starts_with(&["withdraw", "place"]), "{:?}", mesh.log);
+    assert!(mesh.stages().is_empty() && mesh.layout().nodes().any(|node| node.0 == 2), "it gets spare replicas");
+    assert!(mesh.copies().any(|(node, _)| node.0 == 1), "the complete copy stays");
+    assert!(mesh.after(300).is_empty(), "{:?}", mesh.log);
+    assert!(mesh.report.problem.is_some_and(|why| why.starts_with("node-2 did not download")));
+}
+
+#[test]
 fn a_replica_is_added_and_dropped_without_a_pause() {
     let mut mesh = halves(SMALL, 2);
     let before = mesh.stages();
