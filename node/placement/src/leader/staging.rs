@@ -9,16 +9,18 @@
 
 mod goal;
 mod pool;
+mod refusal;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use coel_store::{Cause, Deployment, MeshState, NodeId, Rounded, Slot, Stages};
+use coel_store::{Cause, Deployment, MeshState, NodeId, Slot, Stages};
 
 use self::goal::{LayoutGoal, first_reason};
 use self::pool::{Pool, Pools};
+use self::refusal::NoLayout;
 use super::causes::Reason;
 use super::interim::{Interim, Outage};
 use super::limits::MoveLimits;
@@ -54,8 +56,6 @@ const TIMES_WAIT: Duration = Duration::from_secs(2);
 /// How long a plan waits for the first round trip to a new member.
 const PING_WAIT: Duration = Duration::from_secs(2);
 
-const NO_SOURCE: &str = "the model stays split by layers, because no member has the whole trunk at the precision that \
-                         a node would need; import the model again, or limit that node's --trunk";
 const NO_POOL: &str = "the model stays split by layers, because it cannot be split by experts: ";
 
 /// The present conditions for measurements alone to move layers.
@@ -125,8 +125,7 @@ impl<T: PartialEq> Tracked<T> {
 struct LayoutTarget {
     goal: LayoutGoal,
     seen: Observations,
-    /// The chosen layout, or the error message if none fits.
-    mode: Result<Mode, String>,
+    mode: Result<Mode, NoLayout>,
     /// See [`Aim::can_wait`].
     can_wait: bool,
     reason: Reason,
@@ -506,16 +505,16 @@ impl Situation<'_> {
     }
 
     /// The layout that `decision` calls for, or the reason that it cannot be deployed.
-    fn mode_of(&self, input: &StageInput<'_>, decision: Result<Decision, NoChain>) -> Result<Mode, String> {
+    fn mode_of(&self, input: &StageInput<'_>, decision: Result<Decision, NoChain>) -> Result<Mode, NoLayout> {
         let is_staged = self.deployment.is_staged();
         let has_homes = !self.candidates.is_empty();
         match decision.map(|decision| decision.mode) {
-            Ok(Mode::Whole(_)) if !input.can_be_whole() => Err(NO_SOURCE.into()),
-            Ok(Mode::Whole(_)) if is_staged && !has_homes => Err(no_trunk(self.facts, self.model)),
+            Ok(Mode::Whole(_)) if !input.can_be_whole() => Err(NoLayout::TrunkUnobtainable),
+            Ok(Mode::Whole(_)) if is_staged && !has_homes => Err(NoLayout::trunk_too_large(self.facts, self.model)),
             Ok(mode) => Ok(mode),
             // The expert planner reports the shortfall, and keeps a partial placement accurate.
             Err(_) if has_homes && !is_staged => Ok(Mode::Whole(BTreeSet::new())),
-            Err(no_chain) => Err(self.facts.explain(self.model, no_chain.to_string())),
+            Err(no_chain) => Err(NoLayout::NoChain(no_chain)),
         }
     }
 }
@@ -542,7 +541,7 @@ impl LayoutTarget {
         let hold = |problem| Aim { plan: None, can_wait, leaving: BTreeSet::new(), problem, reason: &self.reason };
         let pool = match (&self.mode, pool) {
             (_, Some(pool)) => pool,
-            (Err(why), None) => return hold(Some(why.clone())),
+            (Err(why), None) => return hold(Some(why.problem(facts, model))),
             (Ok(Mode::Staged(plan)), None) => {
                 let used: BTreeSet<NodeId> = plan.candidates.iter().map(|candidate| candidate.node).collect();
                 let leaving = &(&facts.up() - &used) - &facts.without_share();
@@ -562,23 +561,6 @@ impl LayoutTarget {
         let reason = if deployment.is_staged() { &self.reason } else { &pool.reason };
         Aim { plan: Some(&pool.plan), can_wait, leaving, problem, reason }
     }
-}
-
-/// The refusal of `--split experts`, with an amount that holds the trunk under any member's settings.
-fn no_trunk(facts: &PlanFacts, model: &ModelFacts) -> String {
-    let missing = facts.stage_offers.iter().filter_map(|(node, stages)| {
-        let offer = facts.members.get(node)?.offer.as_ref()?;
-        let kv = offer.kv.unwrap_or_default();
-        let needed = model.sizes.fixed_bytes_with(offer.kv_tokens as usize, kv, stages.trunk.lowest());
-        let missing = needed.saturating_sub(stages.devices.first()?.fixed_bytes_max);
-        Some(missing * stages.devices.len() as u64)
-    });
-    let amount = missing.max().filter(|bytes| *bytes > 0).map(|bytes| format!(" by {}", Rounded::Up(bytes)));
-    format!(
-        "the model stays split by layers, because --split experts needs a node that holds the whole trunk; raise \
-         --memory on a node{}, or use --split auto",
-        amount.unwrap_or_default()
-    )
 }
 
 /// Whether `decision` only changes the boundaries or the order of the `deployed` stages.
