@@ -5,7 +5,7 @@
 //! clock.
 
 use coel_node::monitor::status::StatusDocument;
-use coel_store::voters_among;
+use coel_store::{Split, voters_among};
 
 /// Rounds that a fault must persist before it is fatal. A node that has just joined may lack a peer, and the leader may
 /// not know a budget yet.
@@ -58,6 +58,14 @@ pub(crate) fn judge(statuses: &[StatusDocument], wanted: Wanted) -> Verdict {
     let ready = statuses.iter().filter(|status| status.readiness.ready).count();
     if ready < statuses.len() {
         return Verdict::Waiting(progress(statuses, ready));
+    }
+    // Under `--split experts`, stages serve only until the nodes have the weights of the final layout.
+    let is_interim =
+        |status: &StatusDocument| status.deployment.split == Split::Experts && !status.deployment.stages.is_empty();
+    if statuses.iter().any(is_interim) {
+        let pending = statuses.iter().find_map(|status| status.deployment.pending.as_ref());
+        let fetched = pending.map_or(0, |pending| pending.fetched.len());
+        return Verdict::Waiting(format!("an interim layout serves, {fetched} node(s) have fetched the final one"));
     }
     let first = &statuses[0];
     let is_dense = wanted.experts == 0;
@@ -206,7 +214,10 @@ pub(crate) mod tests {
     fn waiting_verdict_names_the_unmet_condition() {
         let mut lone_voter = serde_json::to_value(&status("node-3", &json!({})).nodes).unwrap();
         (1..3).for_each(|node| lone_voter[node]["voter"] = false.into());
+        let stage = json!({"node": 1, "name": "node-1", "device": 0, "device_name": null, "layers": [0, 6],
+                           "trunk": "exact", "trunk_wanted": "exact", "state": "running", "kv_tokens": 64});
         for (changes, named) in [
+            (json!({"deployment": {"split": "experts", "stages": [stage]}}), "interim layout"),
             (json!({"nodes": []}), "0 of 3 nodes"),
             (json!({"readiness": {"ready": false, "waiting_for": "weights"}}), "node-3: weights"),
             (json!({"coverage": 0.9}), "experts are placed"),
