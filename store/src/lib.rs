@@ -79,7 +79,7 @@ pub use state::command::{Assignment, Command, Origin, Outcome, Refusal};
 pub use state::encoders::EncoderEntry;
 pub use state::extensions::{
     AdapterVersion, Cause, Deployment, Layout, Move, Pending, Removed, ResidencyChange, Resident, RunningStage, Shares,
-    Slot, Split, Stage, Stages, Update, UpdateRefusal, Wish,
+    Slot, Split, Stage, Stages, Update, UpdateRefusal, Wish, explicit_stages,
 };
 pub use state::labels::NodeLabels;
 pub use state::mesh::{MeshState, ModelRecord, REPLICAS_DEFAULT, REPLICAS_MAX};

@@ -10,7 +10,9 @@ mod moves;
 use std::collections::BTreeMap;
 
 pub(super) use deployment::stages_of;
-pub use deployment::{AdapterVersion, Deployment, Layout, Pending, RunningStage, Slot, Split, Stage, Stages};
+pub use deployment::{
+    AdapterVersion, Deployment, Layout, Pending, RunningStage, Slot, Split, Stage, Stages, explicit_stages,
+};
 pub use models::{Drain, Removed, ResidencyChange, Resident, Shares, Wish};
 pub use moves::{Cause, Move};
 use serde::{Deserialize, Serialize};

@@ -14,7 +14,7 @@ use coel_node::deployment::hosting::machine::{
 };
 use coel_placement::budget::DeviceOffer;
 use coel_placement::{Duty, Sources};
-use coel_store::{Layout, ModelId, Precision, RunningStage, Slices, Slot, Stage, Update};
+use coel_store::{Layout, ModelId, Precision, RunningStage, Slices, Stage, Update};
 
 use super::Bug;
 use super::catalog::{self, name};
@@ -149,8 +149,7 @@ impl Driver {
     pub async fn prefetch(&self, model: ModelId, revision: u64, Layout { stages, replicas, .. }: Layout) {
         let (node, facts) = (self.log.node_id(), catalog::facts(model));
         let Some(offering) = self.with(model, |it| it.offering.clone()) else { return };
-        let stage = stages.get(&Slot::new(node, 0)).map(|stage| (Role::of(stage, facts.sizes.spec()), stage.trunk));
-        let trunk = stage.or(offering.trunk.filter(|_| stages.is_empty()).map(|trunk| (Role::Whole, trunk)));
+        let trunk = Role::assigned(&stages, node, offering.trunk, facts.sizes.spec()).pop();
         let inputs = self.inputs(model, false);
         let sources = Sources::of(&inputs);
         let trunk = trunk.map(|(role, at)| (role.clone(), sources.first_trunk(&role.layers(facts.sizes.spec()), at)));

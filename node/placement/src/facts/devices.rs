@@ -439,18 +439,16 @@ fn trunk_max(
     }
     let staying = present().filter(|node| !facts.state.members[node].leaving).map(|node| facts.offer(*node));
     let listed: Vec<_> = staying.filter(|offer| offer.is_some_and(|offer| offer.holds.is_some())).collect();
-    let is_whole = |node: &&NodeId| {
-        !deployment.is_staged()
-            && facts.state.placement_of(model.id).is_some_and(|placed| placed.trunk_ready.contains(node))
-    };
-    let unstaged_trunk = present().filter(is_whole).filter_map(|node| facts.offer(*node)?.trunk).max();
+    let placed = facts.state.placement_of(model.id);
+    let has_loaded = |node: &&NodeId| placed.is_some_and(|placed| deployment.has_loaded(placed, **node));
+    let offered = present().filter(has_loaded).filter_map(|node| facts.offer(*node)?.trunk).max();
     let best = |layer: u16| {
         let running = deployment.running.iter().filter(|(_, running)| running.stage.layers.contains(&layer));
         let loaded =
             running.filter(|(slot, _)| !gone.contains(&slot.node)).map(|(_, running)| running.stage.trunk).max();
         let assigned = deployment.stages.values().filter(|stage| stage.layers.contains(&layer));
         let stored = best_trunk(model.id, &model.manifest, spec, &(layer.into()..usize::from(layer) + 1), &listed);
-        loaded.max(stored).or_else(|| assigned.map(|stage| stage.trunk).min()).or(unstaged_trunk)
+        loaded.max(stored).or_else(|| assigned.map(|stage| stage.trunk).min()).or(offered)
     };
     (0..layers as u16).map(|layer| best(layer).unwrap_or(Precision::Exact)).collect()
 }

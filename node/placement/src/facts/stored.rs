@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use coel_store::{Bounds, ExpertId, Layout, NodeId, Precision, Slot, Stage, Stages};
+use coel_store::{Bounds, ExpertId, Layout, NodeId, Precision, Stages, explicit_stages};
 
 use super::inputs::{ModelFacts, PlanFacts};
 use crate::budget::Offer;
@@ -149,15 +149,10 @@ impl PlanFacts {
         Some(backlogs)
     }
 
-    /// The stages that a layout's `stages` stand for. If there are none, each node runs one stage over all layers, at
-    /// the precision that it offers.
+    /// The [`explicit_stages`] of a layout, with the trunks that the members offer.
     pub(crate) fn explicit_stages(&self, model: &ModelFacts, stages: &Stages) -> Stages {
-        if !stages.is_empty() {
-            return stages.clone();
-        }
-        let layers = model.sizes.spec().layers().len() as u16;
-        let stage_of = |&node: &NodeId| Some((Slot::new(node, 0), Stage::new(0..layers, self.offer(node)?.trunk?)));
-        self.members.keys().filter_map(stage_of).collect()
+        let trunks = self.members.keys().filter_map(|&node| Some((node, self.offer(node)?.trunk?)));
+        explicit_stages(stages, model.sizes.spec().layers().len() as u16, trunks)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use coel_store::{Bounds, Layout, NodeId, Precision, Slot, Split, Stages};
+use coel_store::{Bounds, Layout, NodeId, Precision, Slot, Split, Stages, explicit_stages};
 use serde::{Deserialize, Serialize};
 
 use super::alternatives::{Alternative, Change, MORE_BYTES};
@@ -200,15 +200,11 @@ fn trunk_bytes(input: &StageInput<'_>, node: NodeId, deployed: &Layout, planned:
     for device in input.devices.iter().filter(|device| device.slot.node == node) {
         let Some(stage) = planned.stages.get(&device.slot) else { continue };
         let sizes = input.sizes.of_range(stage.layers.start.into()..stage.layers.end.into());
+        // A node has the trunk that it offers once the model is placed.
+        let offered = device.whole_trunk.filter(|_| !deployed.replicas.is_empty()).map(|trunk| (node, trunk));
+        let before = explicit_stages(&deployed.stages, input.sizes.spec().layers().len() as u16, offered);
         let is_stored = |layer: &u16| {
-            if deployed.stages.is_empty() {
-                // Without stages, a node has the whole trunk once the model is placed.
-                return !deployed.replicas.is_empty() && device.whole_trunk >= Some(stage.trunk);
-            }
-            deployed
-                .stages
-                .iter()
-                .any(|(slot, old)| slot.node == node && old.layers.contains(layer) && old.trunk >= stage.trunk)
+            before.iter().any(|(slot, old)| slot.node == node && old.layers.contains(layer) && old.trunk >= stage.trunk)
         };
         let new_layers = stage.layers.clone().filter(|layer| !is_stored(layer)).map(usize::from);
         let with_table = new_layers.clone().filter(|layer| sizes.spec().layers()[*layer].ngrams.is_some());

@@ -59,7 +59,7 @@ impl DiskShare {
     }
 
     /// Adds every part of the trunk.
-    pub fn add_trunk(&mut self, manifest: &Manifest, precision: Precision) {
+    pub(crate) fn add_trunk(&mut self, manifest: &Manifest, precision: Precision) {
         manifest.trunk.iter().for_each(|part| self.add(PartName::Trunk(part.name.clone()), precision));
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use coel_placement::Sources;
 use coel_placement::size::Size;
-use coel_store::{Layout, ModelId, ModelSnapshot, Pending, Precision, Update};
+use coel_store::{Layout, ModelId, ModelSnapshot, Pending, Precision, Update, explicit_stages};
 use coel_transfer::sources::Priority;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -120,11 +120,8 @@ impl ModelHosting {
         let own = self.view.node();
         let facts = self.view.plan_facts();
         let sources = Sources::of(&facts);
-        let stages = layout.stages.iter().filter(|(slot, _)| slot.node == own);
-        let stages = stages.map(|(_, stage)| (Role::of(stage, meta.sizes.spec()), stage.trunk));
-        let whole = self.offer.trunk().filter(|_| layout.stages.is_empty()).map(|trunk| (Role::Whole, trunk));
-        let trunk = stages
-            .chain(whole)
+        let trunk = Role::assigned(&layout.stages, own, self.offer.trunk(), meta.sizes.spec())
+            .into_iter()
             .flat_map(|(role, at)| trunk_parts(meta, &role, sources.first_trunk(&role.layers(meta.sizes.spec()), at)));
         let experts = layout
             .replicas
@@ -134,8 +131,9 @@ impl ModelHosting {
     }
 
     async fn fetch_layout(&self, meta: &ModelMeta, layout: &Layout, is_limited: bool) -> Result<(), HostingError> {
-        let whole = self.offer.trunk().filter(|_| layout.stages.is_empty());
-        let trunks = layout.stages.values().map(|stage| stage.trunk).chain(whole);
+        let offered = self.offer.trunk().map(|trunk| (self.view.node(), trunk));
+        let stages = explicit_stages(&layout.stages, meta.sizes.spec().layers().len() as u16, offered);
+        let trunks = stages.values().map(|stage| stage.trunk);
         let lowest = trunks.chain(layout.replicas.values().flat_map(|hosts| hosts.values().copied())).min();
         let needs_slices = lowest.is_some_and(|lowest| lowest != Precision::Exact);
         if needs_slices {

@@ -131,12 +131,10 @@ impl ModelHosting {
     fn deployed_blobs(&self, meta: &ModelMeta) -> BTreeMap<BlobId, DeployedBlob> {
         let state = self.view.mesh();
         let node = self.view.node();
-        let deployment = state.deployment(meta.id);
-        let stages = deployment.stages_of(node).map(|(_, stage)| (Role::of(stage, meta.sizes.spec()), stage.trunk));
-        let whole = self.offer.trunk().filter(|_| !deployment.is_staged()).map(|trunk| (Role::Whole, trunk));
+        let roles = Role::assigned(&state.deployment(meta.id).stages, node, self.offer.trunk(), meta.sizes.spec());
         let engines = self.loaded.stages();
         let held = self.loaded.held();
-        let trunk = stages.chain(whole).flat_map(|(role, at)| {
+        let trunk = roles.into_iter().flat_map(|(role, at)| {
             let layers = role.layers(meta.sizes.spec());
             let is_loaded = engines.iter().any(|(_, it)| it.trunk == at && it.engine.layers() == layers);
             trunk_parts(meta, &role, at).into_iter().map(move |part| (part, is_loaded))

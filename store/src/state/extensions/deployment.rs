@@ -254,6 +254,15 @@ impl Layout {
     }
 }
 
+/// The stages that a layout's `stages` stand for, in a model of `layers` layers. The log records none if every node
+/// runs all layers. Each node in `trunks` then has one such stage on its first device, at the given precision.
+pub fn explicit_stages(stages: &Stages, layers: u16, trunks: impl IntoIterator<Item = (NodeId, Precision)>) -> Stages {
+    if !stages.is_empty() {
+        return stages.clone();
+    }
+    trunks.into_iter().map(|(node, trunk)| (Slot::new(node, 0), Stage::new(0..layers, trunk))).collect()
+}
+
 pub(crate) fn stages_of(stages: &Stages, node: NodeId) -> impl Iterator<Item = (u8, &Stage)> {
     stages.range(Slot::new(node, 0)..=Slot::new(node, u8::MAX)).map(|(slot, stage)| (slot.device, stage))
 }

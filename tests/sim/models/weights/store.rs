@@ -9,7 +9,7 @@ use coel_node::catalog::inventory::replicas::plan;
 use coel_node::catalog::inventory::share::DiskShare;
 use coel_placement::budget::space::SpaceReading;
 use coel_store::stamps::Standing;
-use coel_store::{BlobEntry, Holdings, ModelId, Precision, Slices};
+use coel_store::{BlobEntry, Holdings, ModelId, Precision, Slices, explicit_stages};
 
 use crate::models::hosting::loaded_parts;
 use crate::models::{Bug, Driver, catalog};
@@ -66,9 +66,11 @@ impl Driver {
     pub fn deployed_share(&self, model: ModelId) -> DiskShare {
         let (state, node, facts) = (self.whole(), self.log.node_id(), catalog::facts(model));
         let (deployment, mut share) = (state.deployment(model), DiskShare::default());
-        deployment.stages_of(node).for_each(|(_, stage)| share.add_stage(&facts.manifest, facts.sizes.spec(), stage));
-        if let Some(trunk) = self.with(model, |it| it.offering.as_ref()?.trunk).filter(|_| !deployment.is_staged()) {
-            share.add_trunk(&facts.manifest, trunk);
+        let offered = self.with(model, |it| it.offering.as_ref()?.trunk).map(|trunk| (node, trunk));
+        for (slot, stage) in explicit_stages(&deployment.stages, catalog::LAYERS, offered) {
+            if slot.node == node {
+                share.add_stage(&facts.manifest, facts.sizes.spec(), &stage);
+            }
         }
         let placed = state.placement_of(model).into_iter().flat_map(|placement| placement.of(node));
         share.add_experts(placed.map(|(expert, replica)| (expert, replica.precision)));

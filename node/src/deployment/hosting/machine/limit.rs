@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use coel_placement::budget::Offer;
 use coel_placement::{Allowance, Liveness, ModelFacts, PlanFacts};
 use coel_store::{NodeId, Precision};
 
@@ -74,15 +73,12 @@ pub fn short_members(facts: &PlanFacts) -> BTreeSet<NodeId> {
         let offer = member.offer.as_deref()?;
         let memory_bytes = allowance.memory_bytes?;
         let kv_tokens = facts.kv_tokens_min(node, offer);
-        let room = if deployment.is_staged() || offer.trunk.is_none() {
-            let fixed = deployment.stages_of(node).map(|(_, stage)| {
-                let range = sizes.of_range(Role::of(stage, sizes.spec()).layers(sizes.spec()));
-                range.fixed_bytes_with(kv_tokens as usize, offer.kv.unwrap_or_default(), stage.trunk)
-            });
-            fixed.fold(memory_bytes, u64::saturating_sub)
-        } else {
-            sizes.offered_memory(&Offer { memory_bytes, kv_tokens, ..offer.clone() })?
-        };
+        let roles = Role::assigned(&deployment.stages, node, offer.trunk, sizes.spec());
+        let fixed = roles.iter().map(|(role, trunk)| {
+            let range = sizes.of_range(role.layers(sizes.spec()));
+            range.fixed_bytes_with(kv_tokens as usize, offer.kv.unwrap_or_default(), *trunk)
+        });
+        let room = fixed.fold(memory_bytes, u64::saturating_sub);
         let assigned = facts.state.placement()?.of(node);
         let bytes: u64 = assigned.map(|(expert, replica)| sizes.expert_bytes(expert, replica.precision)).sum();
         (bytes + slack > room).then_some(node)

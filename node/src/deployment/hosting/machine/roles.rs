@@ -8,7 +8,7 @@ use std::fmt;
 use std::ops::Range;
 
 use coel_common::inventory::range_needs;
-use coel_store::{Deployment, MeshState, ModelId, NodeId, Split, Stage};
+use coel_store::{Deployment, MeshState, ModelId, NodeId, Precision, Split, Stage, Stages, explicit_stages};
 use coel_weights::config::ModelSpec;
 use coel_weights::parts::PartKind;
 
@@ -30,6 +30,19 @@ impl Role {
         if !layers.is_empty() && layers.end <= spec.layers().len() { Self::Stage(layers) } else { Self::NoLayers }
     }
 
+    /// The layers that a layout with these `stages` gives to `node`, each with the precision of their trunk. `offered`
+    /// is the trunk in the node's offer.
+    pub fn assigned(
+        stages: &Stages,
+        node: NodeId,
+        offered: Option<Precision>,
+        spec: &ModelSpec,
+    ) -> Vec<(Self, Precision)> {
+        let stages = explicit_stages(stages, spec.layers().len() as u16, offered.map(|trunk| (node, trunk)));
+        let own = stages.iter().filter(|(slot, _)| slot.node == node);
+        own.map(|(_, stage)| (Self::of(stage, spec), stage.trunk)).collect()
+    }
+
     pub fn layers(&self, spec: &ModelSpec) -> Range<usize> {
         match self {
             Self::Whole => 0..spec.layers().len(),
@@ -40,11 +53,7 @@ impl Role {
 
     /// Whether it loads the trunk part of this name.
     pub fn needs(&self, spec: &ModelSpec, part: &str) -> bool {
-        match self {
-            Self::Whole => true,
-            Self::Stage(layers) => range_needs(spec, layers, &PartKind::Trunk { name: part.to_owned() }),
-            Self::NoLayers => false,
-        }
+        range_needs(spec, &self.layers(spec), &PartKind::Trunk { name: part.to_owned() })
     }
 }
 
@@ -188,6 +197,17 @@ pub(crate) mod tests {
             change(&mut situation);
             situation.roles(|_, _| true)[0] == Role::Whole
         })
+    }
+
+    #[test]
+    fn a_layout_without_stages_assigns_all_layers_at_the_offered_precision() {
+        use Precision::{Q4, Q8};
+        let spec = spec();
+        let assigned = |layout: &Stages, offered| Role::assigned(layout, OWN, offered, &spec);
+        assert_eq!(assigned(&Stages::new(), Some(Q8)), [(Role::Stage(0..spec.layers().len()), Q8)]);
+        assert!(assigned(&Stages::new(), None).is_empty());
+        assert_eq!(assigned(&stages(&[(1, 0, 0..1, Q4), (2, 0, 1..2, Q4)]), Some(Q8)), [(Role::Stage(1..2), Q4)]);
+        assert!(assigned(&stages(&[(1, 0, 0..2, Q4)]), Some(Q8)).is_empty());
     }
 
     #[test]
