@@ -15,6 +15,7 @@ mod leaving;
 mod rest;
 mod servable;
 mod users;
+mod waiting;
 mod weights;
 
 use std::sync::Mutex;
