@@ -208,7 +208,7 @@ impl Run {
         }
     }
 
-    /// Checks that the model is still served after a node shuts down and stays off.
+    /// Checks that the model is still served after a node shuts down or dies, and stays off.
     async fn switch_off(&mut self, model: ModelId) -> Result<(), String> {
         let (mut others, going) = (self.members(), self.members().pop().expect("there are members"));
         others.pop();
@@ -217,7 +217,18 @@ impl Run {
         }
         let loaded = going.whole().residency();
         let has_all = |node: &Driver| loaded.keys().all(|id| node.with(*id, |it| it.inventory.0));
-        self.shut_down(going.machine()).await;
+        let lost = going.log.node_id();
+        // With several models, a request may also wait for another model's memory.
+        let is_bounded = self.models.len() == 1 && !others.iter().all(has_all);
+        // The leader may be the only voter, so it has to hand over.
+        if is_bounded && going.members().leader != Some(lost) && self.world.rng.random_bool(0.5) {
+            self.world.kill(going.machine());
+        } else {
+            self.shut_down(going.machine()).await;
+        }
+        if is_bounded {
+            return self.serves_without(lost, &others, model).await;
+        }
         self.sleep(1500).await?;
         if others.iter().all(has_all) {
             self.scene.truth().count("clean stops");
