@@ -1,13 +1,14 @@
 //! The records of the requests that this node has received: running ones, and the latest that have ended.
 //!
-//! The API [begins](Journal::begin) a record and ends it. In between, whoever works on the request adds to it through a
-//! [`Trace`]. The log line, the reply's times and the histograms are all read from that record.
+//! The API [begins](Journal::begin) a record and ends it. In between, the [`Recorder`] builds it from the `tracing`
+//! spans that the request runs in. The log line, the reply's times and the histograms are all read from that record.
 //!
 //! Invariants: a record holds no text of a prompt or a reply; its size is bounded; and it does not depend on which logs
 //! are enabled.
 
 mod latencies;
 mod record;
+mod spans;
 mod timeline;
 mod trace;
 
@@ -18,6 +19,7 @@ use coel_os::sync::lock;
 use latencies::Latencies;
 use prometheus_client::registry::Registry;
 pub use record::{Millis, Part, Phase, Record, RouteStage, Span, State, Times, describe_route};
+pub use spans::{Recorder, completion_span};
 pub use trace::{Arrival, Recording, Trace};
 
 /// The number of ended requests that are kept.
@@ -105,7 +107,7 @@ mod tests {
     fn tokens_and_finished_requests_feed_the_histograms() {
         let journal = Journal::default();
         let recording = begin(&journal, 1);
-        let completion = recording.trace().fork();
+        let completion = Trace::of(&recording.span().in_scope(|| completion_span(0)));
         for _ in 0..3 {
             completion.note_token();
         }

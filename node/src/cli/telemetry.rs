@@ -8,7 +8,10 @@ use std::io::IsTerminal;
 use std::sync::OnceLock;
 
 use clap::ValueEnum;
+use coel_base::requests::Recorder;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 use super::console::{LogWriter, note};
 use escape::{JsonLines, TextFields};
@@ -53,13 +56,13 @@ pub(super) fn init_for_user(format: Option<LogFormat>, default_filter: &str) {
         return init(format.unwrap_or_default(), default_filter);
     }
     let filter = EnvFilter::new(if default_filter == NODE_FILTER { PLAIN_NODE_FILTER } else { default_filter });
-    let subscriber = tracing_subscriber::fmt().with_env_filter(without_false_errors(filter));
-    let _ = subscriber.event_format(PlainLines).with_writer(|| LogWriter).try_init();
+    let subscriber = tracing_subscriber::fmt().with_env_filter(with_fixed_directives(filter));
+    let _ = subscriber.event_format(PlainLines).with_writer(|| LogWriter).finish().with(Recorder).try_init();
 }
 
-fn without_false_errors(filter: EnvFilter) -> EnvFilter {
+fn with_fixed_directives(filter: EnvFilter) -> EnvFilter {
     // coel turns the index of CubeCL's kernel cache off, which CubeCL reports as an error.
-    filter.add_directive("cubecl_common::cache_file=off".parse().expect("a valid directive"))
+    Recorder::admit(filter).add_directive("cubecl_common::cache_file=off".parse().expect("a valid directive"))
 }
 
 /// Starts writing log records.
@@ -73,12 +76,13 @@ fn init(format: LogFormat, default_filter: &str) {
         }),
         _ => EnvFilter::new(default_filter),
     };
-    let subscriber = tracing_subscriber::fmt().with_env_filter(without_false_errors(filter));
+    let subscriber = tracing_subscriber::fmt().with_env_filter(with_fixed_directives(filter));
     let _ = match format {
         LogFormat::Text => {
             let has_colors = std::io::stderr().is_terminal();
-            subscriber.with_ansi(has_colors).fmt_fields(TextFields).with_writer(|| LogWriter).try_init()
+            let subscriber = subscriber.with_ansi(has_colors).fmt_fields(TextFields).with_writer(|| LogWriter);
+            subscriber.finish().with(Recorder).try_init()
         }
-        LogFormat::Json => subscriber.json().with_writer(|| JsonLines(LogWriter)).try_init(),
+        LogFormat::Json => subscriber.json().with_writer(|| JsonLines(LogWriter)).finish().with(Recorder).try_init(),
     };
 }

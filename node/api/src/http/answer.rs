@@ -16,6 +16,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
+use tracing::Instrument;
 
 use super::body::Turn;
 use super::error::ApiError;
@@ -264,7 +265,9 @@ pub(super) async fn respond(
         turn.discount(base64_bytes);
     }
 
-    let mut submission = submit(app.clone(), target.clone(), asked, images.files, options, events).boxed();
+    let span = events.recording.span().clone();
+    let submission = submit(app.clone(), target.clone(), asked, images.files, options, events);
+    let mut submission = submission.instrument(span).boxed();
     let submitted = await_submission(app, target, &mut submission, &mut turn, may_load_tower, silent_until).await;
     let source = match submitted {
         Some(submitted) => {
@@ -327,13 +330,12 @@ async fn submit(
 ) -> Submitted {
     let echoed = if asked.echo { asked.prompts.clone() } else { Vec::new() };
     let mut first_prompt_usage: Option<Arc<PromptUsage>> = None;
-    let trace = events.recording.trace().clone();
     for prompt in std::mem::take(&mut asked.prompts) {
         let request = generate_request(&target, &asked, prompt);
-        let submitted = SubmittedRequest { request, options, images: images.clone(), trace: trace.clone() };
+        let submitted = SubmittedRequest { request, options, images: images.clone() };
         let answers = events.read_during(until_closing(&app, app.service.generate(submitted))).await;
         let answers = answers.inspect_err(|error| events.recording.fail(ServiceError::from(error.clone()).kind()))?;
-        trace.add_prompt_tokens(answers.first().map_or(0, |answer| answer.prompt.tokens()));
+        events.recording.add_prompt_tokens(answers.first().map_or(0, |answer| answer.prompt.tokens()));
         if first_prompt_usage.is_none() {
             first_prompt_usage = answers.first().map(|answer| answer.prompt.clone());
         }

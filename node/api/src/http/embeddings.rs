@@ -14,6 +14,7 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use axum::routing::post;
 use coel_base::requests::Phase;
+use tracing::Instrument;
 
 use super::answer::{Target, check_ignored, until_closing};
 use super::body::{self, memory::HELD_BYTES};
@@ -137,8 +138,8 @@ async fn compute(app: &App, caller: Caller, target: &Target, batch: EmbedRequest
     let has_ids = batch.inputs.iter().any(|input| matches!(input, EmbedInput::Tokens(_)));
     let may_truncate = batch.truncate;
     let recording = requests::begin(app, caller, &target.name);
-    recording.trace().enter(Phase::Prefill);
-    let embeddings = until_closing(app, app.service.embed(batch)).await.map_err(|error| {
+    let prefill = recording.span().in_scope(|| Phase::Prefill.span());
+    let embeddings = until_closing(app, app.service.embed(batch)).instrument(prefill).await.map_err(|error| {
         recording.fail(error.kind());
         let mut refused = target.refusal(app, &error);
         refused.message.push_str(match error {
@@ -156,7 +157,7 @@ async fn compute(app: &App, caller: Caller, target: &Target, batch: EmbedRequest
         recording.fail("internal");
         return Err(ApiError::internal(message));
     }
-    recording.trace().add_prompt_tokens(embeddings.tokens);
+    recording.add_prompt_tokens(embeddings.tokens);
     recording.finish();
     Ok(embeddings)
 }

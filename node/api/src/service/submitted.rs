@@ -1,6 +1,5 @@
 //! The request that the API submits to a service, and why it may fail.
 
-use coel_base::requests::Trace;
 use coel_model::text::images::ChatImages;
 
 use super::{GenerateRequest, Readiness, ServiceError, SubmitOptions};
@@ -12,8 +11,6 @@ pub struct SubmittedRequest {
     pub options: SubmitOptions,
     /// The images that the prompt refers to. Only a vision model gets any.
     pub images: ChatImages,
-    /// Adds to the request's record.
-    pub trace: Trace,
 }
 
 /// Why a request did not start.

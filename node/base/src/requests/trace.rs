@@ -1,4 +1,4 @@
-//! The handles through which a request's record is written. They read the clock, and leave the rest to the timeline.
+//! The record that a request's spans hold, and its owner. They read the clock, and leave the rest to the timeline.
 //!
 //! A token or a step costs one uncontended lock and one reading of the clock.
 
@@ -8,10 +8,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use coel_os::sync::lock;
 use coel_store::NodeId;
-use tracing::info;
+use tracing::{Span, info};
 
 use super::latencies::Latencies;
 use super::record::{Phase, Record, RouteStage, State, Times, describe_route};
+use super::spans::request_span;
 use super::timeline::Timeline;
 
 /// The id of a request, and the time at which its headers had arrived.
@@ -34,7 +35,7 @@ impl Arrival {
     }
 }
 
-/// Adds to the record of a request. Clones share its timeline, and each completion has a [fork](Self::fork).
+/// Adds measurements to the span of a request or a completion. Clones share its timeline.
 #[derive(Debug, Clone)]
 pub struct Trace {
     request: Arc<Request>,
@@ -78,11 +79,11 @@ impl Trace {
         (self.request.arrival.id >> 96) as u32
     }
 
-    /// The trace of one completion, which starts with the request's time so far.
-    #[must_use]
-    pub fn fork(&self) -> Self {
+    /// The trace of one completion, which continues this timeline in the queue.
+    pub(super) fn fork(&self) -> Self {
         let timeline = Arc::new(Mutex::new(lock(&self.timeline).clone()));
         let fork = Self { request: self.request.clone(), timeline };
+        fork.enter(Phase::Queue);
         fork.show();
         fork
     }
@@ -111,10 +112,6 @@ impl Trace {
         self.request.arrival.at.elapsed()
     }
 
-    pub fn add_prompt_tokens(&self, tokens: usize) {
-        self.change_head(|head| head.record.prompt_tokens += tokens);
-    }
-
     pub fn add_cached_tokens(&self, tokens: usize) {
         self.change_head(|head| head.record.cached_tokens += tokens);
     }
@@ -127,7 +124,7 @@ impl Trace {
         });
     }
 
-    pub fn enter(&self, phase: Phase) {
+    pub(super) fn enter(&self, phase: Phase) {
         self.change(|timeline| timeline.enter(phase, self.now()));
     }
 
@@ -204,15 +201,23 @@ impl Trace {
 
 /// The owner of a record. Dropping it before the request has finished or failed marks that as cancelled.
 #[derive(Debug)]
-pub struct Recording(Trace);
+pub struct Recording {
+    trace: Trace,
+    span: Span,
+}
 
 impl Recording {
     pub(super) fn new(trace: Trace) -> Self {
-        Self(trace)
+        Self { span: request_span(&trace), trace }
     }
 
-    pub fn trace(&self) -> &Trace {
-        &self.0
+    /// The span in which to work on the request.
+    pub fn span(&self) -> &Span {
+        &self.span
+    }
+
+    pub fn add_prompt_tokens(&self, tokens: usize) {
+        self.trace.change_head(|head| head.record.prompt_tokens += tokens);
     }
 
     pub fn finish(&self) {
@@ -225,7 +230,7 @@ impl Recording {
 
     /// Only the first call has an effect.
     fn end(&self, state: State, error: Option<&str>) {
-        let Self(trace) = self;
+        let trace = &self.trace;
         if !trace.is_running() {
             return;
         }

@@ -10,7 +10,7 @@ use coel_base::requests::Phase;
 use coel_model::text::sequence::Sequence;
 use tokio::sync::{OwnedSemaphorePermit, SemaphorePermit};
 use tokio::time::timeout;
-use tracing::debug;
+use tracing::{Instrument, debug};
 
 use super::backend::Backend;
 use super::completion::{Completion, End};
@@ -40,8 +40,7 @@ impl Completion {
         sequence: &Sequence,
     ) -> Result<RunSlot<'a>, End> {
         self.prefill.set_tokens(sequence.tokens().len());
-        self.trace.enter(Phase::Queue);
-        let running = queue.running.acquire().await.map_err(|_| End::Cancelled)?;
+        let running = queue.running.acquire().instrument(Phase::Queue.span()).await.map_err(|_| End::Cancelled)?;
         Ok(RunSlot { backend: self.open(sequence).await?, _running: running, admitted })
     }
 
@@ -59,18 +58,19 @@ impl Completion {
         let admission = slot.admitted.semaphore().clone();
         drop(slot);
         self.prefill.set_tokens(0);
-        self.trace.enter(Phase::Paused);
         {
+            let paused = Phase::Paused.span();
             debug!("the client is not reading; pausing its completion");
             let _unread = Counted::new(&self.node.metrics.answers_unread);
-            if timeout(UNREAD_HOLD_MAX, self.events.reserve_many(events_max)).await.is_err() {
+            if timeout(UNREAD_HOLD_MAX, self.events.reserve_many(events_max)).instrument(paused.clone()).await.is_err()
+            {
                 self.holds = None;
             }
-            self.events.reserve_many(events_max).await.map_err(|_| End::Cancelled)?;
+            self.events.reserve_many(events_max).instrument(paused).await.map_err(|_| End::Cancelled)?;
         }
         if self.holds.is_none() {
-            self.trace.enter(Phase::Load);
-            let model = self.node.admitter.hold().await.map_err(|error| End::Failed(error.into()))?;
+            let model = self.node.admitter.hold().instrument(Phase::Load.span()).await;
+            let model = model.map_err(|error| End::Failed(error.into()))?;
             let open_length = self.is_open_ended.then_some(sequence.tokens().len());
             self.holds = Some(Holds::new(model, &self.node.loaded, sequence.tokens_max(), open_length));
         }

@@ -10,7 +10,7 @@ use coel_api::service::submitted::{RequestError, SubmittedRequest};
 use coel_api::service::{
     AnswerStream, GenerateRequest, Prompt, PromptUsage, ServiceError, SubmitOptions, Usage, take_prefill,
 };
-use coel_base::requests::{Phase, Trace};
+use coel_base::requests::{Phase, Trace, completion_span};
 use coel_base::system::run_blocking;
 use coel_calls::wait::ExpertWait;
 use coel_model::nn::cost_gate::CostGate;
@@ -21,7 +21,7 @@ use coel_model::text::grammar::Form;
 use coel_model::text::images::{ChatImages, ImagePrompt};
 use coel_model::text::sequence::{GenerateParams, Sequence, SequenceError};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
-use tracing::{Instrument, info_span};
+use tracing::{Instrument, Span};
 
 use super::adapter::RequestAdapter;
 use super::completion::Completion;
@@ -91,18 +91,16 @@ struct Common {
     /// counts once.
     uncounted: Option<(SharedHitLog, Fingerprint)>,
     resubmit: Option<Resubmit>,
-    trace: Trace,
 }
 
 impl Requests {
-    /// Starts the completions of a request. Dropping the receiver of one cancels it.
+    /// Starts the completions of the request whose span is the current one. Dropping the receiver of one cancels it.
     pub async fn submit(
         &self,
         submitted: SubmittedRequest,
         resubmit: Option<Resubmit>,
     ) -> Result<Vec<AnswerStream>, RequestError> {
-        let SubmittedRequest { mut request, options, images, trace } = submitted;
-        trace.enter(Phase::Prepare);
+        let SubmittedRequest { mut request, options, images } = submitted;
         let answering = self.node.answers.begin().ok_or_else(node_is_leaving)?;
         self.wait_for_tokenizer().await;
         let (mut meta, adapter) = self.select(&request.model)?;
@@ -117,33 +115,31 @@ impl Requests {
         let loaded_limit = (hold_if_ready.is_some() && !self.node.is_loading(&meta)).then(|| self.node.limit(&meta));
         let limit =
             loaded_limit.as_ref().map_or(Limit::Context(meta.spec().max_position_embeddings()), |(limit, _)| *limit);
-        let mut prepared = self.prepare(meta, request, images, prefill, options, limit).await?;
+        let mut prepared =
+            self.prepare(meta, request, images, prefill, options, limit).instrument(Phase::Prepare.span()).await?;
         let sequences = prepared.sequences(limit).await?;
         let guide = self.compile_guide(&mut prepared).await?;
 
         // The request is valid, so it may now cause the model to be loaded.
-        if loaded_limit.is_none() {
-            trace.enter(Phase::Load);
-        }
         let model = match hold_if_ready {
             Some(hold) => hold,
-            None => self.node.admitter.hold().await?,
+            None => self.node.admitter.hold().instrument(Phase::Load.span()).await?,
         };
         let (kv, sequences) = match loaded_limit {
             Some((_, kv)) => (kv, sequences),
             None => {
-                self.node.wait_for_context(&prepared.meta, prepared.tokens.len()).await;
+                self.node.wait_for_context(&prepared.meta, prepared.tokens.len()).instrument(Phase::Load.span()).await;
                 self.fit_loaded_context(&prepared).await?
             }
         };
 
-        trace.enter(Phase::Queue);
         let mut guards = Guards { answering: Arc::new(answering), kv, model, permits };
-        let mut common = self.common(&mut prepared, adapter, resubmit, trace);
+        let mut common = self.common(&mut prepared, adapter, resubmit);
         let mut answers = Vec::new();
         for (index, sequence) in sequences.into_iter().enumerate() {
-            let (completion, answer) = self.completion(&prepared, &mut common, &guards, index, &sequence);
-            self.spawn_completion(completion, &mut guards, sequence, guide.clone());
+            let span = completion_span(index);
+            let (completion, answer) = self.completion(&prepared, &mut common, &guards, index, &sequence, &span);
+            self.spawn_completion(completion, &mut guards, sequence, guide.clone(), span);
             answers.push(answer);
         }
         self.node.metrics.requests.inc();
@@ -253,7 +249,6 @@ impl Requests {
         prepared: &mut Prepared,
         adapter: Option<Arc<RequestAdapter>>,
         resubmit: Option<Resubmit>,
-        trace: Trace,
     ) -> Common {
         let images = prepared.images.take().map(|images| self.node.offer_images(prepared.meta.id, images));
         let images = Arc::new(images.unwrap_or_default());
@@ -267,7 +262,7 @@ impl Requests {
                 self.hits.lock().fingerprint(&prepared.tokens, images.layout.spans(), version, prepared.options.owner);
             (self.hits.clone(), fingerprint)
         });
-        Common { adapter, images, gate, scores, uncounted, resubmit, trace }
+        Common { adapter, images, gate, scores, uncounted, resubmit }
     }
 
     /// Builds the completion with this `index`, and the client's end of it.
@@ -278,6 +273,7 @@ impl Requests {
         guards: &Guards,
         index: usize,
         sequence: &Sequence,
+        span: &Span,
     ) -> (Completion, AnswerStream) {
         let prompt_tokens = prepared.tokens.len();
         let (events, receiver) = mpsc::channel(UNREAD_EVENTS_MAX);
@@ -319,14 +315,20 @@ impl Requests {
             treatment: None,
             drafts: DraftCounts::default(),
             stopwatch: Stopwatch::default(),
-            trace: common.trace.fork(),
+            trace: Trace::of(span),
         };
         (completion, answer)
     }
 
     /// Runs a completion in a task of its own, with one of the request's permits.
-    fn spawn_completion(&self, completion: Completion, guards: &mut Guards, sequence: Sequence, guide: Guide) {
-        let span = info_span!(parent: None, "request", id = %completion.trace.id());
+    fn spawn_completion(
+        &self,
+        completion: Completion,
+        guards: &mut Guards,
+        sequence: Sequence,
+        guide: Guide,
+        span: Span,
+    ) {
         let permit = guards.permits.split(1).expect("there is one for each answer");
         let answering = guards.answering.clone();
         let queue = self.queue.clone();

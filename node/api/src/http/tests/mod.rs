@@ -233,7 +233,7 @@ impl Service for Script {
     }
 
     fn generate(&self, submitted: SubmittedRequest) -> BoxFuture<'_, Result<Vec<AnswerStream>, RequestError>> {
-        let SubmittedRequest { request, options, images, .. } = submitted;
+        let SubmittedRequest { request, options, images } = submitted;
         let request = GenerateRequest { prompt: with_widths(request.prompt, &images).0, ..request };
         *self.options.lock().unwrap() = options;
         let known = self.models.iter().any(|model| model.id == request.model || model.name == request.model);
