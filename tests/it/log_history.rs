@@ -38,7 +38,7 @@ async fn history_follows_the_log_without_secrets_or_escapes_and_survives_a_resta
     let entry = read_until("replicas").await;
     assert_eq!(entry["author"], "b\u{202e}");
     assert_eq!(entry["effect"], "sets the number of replicas to 3");
-    assert!(entry["applied_ms"].is_u64(), "{entry}");
+    assert!(entry["stored_ms"].is_u64(), "{entry}");
     assert!(entry["term"].as_u64() > Some(0) && entry["outcome"] == "applied", "{entry}");
 
     assert!(mesh.node(0).stop().await);
@@ -46,11 +46,7 @@ async fn history_follows_the_log_without_secrets_or_escapes_and_survives_a_resta
     coel_at(&data, ["history"]).await.refused(1, &["coel up"]);
     mesh.node(0).start(&Start::Again).await.unwrap();
     let json = coel_at(&data, ["history", "--json"]).await;
-    let mut listed: Vec<Value> = serde_json::from_str(json.printed()).unwrap();
-    // The times are not stored.
-    for entry in listed.iter_mut().chain(&mut followed) {
-        entry["applied_ms"] = Value::Null;
-    }
+    let listed: Vec<Value> = serde_json::from_str(json.printed()).unwrap();
     assert!(listed.starts_with(&followed), "{json:?}");
     let table = coel_at(&data, ["history"]).await;
     // A sole voter's restart lengthens the term.

@@ -82,25 +82,25 @@ async fn followed_table(mut stream: HistoryStream) -> Result<(), Failure> {
 }
 
 fn header(term_width: usize) -> io::Result<()> {
-    row(&"index", &"term", "author", "applied", "effect", term_width)
+    row(&"index", &"term", "author", "stored", "effect", term_width)
 }
 
 fn entry_row(entry: &HistoryEntry, term_width: usize) -> io::Result<()> {
     let role = entry.role.as_ref().map(|role| format!(" (now: {})", role.text)).unwrap_or_default();
     let effect = format!("{}{role}", entry.effect);
-    let applied = entry.applied_ms.map_or_else(|| "-".to_owned(), clock_time);
-    row(&entry.index, &entry.term, entry.author.as_deref().unwrap_or("-"), &applied, &effect, term_width)
+    let stored = entry.stored_ms.map_or_else(|| "-".to_owned(), clock_time);
+    row(&entry.index, &entry.term, entry.author.as_deref().unwrap_or("-"), &stored, &effect, term_width)
 }
 
 fn row(
     index: &dyn Display,
     term: &dyn Display,
     author: &str,
-    applied: &str,
+    stored: &str,
     effect: &str,
     term_width: usize,
 ) -> io::Result<()> {
-    let start = format!("{index:>6}  {term:>term_width$}  {:<14}  {applied:<20}  ", cell(author));
+    let start = format!("{index:>6}  {term:>term_width$}  {:<14}  {stored:<20}  ", cell(author));
     let indent = start.width();
     let mut effect = cell(effect);
     // In a pipe, each entry stays on one line.

@@ -98,9 +98,7 @@ pub(crate) async fn converse(mut conversation: Conversation, node: NodeHandles, 
             conversation.say(&Reply::Done(Value::Null)).await;
             target.node.lifecycle.stop();
         }
-        Ok(Ending::History { follow }) => {
-            history::send(conversation, target.node.view.log(), &target.node.applied_times, follow).await
-        }
+        Ok(Ending::History { follow }) => history::send(conversation, target.node.view.log(), follow).await,
         Ok(Ending::Training) => super::training::converse(conversation, training).await,
         Err(why) => conversation.say(&Reply::Failed(why.to_string())).await,
     }

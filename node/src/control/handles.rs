@@ -11,7 +11,6 @@ use crate::mesh::membership::members::Departure;
 use crate::mesh::planning::reports::ModelMeasurements;
 use crate::mesh::requests::MeshRequests;
 use crate::mesh::{MeshView, ModelView};
-use crate::monitor::history::times::AppliedTimes;
 use crate::monitor::status::StatusSource;
 use crate::util::lifecycle::Lifecycle;
 use crate::weights::ToolHandles;
@@ -22,7 +21,6 @@ pub(crate) struct NodeHandles {
     pub view: MeshView,
     pub deployments: LocalDeployments,
     pub status: StatusSource,
-    pub applied_times: AppliedTimes,
     /// Runs imports and pulls.
     pub importer: Importer,
     /// Admits new generation requests.

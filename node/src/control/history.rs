@@ -11,7 +11,6 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 
 use super::client::broken;
 use super::{ControlError, ControlRequest, Conversation, Scope, explain_older};
-use crate::monitor::history::times::AppliedTimes;
 use crate::monitor::history::{History, HistoryEntry};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -35,12 +34,12 @@ enum HistoryReply {
 pub(crate) struct HistoryStream(Lines<BufReader<Stream>>);
 
 /// Reads an entry only once the previous one is sent, so nothing queues up for a slow client.
-pub(super) async fn send(mut conversation: Conversation, log: &Log, times: &AppliedTimes, follow: bool) {
+pub(super) async fn send(mut conversation: Conversation, log: &Log, follow: bool) {
     let mut state = log.state();
     let mut reader = LogReader::new(log);
     let mut history = History::default();
     loop {
-        let mut reply;
+        let reply;
         (reply, reader, history) = run_blocking(move || (read(&mut reader, &mut history), reader, history)).await;
         if follow && matches!(reply, HistoryReply::End) {
             tokio::select! {
@@ -48,9 +47,6 @@ pub(super) async fn send(mut conversation: Conversation, log: &Log, times: &Appl
                 () = conversation.closed() => return,
             }
             continue;
-        }
-        if let HistoryReply::Item(HistoryItem::Entry(entry)) = &mut reply {
-            entry.applied_ms = times.of(log, entry.index);
         }
         let line = serde_json::to_string(&reply).expect("replies are plain data") + "\n";
         let is_sent = conversation.stream.write_all(line.as_bytes()).await.is_ok();

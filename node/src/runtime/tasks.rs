@@ -137,12 +137,10 @@ impl Starter<'_> {
         self.tasks.spawn_boxed(name, self.calls.serve(protocol, Access::Members, serve));
     }
 
-    /// Keeps what explains events afterwards: the members' names for the log, the times of the placement log's entries,
-    /// and the records of requests, which members may ask for.
+    /// Keeps what explains events afterwards: the members' names for the log, and the records of requests, which
+    /// members may ask for.
     fn start_records(&mut self) {
-        let log = &self.node.log;
-        self.tasks.spawn("names", log_names::follow(log.clone()));
-        self.tasks.spawn("history", self.commands.applied_times.clone().follow(log.clone()));
+        self.tasks.spawn("names", log_names::follow(self.node.log.clone()));
         let requests = self.commands.requests();
         self.serve_members("requests", mesh::requests::PROTOCOL, |calls| requests.serve(calls));
     }

@@ -116,7 +116,6 @@ pub(super) fn wire_up(node: &Node, api: SocketAddr) -> Parts {
         importer,
         answers: shared.answers,
         parts: shared.parts,
-        applied_times: Default::default(),
         departure: Departure::default(),
         lifecycle: node.lifecycle.clone(),
     };

@@ -36,6 +36,8 @@ pub enum LogItem {
 pub struct RetainedEntry {
     pub index: u64,
     pub term: u64,
+    /// When this node stored it, in milliseconds since the Unix epoch. Earlier releases recorded no time.
+    pub stored_ms: Option<u64>,
     /// The proposer, or the leader for Raft's own entries. Early releases recorded no proposer.
     pub author: Option<NodeId>,
     pub content: Content,
@@ -104,9 +106,10 @@ impl LogReader {
             self.state = state;
             self.unapplied = covered.next_index();
         }
+        let stored_ms = SledLog::appended_ms_in(&disk, self.next)?;
         let replay = (self.unapplied == self.next).then(|| self.replay(&entry));
         self.next += 1;
-        Ok(Some(LogItem::Entry(Box::new(RetainedEntry::new(entry, self.state.clone(), replay)))))
+        Ok(Some(LogItem::Entry(Box::new(RetainedEntry::new(entry, stored_ms, self.state.clone(), replay)))))
     }
 
     /// Moves past the compacted entries up to and including `last`.
@@ -129,7 +132,7 @@ impl LogReader {
 }
 
 impl RetainedEntry {
-    fn new(entry: Entry, state: MeshState, replay: Option<Replay>) -> Self {
+    fn new(entry: Entry, stored_ms: Option<u64>, state: MeshState, replay: Option<Replay>) -> Self {
         let leader = entry.log_id.leader_id;
         let author = match entry.payload {
             // Entry 0 precedes the first election.
@@ -145,6 +148,6 @@ impl RetainedEntry {
             Payload::Normal(command) => Content::Command(command),
             Payload::Update(update) => Content::Update(update),
         };
-        Self { index: entry.log_id.index, term: leader.term, author, content, state, replay }
+        Self { index: entry.log_id.index, term: leader.term, stored_ms, author, content, state, replay }
     }
 }

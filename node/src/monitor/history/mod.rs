@@ -1,4 +1,4 @@
-//! The placement log's entries as `coel history` lists them. Pure, except for [`times`].
+//! The placement log's entries as `coel history` lists them. Pure.
 //!
 //! Invariant: an entry is described field by field, and never copied. Token hashes, locations, file contents and the
 //! text of import errors are left out, because they are secrets or may quote one. Names are not escaped here.
@@ -7,7 +7,6 @@ mod effect;
 pub mod replicas;
 #[cfg(test)]
 mod tests;
-pub(crate) mod times;
 
 use std::collections::BTreeMap;
 
@@ -21,8 +20,8 @@ use super::role::{Condition, Role};
 pub(crate) struct HistoryEntry {
     pub index: u64,
     pub term: u64,
-    /// When this node applied it, in milliseconds since the Unix epoch. It is known for entries since the node's start.
-    pub applied_ms: Option<u64>,
+    /// When this node stored it, in milliseconds since the Unix epoch.
+    pub stored_ms: Option<u64>,
     /// The author's name at that time.
     pub author: Option<String>,
     pub author_id: Option<NodeId>,
@@ -82,7 +81,7 @@ impl HistoryEntry {
         Self {
             index: entry.index,
             term: entry.term,
-            applied_ms: None,
+            stored_ms: entry.stored_ms,
             author: entry.author.map(|node| describer.node(node)),
             author_id: entry.author,
             kind: kind.to_owned(),

@@ -30,7 +30,7 @@ fn applied(state: &mut MeshState, content: Content) -> RetainedEntry {
         _ => None,
     };
     let replay = Some(Replay { before, refusal });
-    RetainedEntry { index: 7, term: 2, author: Some(NodeId(1)), content, state: state.clone(), replay }
+    RetainedEntry { index: 7, term: 2, stored_ms: None, author: Some(NodeId(1)), content, state: state.clone(), replay }
 }
 
 /// A plan that puts expert 2.7 on these nodes.

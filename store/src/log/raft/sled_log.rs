@@ -1,8 +1,9 @@
 //! The Raft log and vote on disk: openraft's `RaftLogStorage` over [`Disk`].
 //!
-//! Entries have the key `L` plus the big-endian 8-byte index. `Mv` is the vote, `Mc` the committed and `Mp` the last
-//! purged log id, `Mi` this node's identity, `Mo` the other members' progress, and `Mw` the members at join time. All
-//! writes go through the disk's single writer, in order. Votes and appends are acknowledged only once they are durable.
+//! Entries have the key `L` plus the big-endian 8-byte index, and `T` plus the index is the time of an entry's append.
+//! `Mv` is the vote, `Mc` the committed and `Mp` the last purged log id, `Mi` this node's identity, `Mo` the other
+//! members' progress, and `Mw` the members at join time. All writes go through the disk's single writer, in order.
+//! Votes and appends are acknowledged only once they are durable.
 //!
 //! Invariant: the indices are contiguous and the last entry is complete. Both are checked when a member's log is
 //! opened.
@@ -23,6 +24,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::{Arc, Mutex};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Maximum size of an encoded entry. A placement of 6,144 experts with two replicas each takes about 0.5 MB.
 pub(crate) const ENTRY_BYTES_MAX: usize = 4 << 20;
@@ -70,6 +72,16 @@ fn index_of(key: &[u8]) -> Option<u64> {
 
 /// The first key after every entry.
 const ENTRIES_END: &[u8] = b"M";
+
+fn time_key(index: u64) -> Vec<u8> {
+    [b"T".as_slice(), &index.to_be_bytes()].concat()
+}
+
+/// Adds the removal of the entries with `start <= index < end`, and of their times.
+fn remove_entries(batch: &mut WriteBatch, start: u64, end: u64) {
+    batch.remove_range(&entry_key(start), &entry_key(end));
+    batch.remove_range(&time_key(start), &time_key(end));
+}
 
 /// A disk error or corrupt stored data.
 #[derive(Debug, thiserror::Error)]
@@ -251,6 +263,13 @@ impl SledLog {
         Ok(None)
     }
 
+    /// When an entry in an open database was appended, in milliseconds since the Unix epoch. Earlier releases stored no
+    /// times.
+    pub fn appended_ms_in(disk: &Disk, index: u64) -> Result<Option<u64>, StoreError> {
+        let bytes = disk.get(&time_key(index))?;
+        Ok(bytes.and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes))
+    }
+
     /// The stored vote and the last log id. With no entries, that is the last purged id.
     pub fn end(&self) -> Result<(Option<Vote>, Option<LogId>), StoreError> {
         Ok((self.meta(VOTE)?, self.log_state()?.last_log_id))
@@ -258,7 +277,7 @@ impl SledLog {
 
     /// Adds writes to `batch` that reset the log to `identity`, with no entries after the snapshot at `at`.
     pub fn restart(&self, batch: &mut WriteBatch, identity: Identity, vote: Vote, at: LogId) -> Result<(), StoreError> {
-        batch.remove_range(&entry_key(0), ENTRIES_END);
+        remove_entries(batch, 0, u64::MAX);
         batch.remove_range(LOST, LOST_END);
         batch.put(IDENTITY, &cbor::to_vec(&identity)?);
         batch.put(VOTE, &cbor::to_vec(&vote)?);
@@ -380,9 +399,11 @@ impl RaftLogStorage<TypeConfig> for SledLog {
     {
         let mut batch = WriteBatch::default();
         let mut last = 0;
+        let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
         for entry in entries {
             last = entry.log_id.index;
             batch.put(&entry_key(last), &cbor::to_vec(&entry).map_err(StoreError::from)?);
+            batch.put(&time_key(last), &now_ms.to_be_bytes());
         }
         self.write_reaching(batch, last).await?;
         callback.io_completed(Ok(()));
@@ -391,7 +412,7 @@ impl RaftLogStorage<TypeConfig> for SledLog {
 
     async fn truncate_after(&mut self, last_kept: Option<LogId>) -> io::Result<()> {
         let mut batch = WriteBatch::default();
-        batch.remove_range(&entry_key(last_kept.next_index()), ENTRIES_END);
+        remove_entries(&mut batch, last_kept.next_index(), u64::MAX);
         {
             let mut durable = lock(&self.durable);
             durable.index = durable.index.min(last_kept.index().unwrap_or(0));
@@ -402,7 +423,7 @@ impl RaftLogStorage<TypeConfig> for SledLog {
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let mut batch = WriteBatch::default();
         batch.put(PURGED, &cbor::to_vec(&log_id).map_err(StoreError::from)?);
-        batch.remove_range(&entry_key(0), &entry_key(log_id.index.saturating_add(1)));
+        remove_entries(&mut batch, 0, log_id.index.saturating_add(1));
         Ok(self.write_reaching(batch, log_id.index).await?)
     }
 }

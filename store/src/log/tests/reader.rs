@@ -1,8 +1,10 @@
 //! Reads a log while it grows, is compacted and is shut down.
 
 use super::follow::Nobody;
+use crate::log::raft::sled_log::SledLog;
 use crate::log::reader::{LogItem, LogReader, ReadError, RetainedEntry};
 use crate::{Log, MemberInfo, NodeId, Timing, Update, UpdateRefusal};
+use coel_os::sync::lock;
 use openraft::LogIdOptionExt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,6 +33,7 @@ async fn a_reader_replays_outcomes_and_resumes_from_the_snapshot_after_a_compact
     let mut overtaken = LogReader::new(&log);
     let read = entries(&mut overtaken);
     assert!(read.iter().map(|entry| entry.index).eq(0..=refused));
+    assert!(read.iter().all(|entry| entry.stored_ms.is_some()));
     let last = read.last().unwrap();
     assert_eq!((last.author, last.term), (Some(NodeId(1)), log.term()));
     assert_eq!(last.replay.as_ref().unwrap().refusal, Some(UpdateRefusal::Replicas(0)));
@@ -49,6 +52,11 @@ async fn a_reader_replays_outcomes_and_resumes_from_the_snapshot_after_a_compact
         assert_eq!(Vec::from_iter(read.iter().map(replicas_before)), [None, None, Some(5)]);
         assert_eq!(read[2].state, **log.0.state.borrow());
     }
+    let has_time = |index| {
+        let disk = lock(&log.0.disk).clone().unwrap();
+        SledLog::appended_ms_in(&disk, index).unwrap().is_some()
+    };
+    assert_eq!([covered - 2, covered - 1].map(has_time), [false, true]);
 
     log.shutdown().await;
     assert!(matches!(overtaken.read(), Err(ReadError::Closed)));
