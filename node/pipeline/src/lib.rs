@@ -33,6 +33,6 @@ use message::{Done, Forward, Open, Profile, Tally};
 pub use rounding::{LinkCost, coarser};
 pub use route::{Candidate, Hop, NoRoute, Route, Topology};
 pub use settings::{CHUNK_ROWS_MAX, Settings, TOKENS_MAX};
-pub use stamps::{RouteClock, STAMPS_MAX, Stamp};
+pub use stamps::{RouteClock, STAMPS_MAX, Stamp, Trip};
 pub use wire::annex::{ANNEXES_MAX, read_frame, write_frame};
 pub use wire::{MESSAGE_BYTES_MAX, WireError};

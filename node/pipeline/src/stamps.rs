@@ -23,6 +23,15 @@ pub struct Stamp {
     pub ping_us: u32,
 }
 
+/// The times of one message along its route: a link and a stage in turn, and then the link back.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Trip {
+    /// What the message adds to the time that each was busy. A stretch that it shared with the previous one is left out.
+    pub busy: Vec<Duration>,
+    /// What it would have taken alone. That has a link's whole latency, however many messages were in flight.
+    pub alone: Vec<Duration>,
+}
+
 /// The measurements of one attempt's route.
 #[derive(Debug)]
 pub struct RouteClock {
@@ -47,12 +56,10 @@ impl RouteClock {
         Self { links: vec![Link { ping_us: 0.0, fastest_us: f64::INFINITY, previous: None }; stages + 1] }
     }
 
-    /// The times of a message that has returned to the entry: a link and a stage in turn, and then the link back. They
-    /// leave out waits behind the previous message, so sums over a pipelined prompt are busy times. The list is empty
-    /// unless every node has stamped the message.
-    pub fn measure(&mut self, stamps: &[Stamp]) -> Vec<Duration> {
+    /// The times of a message that has returned to the entry. There are none unless every node has stamped it.
+    pub fn measure(&mut self, stamps: &[Stamp]) -> Trip {
         if stamps.len() != self.links.len() + 1 {
-            return Vec::new();
+            return Trip::default();
         }
         for (link, ends) in self.links.iter_mut().zip(stamps.windows(2)) {
             let age_us = link.previous.map_or(0.0, |previous| between(previous.received_us, ends[1].received_us));
@@ -66,21 +73,24 @@ impl RouteClock {
         // The cast turns a negative time into 0.
         let duration = |us: f64| Duration::from_micros(us.min(trip_us).round() as u64);
 
-        let mut times = Vec::with_capacity(2 * self.links.len());
+        let mut trip = Trip::default();
         for (link, ends) in self.links.iter_mut().zip(stamps.windows(2)) {
             let stamp = ends[1];
             let excess_us = between(ends[0].sent_us, stamp.received_us) - link.fastest_us;
-            let mut link_us = excess_us + fastest_us * link.ping_us / pings_us;
+            let latency_us = fastest_us * link.ping_us / pings_us;
             let mut stage_us = between(stamp.received_us, stamp.sent_us);
+            let mut since_previous_us = f64::INFINITY;
             if let Some(previous) = link.previous.replace(stamp) {
-                link_us = link_us.min(between(previous.received_us, stamp.received_us));
+                since_previous_us = between(previous.received_us, stamp.received_us);
                 stage_us = stage_us.min(between(previous.sent_us, stamp.sent_us));
             }
-            times.extend([duration(link_us), duration(stage_us)]);
+            trip.busy.extend([(latency_us + excess_us).min(since_previous_us), stage_us].map(duration));
+            trip.alone.extend([latency_us + excess_us.min(since_previous_us), stage_us].map(duration));
         }
         // The last stamp is the entry's.
-        times.pop();
-        times
+        trip.busy.pop();
+        trip.alone.pop();
+        trip
     }
 }
 
@@ -109,9 +119,12 @@ mod tests {
         stamps
     }
 
-    fn measure(clock: &mut RouteClock, start_ms: u64, times_ms: [u64; 5]) -> Vec<u64> {
-        let times = clock.measure(&stamps(start_ms, times_ms));
+    fn in_ms(times: &[Duration]) -> Vec<u64> {
         times.iter().map(|time| (time.as_secs_f64() * 1e3).round() as u64).collect()
+    }
+
+    fn measure(clock: &mut RouteClock, start_ms: u64, times_ms: [u64; 5]) -> Vec<u64> {
+        in_ms(&clock.measure(&stamps(start_ms, times_ms)).busy)
     }
 
     #[test]
@@ -129,10 +142,28 @@ mod tests {
     }
 
     #[test]
+    fn windows_in_flight_together_share_the_busy_time_but_each_has_the_whole_latency() {
+        let mut clock = RouteClock::new(2);
+        measure(&mut clock, 0, [1, 2, 40, 2, 1]);
+        let trip = clock.measure(&stamps(10, [1, 2, 40, 2, 1]));
+        assert_eq!(in_ms(&trip.busy), [1, 2, 10, 2, 1]);
+        assert_eq!(in_ms(&trip.alone), [1, 2, 40, 2, 1]);
+    }
+
+    #[test]
+    fn a_wait_for_bandwidth_behind_the_previous_chunk_is_no_part_of_a_step() {
+        let mut clock = RouteClock::new(2);
+        measure(&mut clock, 0, [1, 0, 40, 0, 1]);
+        measure(&mut clock, 100, [1, 0, 140, 0, 1]);
+        let trip = clock.measure(&stamps(100, [1, 0, 240, 0, 1]));
+        assert_eq!([in_ms(&trip.busy)[2], in_ms(&trip.alone)[2]], [100, 140]);
+    }
+
+    #[test]
     fn missing_stamps_give_no_times_and_false_ones_no_more_than_the_trip() {
         let mut stamps = stamps(0, [1, 2, 40, 2, 1]);
-        assert!(RouteClock::new(3).measure(&stamps).is_empty());
+        assert_eq!(RouteClock::new(3).measure(&stamps), Trip::default());
         stamps[1].sent_us = u64::MAX;
-        assert_eq!(RouteClock::new(2).measure(&stamps).into_iter().max(), Some(Duration::from_millis(46)));
+        assert_eq!(RouteClock::new(2).measure(&stamps).busy.into_iter().max(), Some(Duration::from_millis(46)));
     }
 }

@@ -129,19 +129,19 @@ fn timeline(out: &mut impl Write, record: &Record) -> io::Result<()> {
 fn span_rows(out: &mut impl Write, span: &Span, total: Millis, label_width: usize) -> io::Result<()> {
     let columns =
         |time: Millis| ((BAR_COLUMNS as f64 * time.0.div_duration_f64(total.0)).round() as usize).min(BAR_COLUMNS);
-    let row = |start: &str, label: &str, time: Millis, fill: &str| {
+    let row = |start: &str, label: &str, time: Millis, of_steps: Millis, fill: &str| {
         let padding = " ".repeat(label_width.saturating_sub(label.width()));
-        let per_step = if span.steps > 0 { time.per(span.steps).to_string() } else { String::new() };
+        let per_step = if span.steps > 0 { of_steps.per(span.steps).to_string() } else { String::new() };
         let bar = " ".repeat(columns(span.start_ms)) + &fill.repeat(columns(time));
         format!("{start:>8}  {label}{padding}  {time:>8}  {per_step:>8}  {bar}").trim_end().to_owned()
     };
-    writeln!(out, "{}", row(&span.start_ms.to_string(), span.phase.name(), span.duration_ms, "#"))?;
+    writeln!(out, "{}", row(&span.start_ms.to_string(), span.phase.name(), span.duration_ms, span.duration_ms, "#"))?;
     for text in &span.notes {
         writeln!(out, "{:12}! {}", "", single_line(text))?;
     }
     for part in &span.parts {
         let fill = if part.from.is_some() { "-" } else { "=" };
-        writeln!(out, "{}", row("", &format!("  {}", single_line(&part.text)), part.time_ms, fill))?;
+        writeln!(out, "{}", row("", &format!("  {}", single_line(&part.text)), part.time_ms, part.steps_ms, fill))?;
     }
     Ok(())
 }
@@ -158,8 +158,8 @@ mod tests {
             "id": "fc6e", "node": "a", "key": "bot", "model": "tiny", "state": "finished", "times": {"total_ms": 2000},
             "spans": [
                 {"phase": "decode", "start_ms": 0, "duration_ms": 1000, "steps": 10, "notes": [], "parts": [
-                    {"text": "link a -> b", "node": "b", "from": "a", "time_ms": 800},
-                    {"text": "b (layer 1)", "node": "b", "time_ms": 200},
+                    {"text": "link a -> b", "node": "b", "from": "a", "time_ms": 800, "steps_ms": 900},
+                    {"text": "b (layer 1)", "node": "b", "time_ms": 200, "steps_ms": 200},
                 ]},
                 {"phase": "failover", "start_ms": 1000, "duration_ms": 1000, "steps": 0, "notes": ["b\nis down"], "parts": []},
             ],
@@ -173,7 +173,7 @@ mod tests {
         let expected = [
             "   start  phase              time  per step",
             "  0.0 ms  decode           1.00 s    100 ms  ##########",
-            "            link a -> b    800 ms     80 ms  --------",
+            "            link a -> b    800 ms     90 ms  --------",
             "            b (layer 1)    200 ms     20 ms  ==",
             "  1.00 s  failover         1.00 s                      ##########",
             "            ! b␊is down",

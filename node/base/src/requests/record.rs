@@ -195,6 +195,8 @@ pub struct Part {
     /// The sending end of a link.
     pub from: Option<String>,
     pub time_ms: Millis,
+    /// The sum of the times that the span's steps took on it. Steps that were on a link at once each count.
+    pub steps_ms: Millis,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -110,14 +110,19 @@ impl Timeline {
         self.note(cause);
     }
 
-    /// Adds the times of the route's links and stages, in the order of [`Self::parts`].
-    pub fn add_times(&mut self, times: &[Duration]) {
-        for (part, time) in self.open.parts.iter_mut().zip(times) {
+    /// Adds the busy times of the route's links and stages, in the order of [`Self::parts`].
+    pub fn add_times(&mut self, busy: &[Duration]) {
+        for (part, time) in self.open.parts.iter_mut().zip(busy) {
             part.time_ms += Millis(*time);
         }
     }
 
-    pub fn note_step(&mut self, now: Duration) {
+    /// Adds a forward pass, with its busy times and those that it would have taken `alone`.
+    pub fn add_step(&mut self, busy: &[Duration], alone: &[Duration], now: Duration) {
+        self.add_times(busy);
+        for (part, time) in self.open.parts.iter_mut().zip(alone) {
+            part.steps_ms += Millis(*time);
+        }
         self.open.steps = self.open.steps.saturating_add(1);
         self.progress_at = now;
     }
@@ -135,6 +140,7 @@ impl Timeline {
         }
         for (part, time) in self.open.parts.iter_mut().skip(first).zip(times) {
             part.time_ms += Millis(time);
+            part.steps_ms += Millis(time);
         }
     }
 
@@ -178,7 +184,7 @@ fn route_parts(entry: &str, route: &[RouteStage]) -> Vec<Part> {
 }
 
 fn machine_part(text: String, node: &str) -> Part {
-    Part { text, node: node.to_owned(), from: None, time_ms: Millis::default() }
+    Part { text, node: node.to_owned(), from: None, time_ms: Millis::default(), steps_ms: Millis::default() }
 }
 
 fn link_part(from: &str, to: &str) -> Part {
@@ -204,8 +210,8 @@ mod tests {
 
     /// A step that ends at `at` with a token.
     fn step(timeline: &mut Timeline, times_ms: [u64; 5], at: u64) {
-        timeline.add_times(&times_ms.map(ms));
-        timeline.note_step(ms(at));
+        let times = times_ms.map(ms);
+        timeline.add_step(&times, &times, ms(at));
         timeline.note_token(ms(at));
     }
 
@@ -251,6 +257,18 @@ mod tests {
         step(&mut timeline, [0, 10, 80, 9, 1], 100);
         timeline.interrupted("b is down".into());
         assert_eq!(timeline.record(ms(10_100)).summary, "link a -> b 80 ms, failover 10.00 s (b is down)");
+    }
+
+    #[test]
+    fn a_step_has_neither_the_opening_message_nor_a_discount_for_overlap() {
+        let mut timeline = Timeline::default();
+        timeline.routed("a", route("b"), ms(0));
+        let on_link = |time_ms| [0, 0, time_ms, 0, 0].map(ms);
+        timeline.add_times(&on_link(40));
+        timeline.add_step(&on_link(40), &on_link(40), ms(80));
+        timeline.add_step(&on_link(10), &on_link(40), ms(90));
+        let span = timeline.record(ms(90)).spans.remove(0);
+        assert_eq!([span.parts[0].time_ms.0, span.parts[0].steps_ms.per(span.steps).0], [ms(90), ms(40)]);
     }
 
     #[test]

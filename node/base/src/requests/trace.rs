@@ -148,17 +148,15 @@ impl Trace {
         self.change(|timeline| timeline.note(text));
     }
 
-    /// Adds the times of a message along the route: a link and a stage in turn, and then the link back.
-    pub fn add_times(&self, times: &[Duration]) {
-        self.change(|timeline| timeline.add_times(times));
+    /// Adds the time that a message kept the route busy: a link and a stage in turn, and then the link back.
+    pub fn add_times(&self, busy: &[Duration]) {
+        self.change(|timeline| timeline.add_times(busy));
     }
 
-    /// Like [`Self::add_times`], for a forward pass that has just ended.
-    pub fn add_step(&self, times: &[Duration]) {
-        self.change(|timeline| {
-            timeline.add_times(times);
-            timeline.note_step(self.now());
-        });
+    /// Like [`Self::add_times`], for a forward pass that has just ended. `alone` is what it would have taken with no
+    /// other pass in flight.
+    pub fn add_step(&self, busy: &[Duration], alone: &[Duration]) {
+        self.change(|timeline| timeline.add_step(busy, alone, self.now()));
     }
 
     /// Adds the time of expert calls: on the link to `host`, and at the host. `names` returns the names of this node and

@@ -60,6 +60,7 @@ impl Completion {
             self.trace.add_calls(host, times, || [self.node.view.node(), host].map(name));
             longest_wait = longest_wait.max(times[0] + times[1]);
         }
-        self.trace.add_step(&[Duration::ZERO, took.saturating_sub(longest_wait)]);
+        let times = [Duration::ZERO, took.saturating_sub(longest_wait)];
+        self.trace.add_step(&times, &times);
     }
 }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Instant;
 
 use coel_base::requests::{RouteStage, Trace};
-use coel_pipeline::{Body, Hop, Message, RequestId, RouteClock, STAMPS_MAX, Stamp};
+use coel_pipeline::{Body, Hop, Message, RequestId, RouteClock, STAMPS_MAX, Stamp, Trip};
 use coel_store::{NodeId, NodeLabels, Slot};
 
 use crate::mesh::ModelView;
@@ -90,14 +90,14 @@ impl Tracer {
 
         let attempt = self.attempts.get_mut(&id).filter(|attempt| is_for_entry && attempt.number == number);
         let (Some(attempt), Some(trace)) = (attempt, self.traces.get(&id)) else { return };
-        let times = attempt.clock.measure(stamps);
+        let Trip { busy, alone } = attempt.clock.measure(stamps);
         if is_opening {
             let labels = view.mesh().labels();
             let route = attempt.hops.iter().map(|hop| route_stage(&labels, hop.slot, &hop.layers)).collect();
             trace.routed(&labels.of(view.node()), route, attempt.opened_at);
-            trace.add_times(&times);
+            trace.add_times(&busy);
         } else {
-            trace.add_step(&times);
+            trace.add_step(&busy, &alone);
         }
     }
 }

@@ -41,17 +41,17 @@ function list(requests) {
 
 /** The rows of a span: its own, its notes, and one for each machine and link. All bars start where the span does. */
 function spanRows(span, total) {
-  const row = (kind, label, ms) => {
+  const row = (kind, label, ms, ofSteps = ms) => {
     const bar = element("i");
     bar.style.left = `${(100 * span.start_ms) / total}%`;
     bar.style.width = `${(100 * ms) / total}%`;
-    const perStep = element("small", {}, span.steps > 1 ? `${duration(ms / span.steps)}/step` : "");
+    const perStep = element("small", {}, span.steps > 1 ? `${duration(ofSteps / span.steps)}/step` : "");
     return element("li", { class: kind }, element("span", {}, label), element("div", {}, bar), element("b", {}, duration(ms)), perStep);
   };
   return [
     row(`phase ${span.phase}`, span.phase, span.duration_ms),
     ...span.notes.map((note) => element("li", { class: "remark" }, note)),
-    ...span.parts.map((part) => row(part.from ? "wire" : "machine", part.text, part.time_ms)),
+    ...span.parts.map((part) => row(part.from ? "wire" : "machine", part.text, part.time_ms, part.steps_ms)),
   ];
 }
 
