@@ -97,13 +97,13 @@ fn row(record: &Record) -> Vec<String> {
 fn timeline(out: &mut impl Write, record: &Record) -> io::Result<()> {
     let Record { node, prompt_tokens, cached_tokens, completion_tokens, times, .. } = record;
     let key = record.key.as_ref().map(|key| format!(", with the key {key}")).unwrap_or_default();
-    let first_token = times.first_token_ms.map(|time| format!(", first token after {time}")).unwrap_or_default();
+    let first_token = times.first_token_ms.map(|time| format!("; first token after {time}")).unwrap_or_default();
     let mut facts = vec![
         ("request", format!("{}, {}", record.id, state(record))),
         ("started", format!("{} on {node}{key}", clock_time(record.started_ms))),
         ("model", record.model.clone()),
         ("tokens", format!("{prompt_tokens} in the prompt ({cached_tokens} cached), {completion_tokens} generated")),
-        ("time", format!("{}{first_token}, {} on links", times.total_ms, times.links_ms)),
+        ("time", format!("{}, of which {} on links{first_token}", times.total_ms, times.links_ms)),
         ("spent on", record.summary.clone()),
     ];
     for (index, route) in record.routes.iter().enumerate() {

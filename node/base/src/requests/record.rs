@@ -164,7 +164,7 @@ impl Times {
     }
 }
 
-/// A stretch of one phase on one route.
+/// A stretch of one phase on one route. A failover is one span, with the steps and parts of the route that ends it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     pub phase: Phase,
@@ -245,7 +245,7 @@ pub struct Record {
     /// Those that peers computed.
     pub rows_remote: u64,
     pub times: Times,
-    /// The phases and links that took most of its time, and any failover.
+    /// The phases that took most of its time, any failover, and then the links that took much of those.
     pub summary: String,
     /// In the order in which it took them.
     pub routes: Vec<Vec<RouteStage>>,
@@ -264,6 +264,13 @@ pub(super) fn summarize(times: &Times, spans: &[Span]) -> String {
             clauses.push(format!("{} {time}", phase.name()));
         }
     }
+    if !times.failover_ms.0.is_zero() {
+        // A long timeline may have dropped the span with the cause.
+        let cause = spans.iter().filter(|span| span.phase == Phase::Failover).find_map(|span| span.notes.first());
+        let cause = cause.map(|cause| format!(" ({cause})")).unwrap_or_default();
+        clauses.push(format!("failover {}{cause}", times.failover_ms));
+    }
+    let phases = clauses.join(", ");
 
     let mut links = BTreeMap::<&str, Millis>::new();
     for link in spans.iter().flat_map(Span::links) {
@@ -273,13 +280,6 @@ pub(super) fn summarize(times: &Times, spans: &[Span]) -> String {
     let computing = times.prefill_ms.0 + times.decode_ms.0;
     let mut links = Vec::from_iter(links.into_iter().filter(|(_, time)| is_notable(*time, computing)));
     links.sort_by_key(|(_, time)| Reverse(*time));
-    clauses.extend(links.iter().map(|(link, time)| format!("{link} {time}")));
-
-    if !times.failover_ms.0.is_zero() {
-        // A long timeline may have dropped the span with the cause.
-        let cause = spans.iter().filter(|span| span.phase == Phase::Failover).find_map(|span| span.notes.first());
-        let cause = cause.map(|cause| format!(" ({cause})")).unwrap_or_default();
-        clauses.push(format!("failover {}{cause}", times.failover_ms));
-    }
-    clauses.join(", ")
+    let links = Vec::from_iter(links.iter().map(|(link, time)| format!("{link} {time}")));
+    if links.is_empty() { phases } else { format!("{phases}; of which {}", links.join(", ")) }
 }

@@ -84,7 +84,12 @@ impl Timeline {
         }
         self.parts = route_parts(entry, &route);
         self.hosts.clear();
-        self.begin_span(phase, at);
+        if is_recovering {
+            self.open.parts.clone_from(&self.parts);
+            self.open.steps = 0;
+        } else {
+            self.begin_span(phase, at);
+        }
         if !self.routes.is_empty() {
             self.note(format!("new route: {}", describe_route(&route)));
         }
@@ -231,22 +236,16 @@ mod tests {
         timeline.end(ms(1020));
 
         let record = timeline.record(ms(9000));
-        let expected = [
-            (Prepare, 5),
-            (Load, 20),
-            (Queue, 5),
-            (Prefill, 330),
-            (Decode, 210),
-            (Failover, 430),
-            (Failover, 10),
-            (Decode, 10),
-        ];
+        let expected =
+            [(Prepare, 5), (Load, 20), (Queue, 5), (Prefill, 330), (Decode, 210), (Failover, 440), (Decode, 10)];
         assert_eq!(spans(&record), expected);
-        assert_eq!(record.summary, "prefill 330 ms, decode 220 ms, link a -> b 500 ms, failover 440 ms (b is down)");
+        let summary = "prefill 330 ms, decode 220 ms, failover 440 ms (b is down); of which link a -> b 500 ms";
+        assert_eq!(record.summary, summary);
+        assert_eq!(record.spans[5].notes, ["b is down", "new route: a (layers 0-1) -> c (layers 2-3)"]);
         let Times { total_ms, first_token_ms, links_ms, .. } = record.times;
         assert_eq!((total_ms.0, first_token_ms, links_ms.0), (ms(1020), Some(Millis(ms(360))), ms(518)));
         assert_eq!(record.routes, [route("b"), route("c")]);
-        let parts = Vec::from_iter(record.spans[7].parts.iter().map(|part| part.text.as_str()));
+        let parts = Vec::from_iter(record.spans[5].parts.iter().map(|part| part.text.as_str()));
         assert_eq!(parts, ["a (layers 0-1)", "link a -> c", "c (layers 2-3)", "link c -> a"]);
     }
 
@@ -256,7 +255,7 @@ mod tests {
         timeline.routed("a", route("b"), ms(0));
         step(&mut timeline, [0, 10, 80, 9, 1], 100);
         timeline.interrupted("b is down".into());
-        assert_eq!(timeline.record(ms(10_100)).summary, "link a -> b 80 ms, failover 10.00 s (b is down)");
+        assert_eq!(timeline.record(ms(10_100)).summary, "failover 10.00 s (b is down); of which link a -> b 80 ms");
     }
 
     #[test]
