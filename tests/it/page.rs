@@ -78,6 +78,19 @@ async fn check_on_phone(browser: &mut Browser, name: &str) {
     browser.resize(1280, 900, "light").await;
 }
 
+/// Opens the timeline of the latest request, and returns to the list.
+async fn check_requests(browser: &mut Browser) {
+    visit(browser, "requests").await;
+    until_match(browser, "#requests .entries li", "finished.*on node-1.*tokens").await;
+    check_on_phone(browser, "requests").await;
+    browser.click("#requests .entries a").await;
+    until_match(browser, "#requests .timeline", "prefill.*node-[1-3] .layers .*decode").await;
+    check_on_phone(browser, "timeline").await;
+    browser.click("#requests .back").await;
+    until_visible(browser, "#requests .entries a", true).await;
+    until_texts(browser, "#requests .timeline", &[]).await;
+}
+
 #[tokio::test]
 async fn dashboard_shows_the_mesh_and_serves_a_chat() {
     let _turn = turn().await;
@@ -114,6 +127,7 @@ async fn dashboard_shows_the_mesh_and_serves_a_chat() {
     until_match(&mut browser, ".log .note", "^.+: [0-9]+ tokens, .* tokens.s, exact, on node-[1-3]").await;
     browser.until("Number(document.querySelector('#speed output').textContent) > 0").await;
     check_on_phone(&mut browser, "chat").await;
+    check_requests(&mut browser).await;
     visit(&mut browser, "overview").await;
     browser.tab_to("canvas").await;
     for key in ["ArrowRight", "ArrowRight", "ArrowDown"] {
