@@ -272,7 +272,9 @@ impl Found {
         let (responses, body) =
             (format!("{api}/v1/responses"), json!({"input": QUESTION, "max_output_tokens": 16, "temperature": 0}));
         let created: Value = guarded(client.post(&responses).json(&body).send()).await.unwrap().json().await.unwrap();
-        let stored = format!("{responses}/{}", created["id"].as_str().unwrap());
+        let id = created["id"].as_str().unwrap();
+        self.request("GET /v1/coel/requests (id)", client.get(format!("{api}/v1/coel/requests?id={id}"))).await;
+        let stored = format!("{responses}/{id}");
         self.request("GET /v1/responses/{id}", client.get(&stored)).await;
         self.request("DELETE /v1/responses/{id}", client.delete(&stored)).await;
         for path in ["/api/version", "/api/tags", "/api/ps", "/v1/coel/nodes", "/v1/coel/requests"] {
