@@ -281,5 +281,5 @@ pub(super) fn summarize(times: &Times, spans: &[Span]) -> String {
     let mut links = Vec::from_iter(links.into_iter().filter(|(_, time)| is_notable(*time, computing)));
     links.sort_by_key(|(_, time)| Reverse(*time));
     let links = Vec::from_iter(links.iter().map(|(link, time)| format!("{link} {time}")));
-    if links.is_empty() { phases } else { format!("{phases}; of which {}", links.join(", ")) }
+    if links.is_empty() { phases } else { format!("{phases}; the phases include {}", links.join(", ")) }
 }

@@ -239,7 +239,8 @@ mod tests {
         let expected =
             [(Prepare, 5), (Load, 20), (Queue, 5), (Prefill, 330), (Decode, 210), (Failover, 440), (Decode, 10)];
         assert_eq!(spans(&record), expected);
-        let summary = "prefill 330 ms, decode 220 ms, failover 440 ms (b is down); of which link a -> b 500 ms";
+        let summary =
+            "prefill 330 ms, decode 220 ms, failover 440 ms (b is down); the phases include link a -> b 500 ms";
         assert_eq!(record.summary, summary);
         assert_eq!(record.spans[5].notes, ["b is down", "new route: a (layers 0-1) -> c (layers 2-3)"]);
         let Times { total_ms, first_token_ms, links_ms, .. } = record.times;
@@ -255,7 +256,10 @@ mod tests {
         timeline.routed("a", route("b"), ms(0));
         step(&mut timeline, [0, 10, 80, 9, 1], 100);
         timeline.interrupted("b is down".into());
-        assert_eq!(timeline.record(ms(10_100)).summary, "failover 10.00 s (b is down); of which link a -> b 80 ms");
+        assert_eq!(
+            timeline.record(ms(10_100)).summary,
+            "failover 10.00 s (b is down); the phases include link a -> b 80 ms"
+        );
     }
 
     #[test]
