@@ -26,7 +26,7 @@ pub struct Stamp {
 /// The times of one message along its route: a link and a stage in turn, and then the link back.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Trip {
-    /// What the message adds to the time that each was busy. A stretch that it shared with the previous one is left out.
+    /// What the message adds to the time that each was busy, without the stretch that it shared with the previous one.
     pub busy: Vec<Duration>,
     /// What it would have taken alone. That has a link's whole latency, however many messages were in flight.
     pub alone: Vec<Duration>,

@@ -7,8 +7,8 @@
 //!    └─ phase{kind}
 //! ```
 //!
-//! Steps and tokens get no spans, which would each cost an allocation and a formatting of fields. They are added through
-//! the [`Trace`] of their completion's span, and divide its time further.
+//! Steps and tokens get no spans, which would each cost an allocation and a formatting of fields. They are added
+//! through the [`Trace`] of their completion's span, and divide its time further.
 
 use std::fmt;
 use std::sync::Once;
