@@ -10,6 +10,7 @@ use crate::log::error::LogError;
 use crate::log::local::LocalMember;
 use crate::log::raft::types::{RaftNode, TypeConfig};
 use crate::runtime;
+use crate::state::mesh::MeshState;
 use coel_os::sync::lock;
 use openraft::ChangeMembers;
 use openraft::errors::{ClientWriteError, RaftError};
@@ -99,14 +100,28 @@ async fn unavailable(local: &LocalMember, target: &BTreeSet<NodeId>) -> Option<N
     target.iter().copied().find(|node| !roll.contains_key(node) && (lacks_majority || !current_voters.contains(node)))
 }
 
+/// `set the voters to desk#1, attic#2`. A former member has only its id.
+fn describe(change: &Change, state: &MeshState) -> String {
+    let (action, nodes) = match change {
+        Change::AddLearners(nodes) => ("add the learners", nodes),
+        Change::SetVoters(nodes) => ("set the voters to", nodes),
+        Change::Remove(nodes) => ("remove", nodes),
+    };
+    let label = |node: &NodeId| match state.members.get(node) {
+        Some(member) => format!("{}#{node}", member.name),
+        None => format!("#{node}"),
+    };
+    format!("{action} {}", Vec::from_iter(nodes.iter().map(label)).join(", "))
+}
+
 /// Makes a change, and returns whether it is committed.
 pub(super) async fn apply(local: &LocalMember, change: Change) -> Result<bool, LogError> {
     // A leader that has removed itself steps down a moment later, and makes no further change.
     if local.raft.metrics().borrow().membership_config.membership().get_node(&local.identity.node).is_none() {
         return Ok(false);
     }
-    tracing::info!(?change, "changing the consensus group");
     let state = Arc::clone(&local.state.borrow());
+    tracing::info!(change = describe(&change, &state).as_str(), "changing the consensus group");
     let changes = match change {
         Change::AddLearners(nodes) => ChangeMembers::AddNodes(
             nodes
