@@ -36,7 +36,7 @@ const UNSUPPORTED_NUMBERS: [(&str, f64); 14] = [
 ];
 
 /// Further settings that coel lacks. They are off if they are null, false or an empty list.
-const UNSUPPORTED: [&str; 12] = [
+const UNSUPPORTED: [&str; 13] = [
     "bad_words_ids",
     "begin_suppress_tokens",
     "dola_layers",
@@ -46,6 +46,8 @@ const UNSUPPORTED: [&str; 12] = [
     "forced_eos_token_id",
     // `GGUF_DEFAULTS` has this key only if coel cannot follow the sequence.
     "general.sampling.sequence",
+    // A reply must not depend on the speed of the machines that compute it.
+    "max_time",
     "sequence_bias",
     "token_healing",
     "top_h",
@@ -223,7 +225,7 @@ mod tests {
         assert!(keys(met).is_empty());
         let unmet = json!({"temperature": "0.7", "stop_strings": [""], "num_beams": 4, "bad_words_ids": [[1, 2]]});
         assert_eq!(keys(unmet), ["temperature", "stop_strings", "num_beams", "bad_words_ids"]);
-        let unmet = json!({"encoder_repetition_penalty": 1.2, "general.sampling.sequence": "infill"});
-        assert_eq!(keys(unmet), ["encoder_repetition_penalty", "general.sampling.sequence"]);
+        let unmet = json!({"encoder_repetition_penalty": 1.2, "general.sampling.sequence": "infill", "max_time": 9.5});
+        assert_eq!(keys(unmet), ["encoder_repetition_penalty", "general.sampling.sequence", "max_time"]);
     }
 }
