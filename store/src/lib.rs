@@ -45,7 +45,7 @@ mod state;
 
 pub use blobs::background::{blob_changes, partial_bytes, spare_room_bytes};
 pub use blobs::draft::{import_note, keep_drafts, keep_written};
-pub use blobs::preload::{Preload, PreloadGuard, PreloadHasher};
+pub use blobs::preload::{Preload, PreloadClaim, PreloadGuard, PreloadHasher};
 pub use blobs::promises::Promises;
 pub use blobs::{
     BlobError, BlobReader, Blobs, Draft, INDEX_FORMAT, NewPart, NewSlices, PartKey, Partial, Pinned, Segment, Tracker,

@@ -1,16 +1,17 @@
-//! Keeps blobs in memory from the moment that they are hashed until they are loaded or sent, so that an import reads
-//! each byte once.
+//! Keeps verified blobs in memory until they are loaded or sent. An import thus reads each byte once, and engines that
+//! restart take over the weights of their predecessors.
 //!
 //! Invariants: content is listed only under the hash that was computed from it; it never counts as a stored copy; and
 //! it may be dropped at any time, after which the blob is read from disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use coel_os::mapping::Resident;
 use coel_os::sync::lock;
 
+use super::error::BlobError;
 use super::store::Blobs;
 use crate::ids::BlobId;
 use crate::manifest::{BlobEntry, BlobHasher, CHUNK_BYTES};
@@ -21,6 +22,8 @@ pub struct Preload {
     state: Arc<Mutex<State>>,
     /// The sum of all reservations.
     bytes: Arc<AtomicU64>,
+    /// The blobs that loads have taken. One stays alive for as long as an engine uses it in place.
+    loaded: Arc<Mutex<BTreeMap<BlobId, Weak<Resident>>>>,
 }
 
 #[derive(Default)]
@@ -30,7 +33,7 @@ struct State {
     guards: usize,
     /// The blobs that are kept if they are downloaded.
     expected: BTreeSet<BlobId>,
-    blobs: BTreeMap<BlobId, Content>,
+    blobs: BTreeMap<BlobId, Listed>,
     /// The blobs that are exempt from the limit.
     claimed: BTreeSet<BlobId>,
     /// Chunks that wait for peers, by blob and chunk index.
@@ -73,6 +76,25 @@ pub(super) struct Content {
 impl Content {
     fn new(reservation: Reservation) -> Option<Self> {
         Some(Self { memory: Resident::new(reservation.bytes.try_into().ok()?).ok()?, reservation })
+    }
+}
+
+/// Verified content.
+struct Listed {
+    memory: Arc<Resident>,
+    reservation: Reservation,
+}
+
+/// Exempts blobs from the limit until this is dropped.
+#[must_use]
+pub struct PreloadClaim {
+    preload: Preload,
+    ids: BTreeSet<BlobId>,
+}
+
+impl Drop for PreloadClaim {
+    fn drop(&mut self) {
+        lock(&self.preload.state).claimed.retain(|id| !self.ids.contains(id));
     }
 }
 
@@ -125,22 +147,26 @@ impl Preload {
         }
     }
 
-    /// Exempts these blobs from the limit, because a load has reserved their memory. Replaces the previous claim.
-    pub fn claim(&self, ids: BTreeSet<BlobId>) {
-        lock(&self.state).claimed = ids;
+    /// Exempts these blobs from the limit, because a load has reserved their memory.
+    pub fn claim(&self, ids: BTreeSet<BlobId>) -> PreloadClaim {
+        lock(&self.state).claimed.extend(ids.iter().copied());
+        PreloadClaim { preload: self.clone(), ids }
     }
 
-    /// Drops all blobs but these.
-    pub fn retain(&self, ids: &BTreeSet<BlobId>) {
-        let _freed: Vec<_> = lock(&self.state).blobs.extract_if(.., |id, _| !ids.contains(id)).collect();
+    /// Drops these blobs.
+    pub fn discard(&self, ids: &BTreeSet<BlobId>) {
+        let _freed: Vec<_> = lock(&self.state).blobs.extract_if(.., |id, _| ids.contains(id)).collect();
     }
 
     fn reserve(&self, bytes: u64) -> Option<Reservation> {
         let state = lock(&self.state);
-        (state.guards > 0 && bytes <= state.limit_bytes.saturating_sub(self.bytes())).then(|| {
-            self.bytes.fetch_add(bytes, Relaxed);
-            Reservation { total: self.bytes.clone(), bytes }
-        })
+        let fits = state.guards > 0 && bytes <= state.limit_bytes.saturating_sub(self.bytes());
+        fits.then(|| self.reserve_anyway(bytes))
+    }
+
+    fn reserve_anyway(&self, bytes: u64) -> Reservation {
+        self.bytes.fetch_add(bytes, Relaxed);
+        Reservation { total: self.bytes.clone(), bytes }
     }
 
     /// A hasher for a blob of exactly `bytes`. It keeps one copy if this node loads the blob (`is_loaded`), and another
@@ -166,13 +192,45 @@ impl Preload {
     pub(super) fn insert(&self, id: BlobId, content: Content) {
         let mut state = lock(&self.state);
         if state.guards > 0 && self.bytes() <= state.limit_bytes {
-            state.blobs.insert(id, content);
+            let Content { memory, reservation } = content;
+            state.blobs.insert(id, Listed { memory: Arc::new(memory), reservation });
         }
     }
 
     /// Hands over a blob's verified content.
-    pub fn take(&self, id: &BlobId) -> Option<Resident> {
+    pub fn take(&self, id: &BlobId) -> Option<Arc<Resident>> {
         lock(&self.state).blobs.remove(id).map(|content| content.memory)
+    }
+
+    /// A blob's verified content for an engine: the preloaded one, or else read from disk.
+    pub fn load(blobs: &Blobs, entry: &BlobEntry) -> Result<Arc<Resident>, BlobError> {
+        let preload = Self::of(blobs);
+        let memory = match preload.take(&entry.id) {
+            Some(memory) => memory,
+            None => Arc::new(blobs.read_verified_into(entry, Resident::new)?),
+        };
+        lock(&preload.loaded).insert(entry.id, Arc::downgrade(&memory));
+        Ok(memory)
+    }
+
+    /// The content of a blob that was [loaded](Self::load), if an engine still uses it in place.
+    pub fn in_use(&self, id: &BlobId) -> Option<Arc<Resident>> {
+        lock(&self.loaded).get(id)?.upgrade()
+    }
+
+    /// Whether the blob is preloaded or [in use](Self::in_use).
+    pub fn is_in_memory(&self, id: &BlobId) -> bool {
+        self.in_use(id).is_some() || lock(&self.state).blobs.contains_key(id)
+    }
+
+    /// Lists the content that was [in use](Self::in_use) under `id`, once its engine has stopped. That allocates
+    /// nothing, so only the next [limit](Self::set_limit) applies to it.
+    pub fn keep(&self, id: BlobId, memory: Arc<Resident>) {
+        let mut state = lock(&self.state);
+        if state.guards > 0 {
+            let reservation = self.reserve_anyway(memory.as_slice().len() as u64);
+            state.blobs.insert(id, Listed { memory, reservation });
+        }
     }
 
     /// Hands over a chunk for one peer.
@@ -281,13 +339,34 @@ mod tests {
         let guard = preload.enable();
         let ids = [1, 2, 3, 4].map(|byte| hash(&preload, &[byte; 10], 0));
         assert_eq!((ids[3], preload.bytes()), (None, 30));
-        preload.claim(ids[1].into_iter().collect());
+        let claim = preload.claim(ids[1].into_iter().collect());
         for (limit, left) in [(20, 30), (19, 20), (0, 10), (35, 10)] {
             preload.set_limit(limit);
             assert_eq!(preload.bytes(), left);
         }
+        drop(claim);
+        preload.set_limit(9);
+        assert_eq!(preload.bytes(), 0);
+        assert!(hash(&preload, &[1], 0).is_some());
         drop(guard);
         assert_eq!((hash(&preload, &[1], 0), preload.bytes()), (None, 0));
+    }
+
+    #[test]
+    fn a_kept_blob_is_loaded_again_without_a_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Blobs::open(dir.path()).unwrap();
+        let entry = blobs.put(&[7; 10]).unwrap();
+        let preload = Preload::of(&blobs);
+        let _guard = preload.enable();
+        let first = Preload::load(&blobs, &entry).unwrap();
+        assert_eq!(preload.bytes(), 0, "the engine counts it");
+        preload.keep(entry.id, preload.in_use(&entry.id).unwrap());
+        assert_eq!(preload.bytes(), 10);
+        let second = Preload::load(&blobs, &entry).unwrap();
+        assert!(Arc::ptr_eq(&first, &second) && preload.bytes() == 0);
+        drop((first, second));
+        assert!(!preload.is_in_memory(&entry.id), "only engines keep it alive");
     }
 
     #[test]

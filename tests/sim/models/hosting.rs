@@ -352,6 +352,12 @@ impl Hosting {
                 return Ok(Event::Started(DeviceOffer::default()));
             }
             Action::StopEngines => driver.with(id, |it| (it.engine, it.running) = (None, None)),
+            Action::CarryOver => {
+                if driver.with(id, |it| it.running.is_some()) {
+                    driver.scene.truth().count("stages carried over");
+                }
+                driver.with(id, |it| (it.engine, it.running) = (None, None));
+            }
             Action::AwaitRequests { .. } | Action::AwaitLongRequests(..) => {
                 let until = driver.with(id, |it| it.busy_until);
                 self.wait(|driver| Some(driver.now()) >= until).await?;

@@ -41,7 +41,7 @@ use crate::world::World;
 const HISTORIES: u64 = 25;
 /// Enough histories for everything in [`EXPECTED`] to occur.
 const COVERING_HISTORIES: u64 = 100;
-const EXPECTED: [&str; 14] = [
+const EXPECTED: [&str; 15] = [
     "requests served",
     "requests refused",
     "loads",
@@ -50,6 +50,7 @@ const EXPECTED: [&str; 14] = [
     "removals",
     "nodes left",
     "stages started",
+    "stages carried over",
     "trunks swapped",
     "batches paged",
     "commands undone",

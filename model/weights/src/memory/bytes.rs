@@ -192,8 +192,14 @@ impl From<Arc<Buffer>> for WeightBytes {
 
 impl From<Resident> for WeightBytes {
     fn from(memory: Resident) -> Self {
+        Arc::new(memory).into()
+    }
+}
+
+impl From<Arc<Resident>> for WeightBytes {
+    fn from(memory: Arc<Resident>) -> Self {
         let range = 0..memory.as_slice().len();
-        Self { owner: Owner::Resident(Arc::new(memory)), range }
+        Self { owner: Owner::Resident(memory), range }
     }
 }
 

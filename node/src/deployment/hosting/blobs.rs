@@ -11,7 +11,6 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use coel_base::system::run_blocking;
-use coel_os::mapping::Resident;
 use coel_os::sync::lock;
 use coel_placement::ids::{to_model, to_model_precision, to_store};
 use coel_store::{
@@ -89,6 +88,11 @@ impl<'a> WantedPart<'a> {
         Self { what: self.what.clone(), kind: self.kind.clone(), precision, ..*self }
     }
 
+    /// Whether it is a shard of an n-gram table, which stays on disk.
+    pub(super) fn is_table(&self) -> bool {
+        matches!(&self.kind, PartKind::Trunk { name } if table_layer(name).is_some())
+    }
+
     /// For a ladder, labels `tensors` with their rung, which the engine cannot infer from their data types.
     pub(super) fn label(&self, tensors: Tensors) -> Tensors {
         if self.nesting.derives() { tensors } else { tensors.labelled(to_model_precision(self.precision)) }
@@ -116,7 +120,7 @@ impl ModelHosting {
         state: &MeshState,
         meta: &ModelMeta,
     ) -> Result<Tensors, HostingError> {
-        if matches!(&wanted.kind, PartKind::Trunk { name } if table_layer(name).is_some()) {
+        if wanted.is_table() {
             self.checked(wanted, state, meta, verify_if_changed).await?;
             let blobs = self.blobs.clone();
             let (_, main_entry) = wanted.blobs()?[0];
@@ -127,10 +131,7 @@ impl ModelHosting {
         }
         // Avoid the heap. `--memory` is a hard limit only if this memory returns to the OS, even when another thread
         // frees it.
-        let read = |blobs: &Blobs, entry: &BlobEntry| {
-            Preload::of(blobs).take(&entry.id).map_or_else(|| blobs.read_verified_into(entry, Resident::new), Ok)
-        };
-        let mut contents = self.checked(wanted, state, meta, read).await?.into_iter().map(WeightBytes::from);
+        let mut contents = self.checked(wanted, state, meta, Preload::load).await?.into_iter().map(WeightBytes::from);
         let none = || HostingError::load(&wanted.what, "it has no blobs");
         let blobs = PartBlobs { main: contents.next().ok_or_else(none)?, refine: contents.next() };
         let tensors = Tensors::parse_part(blobs, &wanted.what).map_err(|why| HostingError::load(&wanted.what, why))?;

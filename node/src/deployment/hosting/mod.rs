@@ -3,8 +3,9 @@
 //!
 //! The pure state [`machine`] decides roles, budgets, the trunk's precision, the KV pool and paging. The [`driver`]
 //! executes its actions. Each loaded model has one machine and one driver, and the [`broker`] keeps the memory of all
-//! models within the node's budget. The weights for a change of layout are downloaded beforehand ([`prefetch`]). A
-//! ladder's [`ranges`] get their hashes at their first download.
+//! models within the node's budget. The weights for a change of layout are downloaded beforehand ([`prefetch`]), and
+//! pass to the next engines in memory ([`carryover`]). A ladder's [`ranges`] get their hashes at their first
+//! download.
 //!
 //! Invariants: nothing is held unverified, and loading never waits for the log.
 
@@ -14,6 +15,7 @@ mod benchmark;
 mod blobs;
 pub mod broker;
 pub mod budget;
+mod carryover;
 pub(crate) mod claims;
 mod copying;
 pub(crate) mod corruption;

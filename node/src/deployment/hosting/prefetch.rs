@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use coel_placement::Sources;
 use coel_placement::size::Size;
-use coel_store::{Layout, ModelId, ModelSnapshot, Pending, Precision, Update, explicit_stages};
+use coel_store::{Layout, ModelId, ModelSnapshot, Pending, Precision, Stages, Update, explicit_stages};
 use coel_transfer::sources::Priority;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -16,7 +16,7 @@ use tracing::{debug, info, warn};
 use super::blobs::{WantedPart, trunk_parts};
 use super::machine::short_members;
 use super::roles::Role;
-use super::{HostingError, ModelHosting, RETRY};
+use super::{HeldExperts, HostingError, ModelHosting, RETRY, steps};
 use crate::catalog::registry::ModelMeta;
 
 /// The interval at which a starting node checks whether it knows the model and its devices.
@@ -114,20 +114,41 @@ impl ModelHosting {
         }
     }
 
-    /// This node's parts of `layout`, the trunk first. For a ladder, each part is at the rung that the node will load
-    /// first.
-    fn parts_of<'a>(&self, meta: &'a ModelMeta, layout: &Layout) -> Result<Vec<WantedPart<'a>>, HostingError> {
+    /// This node's [parts](Self::own_parts) of `layout`.
+    pub(super) fn parts_of<'a>(
+        &self,
+        meta: &'a ModelMeta,
+        layout: &Layout,
+    ) -> Result<Vec<WantedPart<'a>>, HostingError> {
+        let own = self.view.node();
+        let experts = layout.replicas.iter().filter_map(|(expert, hosts)| Some((*expert, *hosts.get(&own)?)));
+        self.own_parts(meta, &layout.stages, &experts.collect())
+    }
+
+    /// This node's [parts](Self::own_parts) of the deployed layout. Empty if the manifest lacks one of them.
+    pub(super) fn assigned_parts<'a>(&self, meta: &'a ModelMeta) -> Vec<WantedPart<'a>> {
+        let state = self.view.mesh();
+        let experts = steps::assigned_to(&state, meta.id, self.view.node()).unwrap_or_default();
+        self.own_parts(meta, &state.deployment(meta.id).stages, &experts).unwrap_or_default()
+    }
+
+    /// This node's trunk under `stages`, and then `experts`. For a ladder, each part is at the rung that the node will
+    /// load first.
+    fn own_parts<'a>(
+        &self,
+        meta: &'a ModelMeta,
+        stages: &Stages,
+        experts: &HeldExperts,
+    ) -> Result<Vec<WantedPart<'a>>, HostingError> {
         let own = self.view.node();
         let facts = self.view.plan_facts();
         let sources = Sources::of(&facts);
-        let trunk = Role::assigned(&layout.stages, own, self.offer.trunk(), meta.sizes.spec())
+        let trunk = Role::assigned(stages, own, self.offer.trunk(), meta.sizes.spec())
             .into_iter()
             .flat_map(|(role, at)| trunk_parts(meta, &role, sources.first_trunk(&role.layers(meta.sizes.spec()), at)));
-        let experts = layout
-            .replicas
-            .iter()
-            .filter_map(|(expert, hosts)| Some((*expert, sources.first_expert(*expert, *hosts.get(&own)?))));
-        trunk.map(Ok).chain(experts.map(|(expert, precision)| WantedPart::expert(meta, expert, precision))).collect()
+        let experts =
+            experts.iter().map(|(&expert, &at)| WantedPart::expert(meta, expert, sources.first_expert(expert, at)));
+        trunk.map(Ok).chain(experts).collect()
     }
 
     async fn fetch_layout(&self, meta: &ModelMeta, layout: &Layout, is_limited: bool) -> Result<(), HostingError> {

@@ -1,11 +1,12 @@
-//! Keeps the weights that an import has [preloaded](Preload) within the memory that nothing else uses.
+//! Keeps [preloaded](Preload) weights within the memory that nothing else uses.
 
 use std::collections::BTreeSet;
 
 use coel_base::system::run_blocking;
 use coel_common::inventory::range_needs;
+use coel_placement::Allowance;
 use coel_placement::ids::to_model;
-use coel_store::{BlobId, Precision, Preload};
+use coel_store::{BlobId, Precision, Preload, PreloadClaim};
 use coel_weights::parts::PartKind;
 
 use super::blobs::{WantedPart, trunk_parts};
@@ -15,26 +16,33 @@ use super::reclaim::displaced_preload_bytes;
 use super::{Hosted, ModelHosting, RETRY};
 use crate::mesh::MeshView;
 
-/// Adjusts the limit to the node's models, its encoders and memory pressure, and keeps the weights for as long as a
-/// model is loading. Runs until the task is dropped.
+/// Limits `preload` to the memory that the node's models, its encoders and memory pressure leave. It blocks while the
+/// excess is freed.
+pub(super) fn fit(preload: &Preload, loans: &Loans, allowed: Allowance) {
+    let accounts = loans.accounts();
+    let withheld = allowed.memory_bytes.map_or(0, |bytes| accounts.budget_bytes.saturating_sub(bytes));
+    let lent = accounts.encoder_bytes() + accounts.awaited_bytes + displaced_preload_bytes(loans.ledger());
+    let free = accounts.unused_bytes().saturating_sub(lent + withheld);
+    preload.set_limit(if allowed.critical { 0 } else { free });
+}
+
+/// Keeps the limit [current](fit), and keeps the weights for as long as a model is loading. Runs until the task is
+/// dropped.
 pub(crate) async fn follow(preload: Preload, loans: Loans, view: MeshView) {
     let mut changes = loans.changes();
     let mut allowance = view.offer().allowance();
     let mut kept = None;
     loop {
-        let accounts = loans.accounts();
         let allowed = *allowance.borrow();
         let preload = preload.clone();
-        let withheld = allowed.memory_bytes.map_or(0, |bytes| accounts.budget_bytes.saturating_sub(bytes));
+        let lender = loans.clone();
         let displaced = displaced_preload_bytes(loans.ledger());
-        let lent = accounts.encoder_bytes() + accounts.awaited_bytes + displaced;
-        let free = accounts.unused_bytes().saturating_sub(lent + withheld);
         let is_used = preload.bytes() > 0;
         let keep_alive = (is_used && is_loading(&view)).then(|| preload.enable());
         let released = std::mem::replace(&mut kept, keep_alive);
         run_blocking(move || {
             drop(released);
-            preload.set_limit(if allowed.critical { 0 } else { free });
+            fit(&preload, &lender, allowed);
         })
         .await;
         let charged = async {
@@ -61,20 +69,20 @@ fn is_loading(view: &MeshView) -> bool {
     })
 }
 
-fn blob_ids<'a>(parts: impl IntoIterator<Item = WantedPart<'a>>) -> BTreeSet<BlobId> {
+pub(super) fn blob_ids<'a>(parts: impl IntoIterator<Item = WantedPart<'a>>) -> BTreeSet<BlobId> {
     parts.into_iter().flat_map(|part| part.blobs()).flatten().map(|(_, blob)| blob.id).collect()
 }
 
 impl ModelHosting {
     /// Claims the preloaded blobs that `action` loads. Call it before the action's memory is accounted for, which would
     /// otherwise displace them.
-    pub(super) async fn claim_preloaded(&self, action: &Action, engine: impl Fn(u8) -> Hosted) {
+    pub(super) async fn claim_preloaded(&self, action: &Action, engine: impl Fn(u8) -> Hosted) -> Option<PreloadClaim> {
         let preload = Preload::of(&self.blobs);
         if preload.bytes() == 0 {
-            return;
+            return None;
         }
-        let Ok(meta) = self.meta() else { return };
-        preload.claim(match action {
+        let meta = self.meta().ok()?;
+        let claim = preload.claim(match action {
             Action::LoadTrunk(index, trunk) => blob_ids(trunk_parts(&meta, &engine(*index).role, *trunk)),
             Action::Load(_, loads, _) => {
                 let resident = loads.iter().filter(|load| !load.is_paged);
@@ -99,8 +107,13 @@ impl ModelHosting {
                 }
             }
             let preload = preload.clone();
+            // The node may also host experts of other layers.
+            parts.extend(self.assigned_parts(&meta));
             let needed = blob_ids(parts);
-            run_blocking(move || preload.retain(&needed)).await;
+            let others: BTreeSet<_> =
+                meta.manifest.blobs().map(|blob| blob.id).filter(|id| !needed.contains(id)).collect();
+            run_blocking(move || preload.discard(&others)).await;
         }
+        Some(claim)
     }
 }

@@ -185,6 +185,14 @@ impl Driver {
         }
     }
 
+    /// Stops all engines, and keeps their weights of the deployed layout in memory.
+    pub(super) async fn carry_over(&self) {
+        if let Ok(meta) = self.meta() {
+            self.carryover.retain(&self.node.assigned_parts(&meta)).await;
+        }
+        self.stop_engines().await;
+    }
+
     /// Limits new requests on device `index` to `tokens`, and waits until `ended` completes or the requests stall.
     pub(super) async fn await_requests(
         &self,

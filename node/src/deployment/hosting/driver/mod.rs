@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use coel_model::serve::engine::Engine;
 use coel_placement::Allowance;
 use coel_placement::budget::LOADS_MAX;
-use coel_store::{BlobId, Command, Precision};
+use coel_store::{BlobId, Command, Precision, Preload};
 use tokio::sync::{Mutex, Semaphore, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -23,6 +23,7 @@ use tracing::{Instrument, info_span};
 
 use self::faults::Reload;
 use super::broker::{Devices, Lease};
+use super::carryover::Carryover;
 use super::loaded::Remembered;
 use super::machine::{Action, Event, Fault, Machine, Offering, Setup, Surroundings};
 use super::{Hosted, HostingError, ModelHosting, Settings};
@@ -39,6 +40,7 @@ struct Driver {
     node: ModelHosting,
     settings: Settings,
     lease: Lease,
+    carryover: Carryover,
     /// Whether the machine wants the running action abandoned.
     interrupt: watch::Sender<bool>,
     /// The engines that are not in [`Loaded`](super::Loaded) yet, because they wait for their trunks.
@@ -112,10 +114,13 @@ async fn run_with_rungs(
     let request = settings.request.with_returned(returned_bytes);
     let setup = Setup { request, devices, split: settings.split, is_store_only };
     let lease = settings.broker.lease();
+    let carryover =
+        Carryover::new(Preload::of(&node.blobs).clone(), settings.broker.loans().clone(), node.offer.allowance());
     let driver = Driver {
         node,
         settings,
         lease,
+        carryover,
         interrupt: watch::Sender::default(),
         waiting: watch::Sender::default(),
         started: Arc::default(),
@@ -147,6 +152,7 @@ async fn run_with_rungs(
     offer.withdraw();
     offer.set_stall(None);
     driver.stop_engines().await;
+    driver.carryover.end().await;
     loaded.adapters().evict_unused(0);
     loaded.set_budgets(Vec::new());
     loaded.set_share_bytes(0);
@@ -212,9 +218,10 @@ impl Driver {
             // The decision may run on another thread, so it takes the machine and the engine states and returns them.
             let (action, occupancy): (Action, _);
             (action, occupancy, machine, known_states) = scale::run(experts_to_visit, decide).await;
-            self.node.claim_preloaded(&action, |index| self.engine(index)).await;
+            let _claim = self.node.claim_preloaded(&action, |index| self.engine(index)).await;
             if let Some(occupancy) = occupancy {
                 loans.occupy(self.lease.id, occupancy).await;
+                self.carryover.settle().await;
             }
             loaded.set_moving(action.experts());
             self.advertise_reload(reload, &action);
@@ -225,6 +232,9 @@ impl Driver {
             }
             self.interrupt.send_replace(false);
             let is_resting = matches!(action, Action::Wait(time) if time > super::RETRY);
+            if is_resting {
+                self.carryover.end().await;
+            }
             let is_under_pressure = || *offer.allowance().borrow() != Allowance::default();
             let has_fault = || {
                 loaded.stopped().is_some()
@@ -338,6 +348,7 @@ impl Driver {
             Action::Withdraw => node.offer.withdraw(),
             Action::Start(start) => return self.start_engine(*start).await,
             Action::StopEngines => self.stop_engines().await,
+            Action::CarryOver => self.carry_over().await,
             Action::AwaitRequests { ceiling_tokens, resumable_tokens } => {
                 self.await_requests(0, ceiling_tokens, holds.until_ended_or_resumable(resumable_tokens)).await?
             }

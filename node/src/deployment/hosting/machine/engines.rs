@@ -1,9 +1,9 @@
 //! Starts one engine for each device in its [role](super::roles), replaces them all when a role changes, and handles
 //! their faults.
 //!
-//! The old engines free their memory before new ones start. A GPU that runs out of memory is retried with a smaller
-//! budget each time, so the retries terminate. Unless the user chose the device, a GPU that fails is replaced by the
-//! next device, and one that is too small by the CPU.
+//! The old engines stop before new ones start. Unless one has failed, the weights that stay are carried over. A GPU
+//! that runs out of memory is retried with a smaller budget each time, so the retries terminate. Unless the user chose
+//! the device, a GPU that fails is replaced by the next device, and one that is too small by the CPU.
 
 use std::sync::Arc;
 
@@ -120,11 +120,12 @@ impl Machine {
                 if is_final {
                     self.actions.push_back(Action::GiveUp { why, is_device_fault: true });
                 }
+                self.actions.push_back(Action::StopEngines);
             } else {
                 // Repeat this step once the old engines have stopped.
                 self.do_first([Step::StartEngines]);
+                self.actions.push_back(Action::CarryOver);
             }
-            self.actions.push_back(Action::StopEngines);
         } else if self.roles.is_empty() {
             let roles = self.wanted_roles(model, survey);
             match roles[..] {

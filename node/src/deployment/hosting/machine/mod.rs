@@ -337,7 +337,7 @@ impl Machine {
                     *fixed_tokens = *tokens;
                 }
             }
-            Action::StopEngines => {
+            Action::StopEngines | Action::CarryOver => {
                 self.roles.clear();
                 self.fixed_pools.clear();
             }

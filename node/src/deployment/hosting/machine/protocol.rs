@@ -201,6 +201,8 @@ pub enum Action {
     Start(Box<EngineStart>),
     /// Shut every engine down. Their requests continue on the engines that start next.
     StopEngines,
+    /// Like [`Self::StopEngines`], but the weights that the log still assigns stay in memory for the next engines.
+    CarryOver,
     /// Limit new requests to `ceiling_tokens`, and wait for the running ones to end or stall. Open-ended replies within
     /// `resumable_tokens` are not waited for, and continue on the next engines.
     AwaitRequests {

@@ -1,0 +1,152 @@
+//! Holds a model's weights in memory across a change of this node's layers, so that new engines need not read them.
+//!
+//! A CPU's engine uses blobs in place, so those of the layers that stay outlive it as [preloaded](Preload) blobs.
+//!
+//! Invariants: a blob counts either in the model's occupancy or as preloaded, and preloaded blobs only borrow memory. A
+//! blob that has to give way is read from disk, as at any load.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+
+use coel_base::system::run_blocking;
+use coel_os::mapping::Resident;
+use coel_os::sync::lock;
+use coel_placement::Allowance;
+use coel_placement::size::Size;
+use coel_store::{BlobEntry, BlobId, Preload, PreloadGuard};
+use tokio::sync::watch;
+use tracing::info;
+
+use super::blobs::WantedPart;
+use super::loans::Loans;
+use super::preload::fit;
+
+/// One model's blobs that wait for its next engines.
+pub(super) struct Carryover {
+    preload: Preload,
+    loans: Loans,
+    allowance: watch::Receiver<Allowance>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Set while a change is under way.
+    guard: Option<PreloadGuard>,
+    /// The blobs that may be preloaded for it.
+    ids: BTreeSet<BlobId>,
+    /// The blobs of engines that are stopping. The model's occupancy still includes them.
+    retained: Vec<(BlobId, Arc<Resident>)>,
+}
+
+/// The blobs that loading `part` reads into memory.
+fn read_blobs<'a>(part: &WantedPart<'a>) -> Vec<&'a BlobEntry> {
+    let blobs = if part.is_table() { Vec::new() } else { part.blobs().unwrap_or_default() };
+    blobs.into_iter().map(|(_, blob)| blob).collect()
+}
+
+impl Carryover {
+    pub fn new(preload: Preload, loans: Loans, allowance: watch::Receiver<Allowance>) -> Self {
+        Self { preload, loans, allowance, state: Mutex::default() }
+    }
+
+    /// Begins a change that needs the blobs `ids`, and frees those that only an earlier change needed.
+    async fn begin(&self, ids: BTreeSet<BlobId>) {
+        let outdated = {
+            let mut state = lock(&self.state);
+            state.guard.get_or_insert_with(|| self.preload.enable());
+            let outdated = &state.ids - &ids;
+            state.ids = ids;
+            outdated
+        };
+        let preload = self.preload.clone();
+        run_blocking(move || preload.discard(&outdated)).await;
+    }
+
+    /// Retains the blobs of `parts` that the engines use. Call it just before they stop.
+    pub async fn retain(&self, parts: &[WantedPart<'_>]) {
+        let blobs: Vec<&BlobEntry> = parts.iter().flat_map(read_blobs).collect();
+        let all_bytes: u64 = blobs.iter().map(|blob| blob.bytes).sum();
+        let unread: u64 = blobs.iter().filter(|blob| !self.preload.is_in_memory(&blob.id)).map(|blob| blob.bytes).sum();
+        info!(in_memory = %Size(all_bytes - unread), to_read = %Size(unread), "changing this node's layers");
+        let ids = blobs.iter().map(|blob| blob.id).collect();
+        self.retain_blobs(ids).await;
+    }
+
+    async fn retain_blobs(&self, ids: BTreeSet<BlobId>) {
+        let retained: Vec<_> = ids.iter().filter_map(|id| Some((*id, self.preload.in_use(id)?))).collect();
+        self.begin(ids).await;
+        lock(&self.state).retained = retained;
+    }
+
+    /// Lists the retained blobs as preloaded, and frees what exceeds the unused memory. Call it after each update of
+    /// the model's occupancy, and before that memory is allocated.
+    pub async fn settle(&self) {
+        let retained = {
+            let mut state = lock(&self.state);
+            if state.guard.is_none() {
+                return;
+            }
+            std::mem::take(&mut state.retained)
+        };
+        for (id, memory) in retained {
+            self.preload.keep(id, memory);
+        }
+        self.fit().await;
+    }
+
+    async fn fit(&self) {
+        let preload = self.preload.clone();
+        let loans = self.loans.clone();
+        let allowed = *self.allowance.borrow();
+        run_blocking(move || fit(&preload, &loans, allowed)).await;
+    }
+
+    /// Frees the blobs that no engine has taken.
+    pub async fn end(&self) {
+        let ended = std::mem::take(&mut *lock(&self.state));
+        if ended.guard.is_some() {
+            let preload = self.preload.clone();
+            run_blocking(move || {
+                preload.discard(&ended.ids);
+                drop(ended);
+            })
+            .await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use coel_placement::encoders::memory::Occupancy;
+    use coel_store::Blobs;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_blobs_that_stay_outlive_their_engine_and_only_in_unused_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Blobs::open(dir.path()).unwrap();
+        let preload = Preload::of(&blobs);
+        let loans = Loans::default();
+        loans.change(|accounts| accounts.budget_bytes = 30);
+        let carryover = Carryover::new(preload.clone(), loans.clone(), watch::channel(Allowance::default()).1);
+        let entries = [1, 2, 3].map(|byte| blobs.put(&[byte; 10]).unwrap());
+        let engine = entries.each_ref().map(|entry| Preload::load(&blobs, entry).unwrap());
+        let using = |used| Occupancy { used, ..Occupancy::default() };
+        loans.occupy(1, using(30)).await;
+
+        carryover.retain_blobs([entries[0].id, entries[1].id].into()).await;
+        drop(engine);
+        assert_eq!(entries.each_ref().map(|entry| preload.is_in_memory(&entry.id)), [true, true, false]);
+        assert_eq!(preload.bytes(), 0, "the occupancy still includes them");
+        for (used, preloaded) in [(0, 20), (10, 20), (11, 10)] {
+            loans.occupy(1, using(used)).await;
+            carryover.settle().await;
+            assert_eq!(preload.bytes(), preloaded);
+        }
+        let _import = preload.enable();
+        carryover.end().await;
+        assert_eq!(preload.bytes(), 0);
+    }
+}
