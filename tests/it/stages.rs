@@ -296,6 +296,45 @@ async fn requests_continue_while_the_split_changes_from_experts_to_layers() {
 }
 
 #[tokio::test]
+#[ignore = "slow; run by .ci/full slow"]
+async fn nodes_with_room_read_no_weights_during_the_pause_of_a_join_or_a_leave() {
+    let _turn = turn().await;
+    let (model, shares) = (fixture(), shares(&fixture()));
+    let [first, second] = ["a", "b"].map(|name| spec(name, 2 * shares.whole(), &shares));
+    let (mut mesh, _) = mesh(&model, Split::Layers, vec![first], Goal::SERVING.at_once()).await;
+    let body = request(&Prompts::of(&model).unwrap().take(200), 150, json!({"temperature": 0.9, "seed": 5}));
+    let expected = client(&mesh, 0).complete(body.clone()).await.unwrap();
+    let ask_until = async |client: Client, stages: usize| {
+        loop {
+            let reply = client.start(body.clone()).finish().await.unwrap();
+            assert_same(&reply, &expected);
+            if Route::of_usage(&reply.usage).0.len() == stages {
+                return;
+            }
+        }
+    };
+    let assert_reads_nothing = |log: &Path| {
+        let log = std::fs::read_to_string(log).unwrap();
+        let change = log.lines().rfind(|line| line.contains("changing this node's layers")).unwrap();
+        assert!(change.contains("to_read=0 B"), "{change}");
+    };
+
+    let asking = ask_until(client(&mesh, 0), 2);
+    let join = async {
+        let invite = mesh.invite(1).await.unwrap();
+        mesh.join(vec![second], &invite).await.unwrap();
+    };
+    guarded(async { tokio::join!(asking, join) }).await;
+    for node in mesh.nodes() {
+        assert_reads_nothing(&node.log());
+    }
+
+    let data = mesh.nodes()[1].data();
+    guarded(async { tokio::join!(ask_until(client(&mesh, 0), 1), coel_at(&data, ["leave"])) }).await;
+    assert_reads_nothing(&mesh.nodes()[0].log());
+}
+
+#[tokio::test]
 async fn auto_chooses_stages_on_a_slow_link() {
     let _turn = turn().await;
     if !has_namespaces("stages::auto_chooses_stages_on_a_slow_link", &["--net", "--mount"]).await {

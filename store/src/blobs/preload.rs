@@ -1,5 +1,5 @@
 //! Keeps verified blobs in memory until they are loaded or sent. An import thus reads each byte once, and engines that
-//! restart take over the weights of their predecessors.
+//! restart find the weights that their predecessors used or that were read ahead.
 //!
 //! Invariants: content is listed only under the hash that was computed from it; it never counts as a stored copy; and
 //! it may be dropped at any time, after which the blob is read from disk.
@@ -202,6 +202,16 @@ impl Preload {
         lock(&self.state).blobs.remove(id).map(|content| content.memory)
     }
 
+    /// Reads a stored blob into memory, if it fits the limit.
+    pub fn read_ahead(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobError> {
+        let preload = Self::of(blobs);
+        if let Some(reservation) = preload.reserve(entry.bytes) {
+            let memory = blobs.read_verified_into(entry, Resident::new)?;
+            preload.insert(entry.id, Content { memory, reservation });
+        }
+        Ok(())
+    }
+
     /// A blob's verified content for an engine: the preloaded one, or else read from disk.
     pub fn load(blobs: &Blobs, entry: &BlobEntry) -> Result<Arc<Resident>, BlobError> {
         let preload = Self::of(blobs);
@@ -350,6 +360,21 @@ mod tests {
         assert!(hash(&preload, &[1], 0).is_some());
         drop(guard);
         assert_eq!((hash(&preload, &[1], 0), preload.bytes()), (None, 0));
+    }
+
+    #[test]
+    fn blobs_are_read_ahead_up_to_the_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Blobs::open(dir.path()).unwrap();
+        let preload = Preload::of(&blobs);
+        let _guard = preload.enable();
+        preload.set_limit(25);
+        let is_read = [1, 2, 3].map(|byte| {
+            let entry = blobs.put(&[byte; 10]).unwrap();
+            Preload::read_ahead(&blobs, &entry).unwrap();
+            preload.is_in_memory(&entry.id)
+        });
+        assert_eq!((is_read, preload.bytes()), ([true, true, false], 20));
     }
 
     #[test]

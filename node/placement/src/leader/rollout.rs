@@ -1,8 +1,8 @@
 //! Takes the mesh from the deployed layout to the target layout.
 //!
 //! A node whose layers change restarts its engines. If such a node is serving, the new layout is prepared first: nodes
-//! download their weights while the old layout still serves. Any other change is deployed at once, and experts move in
-//! safe steps.
+//! download their weights and read them ahead while the old layout still serves. Any other change is deployed at once,
+//! and experts move in safe steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

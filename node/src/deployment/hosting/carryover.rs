@@ -1,6 +1,7 @@
 //! Holds a model's weights in memory across a change of this node's layers, so that new engines need not read them.
 //!
-//! A CPU's engine uses blobs in place, so those of the layers that stay outlive it as [preloaded](Preload) blobs.
+//! A CPU's engine uses blobs in place, so those of the layers that stay outlive it as [preloaded](Preload) blobs. Those
+//! of new layers are read ahead into unused memory, while the old layout serves.
 //!
 //! Invariants: a blob counts either in the model's occupancy or as preloaded, and preloaded blobs only borrow memory. A
 //! blob that has to give way is read from disk, as at any load.
@@ -12,14 +13,17 @@ use coel_base::system::run_blocking;
 use coel_os::mapping::Resident;
 use coel_os::sync::lock;
 use coel_placement::Allowance;
+use coel_placement::budget::LOADS_MAX;
 use coel_placement::size::Size;
-use coel_store::{BlobEntry, BlobId, Preload, PreloadGuard};
+use coel_store::{BlobEntry, BlobId, Layout, Preload, PreloadGuard};
+use futures::{StreamExt, stream};
 use tokio::sync::watch;
-use tracing::info;
+use tracing::{debug, info};
 
+use super::ModelHosting;
 use super::blobs::WantedPart;
 use super::loans::Loans;
-use super::preload::fit;
+use super::preload::{blob_ids, fit};
 
 /// One model's blobs that wait for its next engines.
 pub(super) struct Carryover {
@@ -112,6 +116,47 @@ impl Carryover {
                 drop(ended);
             })
             .await;
+        }
+    }
+}
+
+impl ModelHosting {
+    /// Does what can be done for the pending `layout` while the present one serves: reads the new weights, and writes
+    /// the KV pages that the next engines will restore. The switch does whatever fails here.
+    pub(super) async fn read_ahead(&self, layout: &Layout, carryover: &Carryover) {
+        let Ok(meta) = self.meta() else { return };
+        let Ok(parts) = self.parts_of(&meta, layout) else { return };
+        let restarts = self.view.mesh().deployment(meta.id).restarts(&layout.stages, self.view.node());
+        let layout_bytes: u64 = parts.iter().flat_map(read_blobs).map(|blob| blob.bytes).sum();
+        let will_page = self.loaded.granted().is_some_and(|limits| layout_bytes > limits.memory_bytes);
+        let held = self.loaded.held();
+        let mut unread = Vec::new();
+        for part in &parts {
+            let will_be_read = match part.expert {
+                None => restarts,
+                Some(expert) => !will_page && (restarts || held.get(&expert) != Some(&part.precision)),
+            };
+            for blob in read_blobs(part) {
+                if will_be_read && !carryover.preload.is_in_memory(&blob.id) {
+                    unread.push((part.what.as_str(), blob));
+                }
+            }
+        }
+        // The deployed layout may still be loading, so its blobs stay too.
+        let mut ids = blob_ids(self.assigned_parts(&meta));
+        ids.extend(parts.iter().flat_map(read_blobs).map(|blob| blob.id));
+        carryover.begin(ids).await;
+        carryover.fit().await;
+        let mut reads = Vec::new();
+        for (what, blob) in unread {
+            reads.push(self.fetcher.held(what, blob, Preload::read_ahead));
+        }
+        let results: Vec<_> = stream::iter(reads).buffer_unordered(LOADS_MAX).collect().await;
+        if let Some(error) = results.into_iter().find_map(Result::err) {
+            debug!(%error, "cannot read all weights of the next layout ahead");
+        }
+        if restarts {
+            self.loaded.flush_prompt_cache().await;
         }
     }
 }

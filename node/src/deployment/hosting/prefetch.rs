@@ -1,7 +1,8 @@
-//! Downloads this node's part of a pending layout while the current layout serves, and reports that to the log.
+//! Downloads this node's part of a pending layout and [reads it ahead](super::carryover) while the current layout
+//! serves, and reports that to the log.
 //!
-//! Prefetching takes no memory, and only the disk space that the current layout leaves free. Parts that do not fit are
-//! fetched after the layout has changed.
+//! Prefetching takes only the memory and the disk space that the current layout leaves free. Parts that do not fit are
+//! fetched or read after the layout has changed.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -14,6 +15,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::blobs::{WantedPart, trunk_parts};
+use super::carryover::Carryover;
 use super::machine::short_members;
 use super::roles::Role;
 use super::{HeldExperts, HostingError, ModelHosting, RETRY, steps};
@@ -28,18 +30,22 @@ const URGENCY_PERIOD: Duration = Duration::from_secs(1);
 
 impl ModelHosting {
     /// Follows the pending layouts until the node stops.
-    pub(super) async fn prefetch(&self) -> Infallible {
+    pub(super) async fn prefetch(&self, carryover: &Carryover) -> Infallible {
         loop {
             let Some((model, pending)) = self.until_pending(|due| due.is_some()).await else { continue };
-            let fetch = async {
-                self.fetch_and_report(model, &pending).await;
+            let prepare = async {
+                tokio::select! {
+                    () = self.download(model, &pending.layout) => {}
+                    () = self.hurry() => {}
+                }
+                self.read_ahead(&pending.layout, carryover).await;
+                self.report_fetched(model, &pending).await;
                 std::future::pending().await
             };
-            // Only the first branch ever completes: the layout has been reported as fetched, or is no longer pending.
+            // Only the first branch ever completes: the layout is no longer pending.
             tokio::select! {
                 _ = self.until_pending(|due| due.is_none_or(|due| due.revision != pending.revision)) => {}
-                () = fetch => {}
-                () = self.hurry() => {}
+                () = prepare => {}
             }
         }
     }
@@ -67,14 +73,12 @@ impl ModelHosting {
             || !short_members(&self.view.plan_facts()).is_empty()
     }
 
-    /// Waits until `is_met` accepts the pending layout, and returns that layout. A layout that this node has already
-    /// reported as fetched counts as `None`.
+    /// Waits until `is_met` accepts the pending layout, and returns that layout.
     async fn until_pending(&self, is_met: impl Fn(Option<&Pending>) -> bool) -> Option<(ModelId, Pending)> {
         let mut states = self.view.watch_model();
         loop {
             let state = ModelSnapshot::new(self.view.id(), states.borrow_and_update().clone());
             let due = state.record().deployment.pending.as_ref().map(|pending| (state.model, pending));
-            let due = due.filter(|(_, pending)| !pending.fetched.contains(&self.view.node()));
             if is_met(due.map(|(_, pending)| pending)) {
                 return due.map(|(id, pending)| (id, pending.clone()));
             }
@@ -85,7 +89,7 @@ impl ModelHosting {
         }
     }
 
-    async fn fetch_and_report(&self, model: ModelId, pending: &Pending) {
+    async fn download(&self, model: ModelId, layout: &Layout) {
         let meta = loop {
             if let Some(meta) = self.registry.get(model)
                 && self.offer.stage_offer().is_some()
@@ -98,7 +102,7 @@ impl ModelHosting {
         // that the current layout keeps serving until the leader replans.
         let mut logged = None;
         let is_limited = self.offer.space_bytes().is_some();
-        while let Err(error) = self.fetch_layout(&meta, &pending.layout, is_limited).await {
+        while let Err(error) = self.fetch_layout(&meta, layout, is_limited).await {
             let fault = error.to_string();
             if logged.as_ref() != Some(&fault) {
                 warn!(error = fault, "cannot fetch the weights of the next layout yet; retrying");
@@ -106,7 +110,14 @@ impl ModelHosting {
             }
             sleep(RETRY).await;
         }
+    }
+
+    async fn report_fetched(&self, model: ModelId, pending: &Pending) {
         let node = self.view.node();
+        // The node may have restarted since its report.
+        if pending.fetched.contains(&node) {
+            return;
+        }
         let revision = pending.revision;
         while let Err(error) = self.view.update(Update::Fetched { model, node, revision }).await {
             debug!(%error, "cannot report that the next layout is fetched; retrying");

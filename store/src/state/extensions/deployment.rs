@@ -135,7 +135,8 @@ pub struct Pending {
     pub revision: u64,
     /// The layout to be deployed.
     pub layout: Layout,
-    /// The nodes that have their part of it on disk, or as much as their disks allow.
+    /// The nodes that have their part of it on disk, or as much as their disks allow, and have read ahead what fits
+    /// in memory.
     pub fetched: BTreeSet<NodeId>,
 }
 

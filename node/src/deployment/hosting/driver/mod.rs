@@ -145,7 +145,7 @@ async fn run_with_rungs(
             true
         }
         () = driver.drive(&machine, reload) => false,
-        never = driver.node.prefetch(), if !is_store_only => match never {},
+        never = driver.node.prefetch(&driver.carryover), if !is_store_only => match never {},
     };
     let last_trunk = machine.lock().await.last_trunk();
     loaded.remember(|known| known.trunk = last_trunk);
@@ -207,6 +207,7 @@ impl Driver {
             let around = self.surroundings(log_changes);
             let states = self.engine_states(known_states);
             let mut seen_reserve = around.encoders;
+            let is_layout_pending = around.facts.state.record().deployment.pending.is_some();
             let seen_failed_reads = around.failed_reads;
             let experts_to_visit = if machine.is_settled() { 0 } else { view.expert_count() };
             let decide = move || {
@@ -232,7 +233,7 @@ impl Driver {
             }
             self.interrupt.send_replace(false);
             let is_resting = matches!(action, Action::Wait(time) if time > super::RETRY);
-            if is_resting {
+            if is_resting && !is_layout_pending {
                 self.carryover.end().await;
             }
             let is_under_pressure = || *offer.allowance().borrow() != Allowance::default();
