@@ -57,6 +57,8 @@ pub struct Accounts {
     pub borrowed_bytes: u64,
     /// See [`Reserve::aside_bytes`].
     pub aside_bytes: u64,
+    /// The further weights of pending layouts. Grown KV pools make room for them, and experts do not.
+    pub pending_bytes: u64,
 }
 
 impl Accounts {
@@ -116,7 +118,7 @@ impl Accounts {
     /// The part of its budget that the model with this `lease` must leave free.
     pub fn reserve(&self, lease: u64) -> Reserve {
         let wanted = self.held_bytes + self.awaited_bytes + self.tokenizer_bytes + self.borrowed_bytes;
-        let aside = wanted.max(self.aside_bytes).saturating_add(self.row_bytes);
+        let aside = wanted.max(self.aside_bytes).saturating_add(self.row_bytes + self.pending_bytes);
         Reserve { bytes: self.part(lease, wanted), aside_bytes: self.part(lease, aside) }
     }
 

@@ -111,6 +111,7 @@ fn memory_comes_from_free_space_then_grown_pools_then_experts() {
     assert_eq!((node.room(false), node.room(true), node.unused_bytes()), (15, 45, 15));
     let parts = |awaited_bytes| [1, 2].map(|lease| Accounts { awaited_bytes, ..node.clone() }.reserve(lease).bytes);
     assert_eq!([10, 15, 25, 30, 99].map(parts), [[0, 0], [0, 5], [0, 15], [5, 15], [20, 15]]);
+    assert_eq!(Accounts { pending_bytes: 20, ..node.clone() }.reserve(2), Reserve { bytes: 0, aside_bytes: 10 });
     assert_eq!(Accounts { aside_bytes: 20, ..node }.reserve(2), Reserve { bytes: 0, aside_bytes: 10 });
     assert_eq!(set_aside(100, vec![('a', 60), ('b', 15), ('c', 10)]), [('b', 15), ('c', 10)].into());
 }

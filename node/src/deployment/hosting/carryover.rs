@@ -8,22 +8,28 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use coel_base::system::run_blocking;
 use coel_os::mapping::Resident;
 use coel_os::sync::lock;
 use coel_placement::Allowance;
 use coel_placement::budget::LOADS_MAX;
+use coel_placement::encoders::memory::Accounts;
 use coel_placement::size::Size;
 use coel_store::{BlobEntry, BlobId, Layout, Preload, PreloadGuard};
 use futures::{StreamExt, stream};
 use tokio::sync::watch;
+use tokio::time::timeout;
 use tracing::{debug, info};
 
 use super::ModelHosting;
 use super::blobs::WantedPart;
-use super::loans::Loans;
+use super::loans::{Aside, Loans};
 use super::preload::{blob_ids, fit};
+
+/// The longest wait for a KV pool to shrink. A long request can keep it from doing so.
+const SHRINK_WAIT: Duration = Duration::from_secs(2);
 
 /// One model's blobs that wait for its next engines.
 pub(super) struct Carryover {
@@ -106,6 +112,18 @@ impl Carryover {
         run_blocking(move || fit(&preload, &loans, allowed)).await;
     }
 
+    /// Shrinks grown KV pools until `bytes` are unused.
+    async fn make_room(&self, bytes: u64) -> Aside {
+        let aside = self.loans.set_aside(bytes);
+        let is_done = |accounts: &Accounts| {
+            accounts.unused_bytes() >= bytes || accounts.models.values().all(|model| model.grown == model.planned)
+        };
+        let mut accounts = self.loans.changes();
+        let _ = timeout(SHRINK_WAIT, async { accounts.wait_for(is_done).await.is_ok() }).await;
+        self.fit().await;
+        aside
+    }
+
     /// Frees the blobs that no engine has taken.
     pub async fn end(&self) {
         let ended = std::mem::take(&mut *lock(&self.state));
@@ -122,10 +140,11 @@ impl Carryover {
 
 impl ModelHosting {
     /// Does what can be done for the pending `layout` while the present one serves: reads the new weights, and writes
-    /// the KV pages that the next engines will restore. The switch does whatever fails here.
-    pub(super) async fn read_ahead(&self, layout: &Layout, carryover: &Carryover) {
-        let Ok(meta) = self.meta() else { return };
-        let Ok(parts) = self.parts_of(&meta, layout) else { return };
+    /// the KV pages that the next engines will restore. The switch does whatever fails here. Keep the result while
+    /// the layout is pending.
+    pub(super) async fn read_ahead(&self, layout: &Layout, carryover: &Carryover) -> Option<Aside> {
+        let meta = self.meta().ok()?;
+        let parts = self.parts_of(&meta, layout).ok()?;
         let restarts = self.view.mesh().deployment(meta.id).restarts(&layout.stages, self.view.node());
         let layout_bytes: u64 = parts.iter().flat_map(read_blobs).map(|blob| blob.bytes).sum();
         let will_page = self.loaded.granted().is_some_and(|limits| layout_bytes > limits.memory_bytes);
@@ -146,7 +165,10 @@ impl ModelHosting {
         let mut ids = blob_ids(self.assigned_parts(&meta));
         ids.extend(parts.iter().flat_map(read_blobs).map(|blob| blob.id));
         carryover.begin(ids).await;
-        carryover.fit().await;
+        // A KV pool gives up only what it would lose at the switch, so that reading ahead costs no context.
+        let unread_bytes: u64 = unread.iter().map(|(_, blob)| blob.bytes).sum();
+        let growth_bytes = layout_bytes.saturating_sub(self.weight_bytes());
+        let aside = carryover.make_room(growth_bytes.min(unread_bytes)).await;
         let mut reads = Vec::new();
         for (what, blob) in unread {
             reads.push(self.fetcher.held(what, blob, Preload::read_ahead));
@@ -158,6 +180,13 @@ impl ModelHosting {
         if restarts {
             self.loaded.flush_prompt_cache().await;
         }
+        Some(aside)
+    }
+
+    /// The memory that the engines use for weights.
+    fn weight_bytes(&self) -> u64 {
+        let ledgers = self.loaded.engines().into_iter().map(|model| model.engine.memory());
+        ledgers.map(|ledger| ledger.trunk_bytes + ledger.expert_bytes + ledger.disk_cache_bytes_reserved).sum()
     }
 }
 

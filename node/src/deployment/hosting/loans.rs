@@ -55,6 +55,12 @@ impl Loans {
         Loan { from: self.clone(), bytes: AtomicU64::new(0) }
     }
 
+    /// Asks grown KV pools to leave `bytes` free for a pending layout.
+    pub(super) fn set_aside(&self, bytes: u64) -> Aside {
+        self.change(|accounts| accounts.pending_bytes += bytes);
+        Aside { from: self.clone(), bytes }
+    }
+
     pub fn charge_tokenizer(&self, bytes: u64) -> Charge {
         self.charge(MemoryUse::EmbeddingTokenizers, |it| &mut it.tokenizer_bytes, bytes)
     }
@@ -85,6 +91,18 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         self.from.change(|accounts| *(self.account)(accounts) -= self.counted.bytes());
+    }
+}
+
+/// Memory that is set aside for a pending layout until this is dropped.
+pub(super) struct Aside {
+    from: Loans,
+    bytes: u64,
+}
+
+impl Drop for Aside {
+    fn drop(&mut self) {
+        self.from.change(|accounts| accounts.pending_bytes -= self.bytes);
     }
 }
 

@@ -38,7 +38,7 @@ impl ModelHosting {
                     () = self.download(model, &pending.layout) => {}
                     () = self.hurry() => {}
                 }
-                self.read_ahead(&pending.layout, carryover).await;
+                let _aside = self.read_ahead(&pending.layout, carryover).await;
                 self.report_fetched(model, &pending).await;
                 std::future::pending().await
             };

@@ -97,7 +97,7 @@ struct Goal {
     space_bytes: Option<u64>,
     /// The offered disk space of each member that advertises a limit.
     limited_spaces: Vec<u64>,
-    /// The memory that a grown KV pool leaves to encoders.
+    /// The memory that a grown KV pool leaves to encoders and to a pending layout.
     aside_bytes: u64,
 }
 
