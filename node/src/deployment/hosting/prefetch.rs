@@ -154,7 +154,10 @@ impl ModelHosting {
         let own = self.view.node();
         let facts = self.view.plan_facts();
         let sources = Sources::of(&facts);
-        let trunk = Role::assigned(stages, own, self.offer.trunk(), meta.sizes.spec())
+        // Without stages, a leaving node that has no experts loads no trunk.
+        let is_leaving = facts.state.members.get(&own).is_some_and(|member| member.leaving);
+        let offered = self.offer.trunk().filter(|_| !is_leaving || !experts.is_empty());
+        let trunk = Role::assigned(stages, own, offered, meta.sizes.spec())
             .into_iter()
             .flat_map(|(role, at)| trunk_parts(meta, &role, sources.first_trunk(&role.layers(meta.sizes.spec()), at)));
         let experts =

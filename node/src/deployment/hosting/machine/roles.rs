@@ -124,7 +124,10 @@ impl Situation<'_> {
         };
         let expects_stages = self.deployment.pending.as_ref().is_some_and(|next| !next.layout.stages.is_empty());
         let is_offer_considered = self.deployment.considered.get(&self.node) == Some(&self.offered_bytes);
-        let is_planned = is_offer_considered || self.has_kept_trunk || placement.of(self.node).next().is_some();
+        // A leaving node's copy would only draw requests that must soon move again.
+        let stays = self.state.members.get(&self.node).is_none_or(|member| !member.leaving);
+        let has_experts = placement.of(self.node).next().is_some();
+        let is_planned = has_experts || (stays && (is_offer_considered || self.has_kept_trunk));
         placement.trunk_ready.contains(&self.node) || (is_planned && !expects_stages)
     }
 }
@@ -234,6 +237,18 @@ pub(crate) mod tests {
         deployment.pending = pending(Layout::new(stages(&[(2, 0, 0..1, Precision::Q4)]), BTreeMap::new()));
         assert!(!runs_all(&own, &deployment, |_| ()));
         assert!(runs_all(&own, &deployment, |it| it.node = NodeId(1)), "a restarted node serves the old layout");
+    }
+
+    #[test]
+    fn a_leaving_node_starts_to_run_all_layers_only_if_it_has_experts() {
+        let mut deployment = Deployment::default();
+        deployment.considered.insert(OWN, 100);
+        for (host, expected) in [(1, false), (2, true)] {
+            let mut state = mesh(&[1, 2], Some(host));
+            state.members.insert(OWN, Member { leaving: true, ..Member::default() });
+            assert_eq!(runs_all(&state, &deployment, |it| it.has_kept_trunk = true), expected);
+            assert!(runs_all(&state, &deployment, |it| it.is_whole = true));
+        }
     }
 
     #[test]
