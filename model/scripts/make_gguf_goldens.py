@@ -50,6 +50,7 @@ CASES = [
     Case("gpt-oss", changes={"swiglu_limit": 7.0}),
     Case("gemma4", kept=True),
     Case("gemma4-dense"),
+    Case("gemma4-unified"),
     Case("deepseek-v3", kept=True),
     Case("glm4-moe", kept=True),
     Case("glm4-moe-lite", changes={"rope_interleave": True, "mlp_layer_types": ["dense", "sparse"],

@@ -215,6 +215,11 @@ FAMILIES = {
              use_bidirectional_attention="vision"),
     ),
     "gemma4-dense": ("Gemma4TextConfig", dict(GEMMA4, attention_bias=True, tie_word_embeddings=False)),
+    "gemma4-unified": (
+        "Gemma4UnifiedTextConfig",
+        dict(intermediate_size=64, head_dim=16, global_head_dim=32, sliding_window=6, attention_k_eq_v=True,
+             num_global_key_value_heads=1, final_logit_softcapping=8.0, tie_word_embeddings=False),
+    ),
     "deepseek-v3": ("DeepseekV3Config", dict(DEEPSEEK_V3, num_hidden_layers=3)),
     "deepseek-v3-fp8": ("DeepseekV3Config", dict(DEEPSEEK_V3, qk_rope_head_dim=32)),
     "glm4-moe": (
@@ -335,6 +340,10 @@ MULTIMODAL: dict[str, tuple[str, dict[str, Any]]] = {
         "Gemma4Config",
         dict(num_hidden_layers=1, hidden_size=8, intermediate_size=8, num_attention_heads=1, num_key_value_heads=1,
              head_dim=8, patch_size=2, position_embedding_size=4),
+    ),
+    "gemma4-unified": (
+        "Gemma4UnifiedConfig",
+        dict(patch_size=2, pooling_kernel_size=1, mm_embed_dim=8, mm_posemb_size=4, output_proj_dims=8),
     ),
 }
 
@@ -527,6 +536,7 @@ def publish_nemotron_h(config: Config, tensors: Tensors) -> None:
 PUBLISHED: dict[str, Callable[[Config, Tensors], None]] = {
     "qwen3_5-moe": publish_qwen3_5,
     "gemma4": publish_gemma4,
+    "gemma4-unified": publish_gemma4,
     "deepseek-v3": publish_deepseek,
     "glm4-moe": publish_deepseek,
     "deepseek-v3-fp8": publish_fp8,
@@ -628,7 +638,9 @@ def make_checkpoint(name: str, folder: Path) -> None:
     config = getattr(transformers, kind)(**fields)
     if name in MULTIMODAL:
         outer, vision = MULTIMODAL[name]
-        extra = dict(projection_hidden_size=8, tie_word_embeddings=False) if name == "kimi-k25" else {}
+        extra: Config = dict(tie_word_embeddings=config.tie_word_embeddings)
+        if name == "kimi-k25":
+            extra["projection_hidden_size"] = 8
         config = getattr(transformers, outer)(text_config=config, vision_config=vision, **extra)
         model = transformers.AutoModelForImageTextToText.from_config(config, dtype=torch.float32)
     else:

@@ -317,6 +317,7 @@ mod tests {
         "deepseek-v32",
         "deepseek-v4",
         "gemma4",
+        "gemma4-unified",
         "glm4-moe",
         "glm5-next",
         "glm5-next-shared",

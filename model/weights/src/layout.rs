@@ -114,11 +114,12 @@ pub(crate) fn is_buffer(name: &str) -> bool {
 /// Maps a checkpoint's tensor name to the layout's. `None` for a tensor that is not part of the text model, such as
 /// those of vision and audio encoders and of multi-token prediction layers.
 pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
-    const OTHER_MODELS: [&str; 10] = [
+    const OTHER_MODELS: [&str; 11] = [
         "mtp",
         "visual",
         "vision_tower",
         "vision_model",
+        "vision_embedder",
         "connector",
         "embed_vision",
         "audio_tower",

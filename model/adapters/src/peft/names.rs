@@ -132,7 +132,7 @@ pub(super) fn alternates_experts(spec: &ModelSpec) -> bool {
 pub(super) fn experts(spec: &ModelSpec) -> &'static str {
     match spec.family() {
         Family::GraniteMoe => "block_sparse_moe.experts",
-        Family::Gemma4 => "experts",
+        Family::Gemma4 | Family::Gemma4Unified => "experts",
         Family::NemotronH => "mixer.experts",
         _ => "mlp.experts",
     }
@@ -143,7 +143,7 @@ pub(super) fn experts(spec: &ModelSpec) -> &'static str {
 pub(super) fn has_encoders(spec: &ModelSpec) -> bool {
     match spec.family() {
         Family::Qwen3VlMoe | Family::Glm5Next => true,
-        Family::Gemma4 => spec.is_wrapped() || spec.is_gguf(),
+        Family::Gemma4 | Family::Gemma4Unified => spec.is_wrapped() || spec.is_gguf(),
         Family::KimiK2 | Family::Llama | Family::Qwen3 => spec.is_wrapped(),
         _ => false,
     }

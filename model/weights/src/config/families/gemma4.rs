@@ -80,15 +80,28 @@ struct Heads {
     num_key_value_heads: Option<usize>,
 }
 
+/// A family's defaults for `sliding_window` and `hidden_size_per_layer_input`.
+pub(super) struct LayerDefaults {
+    pub window: usize,
+    pub per_layer_width: usize,
+}
+
 fn describe(common: &Common) -> Result<Description, ConfigError> {
+    with_defaults(common, LayerDefaults { window: 512, per_layer_width: 256 })
+}
+
+pub(super) fn with_defaults(common: &Common, default: LayerDefaults) -> Result<Description, ConfigError> {
     let keys: Keys = common.keys()?;
+    let per_layer =
+        Some(keys.hidden_size_per_layer_input.unwrap_or(default.per_layer_width)).filter(|width| *width > 0);
+    refuse_if("hidden_size_per_layer_input", per_layer, "it computes Gemma 4 without per-layer embeddings")?;
     keys.refuse_unsupported()?;
     let supported = "it computes full_attention and sliding_attention";
     // By default, every sixth layer has full attention and the others slide.
     let mut sliding = common.layer_types("sliding_attention", supported, |layer| !(layer + 1).is_multiple_of(6))?;
     // transformers overrides the type of the last layer.
     sliding[common.num_hidden_layers - 1] = false;
-    let window = common.limiting(Some(keys.sliding_window.unwrap_or(512)))?;
+    let window = common.limiting(Some(keys.sliding_window.unwrap_or(default.window)))?;
     let feed_forward = keys.feed_forward(common)?;
     let mut layers = Vec::new();
     for (slides, heads) in sliding.iter().copied().zip(keys.heads(&sliding)?) {
@@ -112,8 +125,6 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
 
 impl Keys {
     fn refuse_unsupported(&self) -> Result<(), ConfigError> {
-        let per_layer = Some(self.hidden_size_per_layer_input.unwrap_or(256)).filter(|width| *width > 0);
-        refuse_if("hidden_size_per_layer_input", per_layer, "it computes Gemma 4 without per-layer embeddings")?;
         let shared = self.num_kv_shared_layers.filter(|layers| *layers > 0);
         refuse_if("num_kv_shared_layers", shared, "every layer must have its own keys and values")?;
         let activation = self.hidden_activation.as_ref().filter(|name| *name != "gelu_pytorch_tanh");

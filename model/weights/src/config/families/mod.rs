@@ -7,6 +7,7 @@ mod deepseek_v3;
 mod deepseek_v32;
 mod deepseek_v4;
 mod gemma4;
+mod gemma4_unified;
 mod glm4_moe;
 mod glm4_moe_lite;
 mod glm5_next;
@@ -77,6 +78,7 @@ families! {
     Qwen35Moe => qwen3_5_moe,
     GptOss => gpt_oss,
     Gemma4 => gemma4,
+    Gemma4Unified => gemma4_unified,
     DeepseekV3 => deepseek_v3,
     Glm4Moe => glm4_moe,
     Glm4MoeLite => glm4_moe_lite,
