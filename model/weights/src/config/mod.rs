@@ -66,6 +66,11 @@ pub enum ConfigError {
     Architecture { found: String },
     #[error("config.json sets {field} = {value}, which coel does not compute ({supported})")]
     Unsupported { field: &'static str, value: String, supported: &'static str },
+    #[error(
+        "the checkpoint is FP8 with one scale per tensor, and coel reads FP8 only with one scale per block; use a GGUF \
+         file of the model, or make one with llama.cpp's `convert_hf_to_gguf.py --outtype q8_0 FOLDER`"
+    )]
+    PerTensorFp8,
     #[error("config.json sets {field} = {value}: {why}")]
     Invalid { field: &'static str, value: String, why: &'static str },
 }

@@ -85,20 +85,20 @@ impl Source {
             Some("mxfp4") => Ok(Self::Mxfp4),
             Some("compressed-tensors") => Self::compressed_tensors(config),
             Some("fp8") => {
+                if is_per_tensor(config) {
+                    return Err(ConfigError::PerTensorFp8);
+                }
                 for (key, known) in [("fmt", &["e4m3", "float8_e4m3fn"][..]), ("activation_scheme", &["dynamic"])] {
                     if !config[key].is_null() && known.iter().all(|known| config[key] != *known) {
                         let supported = "it reads fp8 with fmt e4m3 and activation_scheme dynamic";
                         return Err(unsupported(format!("{key} {}", config[key]), supported));
                     }
                 }
-                // transformers' default. An explicit null means one scale per tensor.
+                // transformers' default.
                 let Some(block) = config.get("weight_block_size") else { return Ok(Self::Fp8 { block: [128, 128] }) };
                 let value = format!("weight_block_size {block}");
-                match serde_json::from_value::<Option<[usize; 2]>>(block.clone()) {
-                    Ok(None) => Err(unsupported(value, "it reads fp8 with one scale per block")),
-                    Ok(Some(block)) if block.iter().all(|side| (1..=SIZE_MAX).contains(side)) => {
-                        Ok(Self::Fp8 { block })
-                    }
+                match serde_json::from_value::<[usize; 2]>(block.clone()) {
+                    Ok(block) if block.iter().all(|side| (1..=SIZE_MAX).contains(side)) => Ok(Self::Fp8 { block }),
                     _ => Err(invalid("quantization_config", value, "it must be two positive integers")),
                 }
             }
@@ -153,6 +153,12 @@ impl Source {
             Self::Gguf { file_type, .. } => file_type.as_deref(),
         }
     }
+}
+
+/// Whether an FP8 configuration has one scale per tensor. Files without a block size have that if their activation
+/// scales are static, which no block format's are.
+fn is_per_tensor(config: &Value) -> bool {
+    config.get("weight_block_size").map_or_else(|| config["activation_scheme"] == "static", Value::is_null)
 }
 
 pub(super) fn unsupported(value: String, supported: &'static str) -> ConfigError {
