@@ -39,6 +39,7 @@ CASES = [
     Case("llama-tied", flags=("--fuse-qkv",)),
     Case("mixtral", flags=("--split-max-tensors", "8", "--no-tensor-first-split")),
     Case("granite-moe", kept=True),
+    Case("granite-hybrid", kept=True),
     Case("qwen2", flags=("--fuse-qkv",)),
     Case("qwen3", changes={"use_sliding_window": False}),
     Case("qwen2-moe-normed", changes={"norm_topk_prob": False, "qkv_bias": True}),

@@ -101,6 +101,13 @@ FAMILIES = {
              tie_word_embeddings=True, attention_bias=True, embedding_multiplier=1.5, attention_multiplier=0.15,
              residual_multiplier=0.6, logits_scaling=3.0),
     ),
+    "granite-hybrid": (
+        "GraniteMoeHybridConfig",
+        dict(intermediate_size=32, shared_intermediate_size=64, num_local_experts=4, rms_norm_eps=0.01,
+             layer_types=["linear_attention", "full_attention"], position_embedding_type="nope", mamba_n_heads=4,
+             mamba_n_groups=2, mamba_d_state=16, mamba_chunk_size=8, embedding_multiplier=1.5, attention_multiplier=0.15,
+             residual_multiplier=0.6, logits_scaling=3.0),
+    ),
     "mixtral": ("MixtralConfig", dict(intermediate_size=32, num_local_experts=8, rope_theta=1e6)),
     "mixtral-wide-heads": (
         "MixtralConfig",
@@ -532,11 +539,19 @@ def publish_nemotron_h(config: Config, tensors: Tensors) -> None:
     widen(tensors, "e_score_correction_bias", "A_log", "mixer.D")
 
 
+def publish_granite_hybrid(config: Config, _tensors: Tensors) -> None:
+    """The names of layer types and the keys of transformers 4."""
+    config["layer_types"] = ["mamba" if kind == "linear_attention" else "attention" for kind in config["layer_types"]]
+    config["rope_theta"] = config.pop("rope_parameters")["rope_theta"]
+    del config["time_step_limit"]
+
+
 # What turns a saved checkpoint into the form in which its family is published.
 PUBLISHED: dict[str, Callable[[Config, Tensors], None]] = {
     "qwen3_5-moe": publish_qwen3_5,
     "gemma4": publish_gemma4,
     "gemma4-unified": publish_gemma4,
+    "granite-hybrid": publish_granite_hybrid,
     "deepseek-v3": publish_deepseek,
     "glm4-moe": publish_deepseek,
     "deepseek-v3-fp8": publish_fp8,
@@ -584,7 +599,7 @@ def draw_weights(model: torch.nn.Module, seed: int) -> None:
         elif "q_norm" in name and family.startswith("gemma4"):
             # Its scores are not divided by the root of the head size.
             values = 0.4 + 0.1 * values
-        elif "norm" in name or name.endswith(("per_expert_scale", "hc.scale", "hc_scale", "mixer.D")):
+        elif "norm" in name or name.endswith(("per_expert_scale", "hc.scale", "hc_scale", "mixer.D", "mamba.D")):
             values = 1 + 0.3 * values
         elif name.endswith("tid2eid"):
             order = torch.rand(len(parameter), model.config.n_routed_experts, generator=generator).argsort(dim=-1)

@@ -24,11 +24,12 @@ use rand_chacha::ChaCha8Rng;
 use crate::families::{compare, family};
 
 /// The files of llama.cpp's converter, each named after its checkpoint.
-const CONVERTED: [&str; 19] = [
+const CONVERTED: [&str; 20] = [
     "deepseek-v3",
     "gemma4",
     "glm4-moe",
     "gpt-oss-mxfp4",
+    "granite-hybrid",
     "granite-moe",
     "llama-3",
     "qwen3_5-moe",

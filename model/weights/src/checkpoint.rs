@@ -144,6 +144,9 @@ impl Checkpoint {
         for (whole, pieces) in spec.sparse_layers().flat_map(|layer| layout::fused(&spec, layer)) {
             tensors.cut(&whole, pieces).map_err(|error| with_version_remedy(&spec, error))?;
         }
+        for (whole, pieces) in layout::fused_trunk(&spec) {
+            tensors.cut(&whole, pieces)?;
+        }
         let hash_constants = ngram_table::arrange(&spec, &mut tensors)?;
         let weight_files = names.iter().map(|name| dir.join(name)).collect();
         let copied_head = if spec.tie_word_embeddings() { tensors.take(layout::HEAD) } else { None };

@@ -199,9 +199,36 @@ pub(crate) fn fused(spec: &ModelSpec, layer: usize) -> impl Iterator<Item = (Ten
 /// and none for a GGUF file, whose gate and up projections may differ in type.
 pub fn published_fused(spec: &ModelSpec) -> impl Iterator<Item = (TensorSpec, impl Iterator<Item = TensorSpec>)> {
     let published = spec.family().spelling().published.filter(|_| !spec.is_gguf());
-    published
+    let experts = published
         .into_iter()
-        .flat_map(move |names| spec.sparse_layers().flat_map(move |layer| fused_as(spec, layer, names)))
+        .flat_map(move |names| spec.sparse_layers().flat_map(move |layer| fused_as(spec, layer, names)));
+    experts.chain(fused_trunk(spec))
+}
+
+/// The tensors outside the routed experts that safetensors checkpoints store whole, each with its pieces in order.
+pub(crate) fn fused_trunk(spec: &ModelSpec) -> Vec<(TensorSpec, Pieces<'_>)> {
+    let mut wholes: Vec<(TensorSpec, Pieces<'_>)> = Vec::new();
+    if spec.is_gguf() {
+        return wholes;
+    }
+    if let Some([gate_and_up, down]) = spec.family().spelling().fused_block {
+        for layer in 0..spec.num_hidden_layers() {
+            let names = LayerNames::of_family(spec.family(), layer);
+            let tensors = layer_tensors(spec, layer);
+            for (name, roles) in [(gate_and_up, &[Role::Gate, Role::Up][..]), (down, &[Role::Down][..])] {
+                let pieces = tensors.iter().filter(|(role, _)| roles.contains(role));
+                wholes.extend(stacked(names.of(name), pieces.map(|(_, piece)| piece.clone()).collect()));
+            }
+        }
+    }
+    wholes
+}
+
+/// The matrix `name` that consists of the rows of `pieces`, with those pieces. `None` if there are none.
+fn stacked<'a>(name: String, pieces: Vec<TensorSpec>) -> Option<(TensorSpec, Pieces<'a>)> {
+    let cols = pieces.first()?.shape[1];
+    let rows: usize = pieces.iter().map(|piece| piece.shape[0]).sum();
+    Some((TensorSpec::new(name, &[rows, cols]), Box::new(pieces.into_iter()) as Pieces<'a>))
 }
 
 /// The fused tensors of a layer's experts and router under the names `spelling`, each with its pieces.

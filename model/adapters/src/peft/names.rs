@@ -131,7 +131,7 @@ pub(super) fn alternates_experts(spec: &ModelSpec) -> bool {
 /// The module of a layer's routed experts in transformers 5.
 pub(super) fn experts(spec: &ModelSpec) -> &'static str {
     match spec.family() {
-        Family::GraniteMoe => "block_sparse_moe.experts",
+        Family::GraniteMoe | Family::GraniteHybrid => "block_sparse_moe.experts",
         Family::Gemma4 | Family::Gemma4Unified => "experts",
         Family::NemotronH => "mixer.experts",
         _ => "mlp.experts",

@@ -6,6 +6,7 @@
 
 mod deepseek;
 pub(crate) mod error;
+mod granite;
 mod hybrid;
 mod nemotron;
 mod plain;
@@ -24,7 +25,7 @@ use super::{Metadata, keys::Keys, metadata::KeyError, table::Table};
 type Describe = fn(&Source, &mut Config) -> Result<(), SettingError>;
 
 /// The values of `general.architecture` that coel runs.
-const ARCHITECTURES: [(&str, Describe); 24] = [
+const ARCHITECTURES: [(&str, Describe); 25] = [
     ("llama", plain::llama),
     ("qwen2", plain::qwen2),
     ("qwen3", plain::qwen3),
@@ -34,6 +35,7 @@ const ARCHITECTURES: [(&str, Describe); 24] = [
     ("qwen3vlmoe", plain::qwen3_vl_moe),
     ("olmoe", plain::olmoe),
     ("granitemoe", plain::granite_moe),
+    ("granitehybrid", granite::granite_hybrid),
     ("minimax-m2", plain::minimax_m2),
     ("qwen3next", hybrid::qwen3_next),
     ("qwen35", hybrid::qwen3_5),

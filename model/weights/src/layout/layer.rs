@@ -296,16 +296,17 @@ impl Table<'_> {
         let values = spec.value_width();
         let heads = spec.value_heads;
         let hidden = self.hidden;
-        self.add(Role::Output, "mixer.out_proj.weight", &[hidden, values]);
-        self.add(Role::DeltaInput, "mixer.in_proj.weight", &[values + channels + heads, hidden]);
-        self.add(Role::Convolution, "mixer.conv1d.weight", &[channels, 1, spec.conv_kernel]);
+        let module = self.names.spelling.mamba;
+        self.add(Role::Output, &format!("{module}.out_proj.weight"), &[hidden, values]);
+        self.add(Role::DeltaInput, &format!("{module}.in_proj.weight"), &[values + channels + heads, hidden]);
+        self.add(Role::Convolution, &format!("{module}.conv1d.weight"), &[channels, 1, spec.conv_kernel]);
         if !storage.unbiased_convolution {
-            self.add(Role::ConvolutionBias, "mixer.conv1d.bias", &[channels]);
+            self.add(Role::ConvolutionBias, &format!("{module}.conv1d.bias"), &[channels]);
         }
-        self.add(Role::DecayRate, "mixer.A_log", &[heads]);
-        self.add(Role::DecayBias, "mixer.dt_bias", &[heads]);
-        self.add(Role::Skip, "mixer.D", &[heads]);
-        self.add(Role::DeltaNorm, "mixer.norm.weight", &[values]);
+        self.add(Role::DecayRate, &format!("{module}.A_log"), &[heads]);
+        self.add(Role::DecayBias, &format!("{module}.dt_bias"), &[heads]);
+        self.add(Role::Skip, &format!("{module}.D"), &[heads]);
+        self.add(Role::DeltaNorm, &format!("{module}.norm.weight"), &[values]);
     }
 
     fn sparse(&mut self, experts: &Experts, vocab_size: usize) {

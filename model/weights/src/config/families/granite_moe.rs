@@ -44,7 +44,7 @@ pub(super) const FAMILY: Definition = Definition {
     describe,
 };
 
-const EXPERTS: ExpertDefaults = ExpertDefaults { key: "num_local_experts", count: 8, top_k: 2 };
+pub(super) const EXPERTS: ExpertDefaults = ExpertDefaults { key: "num_local_experts", count: 8, top_k: 2 };
 
 #[derive(Deserialize)]
 struct Keys {
@@ -61,11 +61,15 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
     let attention = Attention { qkv_bias: bias, o_bias: bias, ..common.attention.clone() };
     let experts = common.experts(EXPERTS, common.intermediate_size()?, true)?;
     let layers = common.layers(attention, FeedForward::Sparse(experts), common.full_attention(None)?);
-    let multipliers = Multipliers {
+    Ok(Description { multipliers: Some(multipliers(common)?), ..layers.into() })
+}
+
+pub(super) fn multipliers(common: &Common) -> Result<Multipliers, ConfigError> {
+    let keys: Keys = common.keys()?;
+    Ok(Multipliers {
         embedding_multiplier: positive("embedding_multiplier", keys.embedding_multiplier.unwrap_or(1.0))?,
         attention_multiplier: positive("attention_multiplier", keys.attention_multiplier.unwrap_or(1.0))?,
         residual_multiplier: positive("residual_multiplier", keys.residual_multiplier.unwrap_or(1.0))?,
         logits_scaling: positive("logits_scaling", keys.logits_scaling.unwrap_or(1.0))?,
-    };
-    Ok(Description { multipliers: Some(multipliers), ..layers.into() })
+    })
 }

@@ -13,6 +13,7 @@ mod glm4_moe_lite;
 mod glm5_next;
 mod glm_moe_dsa;
 mod gpt_oss;
+mod granite_hybrid;
 mod granite_moe;
 mod kimi_k2;
 mod llama;
@@ -72,6 +73,7 @@ families! {
     Mixtral => mixtral,
     Olmoe => olmoe,
     GraniteMoe => granite_moe,
+    GraniteHybrid => granite_hybrid,
     Llama => llama,
     Qwen2 => qwen2,
     Qwen3 => qwen3,
@@ -175,6 +177,8 @@ pub(crate) type FusedNames = [&'static str; 3];
 pub(crate) struct Spelling {
     /// The module of grouped-query attention.
     pub attention: &'static str,
+    /// The module of Mamba-2.
+    pub mamba: &'static str,
     /// The module of a dense feed-forward block.
     pub dense_block: &'static str,
     /// The module that holds the router and the routed experts.
@@ -191,6 +195,9 @@ pub(crate) struct Spelling {
     pub published: Option<FusedNames>,
     /// Other fused forms that a checkpoint may have.
     pub fused: &'static [FusedNames],
+    /// The fused gate and up projections of the dense block or the shared expert, and its down projection, if the
+    /// family is published that way.
+    pub fused_block: Option<[&'static str; 2]>,
     /// Maps a checkpoint's tensor name to the layout's, and leaves layout names unchanged. `None` skips the tensor.
     pub rename: Option<fn(&str) -> Option<String>>,
     /// Maps a layout name to the published one, for families where other programs read only the published names.
@@ -204,6 +211,7 @@ impl Spelling {
     /// The names that most families use.
     const USUAL: Self = Self {
         attention: "self_attn",
+        mamba: "mixer",
         dense_block: "mlp",
         sparse_block: "mlp",
         router: None,
@@ -212,6 +220,7 @@ impl Spelling {
         expert: ["gate_proj", "up_proj", "down_proj"],
         published: None,
         fused: &[Self::FUSED],
+        fused_block: None,
         rename: None,
         export: None,
     };

@@ -135,14 +135,7 @@ impl Keys {
             self.mamba_hidden_act.as_ref().filter(|name| *name != "silu"),
             "it computes silu",
         )?;
-        // A limit is `[min, max]`. transformers 5 writes an infinite bound as an object, so `max` is then `None`.
-        let clamps = |limit: &&Value| {
-            let min = limit[0].as_f64();
-            let max = limit[1].as_f64();
-            min != Some(0.0) || max.is_some_and(|max| max < 1e30)
-        };
-        let limit = self.mamba_dt_limit.as_ref().or(self.time_step_limit.as_ref());
-        refuse_if("time_step_limit", limit.filter(clamps), "it does not clamp time steps")?;
+        refuse_time_step_limit(self.mamba_dt_limit.as_ref().or(self.time_step_limit.as_ref()))?;
         let net = DeltaNet {
             key_heads: size("n_groups", self.mamba_n_groups.or(self.n_groups).unwrap_or(8))?,
             value_heads: size("mamba_num_heads", self.mamba_num_heads.unwrap_or(128))?,
@@ -172,6 +165,17 @@ impl Keys {
             ..deepseek_v3::experts(common, &SPARSE)?
         })
     }
+}
+
+/// Rejects a `limit`, which is `[min, max]`, if it clamps Mamba's time steps.
+pub(super) fn refuse_time_step_limit(limit: Option<&Value>) -> Result<(), ConfigError> {
+    // transformers 5 writes an infinite bound as an object, so `max` is then `None`.
+    let clamps = |limit: &&Value| {
+        let min = limit[0].as_f64();
+        let max = limit[1].as_f64();
+        min != Some(0.0) || max.is_some_and(|max| max < 1e30)
+    };
+    refuse_if("time_step_limit", limit.filter(clamps), "it does not clamp time steps")
 }
 
 /// Substrings of published tensor names, with their equivalents in the layout. Replaced in this order.

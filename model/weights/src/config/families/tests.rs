@@ -117,6 +117,16 @@ fn glm5_next() -> Value {
     json!({"architectures": ["Glm5NextForConditionalGeneration"], "model_type": "glm5_next", "text_config": {}})
 }
 
+/// Granite 4.0-H-Tiny's sizes, with this many experts.
+fn granite_hybrid(experts: usize) -> Value {
+    let types: Vec<_> = (0..40).map(|layer| if layer % 10 == 5 { "attention" } else { "mamba" }).collect();
+    json!({"architectures": ["GraniteMoeHybridForCausalLM"], "model_type": "granitemoehybrid", "vocab_size": 100_352,
+        "hidden_size": 1536, "intermediate_size": 512, "num_hidden_layers": 40, "layer_types": types,
+        "num_attention_heads": 12, "num_key_value_heads": 4, "num_local_experts": experts, "num_experts_per_tok": 6,
+        "mamba_n_heads": 48, "mamba_d_head": 64, "mamba_d_state": 128, "position_embedding_type": "nope",
+        "tie_word_embeddings": true})
+}
+
 fn parse(config: &Value) -> ModelSpec {
     ModelSpec::parse(&config.to_string()).unwrap()
 }
@@ -149,6 +159,8 @@ fn every_parameter_is_in_the_layout() {
         (json!({"architectures": ["Qwen4ForCausalLM"], "model_type": "qwen4_text"}), Family::Qwen4, 5_838_298_752),
         (json!({"model_type": "qwen4_moe", "text_config": {}}), Family::Qwen4Moe, 67_347_848_832),
         (nemotron_3_nano(), Family::NemotronH, 31_577_940_288),
+        (granite_hybrid(64), Family::GraniteHybrid, 6_939_037_248),
+        (granite_hybrid(0), Family::GraniteHybrid, 895_307_328),
         (
             json!({"model_type": "nemotron_h", "moe_latent_size": 1024, "use_conv_bias": false}),
             Family::NemotronH,
@@ -311,6 +323,10 @@ fn unsupported_features_are_refused_by_name() {
         (nemotron_3_nano(), json!({"mlp_hidden_act": "silu"}), "mlp_hidden_act = silu"),
         (nemotron_3_nano(), json!({"moe_latent_size": 4096}), "moe_latent_size = 4096"),
         (nemotron_3_nano(), json!({"time_step_limit": [0, 100]}), "clamp"),
+        (granite_hybrid(64), json!({"mamba_proj_bias": true}), "mamba_proj_bias = true"),
+        (granite_hybrid(64), json!({"mamba_d_head": 32}), "mamba_d_head = 32"),
+        (granite_hybrid(64), json!({"position_embedding_type": "alibi"}), "position_embedding_type = alibi"),
+        (granite_hybrid(64), json!({"time_step_limit": [0, 100]}), "clamp"),
         (glm_5_2(), json!({"index_skip_topk_offset": 0}), "shared in layer 0"),
         (glm_5_2(), json!({"index_topk_pattern": "FS"}), "it must name every layer"),
         (glm_5_2(), json!({"q_lora_rank": null}), "q_lora_rank = null"),

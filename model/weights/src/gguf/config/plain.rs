@@ -1,6 +1,6 @@
 //! Architectures with the same grouped-query attention in every layer.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{Config, SettingError, Source};
 
@@ -77,18 +77,23 @@ pub(super) fn olmoe(source: &Source, config: &mut Config) -> Result<(), SettingE
 }
 
 pub(super) fn granite_moe(source: &Source, config: &mut Config) -> Result<(), SettingError> {
-    let keys = &source.keys;
     config.family("GraniteMoeForCausalLM", "granitemoe");
     config.set(source.attention()?);
     config.set(source.experts("num_local_experts")?);
-    config.set(json!({
+    config.set(granite_multipliers(source)?);
+    Ok(())
+}
+
+/// The keys that all Granite models have: their multipliers and `attention_bias`.
+pub(super) fn granite_multipliers(source: &Source) -> Result<Value, SettingError> {
+    let keys = &source.keys;
+    Ok(json!({
         "attention_bias": source.has_qkv_bias(),
         "embedding_multiplier": keys.nonzero("embedding_scale")?.unwrap_or(1.0),
         "attention_multiplier": keys.nonzero("attention.scale")?.unwrap_or(1.0 / (source.head_dim as f64).sqrt()),
         "residual_multiplier": keys.nonzero("residual_scale")?.unwrap_or(1.0),
         "logits_scaling": keys.nonzero("logit_scale")?.unwrap_or(1.0),
-    }));
-    Ok(())
+    }))
 }
 
 pub(super) fn minimax_m2(source: &Source, config: &mut Config) -> Result<(), SettingError> {
