@@ -256,6 +256,13 @@ FAMILIES = {
         dict(moe_intermediate_size=96, num_experts=3, intermediate_size=96, head_dim=16, rope_theta=1e4,
              rope=dict(mrope_section=[4, 2, 2], mrope_interleaved=True)),
     ),
+    # Queries are scaled up from token 6 on, and further every 6 tokens.
+    "mistral4": (
+        "Mistral4Config",
+        dict(DEEPSEEK_V3, n_routed_experts=4, n_group=1, topk_group=1, num_experts_per_tok=2, first_k_dense_replace=0,
+             routed_scaling_factor=1.5,
+             rope=dict(DEEPSEEK_V3["rope"], factor=16.0, original_max_position_embeddings=6, llama_4_scaling_beta=0.3)),
+    ),
     "kimi-k2": ("DeepseekV3Config", KIMI_K2),
     "kimi-k25": ("DeepseekV3Config", KIMI_K2),
     "kimi-k2-int4": ("DeepseekV3Config", KIMI_K2),
@@ -338,6 +345,11 @@ MULTIMODAL: dict[str, tuple[str, dict[str, Any]]] = {
     "qwen4-moe": ("Qwen4MoeConfig", QWEN_VISION),
     "glm5-next": ("Glm5NextConfig", GLM_VISION),
     "glm5-next-shared": ("Glm5NextConfig", GLM_VISION),
+    "mistral4": (
+        "Mistral3Config",
+        dict(model_type="pixtral", num_hidden_layers=1, hidden_size=8, intermediate_size=8, num_attention_heads=1,
+             head_dim=8, patch_size=2, image_size=8),
+    ),
     "kimi-k25": (
         "Kimi_K25Config",
         dict(num_hidden_layers=1, hidden_size=8, intermediate_size=8, num_attention_heads=1, patch_size=2,
@@ -661,8 +673,8 @@ def make_checkpoint(name: str, folder: Path) -> None:
     else:
         model = transformers.AutoModelForCausalLM.from_config(config, dtype=torch.float32)
     draw_weights(model, seed=sum(map(ord, name)))
-    # Multimodal checkpoints other than Kimi's and GLM's are published with fused experts, as transformers holds them.
-    is_fused = name in MULTIMODAL and not name.startswith(("kimi", "glm"))
+    # Multimodal checkpoints other than Kimi's, GLM's and Mistral's are published as transformers holds them.
+    is_fused = name in MULTIMODAL and not name.startswith(("kimi", "glm", "mistral"))
     model.to(torch.bfloat16).save_pretrained(folder, save_original_format=not is_fused)
     if name in PUBLISHED:
         keys, tensors = json.loads((folder / "config.json").read_text()), load_file(folder / "model.safetensors")
@@ -719,7 +731,7 @@ class Reference:
     def __init__(self, folder: Path):
         keys = json.loads((folder / "config.json").read_text())
         loader, config = transformers.AutoModelForCausalLM, None
-        if keys["model_type"] in ("kimi_k25", "qwen3_vl_moe", "glm5_next"):
+        if keys["model_type"] in ("kimi_k25", "qwen3_vl_moe", "glm5_next", "mistral3"):
             loader = transformers.AutoModelForImageTextToText
         elif keys["model_type"] == "kimi_k2":
             config = transformers.DeepseekV3Config.from_dict({**keys, "model_type": "deepseek_v3"})

@@ -55,6 +55,11 @@ impl From<usize> for Coordinates {
 }
 
 impl Coordinates {
+    /// The first axis. For text, all axes are the token's position.
+    pub fn time(self) -> usize {
+        self.axes[0]
+    }
+
     /// The angle at each of `frequencies`. The axes take turns, and time replaces one whose section is used up.
     pub fn angles(self, frequencies: &[f32]) -> impl Iterator<Item = f32> {
         frequencies.iter().enumerate().map(move |(pair, frequency)| {

@@ -322,6 +322,7 @@ mod tests {
         "glm5-next",
         "glm5-next-shared",
         "kimi-k25",
+        "mistral4",
         "qwen3-vl-moe",
         "qwen3_5",
         "qwen3_5-moe",

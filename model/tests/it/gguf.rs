@@ -84,6 +84,15 @@ fn files_of_llama_cpp_match_transformers() {
     }
 }
 
+/// llama.cpp's converter leaves out the key of this scale, although llama.cpp reads it.
+#[test]
+fn mistral4_matches_transformers_with_its_query_scale() {
+    let (dir, mut writer) = (tempfile::tempdir().unwrap(), editable("mistral4"));
+    writer.metadata.insert("mistral4.attention.temperature_scale", 0.3f32);
+    writer.write(&dir.path().join("scaled.gguf")).unwrap();
+    check(dir.path(), &family("mistral4"));
+}
+
 /// Without rotation, the logits do not show the order of a head's rows, but adapters depend on it.
 #[test]
 fn the_permutation_of_unrotated_queries_and_keys_is_undone() {

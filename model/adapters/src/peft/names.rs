@@ -144,7 +144,7 @@ pub(super) fn has_encoders(spec: &ModelSpec) -> bool {
     match spec.family() {
         Family::Qwen3VlMoe | Family::Glm5Next => true,
         Family::Gemma4 | Family::Gemma4Unified => spec.is_wrapped() || spec.is_gguf(),
-        Family::KimiK2 | Family::Llama | Family::Qwen3 => spec.is_wrapped(),
+        Family::KimiK2 | Family::Mistral4 | Family::Llama | Family::Qwen3 => spec.is_wrapped(),
         _ => false,
     }
 }

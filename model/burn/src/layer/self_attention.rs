@@ -84,7 +84,12 @@ impl<B: Backend> Layer<'_, B> {
         let q = self.linear(&query_input, Role::Query);
         let absorbed = self.ops.head_linear(&of_heads(q.clone(), spec.head_dim(), 0..spec.nope_dim), Role::KeyUp);
         let q = with_rotated(absorbed.rows_of(spec.kv_rank), q, spec.nope_dim..spec.head_dim());
-        let q = q.rows_of(spec.heads * spec.row_width());
+        let mut q = q.rows_of(spec.heads * spec.row_width());
+        if let Some(scale) = spec.query_scale {
+            let factors: Vec<f32> = sequences.coordinates(1).into_iter().map(|at| scale.at(at.time())).collect();
+            let shape = [factors.len(), 1];
+            q = q * Array::<B>::new(factors, shape, &x.device());
+        }
 
         let how = Attend { value_dim: spec.kv_rank, groups, ..Attend::new(spec.row_width(), spec.score_scale) };
         let attended = sequences.attend(q, row, None, how);

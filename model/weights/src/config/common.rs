@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, de::DeserializeOwned};
 use serde_json::Value;
 
 use super::{
-    Attention, CacheKind, ConfigError, Family, FeedForward, LayerSpec, Mixer, Mixing, RopeScaling, Rotary,
+    Attention, CacheKind, ConfigError, Family, FeedForward, LayerSpec, Mixer, Mixing, QueryScale, RopeScaling, Rotary,
     RotaryScaling, SIZE_MAX, Streams,
     families::RotaryKeys,
     invalid, refuse_if, rope,
@@ -80,7 +80,9 @@ impl<'a> Common<'a> {
         let default = &family.definition().defaults;
         let dialect = &family.definition().dialect;
         // Without any RoPE parameters in the file, use the family's default ones if it has them.
-        if let (RotaryKeys::WholeOr(fields), None, None) = (dialect.rotary, &raw.rope_parameters, &raw.rope_scaling) {
+        if let (RotaryKeys::WholeOr(fields) | RotaryKeys::LatentOr(fields), None, None) =
+            (dialect.rotary, &raw.rope_parameters, &raw.rope_scaling)
+        {
             raw.rope_parameters = Some(json::parse_text(fields)?);
         }
         if dialect.ignores_head_dim {
@@ -130,6 +132,11 @@ impl<'a> Common<'a> {
     pub fn score_magnitude(&self) -> Result<f64, ConfigError> {
         let magnitude = |(name, fields)| rope::score_magnitude(name, fields, &self.attention.rotary.scaling);
         self.raw.rope_fields().next().map_or(Ok(1.0), magnitude)
+    }
+
+    /// The growth of queries with their position, if the RoPE parameters have one.
+    pub fn query_scale(&self) -> Result<Option<QueryScale>, ConfigError> {
+        self.raw.rope_fields().next().map_or(Ok(None), |(name, fields)| rope::query_scale(name, fields))
     }
 
     /// `intermediate_size`. It is checked on use, because some models do not use it.
@@ -328,7 +335,7 @@ impl Raw {
         let parsed = self.rope_fields().next().map(|(name, fields)| RotaryScaling::parse(name, fields, &context));
         let scaling = parsed.transpose()?.unwrap_or(unscaled.clone());
         // Families that rotate whole heads ignore `partial_rotary_factor` unless RoPE is scaled.
-        let is_whole = !matches!(context.keys, RotaryKeys::Partial(_));
+        let is_whole = !context.keys.may_be_partial();
         let is_scaled = scaling != unscaled;
         let unsupported_factor =
             self.partial_rotary_factor.filter(|factor| is_whole && is_scaled && *factor as f32 != 1.0);

@@ -3,7 +3,7 @@
 //! A family's file turns `config.json` into one [`LayerSpec`] per layer. Tensor layout, loaders, budgets and executors
 //! read these specs and never ask which family a model belongs to. A new operation is a new variant or field here.
 
-use super::{Activation, CompressedAttention, Indexer, Ngrams, Pool, QkNorm, Rotary, Streams};
+use super::{Activation, CompressedAttention, Indexer, Ngrams, Pool, QkNorm, QueryScale, Rotary, Streams};
 
 /// One pre-norm decoder layer: `x += mixer(norm(x))`, then `x += feed_forward(norm(x))`. One of the two
 /// blocks may be absent, together with its norm.
@@ -275,6 +275,8 @@ pub struct LatentAttention {
     /// The nearest earlier layer with an indexer, if this layer has none and attends to the tokens chosen there. The
     /// layers from that one to this one all have latent attention, and must run in the same stage.
     pub selection_from: Option<usize>,
+    /// Multiplies `query[h]`.
+    pub query_scale: Option<QueryScale>,
 }
 
 impl LatentAttention {

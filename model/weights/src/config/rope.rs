@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::{ConfigError, Llama3, RotaryScaling, families::RotaryKeys, invalid};
+use super::{ConfigError, Llama3, QueryScale, RotaryScaling, families::RotaryKeys, invalid};
 
 /// The fields of `rope_scaling` or `rope_parameters`.
 pub(super) type Fields = BTreeMap<String, Value>;
@@ -78,9 +78,8 @@ impl RotaryScaling {
             return Ok(Self::Proportional { share: share(name, fields)?.unwrap_or(1.0), factor });
         }
         let partial_factor = given(fields, "partial_rotary_factor").filter(|part| part.as_f64() != Some(1.0));
-        let may_be_partial = matches!(context.keys, RotaryKeys::Partial(_));
         if let Some(part) = partial_factor
-            && !may_be_partial
+            && !context.keys.may_be_partial()
         {
             return refuse(format!("partial_rotary_factor {part}"), "it rotates whole heads in this family");
         }
@@ -190,6 +189,18 @@ pub(super) fn score_magnitude(
         _ => positive(name, fields, "factor")?.unwrap_or(1.0),
     };
     Ok(nonzero(name, fields, "mscale_all_dim")?.map_or(1.0, |all| magnitude(factor, all)))
+}
+
+/// `llama_4_scaling_beta`, whose period is the original context.
+pub(super) fn query_scale(name: &'static str, fields: &Fields) -> Result<Option<QueryScale>, ConfigError> {
+    const PERIOD: &str = "original_max_position_embeddings";
+    let Some(beta) = nonzero(name, fields, "llama_4_scaling_beta")? else { return Ok(None) };
+    let period =
+        given(fields, PERIOD).ok_or(ConfigError::Missing("rope_parameters.original_max_position_embeddings"))?;
+    match period.as_f64() {
+        Some(tokens) if tokens >= 1.0 => Ok(Some(QueryScale { beta, period: tokens as usize })),
+        _ => Err(not_positive(name, PERIOD, period)),
+    }
 }
 
 /// YaRN's scale on queries and keys for a context extended by `factor`.

@@ -114,3 +114,18 @@ fn yarn_ramp(yarn: &Yarn, theta: f32, head_dim: usize) -> impl Fn(usize) -> f32 
     }
     move |pair| ((pair as f32 - low as f32) / (high - low) as f32).clamp(0.0, 1.0)
 }
+
+/// A factor on queries that grows with their position, so that attention stays sharp in a long context.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct QueryScale {
+    pub beta: f64,
+    /// The number of consecutive positions that have one factor; positive.
+    pub period: usize,
+}
+
+impl QueryScale {
+    /// `1 + beta * ln(1 + floor(position / period))`, which is exactly 1 in the first period.
+    pub fn at(self, position: usize) -> f32 {
+        (1.0 + self.beta * ((position / self.period) as f64).ln_1p()) as f32
+    }
+}

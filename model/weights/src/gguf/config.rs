@@ -25,7 +25,7 @@ use super::{Metadata, keys::Keys, metadata::KeyError, table::Table};
 type Describe = fn(&Source, &mut Config) -> Result<(), SettingError>;
 
 /// The values of `general.architecture` that coel runs.
-const ARCHITECTURES: [(&str, Describe); 25] = [
+const ARCHITECTURES: [(&str, Describe); 26] = [
     ("llama", plain::llama),
     ("qwen2", plain::qwen2),
     ("qwen3", plain::qwen3),
@@ -44,6 +44,7 @@ const ARCHITECTURES: [(&str, Describe); 25] = [
     ("gpt-oss", sliding::gpt_oss),
     ("gemma4", sliding::gemma4),
     ("deepseek2", deepseek::deepseek2),
+    ("mistral4", deepseek::mistral4),
     ("deepseek4", deepseek::deepseek4),
     ("glm4moe", deepseek::glm4_moe),
     ("deepseek32", deepseek::deepseek32),

@@ -3,8 +3,13 @@
 //! Prefill uses the absorbed form too. Expanding keys and values would take fewer operations there, but rounds
 //! differently.
 
-use coel_kernels::{DeviceMatrix, DeviceRows, DynKernels, attention::Attend, groups::Groups};
-use coel_weights::{config::LatentAttention, layout::Role};
+use coel_kernels::{
+    DeviceMatrix, DeviceRows, DynKernels, attention::Attend, groups::Groups, kv::Span, streams::Streams,
+};
+use coel_weights::{
+    config::{LatentAttention, QueryScale},
+    layout::Role,
+};
 
 use super::{
     Sequences,
@@ -79,7 +84,10 @@ impl Latent {
 
     pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, mut of: Sequences<'_>) -> DeviceRows {
         let spec = &self.spec;
-        let q = self.append(kernels, x, &mut of);
+        let mut q = self.append(kernels, x, &mut of);
+        if let Some(scale) = spec.query_scale {
+            q = scale_by_position(kernels, q, scale, of.spans);
+        }
         let mut how = Attend::new(spec.score_scale);
         how.latent = Some(spec.kv_rank);
         let mixed = match self.ratio {
@@ -92,4 +100,15 @@ impl Latent {
         let values = kernels.head_linear(&mixed, &self.value_up, spec.heads);
         self.output.apply(kernels, &values, of.adapted)
     }
+}
+
+/// Multiplies each row of `q` by the factor of its position.
+fn scale_by_position(kernels: &mut dyn DynKernels, q: DeviceRows, scale: QueryScale, spans: &[Span<'_>]) -> DeviceRows {
+    if spans.iter().all(|span| span.past + span.rows <= scale.period) {
+        return q;
+    }
+    let positions = spans.iter().flat_map(|span| span.past..span.past + span.rows);
+    let factors = kernels.upload(positions.map(|position| scale.at(position)).collect(), 1);
+    // The weighted sum of a single stream is its product with the row's gate.
+    kernels.read_streams(&q, &factors, Streams::Mixed(1))
 }

@@ -76,6 +76,7 @@ impl Layer {
         let needs_stream_operations = spec.streams.is_some()
             || spec.compressed().is_some()
             || spec.indexer().is_some()
+            || spec.latent().is_some_and(|latent| latent.query_scale.is_some())
             || spec.delta_net().is_some_and(|net| net.sigmoid_gate || net.recurrence != config::Recurrence::Delta)
             || spec.rotary().is_some_and(|(_, dims)| dims == 0)
             || !spec.activation.is_gated();

@@ -32,7 +32,7 @@ pub(super) const FAMILY: Definition = Definition {
 };
 
 pub(super) const LATENT: LatentDefaults =
-    LatentDefaults { query_rank: 1536, nope_dim: 128, rope_dim: 64, value_dim: 128 };
+    LatentDefaults { query_rank: 1536, kv_rank: 512, nope_dim: 128, rope_dim: 64, value_dim: 128 };
 pub(super) const SPARSE: SparseDefaults =
     SparseDefaults { dense_layers: 3, count: 256, top_k: 8, width: 2048, groups: 8, kept_groups: 4, scale: 2.5 };
 
@@ -43,6 +43,7 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
 /// A family's defaults for latent attention.
 pub(super) struct LatentDefaults {
     pub query_rank: usize,
+    pub kv_rank: usize,
     pub nope_dim: usize,
     /// 0 in a family without rotary embeddings.
     pub rope_dim: usize,
@@ -94,7 +95,7 @@ pub(super) fn latent_layers(
     let latent = LatentAttention {
         heads,
         query_rank: query_rank.map(|rank| size("q_lora_rank", rank)).transpose()?,
-        kv_rank: size("kv_lora_rank", keys.kv_lora_rank.unwrap_or(512))?,
+        kv_rank: size("kv_lora_rank", keys.kv_lora_rank.unwrap_or(default.kv_rank))?,
         nope_dim,
         rope_dim,
         value_dim: size("v_head_dim", keys.v_head_dim.unwrap_or(default.value_dim))?,
@@ -104,6 +105,7 @@ pub(super) fn latent_layers(
         rotary: common.attention.rotary.clone(),
         indexer: None,
         selection_from: None,
+        query_scale: None,
     };
     // Only check that the widths of all heads together are not too large.
     for width in [latent.head_dim(), latent.row_width(), nope_dim + latent.value_dim] {

@@ -23,7 +23,8 @@ pub(super) const FAMILY: Definition = Definition {
     describe,
 };
 
-const LATENT: LatentDefaults = LatentDefaults { query_rank: 768, nope_dim: 192, rope_dim: 64, value_dim: 256 };
+const LATENT: LatentDefaults =
+    LatentDefaults { query_rank: 768, kv_rank: 512, nope_dim: 192, rope_dim: 64, value_dim: 256 };
 const SPARSE: SparseDefaults =
     SparseDefaults { dense_layers: 1, count: 64, top_k: 4, width: 1536, groups: 1, kept_groups: 1, scale: 1.8 };
 

@@ -29,7 +29,8 @@ pub(super) const FAMILY: Definition = Definition {
     describe,
 };
 
-const LATENT: LatentDefaults = LatentDefaults { query_rank: 1536, nope_dim: 256, rope_dim: 0, value_dim: 256 };
+const LATENT: LatentDefaults =
+    LatentDefaults { query_rank: 1536, kv_rank: 512, nope_dim: 256, rope_dim: 0, value_dim: 256 };
 const SPARSE: SparseDefaults = SparseDefaults { count: 288, ..glm_moe_dsa::SPARSE };
 const LOWER_BOUND: f32 = -5.0;
 

@@ -22,7 +22,8 @@ pub(super) const FAMILY: Definition = Definition {
     ..deepseek_v32::FAMILY
 };
 
-const LATENT: LatentDefaults = LatentDefaults { query_rank: 2048, nope_dim: 192, rope_dim: 64, value_dim: 256 };
+const LATENT: LatentDefaults =
+    LatentDefaults { query_rank: 2048, kv_rank: 512, nope_dim: 192, rope_dim: 64, value_dim: 256 };
 pub(super) const SPARSE: SparseDefaults = SparseDefaults { groups: 1, kept_groups: 1, ..deepseek_v3::SPARSE };
 const INDEXER_HEADS: usize = 32;
 

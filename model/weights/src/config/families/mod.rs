@@ -18,6 +18,7 @@ mod granite_moe;
 mod kimi_k2;
 mod llama;
 mod minimax_m2;
+mod mistral4;
 mod mixtral;
 mod nemotron_h;
 mod olmoe;
@@ -88,6 +89,7 @@ families! {
     Qwen3Next => qwen3_next,
     Qwen3VlMoe => qwen3_vl_moe,
     KimiK2 => kimi_k2,
+    Mistral4 => mistral4,
     MinimaxM2 => minimax_m2,
     Qwen4Exp => qwen4_exp,
     DeepseekV4 => deepseek_v4,
@@ -149,10 +151,19 @@ pub(super) enum RotaryKeys {
     Whole,
     /// Like `Whole`, with this JSON object as the default parameters.
     WholeOr(&'static str),
+    /// Like `WholeOr`, for latent attention whose `partial_rotary_factor` only restates `qk_rope_head_dim`.
+    LatentOr(&'static str),
     /// One set of parameters, with `partial_rotary_factor`. The value is that key's default.
     Partial(f64),
     /// One set of parameters per layer type, read by the family's file.
     ByLayerType,
+}
+
+impl RotaryKeys {
+    /// Whether the configuration may have a `partial_rotary_factor` below 1.
+    pub(super) fn may_be_partial(self) -> bool {
+        matches!(self, Self::Partial(_) | Self::LatentOr(_))
+    }
 }
 
 /// A family's interpretation of one `config.json`.

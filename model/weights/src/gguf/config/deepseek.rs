@@ -10,9 +10,6 @@ pub(super) fn deepseek2(source: &Source, config: &mut Config) -> Result<(), Sett
     if keys.nonzero("attention.temperature_scale")?.is_some() {
         return Err(SettingError::UnsupportedKey { key: keys.name("attention.temperature_scale") });
     }
-    // In files with a split `kv_b`, the plain keys hold the cached row's sizes, and the `_mla` keys the head sizes.
-    let of_head = |key: &str| keys.count(&format!("{key}_mla"))?.map_or_else(|| keys.size(key), Ok);
-    let rope_dim = keys.count("rope.dimension_count")?.ok_or_else(|| keys.missing("rope.dimension_count"))?;
     // Older files lack the keys for expert groups, so recognize DeepSeek-V3 by its sizes.
     let is_v3 = (source.layers, source.hidden, keys.count("expert_count")?) == (61, 7168, Some(256));
     match keys.metadata.get_string("tokenizer.ggml.pre")? {
@@ -20,7 +17,40 @@ pub(super) fn deepseek2(source: &Source, config: &mut Config) -> Result<(), Sett
         _ => config.family("DeepseekV3ForCausalLM", "deepseek_v3"),
     }
     config.set(grouped_experts(source, if is_v3 { [8, 4] } else { [1, 1] })?);
-    config.set(json!({
+    config.set(latent_attention(source)?);
+    Ok(())
+}
+
+/// Mistral Small 4. As in llama.cpp, its queries are scaled only if the file has `attention.temperature_scale`.
+pub(super) fn mistral4(source: &Source, config: &mut Config) -> Result<(), SettingError> {
+    const LENGTH: &str = "attention.temperature_length";
+    const SOFTMAX: usize = 1;
+    let keys = &source.keys;
+    if keys.count("expert_gating_func")?.is_some_and(|function| function > SOFTMAX) {
+        return Err(SettingError::UnsupportedKey { key: keys.name("expert_gating_func") });
+    }
+    let mut attention = latent_attention(source)?;
+    if let Some(beta) = keys.nonzero("attention.temperature_scale")? {
+        let rope = &mut attention["rope_parameters"];
+        // `config.json` has one key for this length and for the original context.
+        let original = rope["original_max_position_embeddings"].as_u64();
+        if keys.count(LENGTH)?.is_some_and(|length| Some(length as u64) != original) {
+            return Err(SettingError::UnsupportedKey { key: keys.name(LENGTH) });
+        }
+        rope["llama_4_scaling_beta"] = json!(beta);
+    }
+    config.family("Mistral4ForCausalLM", "mistral4");
+    config.set(experts_with_any_router(source, [1, 1])?);
+    config.set(attention);
+    Ok(())
+}
+
+fn latent_attention(source: &Source) -> Result<Value, SettingError> {
+    let keys = &source.keys;
+    // In files with a split `kv_b`, the plain keys hold the cached row's sizes, and the `_mla` keys the head sizes.
+    let of_head = |key: &str| keys.count(&format!("{key}_mla"))?.map_or_else(|| keys.size(key), Ok);
+    let rope_dim = keys.count("rope.dimension_count")?.ok_or_else(|| keys.missing("rope.dimension_count"))?;
+    Ok(json!({
         "num_key_value_heads": source.heads,
         "q_lora_rank": keys.count("attention.q_lora_rank")?.filter(|rank| *rank > 0),
         "kv_lora_rank": keys.size("attention.kv_lora_rank")?,
@@ -29,8 +59,7 @@ pub(super) fn deepseek2(source: &Source, config: &mut Config) -> Result<(), Sett
         "v_head_dim": of_head("attention.value_length")?,
         "rope_interleave": true,
         "rope_parameters": source.rope(rope_dim)?,
-    }));
-    Ok(())
+    }))
 }
 
 pub(super) fn deepseek32(source: &Source, config: &mut Config) -> Result<(), SettingError> {
@@ -99,11 +128,16 @@ pub(super) fn glm4_moe(source: &Source, config: &mut Config) -> Result<(), Setti
 /// The keys of DeepSeek-V3's experts and router, which GLM shares. `groups` has the defaults for the number of expert
 /// groups, and for the number that a token uses.
 pub(super) fn grouped_experts(source: &Source, groups: [usize; 2]) -> Result<Value, SettingError> {
+    if !source.has_sigmoid_router()? {
+        return Err(SettingError::DeepSeekV2Router { key: source.keys.name("expert_gating_func") });
+    }
+    experts_with_any_router(source, groups)
+}
+
+/// Like [`grouped_experts`], but leaves the router's scoring function to the caller.
+fn experts_with_any_router(source: &Source, groups: [usize; 2]) -> Result<Value, SettingError> {
     let keys = &source.keys;
     let [default_groups, default_used_groups] = groups;
-    if !source.has_sigmoid_router()? {
-        return Err(SettingError::DeepSeekV2Router { key: keys.name("expert_gating_func") });
-    }
     let mut config = Config(Map::new());
     config.set(source.experts("n_routed_experts")?);
     config.set(json!({
