@@ -54,6 +54,7 @@ CASES = [
     Case("gemma4-unified"),
     Case("deepseek-v3", kept=True),
     Case("glm4-moe", kept=True),
+    Case("flint", kept=True),
     Case("glm4-moe-lite", changes={"rope_interleave": True, "mlp_layer_types": ["dense", "sparse"],
                                    "first_k_dense_replace": 1}),
     Case("qwen3_5", kept=True, flags=("--no-mtp",)),

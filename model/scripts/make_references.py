@@ -229,6 +229,11 @@ FAMILIES = {
     ),
     "deepseek-v3": ("DeepseekV3Config", dict(DEEPSEEK_V3, num_hidden_layers=3)),
     "deepseek-v3-fp8": ("DeepseekV3Config", dict(DEEPSEEK_V3, qk_rope_head_dim=32)),
+    "flint": (
+        "FlintConfig",
+        dict(intermediate_size=32, moe_intermediate_size=32, shared_expert_intermediate_size=64, num_experts=4, head_dim=16,
+             num_hidden_layers=4, sliding_window=6, rope_theta=1e4),
+    ),
     "glm4-moe": (
         "Glm4MoeConfig",
         dict(intermediate_size=64, moe_intermediate_size=32, n_routed_experts=6, head_dim=32, attention_bias=True,
@@ -558,12 +563,21 @@ def publish_granite_hybrid(config: Config, _tensors: Tensors) -> None:
     del config["time_step_limit"]
 
 
+def publish_flint(config: Config, tensors: Tensors) -> None:
+    """The keys that llama.cpp's converter reads, and a selection bias that is turned off."""
+    full = [layer for layer, kind in enumerate(config["layer_types"]) if kind == "full_attention"]
+    config.update(no_rope_layer_indices=full, router_expert_bias=False, score_function="sigmoid")
+    for name in [name for name in tensors if name.endswith("mlp.gate.weight")]:
+        tensors[name.replace(".weight", ".expert_bias")] = torch.arange(float(len(tensors[name])))
+
+
 # What turns a saved checkpoint into the form in which its family is published.
 PUBLISHED: dict[str, Callable[[Config, Tensors], None]] = {
     "qwen3_5-moe": publish_qwen3_5,
     "gemma4": publish_gemma4,
     "gemma4-unified": publish_gemma4,
     "granite-hybrid": publish_granite_hybrid,
+    "flint": publish_flint,
     "deepseek-v3": publish_deepseek,
     "glm4-moe": publish_deepseek,
     "deepseek-v3-fp8": publish_fp8,

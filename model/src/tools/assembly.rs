@@ -316,6 +316,7 @@ mod tests {
         "deepseek-v3",
         "deepseek-v32",
         "deepseek-v4",
+        "flint",
         "gemma4",
         "gemma4-unified",
         "glm4-moe",

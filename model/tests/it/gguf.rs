@@ -24,8 +24,9 @@ use rand_chacha::ChaCha8Rng;
 use crate::families::{compare, family};
 
 /// The files of llama.cpp's converter, each named after its checkpoint.
-const CONVERTED: [&str; 20] = [
+const CONVERTED: [&str; 21] = [
     "deepseek-v3",
+    "flint",
     "gemma4",
     "glm4-moe",
     "gpt-oss-mxfp4",

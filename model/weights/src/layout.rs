@@ -133,6 +133,10 @@ pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
     }
     let renamed = spec.family().spelling().rename.map_or_else(|| Some(stored.to_owned()), |rename| rename(stored))?;
     let stored = renamed.as_str();
+    // Flint's checkpoints store a selection bias even if it is turned off.
+    if spec.family() == Family::Flint && stored.ends_with(".e_score_correction_bias") {
+        spec.layers().iter().filter_map(LayerSpec::experts).find(|experts| experts.router.selection_bias)?;
+    }
     let inner = stored.strip_prefix("model.").unwrap_or(stored);
     let (module, rest) = inner.split_once('.').unwrap_or((inner, ""));
     // Llama and Qwen3 are also published as text models, and have towers only under a multimodal configuration.

@@ -59,10 +59,19 @@ impl Common<'_> {
     }
 
     /// Replaces the experts with a dense block in the layers that `mlp_only_layers` and `decoder_sparse_step` exclude.
-    pub fn with_dense_layers(&self, mut layers: Vec<LayerSpec>) -> Result<Description, ConfigError> {
+    pub fn with_dense_layers(&self, layers: Vec<LayerSpec>) -> Result<Description, ConfigError> {
+        self.with_dense_layers_or(layers, &[])
+    }
+
+    /// Like [`with_dense_layers`](Self::with_dense_layers), with a `default` for `mlp_only_layers`.
+    pub fn with_dense_layers_or(
+        &self,
+        mut layers: Vec<LayerSpec>,
+        default: &[usize],
+    ) -> Result<Description, ConfigError> {
         let keys: PatternKeys = self.keys()?;
         let step = size("decoder_sparse_step", keys.decoder_sparse_step.unwrap_or(1))?;
-        let mut mlp_only_layers = keys.mlp_only_layers.unwrap_or_default();
+        let mut mlp_only_layers = keys.mlp_only_layers.unwrap_or_else(|| default.iter().copied().collect());
         mlp_only_layers.retain(|layer| *layer < layers.len());
         for (index, layer) in layers.iter_mut().enumerate() {
             if mlp_only_layers.contains(&index) || !(index + 1).is_multiple_of(step) {

@@ -25,7 +25,7 @@ use super::{Metadata, keys::Keys, metadata::KeyError, table::Table};
 type Describe = fn(&Source, &mut Config) -> Result<(), SettingError>;
 
 /// The values of `general.architecture` that coel runs.
-const ARCHITECTURES: [(&str, Describe); 26] = [
+const ARCHITECTURES: [(&str, Describe); 27] = [
     ("llama", plain::llama),
     ("qwen2", plain::qwen2),
     ("qwen3", plain::qwen3),
@@ -42,6 +42,7 @@ const ARCHITECTURES: [(&str, Describe); 26] = [
     ("qwen35moe", hybrid::qwen3_5_moe),
     ("qwen4exp", hybrid::qwen4_exp),
     ("gpt-oss", sliding::gpt_oss),
+    ("flint", sliding::flint),
     ("gemma4", sliding::gemma4),
     ("deepseek2", deepseek::deepseek2),
     ("mistral4", deepseek::mistral4),

@@ -6,6 +6,7 @@
 mod deepseek_v3;
 mod deepseek_v32;
 mod deepseek_v4;
+mod flint;
 mod gemma4;
 mod gemma4_unified;
 mod glm4_moe;
@@ -91,6 +92,7 @@ families! {
     KimiK2 => kimi_k2,
     Mistral4 => mistral4,
     MinimaxM2 => minimax_m2,
+    Flint => flint,
     Qwen4Exp => qwen4_exp,
     DeepseekV4 => deepseek_v4,
     Qwen4 => qwen4,

@@ -144,6 +144,7 @@ fn every_parameter_is_in_the_layout() {
     for (config, family, parameters) in [
         (qwen3_5(), Family::Qwen35Moe, 34_660_610_688),
         (gpt_oss(), Family::GptOss, 20_914_757_184),
+        (json!({"model_type": "flint"}), Family::Flint, 39_785_287_456),
         (gemma4(), Family::Gemma4, 25_233_141_790),
         (json!({"model_type": "gemma4_unified", "text_config": {}}), Family::Gemma4Unified, 3_010_758_430),
         (deepseek_v3(), Family::DeepseekV3, 671_026_419_200),

@@ -5,6 +5,34 @@ use serde_json::json;
 use super::{Config, SettingError, Source, layer_types};
 use crate::gguf::{header::ROPE_FREQS, keys::rotary_factor, table::TensorError};
 
+pub(super) fn flint(source: &Source, config: &mut Config) -> Result<(), SettingError> {
+    const ROPE_PATTERN: &str = "attention.rope_pattern";
+    let Source { keys, table, layers, .. } = source;
+    if !source.has_sigmoid_router()? {
+        return Err(SettingError::RouterNotSigmoid { key: keys.name("expert_gating_func") });
+    }
+    if keys.nonzero("expert_weights_scale")?.is_some_and(|scale| scale != 1.0) {
+        return Err(SettingError::UnsupportedKey { key: keys.name("expert_weights_scale") });
+    }
+    let has_rope = keys.per_layer(ROPE_PATTERN, *layers)?.ok_or_else(|| keys.missing(ROPE_PATTERN))?;
+    let without_rope: Vec<_> = (0..*layers).filter(|layer| has_rope[*layer] == 0).collect();
+    config.family("FlintForCausalLM", "flint");
+    config.set(source.attention()?);
+    config.set(source.experts("num_experts")?);
+    config.set(json!({
+        "attention_bias": source.has_qkv_bias(),
+        "sliding_window": keys.size("attention.sliding_window")?,
+        "layer_types": layer_types(&source.sliding(4)?, "sliding_attention"),
+        "no_rope_layer_indices": without_rope,
+        "moe_intermediate_size": source.expert_width()?,
+        "shared_expert_intermediate_size": source.shared_width()?,
+        "norm_topk_prob": source.normalizes(true)?,
+        "router_expert_bias": table.any_layer_has("exp_probs_b.bias"),
+        "mlp_only_layers": source.dense_layers(),
+    }));
+    Ok(())
+}
+
 pub(super) fn gpt_oss(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     config.family("GptOssForCausalLM", "gpt_oss");
     config.set(source.attention()?);

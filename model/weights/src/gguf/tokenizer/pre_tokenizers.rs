@@ -40,6 +40,11 @@ const DEEPSEEK3: &str = concat!(
     r"[!-/:-@\[-`{-~][A-Za-z]+|[^\r\n\p{L}\p{P}\p{S}]?[\p{L}\p{M}]+",
     r"| ?[\p{P}\p{S}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+",
 );
+const FLINT: &str = concat!(
+    r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+(?i:'s|'t|'re|'ve|'m|'ll|'d)?",
+    r"|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*(?i:'s|'t|'re|'ve|'m|'ll|'d)?",
+    r"| ?[\p{P}\p{S}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+",
+);
 const HAN_AND_KANA: &str = "[\u{4e00}-\u{9fa5}\u{3040}-\u{30ff}]+";
 const CJK: &str = "[\u{800}-\u{9fa5}\u{ac00}-\u{d7ff}]+";
 
@@ -47,7 +52,7 @@ const fn plain(names: &'static [&'static str], patterns: &'static [&'static str]
     PreTokenizer { names, patterns, ignore_merges: false, adds_bos: false }
 }
 
-static KNOWN: [PreTokenizer; 12] = [
+static KNOWN: [PreTokenizer; 13] = [
     plain(&["gpt-2", "olmo", "mpt", "phi-2", "gigachat", "mellum", "trillion"], &[GPT2]),
     plain(&["refact", "smollm", "starcoder", "command-r", "minerva-7b"], &[r"\p{N}", GPT2]),
     PreTokenizer {
@@ -63,6 +68,7 @@ static KNOWN: [PreTokenizer; 12] = [
     plain(&["kimi-k2"], &[TIKTOKEN_PATTERN]),
     PreTokenizer { ignore_merges: true, adds_bos: true, ..plain(&["tekken", "pixtral"], &[TEKKEN]) },
     plain(&["deepseek-v3", "joyai-llm"], &[r"\p{N}{1,3}", HAN_AND_KANA, DEEPSEEK3]),
+    plain(&["flint"], &[r"\p{N}{1,3}", HAN_AND_KANA, FLINT]),
     plain(&["deepseek-coder"], &[r"[\r\n]", r"\s?\p{L}+", r"\s?\p{P}+", CJK, r"\p{N}"]),
 ];
 
