@@ -64,6 +64,7 @@ CASES = [
     Case("kimi-k25", kept=True),
     Case("mistral4", kept=True),
     Case("minimax-m2", kept=True),
+    Case("hy3", kept=True),
     Case("qwen4-exp", kept=True, flags=("--no-mtp",)),
     Case("deepseek-v4-fp4", kept=True),
     Case("nemotron-h", kept=True),

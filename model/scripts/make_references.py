@@ -246,6 +246,11 @@ FAMILIES = {
              kv_lora_rank=64, qk_nope_head_dim=24, qk_rope_head_dim=8, v_head_dim=32, rope_interleave=False,
              rms_norm_eps=0.01, rope_theta=1e4),
     ),
+    "hy3": (
+        "HYV3Config",
+        dict(intermediate_size=64, moe_intermediate_size=32, num_experts=6, num_shared_experts=2, head_dim=32,
+             rope_theta=1e4),
+    ),
     "qwen3_5": (
         "Qwen3_5TextConfig",
         dict(DELTA_NET, intermediate_size=64, head_dim=32, full_attention_interval=2, rope_theta=1e4, rope=MROPE),
@@ -724,7 +729,7 @@ def routing(router: Any, inputs: tuple[torch.Tensor, ...], output: tuple[torch.T
         return chosen.sort(dim=-1).values, margin
     if hasattr(router, "score_fn"):
         scores = router.score_fn(scores) + router.e_score_correction_bias
-    elif type(router).__name__.startswith("MiniMax"):
+    elif type(router).__name__.startswith(("MiniMax", "HYV3")):
         # Its selection bias is an argument.
         scores = scores.sigmoid() + inputs[1]
     elif hasattr(router, "per_expert_scale"):

@@ -24,7 +24,7 @@ use rand_chacha::ChaCha8Rng;
 use crate::families::{compare, family};
 
 /// The files of llama.cpp's converter, each named after its checkpoint.
-const CONVERTED: [&str; 21] = [
+const CONVERTED: [&str; 22] = [
     "deepseek-v3",
     "flint",
     "gemma4",
@@ -33,6 +33,7 @@ const CONVERTED: [&str; 21] = [
     "granite-hybrid",
     "granite-moe",
     "llama-3",
+    "hy3",
     "qwen3_5-moe",
     "qwen3_5",
     "qwen3-next",

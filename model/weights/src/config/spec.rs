@@ -161,7 +161,8 @@ impl ModelSpec {
     /// This spec with the MTP layer appended, which copies the last layer with full attention and the last sparse
     /// feed-forward block, if any. `None` without prediction layers or full attention, or with several streams.
     pub(crate) fn with_mtp_layer(&self) -> Option<Self> {
-        if self.storage.prediction_layers == 0 || self.streams().is_some() {
+        // Hy3's layer has other tensor names than `mtp` reads.
+        if self.storage.prediction_layers == 0 || self.streams().is_some() || self.family == Family::HyV3 {
             return None;
         }
         let has_full_attention = |layer: &&LayerSpec| layer.delta_net().is_none() && layer.cache.window().is_none();

@@ -25,7 +25,7 @@ use super::{Metadata, keys::Keys, metadata::KeyError, table::Table};
 type Describe = fn(&Source, &mut Config) -> Result<(), SettingError>;
 
 /// The values of `general.architecture` that coel runs.
-const ARCHITECTURES: [(&str, Describe); 27] = [
+const ARCHITECTURES: [(&str, Describe); 28] = [
     ("llama", plain::llama),
     ("qwen2", plain::qwen2),
     ("qwen3", plain::qwen3),
@@ -37,6 +37,7 @@ const ARCHITECTURES: [(&str, Describe); 27] = [
     ("granitemoe", plain::granite_moe),
     ("granitehybrid", granite::granite_hybrid),
     ("minimax-m2", plain::minimax_m2),
+    ("hy_v3", plain::hy_v3),
     ("qwen3next", hybrid::qwen3_next),
     ("qwen35", hybrid::qwen3_5),
     ("qwen35moe", hybrid::qwen3_5_moe),

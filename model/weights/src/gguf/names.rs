@@ -118,6 +118,7 @@ pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &
         Role::Router => "ffn_gate_inp.weight",
         Role::RouterBias => "ffn_gate_inp.bias",
         Role::RouterNorm => "ffn_gate_inp.scale",
+        Role::SelectionBias if architecture == "hy_v3" => "exp_probs_b",
         Role::SelectionBias => "exp_probs_b.bias",
         Role::ExpertScales => "ffn_down_exps.scale",
         Role::FeedForwardOutputNorm => "post_ffw_norm.weight",

@@ -172,6 +172,11 @@ pub(super) fn feed_forwards(
 
 /// Like [`feed_forwards`], in a family that has `mlp_layer_types`.
 pub(super) fn listed_feed_forwards(common: &Common, default: SparseDefaults) -> Result<Vec<FeedForward>, ConfigError> {
+    feed_forwards(common, default, listed_dense_layers(common)?)
+}
+
+/// For each layer, whether `mlp_layer_types` gives it a dense block. `None` without that key.
+pub(super) fn listed_dense_layers(common: &Common) -> Result<Option<Vec<bool>>, ConfigError> {
     #[derive(Deserialize)]
     struct Keys {
         mlp_layer_types: Option<Vec<String>>,
@@ -184,8 +189,7 @@ pub(super) fn listed_feed_forwards(common: &Common, default: SparseDefaults) -> 
             return Err(invalid("mlp_layer_types", format!("{} entries", types.len()), "it must name every layer"));
         }
     }
-    let dense = types.map(|types| types.iter().map(|kind| kind == "dense").collect());
-    feed_forwards(common, default, dense)
+    Ok(types.map(|types| types.iter().map(|kind| kind == "dense").collect()))
 }
 
 /// Routed experts with a grouped sigmoid router, and the shared expert.

@@ -16,6 +16,7 @@ mod glm_moe_dsa;
 mod gpt_oss;
 mod granite_hybrid;
 mod granite_moe;
+mod hy_v3;
 mod kimi_k2;
 mod llama;
 mod minimax_m2;
@@ -101,6 +102,7 @@ families! {
     DeepseekV32 => deepseek_v32,
     GlmMoeDsa => glm_moe_dsa,
     Glm5Next => glm5_next,
+    HyV3 => hy_v3,
 }
 
 /// Everything specific to one family.

@@ -156,6 +156,7 @@ fn every_parameter_is_in_the_layout() {
         (kimi_k25(), Family::KimiK2, 1_026_408_232_448),
         (json!({"model_type": "mistral4"}), Family::Mistral4, 118_972_826_624),
         (minimax_m2(), Family::MinimaxM2, 228_689_764_864),
+        (json!({"model_type": "hy_v3"}), Family::HyV3, 295_033_543_488),
         (qwen4_exp(), Family::Qwen4Exp, 125_743_653_760),
         (deepseek_v4(), Family::DeepseekV4, 284_334_567_511),
         (json!({"architectures": ["Qwen4ForCausalLM"], "model_type": "qwen4_text"}), Family::Qwen4, 5_838_298_752),

@@ -96,6 +96,29 @@ pub(super) fn granite_multipliers(source: &Source) -> Result<Value, SettingError
     }))
 }
 
+pub(super) fn hy_v3(source: &Source, config: &mut Config) -> Result<(), SettingError> {
+    let keys = &source.keys;
+    if keys.count("expert_gating_func")?.is_some_and(|function| function != 0) && !source.has_sigmoid_router()? {
+        return Err(SettingError::RouterNotSigmoid { key: keys.name("expert_gating_func") });
+    }
+    let dense = source.dense_layers();
+    let kind = |layer: usize| if dense.contains(&layer) { "dense" } else { "sparse" };
+    let types: Vec<_> = (0..source.layers).map(kind).collect();
+    let width = source.expert_width()?;
+    config.family("HYV3ForCausalLM", "hy_v3");
+    config.set(source.attention()?);
+    config.set(source.experts("num_experts")?);
+    config.set(json!({
+        "attention_bias": source.has_qkv_bias(),
+        "mlp_layer_types": types,
+        "moe_intermediate_size": width,
+        "num_shared_experts": source.shared_width()? / width.max(1),
+        "route_norm": source.normalizes(false)?,
+        "router_scaling_factor": keys.nonzero("expert_weights_scale")?.unwrap_or(1.0),
+    }));
+    Ok(())
+}
+
 pub(super) fn minimax_m2(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     if !source.has_sigmoid_router()? {
         return Err(SettingError::RouterNotSigmoid { key: source.keys.name("expert_gating_func") });

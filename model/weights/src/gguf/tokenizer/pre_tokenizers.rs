@@ -67,7 +67,7 @@ static KNOWN: [PreTokenizer; 13] = [
     plain(&["gpt-4o", "kanana2", "minimax-m2"], &[O200K]),
     plain(&["kimi-k2"], &[TIKTOKEN_PATTERN]),
     PreTokenizer { ignore_merges: true, adds_bos: true, ..plain(&["tekken", "pixtral"], &[TEKKEN]) },
-    plain(&["deepseek-v3", "joyai-llm"], &[r"\p{N}{1,3}", HAN_AND_KANA, DEEPSEEK3]),
+    plain(&["deepseek-v3", "joyai-llm", "hunyuan-dense"], &[r"\p{N}{1,3}", HAN_AND_KANA, DEEPSEEK3]),
     plain(&["flint"], &[r"\p{N}{1,3}", HAN_AND_KANA, FLINT]),
     plain(&["deepseek-coder"], &[r"[\r\n]", r"\s?\p{L}+", r"\s?\p{P}+", CJK, r"\p{N}"]),
 ];
