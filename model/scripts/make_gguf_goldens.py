@@ -51,6 +51,7 @@ CASES = [
     Case("gpt-oss", changes={"swiglu_limit": 7.0}),
     Case("gemma4", kept=True),
     Case("gemma4-dense"),
+    Case("gemma4-per-layer", kept=True),
     Case("gemma4-unified"),
     Case("deepseek-v3", kept=True),
     Case("glm4-moe", kept=True),

@@ -222,6 +222,13 @@ FAMILIES = {
              use_bidirectional_attention="vision"),
     ),
     "gemma4-dense": ("Gemma4TextConfig", dict(GEMMA4, attention_bias=True, tie_word_embeddings=False)),
+    # The last two layers attend to the keys and values of the two before them.
+    "gemma4-per-layer": (
+        "Gemma4TextConfig",
+        dict(GEMMA4, intermediate_size=32, num_hidden_layers=6, layer_types=["sliding_attention", "full_attention"] * 3,
+             num_key_value_heads=1, hidden_size_per_layer_input=32, vocab_size_per_layer_input=VOCAB,
+             num_kv_shared_layers=2, use_double_wide_mlp=True, tie_word_embeddings=False),
+    ),
     "gemma4-unified": (
         "Gemma4UnifiedTextConfig",
         dict(intermediate_size=64, head_dim=16, global_head_dim=32, sliding_window=6, attention_k_eq_v=True,
@@ -576,6 +583,12 @@ def publish_flint(config: Config, tensors: Tensors) -> None:
         tensors[name.replace(".weight", ".expert_bias")] = torch.arange(float(len(tensors[name])))
 
 
+def publish_gemma4_per_layer(_config: Config, tensors: Tensors) -> None:
+    """Unused projections of keys and values in a layer that shares them."""
+    for module in ["k_proj", "v_proj", "k_norm"]:
+        tensors[f"model.layers.4.self_attn.{module}.weight"] = tensors[f"model.layers.0.self_attn.{module}.weight"].clone()
+
+
 # What turns a saved checkpoint into the form in which its family is published.
 PUBLISHED: dict[str, Callable[[Config, Tensors], None]] = {
     "qwen3_5-moe": publish_qwen3_5,
@@ -583,6 +596,7 @@ PUBLISHED: dict[str, Callable[[Config, Tensors], None]] = {
     "gemma4-unified": publish_gemma4,
     "granite-hybrid": publish_granite_hybrid,
     "flint": publish_flint,
+    "gemma4-per-layer": publish_gemma4_per_layer,
     "deepseek-v3": publish_deepseek,
     "glm4-moe": publish_deepseek,
     "deepseek-v3-fp8": publish_fp8,

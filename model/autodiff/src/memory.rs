@@ -93,7 +93,7 @@ impl Memory {
             + streams.kept
             + streams.passing
             + 2.0 * lookup_values;
-        let reusing_selection = (0..spec.layers().len()).filter(|layer| !spec.can_cut_before(*layer));
+        let reusing_selection = (0..spec.layers().len()).filter(|layer| spec.reuses_selection(*layer));
         let selection = reusing_selection.map(|layer| work.selection(spec, layer)).fold(0.0, f64::max);
         Self {
             layer: (peak_bytes + scratch + VALUE_BYTES * 2.0 * lookup_values) as u64,

@@ -60,6 +60,9 @@ pub struct Model {
 impl Model {
     /// Opens the device. Nothing is loaded.
     pub fn open(spec: &ModelSpec, device: Device, source: Source) -> Result<Self, Error> {
+        require(can_train(spec), || {
+            "cannot train a model with per-layer embeddings or shared keys and values, such as Gemma 4 E2B".to_owned()
+        })?;
         let threads =
             Threads::new(device.threads()).map_err(|error| Error::Device(format!("cannot start threads: {error}")))?;
         let threads = Arc::new(threads);
@@ -191,6 +194,11 @@ impl Model {
         }
         Ok(())
     }
+}
+
+/// Whether all layers can be differentiated one at a time, from the residual stream alone.
+pub(crate) fn can_train(spec: &ModelSpec) -> bool {
+    spec.layers().iter().all(|layer| layer.per_layer.is_none() && layer.kv_from().is_none())
 }
 
 fn check_size(what: &str, values: &[f32], rows: usize, width: usize) -> Result<(), Error> {

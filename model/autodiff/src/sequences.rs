@@ -55,6 +55,10 @@ impl<B: Backend, K: Primitives<B>> Sequences<Autodiff<B>> for Whole<'_, B, K> {
         self.layout.group_ends(ratio).iter().map(|end| (self.layout.positions[*end] + 1 - ratio).into()).collect()
     }
 
+    fn attend_cached(&mut self, _q: Var<B>, _how: Attend<Autodiff<B>>) -> Var<B> {
+        unreachable!("`Model::open` refuses layers that share keys and values")
+    }
+
     fn attend(&mut self, q: Var<B>, k: Var<B>, v: Option<Var<B>>, how: Attend<Autodiff<B>>) -> Var<B> {
         let Attend { head_dim, value_dim, scale, window, sinks, groups } = how;
         let [heads, kv_heads] = [&q, &k].map(|x| x.dims::<2>()[1] / head_dim);

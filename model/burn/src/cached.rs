@@ -81,9 +81,13 @@ impl<B: Backend> Sequences<B> for Cached<'_, B> {
     }
 
     fn attend(&mut self, q: Array<B>, k: Array<B>, v: Option<Array<B>>, how: Attend<B>) -> Array<B> {
+        self.cache.pages_mut().write(self.platform, self.slot, self.spans, [k].into_iter().chain(v).collect());
+        self.attend_cached(q, how)
+    }
+
+    fn attend_cached(&mut self, q: Array<B>, how: Attend<B>) -> Array<B> {
         let &Attend { value_dim, scale, window, .. } = &how;
         let sinks = how.sinks.as_ref();
-        self.cache.pages_mut().write(self.platform, self.slot, self.spans, [k].into_iter().chain(v).collect());
         let mut pooled = None;
         if let Some(Groups { ratio, keys: GroupKeys::Pooled(rows), .. }) = &how.groups {
             let mut side = self.take(Side::Compressed);

@@ -247,14 +247,14 @@ impl<B: Backend> decoder::Decoder for Erased<B> {
             cached.sides.push((side, SideCache { pages: self.typed_cache(cache).pages_mut(), slot, spans }));
         }
         let ngrams = ngrams.map(|rows| self.typed(rows).into());
-        // Layers that cannot be cut apart pass a selection from one to the next, through `selection`. Without it,
-        // such a layer cannot run, and the result is `None`.
-        if !self.decoder.spec().can_cut_before(layer) {
+        // Layers that share a selection pass it from one to the next, through `selection`. Without it, such a layer
+        // cannot run, and the result is `None`.
+        if self.decoder.spec().reuses_selection(layer) {
             let previous = selection.as_deref()?.as_ref()?;
             cached.load_selection(self.typed(previous).into());
         }
         let mixed = self.decoder.mix_cached(layer, self.typed(residual), &mut cached, ngrams, adapted);
-        if !self.decoder.spec().can_cut_before(layer + 1) {
+        if self.decoder.spec().reuses_selection(layer + 1) {
             *selection? = Some(self.erased(cached.selection_rows().into()));
         }
         Some(mixed.map(|rows| self.erased(rows)))

@@ -41,7 +41,9 @@ impl Rows {
         let selected_max =
             spec.indexer_for(layer).map_or(usize::MAX, |indexer| indexer.top_k.saturating_mul(indexer.keys.block));
         let (width, count) = match &layer.mixer {
-            Mixer::Attention(attention) => (attention.head_dim, 2 * attention.kv_heads as u64),
+            Mixer::Attention(attention) if attention.kv_from.is_none() => {
+                (attention.head_dim, 2 * attention.kv_heads as u64)
+            }
             _ => (layer.cached_per_token(), 1),
         };
         let read_max = layer.cache.window().unwrap_or(selected_max);
@@ -122,7 +124,7 @@ impl Footprint {
         let d = spec.hidden_size() as u64;
         let residual = spec.residual_width() as u64;
         let streams = max_over_layers(&|layer| Some(stream_buffers(layer))) * residual;
-        let ngrams: usize = layers.iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.width())).sum();
+        let ngrams: usize = layers.iter().filter_map(LayerSpec::table_width).sum();
         // A selection that later layers reuse is held between layers.
         let selection = max_over_layers(&|layer| {
             let indexer = spec.indexer_for(layer)?;
@@ -317,7 +319,7 @@ pub fn pooling_values(layer: &LayerSpec) -> usize {
 /// Number of residual-width buffers that a multi-stream layer holds at once: the old and new streams, their norm and
 /// gates, and a host copy. N-grams add keys, gated values and their norms.
 pub fn stream_buffers(layer: &LayerSpec) -> usize {
-    5 * usize::from(layer.streams.is_some()) + 3 * usize::from(layer.ngrams.is_some())
+    5 * usize::from(layer.streams.is_some() || layer.per_layer.is_some()) + 3 * usize::from(layer.ngrams.is_some())
 }
 
 fn dense_width(layer: &LayerSpec) -> Option<usize> {

@@ -58,6 +58,14 @@ pub fn tanh(x: f32) -> f32 {
     if s < 0.0625 { series } else { ((1.0 - e) / (1.0 + e)).copysign(x) }
 }
 
+/// GELU in its tanh approximation.
+#[inline(always)]
+pub fn gelu_tanh(x: f32) -> f32 {
+    // (1 + tanh(y)) / 2 is sigmoid(2 y), which does not cancel for negative y.
+    const TWICE_SQRT_2_OVER_PI: f32 = 1.595_769;
+    x * sigmoid(TWICE_SQRT_2_OVER_PI * (x + 0.044_715 * (x * x * x)))
+}
+
 /// ln(1 + e^x), within a few units in the last place.
 #[inline(always)]
 pub fn softplus(x: f32) -> f32 {

@@ -134,6 +134,16 @@ macro_rules! operations {
                 self.upload(values, width)
             };
 
+            /// `x * gelu_tanh(gate)`, for tensors of one shape.
+            fn gelu_gate(self: &mut Self, x: handle![Rows], gate: &handle![Rows]) -> handle![Rows] {
+                let width = x.dims()[1];
+                let mut values = self.download(x);
+                for (x, gate) in values.iter_mut().zip(self.download(gate.clone())) {
+                    *x *= $crate::math::gelu_tanh(gate);
+                }
+                self.upload(values, width)
+            };
+
             /// One matmul per head: `x [n, heads * in] -> [n, heads * out]`. `matrix [heads * out, in]` stacks the
             /// heads' matrices and must not be sliced.
             fn head_linear(self: &mut Self, _x: &handle![Rows], _matrix: &handle![Matrix], _heads: usize) -> handle![Rows] {

@@ -132,7 +132,7 @@ impl ForwardContext<'_> {
 
     /// The residual stream that the layer's output will be added to, `[n, residual_width]`.
     pub(crate) fn residual(&self, batch: &Batch) -> Vec<f32> {
-        self.trunk.blocks.to_host(self.kernels.download(batch.stream.residual.clone()))
+        self.trunk.blocks.to_host(self.kernels.download(batch.stream.carried(self.kernels)))
     }
 
     /// All experts that `batch` awaits, as plain values.
@@ -262,7 +262,8 @@ impl ForwardContext<'_> {
         if self.trunk.spec.layers()[*layer].mixer == Mixer::None {
             return self.trunk.blocks.skip_mixer(self.kernels, *layer, stream, adapted);
         }
-        let mixed = self.cache.with_layer(*layer, chunks, windows, |Paged { cache, slot, spans }, sides| {
+        let cache_layer = self.trunk.spec.layers()[*layer].kv_from().unwrap_or(*layer);
+        let mixed = self.cache.with_layer(cache_layer, chunks, windows, |Paged { cache, slot, spans }, sides| {
             let sequences =
                 Sequences { cache, slot, spans: &spans, angles, adapted, journals, sides, ngrams, images, selection };
             self.trunk.blocks.mix(self.kernels, *layer, stream, sequences)
@@ -368,12 +369,11 @@ impl ForwardContext<'_> {
         }
         let ranges: Vec<_> = wanted.iter().copied().filter(|(_, count)| *count > 0).collect();
         let has_head = self.trunk.has_head();
-        let (source, width) = if has_head {
-            (&batch.stream.input, spec.vocab_size())
-        } else {
-            (&batch.stream.residual, spec.residual_width())
-        };
-        let mut rows = (!ranges.is_empty()).then(|| self.kernels.select(source, &ranges));
+        let width = if has_head { spec.vocab_size() } else { spec.residual_width() };
+        let mut rows = (!ranges.is_empty()).then(|| {
+            let source = if has_head { batch.stream.input.clone() } else { batch.stream.carried(self.kernels) };
+            self.kernels.select(&source, &ranges)
+        });
         if has_head {
             rows = rows.map(|normed| blocks.logits(self.kernels, &normed));
             if let Some(shortlisted) = rows.as_ref().and_then(|logits| self.read_shortlists(batch, logits)) {

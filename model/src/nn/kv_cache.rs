@@ -14,7 +14,7 @@ use coel_kernels::{
     recurrent::{DeltaShape, StateShape},
     side::{Paged, SideShape, Sides},
 };
-use coel_weights::config::{LayerSpec, Mixer, ModelSpec};
+use coel_weights::config::{Attention, LayerSpec, Mixer, ModelSpec};
 
 pub(crate) use self::export::{CachePool, Carried, ExportError};
 use super::{
@@ -164,6 +164,11 @@ impl CachePlan {
                 precision,
             };
             let main = match &layer.mixer {
+                // These layers have no cache of their own.
+                Mixer::None | Mixer::Attention(Attention { kv_from: Some(_), .. }) => {
+                    groups_by_layer.push(Vec::new());
+                    continue;
+                }
                 Mixer::Attention(attention) => {
                     Group::KeysAndValues(table, shape(attention.heads, attention.kv_heads, attention.head_dim))
                 }
@@ -178,10 +183,6 @@ impl CachePlan {
                         taps: net.conv_kernel,
                     };
                     Group::Recurrent(StateShape { layers: 0, slots: self.state_slots, delta })
-                }
-                Mixer::None => {
-                    groups_by_layer.push(Vec::new());
-                    continue;
                 }
             };
             let sides = SideShape::of_layer(layer).into_iter().map(|side| {

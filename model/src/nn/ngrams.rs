@@ -1,4 +1,4 @@
-//! Reads the n-gram embeddings of a batch from tables on disk.
+//! Reads the n-gram embeddings of a batch, or its rows of per-layer inputs, from tables on disk.
 //!
 //! They depend only on tokens, so they are read before the first layer, and a failed read changes no cache.
 
@@ -38,6 +38,8 @@ pub(super) struct NgramTables {
     tables: BTreeMap<usize, (NgramTable, usize)>,
     /// The tables' files as they were when opened.
     files: BTreeMap<PathBuf, FileVersion>,
+    /// Whether a row depends on earlier tokens.
+    needs_history: bool,
 }
 
 impl NgramTables {
@@ -45,17 +47,17 @@ impl NgramTables {
         let mut tables = BTreeMap::new();
         let mut files = BTreeMap::new();
         for layer in layers {
-            if let Some(ngrams) = &spec.layers()[layer].ngrams {
+            if let Some(width) = spec.layers()[layer].table_width() {
                 for shard in table_shards(spec, layer) {
                     if let Some(place) = tensors.get(&shard.name).and_then(|view| view.bytes.place()) {
                         files.extend(FileVersion::of(place.file).map(|opened| (place.file.to_path_buf(), opened)));
                     }
                 }
                 let table = NgramTable::read(spec, layer, tensors)?;
-                tables.insert(layer, (table.expect("a layer with n-grams has a table"), ngrams.width()));
+                tables.insert(layer, (table.expect("the layer has a table"), width));
             }
         }
-        Ok(Self { tables, files })
+        Ok(Self { tables, files, needs_history: history_tokens(spec) > 0 })
     }
 
     /// A table file that was modified. Moved or deleted files do not count, since they are still open.
@@ -76,7 +78,8 @@ impl NgramTables {
             // Each chunk's history followed by its tokens, with the index of its first token.
             let mut joined = Vec::new();
             for (chunk, before) in chunks.iter().zip(history) {
-                assert!(chunk.past == 0 || !before.is_empty(), "n-grams need the tokens before a chunk");
+                let has_history = chunk.past == 0 || !before.is_empty();
+                assert!(has_history || !self.needs_history, "n-grams need the tokens before a chunk");
                 joined.push((before.len(), [&before[..], &chunk.tokens].concat()));
             }
             let contexts: Vec<_> =

@@ -64,7 +64,10 @@ impl Trunk {
             return refuse(format!("{range:?} is not a range of the model's {layers} layers"));
         }
         if !spec.can_cut_before(range.start) {
-            let why = format!("a stage cannot start at layer {}, which reuses an earlier layer's indexer", range.start);
+            let why = format!(
+                "a stage cannot start at layer {}, which reuses an earlier layer's indexer or cache",
+                range.start
+            );
             return refuse(why);
         }
         refuse_unused(tensors, &needed_tensors(spec, range.clone()))?;

@@ -318,6 +318,7 @@ mod tests {
         "deepseek-v4",
         "flint",
         "gemma4",
+        "gemma4-per-layer",
         "gemma4-unified",
         "glm4-moe",
         "glm5-next",

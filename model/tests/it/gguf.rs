@@ -24,10 +24,11 @@ use rand_chacha::ChaCha8Rng;
 use crate::families::{compare, family};
 
 /// The files of llama.cpp's converter, each named after its checkpoint.
-const CONVERTED: [&str; 22] = [
+const CONVERTED: [&str; 23] = [
     "deepseek-v3",
     "flint",
     "gemma4",
+    "gemma4-per-layer",
     "glm4-moe",
     "gpt-oss-mxfp4",
     "granite-hybrid",

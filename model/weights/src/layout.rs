@@ -133,6 +133,12 @@ pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
     }
     let renamed = spec.family().spelling().rename.map_or_else(|| Some(stored.to_owned()), |rename| rename(stored))?;
     let stored = renamed.as_str();
+    if let Some((_, rest)) = stored.split_once(".layers.")
+        && let Some((layer, name)) = rest.split_once('.')
+        && layer.parse::<usize>().is_ok_and(|layer| is_unused_key_or_value(spec, layer, name))
+    {
+        return None;
+    }
     // Flint's checkpoints store a selection bias even if it is turned off.
     if spec.family() == Family::Flint && stored.ends_with(".e_score_correction_bias") {
         spec.layers().iter().filter_map(LayerSpec::experts).find(|experts| experts.router.selection_bias)?;
@@ -169,6 +175,13 @@ pub fn canonical(spec: &ModelSpec, stored: &str) -> Option<String> {
 pub(crate) fn is_unused_indexer(spec: &ModelSpec, layer: usize, name: &str) -> bool {
     let latent = spec.layers().get(layer).and_then(LayerSpec::latent);
     latent.is_some_and(|latent| latent.selection_from.is_some()) && name.contains("indexer")
+}
+
+/// Whether `name`, of a safetensors or GGUF file, would compute the keys or values of a layer that shares another's.
+/// Some checkpoints keep those tensors.
+pub(crate) fn is_unused_key_or_value(spec: &ModelSpec, layer: usize, name: &str) -> bool {
+    let is_shared = spec.layers().get(layer).and_then(LayerSpec::kv_from).is_some();
+    is_shared && ["self_attn.k_", "self_attn.v_", "attn_k", "attn_v"].iter().any(|start| name.starts_with(*start))
 }
 
 /// The embedding table, `[vocab_size, hidden_size]`.
@@ -224,6 +237,9 @@ pub(crate) fn fused_trunk(spec: &ModelSpec) -> Vec<(TensorSpec, Pieces<'_>)> {
                 wholes.extend(stacked(names.of(name), pieces.map(|(_, piece)| piece.clone()).collect()));
             }
         }
+    }
+    if spec.per_layer_inputs().is_some() {
+        wholes.extend(stacked(format!("{}.weight", tables::PER_LAYER_TABLE), table_shards(spec, 0)));
     }
     wholes
 }

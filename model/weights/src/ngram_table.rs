@@ -1,4 +1,5 @@
-//! N-gram tables, which are too large to load and are read one row at a time.
+//! N-gram tables, which are too large to load and are read one row at a time. The table of per-layer inputs is read in
+//! the same way, with one row for each token.
 //!
 //! Rows are read with positioned reads. Touching them through the mapping would read ahead, and would add their pages
 //! to the memory of the process.
@@ -19,7 +20,8 @@ use crate::{
 /// The n-gram table of one layer. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct NgramTable {
-    ngrams: Ngrams,
+    /// `None` for the table of per-layer inputs.
+    ngrams: Option<Ngrams>,
     shards: Arc<[Shard]>,
 }
 
@@ -37,7 +39,10 @@ impl NgramTable {
     /// [`LoadError`] names the first shard that is missing or has the wrong shape or type, or a file that cannot be
     /// opened.
     pub fn read(spec: &ModelSpec, layer: usize, tensors: &Tensors) -> Result<Option<Self>, LoadError> {
-        let Some(ngrams) = spec.layers()[layer].ngrams.clone() else { return Ok(None) };
+        if spec.layers()[layer].table_width().is_none() {
+            return Ok(None);
+        }
+        let ngrams = spec.layers()[layer].ngrams.clone();
         let mut files = BTreeMap::new();
         let mut shards = Vec::new();
         for TensorSpec { name, shape } in table_shards(spec, layer) {
@@ -67,11 +72,17 @@ impl NgramTable {
     /// [`order`](Ngrams::order) tokens.
     ///
     /// # Panics
-    /// Unless `out` has [`width`](Ngrams::width) values.
+    /// Unless `out` has the layer's [`table_width`](crate::config::LayerSpec::table_width).
     pub fn embed(&self, tokens: &[u32], out: &mut [f32]) -> Result<(), ReadError> {
-        let Ngrams { shard_rows, head_dim, .. } = self.ngrams;
-        assert_eq!(out.len(), self.ngrams.width());
-        let mut heads = self.ngrams.rows(tokens).into_iter().zip(out.chunks_exact_mut(head_dim));
+        let rows = match &self.ngrams {
+            Some(ngrams) => ngrams.rows(tokens),
+            None => vec![tokens[tokens.len() - 1] as usize],
+        };
+        // Only the last shard may be shorter than the first.
+        let shard_rows = self.shards[0].matrix.rows();
+        let head_dim = self.shards[0].matrix.cols();
+        assert_eq!(out.len(), rows.len() * head_dim);
+        let mut heads = rows.into_iter().zip(out.chunks_exact_mut(head_dim));
         heads.try_for_each(|(row, out)| self.shards[row / shard_rows].read_row(row % shard_rows, out))
     }
 }

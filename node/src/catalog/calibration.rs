@@ -34,7 +34,7 @@ pub(crate) fn memory_bytes(sizes: &ModelSizes, tokens: usize) -> u64 {
     let spec = sizes.spec();
     let hidden = spec.hidden_size();
     let residual = spec.residual_width();
-    let ngrams: usize = spec.layers().iter().filter_map(|layer| Some(layer.ngrams.as_ref()?.width())).sum();
+    let ngrams: usize = spec.layers().iter().filter_map(coel_weights::config::LayerSpec::table_width).sum();
     let row_bytes = hidden * VALUE_BYTES + (residual - hidden + ngrams) * size_of::<f32>();
     let rows_bytes = (tokens + TRIALS * WINDOW_TOKENS) * row_bytes;
     rows_bytes as u64 + 2 * sizes.largest_expert_bytes(Precision::Exact)

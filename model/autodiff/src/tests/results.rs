@@ -62,6 +62,9 @@ fn every_family_has_the_losses_and_routes_of_transformers() {
         let (family, reference) =
             (folder.file_name().unwrap().to_str().unwrap(), read(&folder.join("reference.safetensors")));
         let (tiny, tokens) = (Tiny::open(family, Precision::Exact), token_rows(&reference, "input_ids").remove(0));
+        if !crate::model::can_train(&tiny.spec) {
+            continue;
+        }
         let (mut model, packed) = (tiny.on(CPU), pack(&[&tokens]));
         let input = tiny.input(tiny.layers(), &packed, &model.embed(&tokens).unwrap());
         let forward = model.forward(tiny.layers(), &packed.batch, input, &Adapter::new(), Keep::Nothing).unwrap();

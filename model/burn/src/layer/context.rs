@@ -62,6 +62,9 @@ pub trait Sequences<B: Backend> {
     /// prefix of its key.
     fn attend(&mut self, q: Array<B>, k: Array<B>, v: Option<Array<B>>, how: Attend<B>) -> Array<B>;
 
+    /// Like [`attend`](Self::attend), over the keys and values that an earlier layer has cached.
+    fn attend_cached(&mut self, q: Array<B>, how: Attend<B>) -> Array<B>;
+
     /// Depthwise causal convolution of `x` with `taps [kernel, width]`, whose last row applies to the current token.
     /// Taps are `dilation` tokens apart. Serving keeps earlier rows in the cache `side`, or else in the recurrent
     /// state.

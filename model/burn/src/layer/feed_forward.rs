@@ -97,6 +97,7 @@ impl<B: Backend> Layer<'_, B> {
     /// The residual stream after the layer. `routed` is the weighted sum of the chosen experts' outputs, if the layer
     /// has any.
     pub(crate) fn feed_forward(&self, residual: Array<B>, normed: Array<B>, routed: Option<Array<B>>) -> Array<B> {
+        let (residual, inputs) = self.split_inputs(residual);
         let dense = self.has(Role::Up).then(|| {
             let x = self.trunk_input(residual.clone(), normed);
             let output = self.norm(self.ops.gated(x.clone()), Role::SharedOutputNorm);
@@ -107,13 +108,19 @@ impl<B: Backend> Layer<'_, B> {
             (Some(routed), Some(shared)) => Some(routed + shared),
             (routed, dense) => routed.or(dense),
         };
-        let residual = match output {
+        let mut residual = match output {
             Some(output) => {
                 self.add(residual, self.norm(output, Role::FeedForwardOutputNorm), StreamRoles::FEED_FORWARD)
             }
             None => residual,
         };
-        if self.spec.scaled { residual * self.vector(Role::LayerScale) } else { residual }
+        if let Some((spec, inputs)) = self.spec.per_layer.zip(inputs.clone()) {
+            residual = self.add_input(spec, residual, inputs);
+        }
+        if self.spec.scaled {
+            residual = residual * self.vector(Role::LayerScale);
+        }
+        super::join_inputs(residual, inputs)
     }
 }
 

@@ -5,17 +5,17 @@
 
 use burn::tensor::backend::Backend;
 use coel_weights::{
-    config::{Indexer, LayerSpec, Mixer, ModelSpec, Multipliers},
+    config::{Indexer, LayerSpec, Mixer, ModelSpec, Multipliers, PerLayerInputs},
     layout::{Role, StreamRoles},
 };
 
-use self::streams::Connection;
 pub use self::{
     context::{Attend, FromTokens, GroupKeys, Groups, Operations, Sequences},
     ends::{embed, logits},
     feed_forward::Chosen,
     parameters::{Parameters, bias_of},
 };
+use self::{per_layer::join_inputs, streams::Connection};
 use crate::array::Array;
 
 mod context;
@@ -25,6 +25,7 @@ mod feed_forward;
 mod groups;
 mod ngrams;
 mod parameters;
+mod per_layer;
 mod rotary;
 mod self_attention;
 mod streams;
@@ -68,18 +69,23 @@ impl<'a, B: Backend> Layer<'a, B> {
     /// The residual stream after the mixer, and the input of the routed experts or the dense block.
     pub(crate) fn mix(
         &self,
-        mut residual: Array<B>,
-        ngrams: Option<Array<B>>,
+        residual: Array<B>,
+        table: Option<Array<B>>,
         sequences: &mut dyn Sequences<B>,
     ) -> [Array<B>; 2] {
+        const LOOKED_UP: &str = "the caller looks up the rows of the layer's table";
+        let (mut residual, mut inputs) = self.split_inputs(residual);
         if let Some(spec) = &self.spec.ngrams {
-            residual = self.add_ngrams(spec, residual, &ngrams.expect("the caller looks up the n-grams"), sequences);
+            residual = self.add_ngrams(spec, residual, &table.expect(LOOKED_UP), sequences);
+        } else if let Some(spec) = self.spec.per_layer.filter(PerLayerInputs::is_source) {
+            inputs = Some(self.compute_inputs(spec, &residual, table.expect(LOOKED_UP)));
         }
         if self.spec.mixer != Mixer::None {
             let output = self.mixer(&self.input(residual.clone(), StreamRoles::MIXER), sequences);
             residual = self.add(residual, self.norm(output, Role::MixerOutputNorm), StreamRoles::MIXER);
         }
-        self.after_mixer(residual)
+        let [residual, normed] = self.after_mixer(residual);
+        [join_inputs(residual, inputs), normed]
     }
 
     /// The results of [`mix`](Self::mix), given the residual stream after the mixer.

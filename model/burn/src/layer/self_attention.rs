@@ -15,6 +15,16 @@ use crate::{array::Array, ops};
 impl<B: Backend> Layer<'_, B> {
     /// Grouped-query attention for the normed rows `x`.
     pub(super) fn attend(&self, spec: &Attention, x: &Array<B>, sequences: &mut dyn Sequences<B>) -> Array<B> {
+        let scale = self.multipliers.map_or((spec.head_dim as f32).sqrt().recip(), |m| m.attention_multiplier);
+        let window = self.spec.cache.window();
+        let sinks = self.ops.vector(Role::Sinks);
+        let how = Attend { window, sinks, ..Attend::new(spec.head_dim, scale) };
+        let angles = self.angles(sequences.coordinates(1));
+        if spec.kv_from.is_some() {
+            let q = self.rotate(self.norm(self.linear(x, Role::Query), Role::QueryNorm), spec.head_dim, &angles);
+            return self.linear(&sequences.attend_cached(q, how), Role::Output);
+        }
+
         let count = if spec.value_from_key { 2 } else { 3 };
         let projected = self.ops.linears(x, &[Role::Query, Role::Key, Role::Value][..count]);
         let [q, k, mut v] = [0, 1, count - 1].map(|index| projected[index].clone());
@@ -27,19 +37,14 @@ impl<B: Backend> Layer<'_, B> {
             qkv = qkv.map(|x| x.clamp(-limit, limit));
         }
         let [q, k, v] = qkv;
-        let angles = self.angles(sequences.coordinates(1));
         let [q, k] = [q, k].map(|x| self.rotate(x, spec.head_dim, &angles));
 
-        let scale = self.multipliers.map_or((spec.head_dim as f32).sqrt().recip(), |m| m.attention_multiplier);
-        let window = self.spec.cache.window();
-        let sinks = self.ops.vector(Role::Sinks);
         let groups = spec.indexer.map(|indexer| Groups {
             ratio: indexer.keys.block,
             chosen: Some(self.index(&indexer, x, x, sequences)),
             keys: GroupKeys::Positions,
         });
-        let mut attended =
-            sequences.attend(q, k, Some(v), Attend { window, sinks, groups, ..Attend::new(spec.head_dim, scale) });
+        let mut attended = sequences.attend(q, k, Some(v), Attend { groups, ..how });
         if spec.output_gate {
             attended = attended * self.linear(x, Role::AttentionGate).sigmoid();
         }

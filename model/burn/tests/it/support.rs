@@ -184,17 +184,17 @@ impl<'a> Model<'a> {
         let (width, mut selection) = (self.spec.expert_row_width(), None);
         for (layer, spec) in self.spec.layers().iter().enumerate() {
             let (decoder, spans) = (&self.decoders[layer.min(1)], [Span { rows, past, pages: &self.pages }]);
-            let ngrams = spec.ngrams.as_ref().map(|ngrams| {
+            let ngrams = spec.table_width().map(|table_width| {
                 let table = NgramTable::read(&self.spec, layer, &self.tensors).unwrap().unwrap();
-                let mut values = vec![0.0; rows * ngrams.width()];
-                for (row, position) in values.chunks_mut(ngrams.width()).zip(past..) {
+                let mut values = vec![0.0; rows * table_width];
+                for (row, position) in values.chunks_mut(table_width).zip(past..) {
                     table.embed(&self.tokens[..=position], row).unwrap();
                 }
-                self.kernels.upload(values, ngrams.width())
+                self.kernels.upload(values, table_width)
             });
             let tables = self.sides[layer].iter().map(|(shape, _)| GroupPages::new(PAGE_TOKENS, shape.ratio));
             let tables: Vec<_> = tables.map(|groups| groups.table(&self.pages)).collect();
-            let mixed = if let Some(cache) = &mut self.caches[layer] {
+            let mixed = if let Some(cache) = &mut self.caches[spec.kv_from().unwrap_or(layer)] {
                 let mut mixing = Mixing::new(cache, 0, &spans);
                 for ((shape, cache), pages) in self.sides[layer].iter_mut().zip(&tables) {
                     mixing.sides.insert(shape.side, Paged { cache, slot: 0, spans: vec![Span { rows, past, pages }] });

@@ -142,6 +142,8 @@ fn idefics(whole: &Settings, vision: &Settings, processor: &Settings) -> Result<
 
 fn gemma(whole: &Settings, vision: &Settings, processor: &Settings) -> Result<TowerConfig, SettingsError> {
     vision.require(json!({"use_clipped_linears": false}))?;
+    // An image's rows would need the per-layer embeddings of the padding token.
+    whole.require(json!({"text_config/hidden_size_per_layer_input": 0}))?;
     let tokens = processor.or(&["max_soft_tokens"], GEMMA_TOKENS)?;
     let family = Family::Gemma { tokens, is_standardized: vision.or(&["standardize"], false)? };
     let sizes = Spec {

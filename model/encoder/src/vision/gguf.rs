@@ -87,7 +87,7 @@ impl TowerConfig {
         config.rope_theta = vision.float("rope.freq_base", config.rope_theta)?;
         let positions = rows(names.tensor(POSITIONS))?;
         if let Family::Gemma { .. } = config.family {
-            // No key records the mask. Only the models with per-layer embeddings, which coel refuses, are causal.
+            // No key records the mask. Only the models with per-layer embeddings, whose towers are refused, are causal.
             config.is_bidirectional = true;
             // There is a table for each of the two axes.
             config.positions = positions / 2;

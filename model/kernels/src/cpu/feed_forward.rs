@@ -482,10 +482,8 @@ unsafe fn activate_body<V: Lanes, const R: usize, const C: usize>(
 ) {
     match activation {
         Activation::GeluTanh => {
-            // (1 + tanh(y)) / 2 is sigmoid(2 y), which does not cancel for negative y.
-            const TWICE_SQRT_2_OVER_PI: f32 = 1.595_769;
             for (g, u) in gate.iter_mut().zip(up) {
-                *g = *g * math::sigmoid(TWICE_SQRT_2_OVER_PI * (*g + 0.044_715 * (*g * *g * *g))) * u;
+                *g = math::gelu_tanh(*g) * u;
             }
         }
         Activation::ClampedSwiglu { alpha, limit } => {

@@ -40,9 +40,10 @@ pub(crate) fn gated(
 /// The rows of a batch between two blocks.
 #[derive(Clone)]
 pub(crate) struct Stream {
-    /// The residual stream, `[n, residual_width]`. It is the only field that passes from one range of layers to the
-    /// next.
+    /// The residual stream. Only it and `per_layer` pass from one range of layers to the next.
     pub(crate) residual: DeviceRows,
+    /// The per-layer inputs, if the model has them and the executor keeps them apart from `residual`.
+    pub(crate) per_layer: Option<DeviceRows>,
     /// The input of the experts after [`Blocks::mix`], and of [`Blocks::logits`] after the model's last layer.
     /// Elsewhere, its meaning is up to the executor.
     pub(crate) input: DeviceRows,
@@ -54,7 +55,24 @@ pub(crate) struct Stream {
 
 impl From<[DeviceRows; 2]> for Stream {
     fn from([residual, input]: [DeviceRows; 2]) -> Self {
-        Self { residual, input, gates: None, logits: None }
+        Self { residual, per_layer: None, input, gates: None, logits: None }
+    }
+}
+
+impl Stream {
+    /// The rows that pass to the next range of layers, `[n, residual_width]`.
+    pub(crate) fn carried(&self, kernels: &dyn DynKernels) -> DeviceRows {
+        let Some(per_layer) = &self.per_layer else { return self.residual.clone() };
+        let width = self.residual.dims()[1];
+        let inputs_width = per_layer.dims()[1];
+        let residual = kernels.download(self.residual.clone());
+        let inputs = kernels.download(per_layer.clone());
+        let mut joined = Vec::with_capacity(residual.len() + inputs.len());
+        for (residual, inputs) in residual.chunks_exact(width).zip(inputs.chunks_exact(inputs_width)) {
+            joined.extend_from_slice(residual);
+            joined.extend_from_slice(inputs);
+        }
+        kernels.upload(joined, width + inputs_width)
     }
 }
 
@@ -70,7 +88,7 @@ pub(crate) struct Sequences<'a> {
     /// The journal of each span. May be empty if no span has one.
     pub(crate) journals: &'a [Option<Journaled>],
     pub(crate) sides: Sides<'a>,
-    /// The rows' n-gram embeddings, if the layer has a table.
+    /// The rows' embeddings from the layer's table, if it has one.
     pub(crate) ngrams: Option<&'a DeviceRows>,
     /// The images of each span's sequence. May be empty if none has any.
     pub(crate) images: &'a [ImageLayout],

@@ -3,7 +3,9 @@
 //! A family's file turns `config.json` into one [`LayerSpec`] per layer. Tensor layout, loaders, budgets and executors
 //! read these specs and never ask which family a model belongs to. A new operation is a new variant or field here.
 
-use super::{Activation, CompressedAttention, Indexer, Ngrams, Pool, QkNorm, QueryScale, Rotary, Streams};
+use super::{
+    Activation, CompressedAttention, Indexer, Ngrams, PerLayerInputs, Pool, QkNorm, QueryScale, Rotary, Streams,
+};
 
 /// One pre-norm decoder layer: `x += mixer(norm(x))`, then `x += feed_forward(norm(x))`. One of the two
 /// blocks may be absent, together with its norm.
@@ -12,8 +14,8 @@ use super::{Activation, CompressedAttention, Indexer, Ngrams, Pool, QkNorm, Quer
 /// [`LayerWeights`](crate::layer_weights::LayerWeights) gives them. `rms(v)` is `v / sqrt(mean(v * v) + eps)`, and a
 /// norm is `rms(v) * weight`.
 ///
-/// Layers exchange a residual of `hidden_size` values per token, or several such [`Streams`] concatenated. The same
-/// residual passes between pipeline stages.
+/// Layers exchange a residual of `hidden_size` values per token, or several such [`Streams`] concatenated, followed
+/// by any [`PerLayerInputs`]. The same residual passes between pipeline stages.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LayerSpec {
     pub norm: Norm,
@@ -28,6 +30,7 @@ pub struct LayerSpec {
     pub streams: Option<Streams>,
     /// N-gram embeddings. Only a layer with streams and a delta net can have them.
     pub ngrams: Option<Ngrams>,
+    pub per_layer: Option<PerLayerInputs>,
 }
 
 impl LayerSpec {
@@ -43,6 +46,7 @@ impl LayerSpec {
             scaled: false,
             streams: None,
             ngrams: None,
+            per_layer: None,
         }
     }
 
@@ -94,9 +98,20 @@ impl LayerSpec {
         attended.into_iter().chain(self.indexer().map(|indexer| indexer.keys))
     }
 
+    /// Values per token that the layer looks up in a table on disk; `None` if it has no table.
+    pub fn table_width(&self) -> Option<usize> {
+        let per_layer = self.per_layer.filter(PerLayerInputs::is_source).map(|inputs| inputs.total_width());
+        self.ngrams.as_ref().map(Ngrams::width).or(per_layer)
+    }
+
+    /// The earlier layer whose keys and values this one attends to, if it has none of its own.
+    pub fn kv_from(&self) -> Option<usize> {
+        self.attention()?.kv_from
+    }
+
     /// Whether the layer needs token ids as well as the residual.
     pub fn reads_tokens(&self) -> bool {
-        self.ngrams.is_some() || self.experts().is_some_and(|experts| experts.router.hashed)
+        self.table_width().is_some() || self.experts().is_some_and(|experts| experts.router.hashed)
     }
 
     /// The layer's rotary embedding and the number of rotated values per head, the argument of [`Rotary::frequencies`].
@@ -113,6 +128,7 @@ impl LayerSpec {
     /// Values cached per token: a key and a value row, one latent row, or none.
     pub fn cached_per_token(&self) -> usize {
         match &self.mixer {
+            Mixer::Attention(Attention { kv_from: Some(_), .. }) => 0,
             Mixer::Attention(attention) => 2 * attention.kv_width(),
             Mixer::Latent(latent) => latent.row_width(),
             Mixer::Compressed(compressed) => compressed.head_dim,
@@ -206,6 +222,10 @@ pub struct Attention {
     /// With an indexer, a token attends only to the tokens of the chosen blocks and to those after the last complete
     /// block.
     pub indexer: Option<Indexer>,
+    /// An earlier layer with the same heads and cache, if this layer projects only queries and attends to that layer's
+    /// keys and values. The layers from that one to this one must run in the same stage. Requires per-head norms, and
+    /// excludes clipping, a gate and an indexer.
+    pub kv_from: Option<usize>,
 }
 
 impl Attention {
@@ -226,6 +246,7 @@ impl Attention {
             value_norm: false,
             value_from_key: false,
             indexer: None,
+            kv_from: None,
         }
     }
 

@@ -13,6 +13,7 @@ mod families;
 mod layer;
 mod ngram_keys;
 mod ngrams;
+mod per_layer;
 mod rope;
 mod rotary;
 mod sizes;
@@ -32,6 +33,7 @@ pub use layer::{
     Router, Scoring, Shared,
 };
 pub use ngrams::Ngrams;
+pub use per_layer::PerLayerInputs;
 pub(crate) use rope::RopeScaling;
 use rope::Yarn;
 use rotary::Llama3;

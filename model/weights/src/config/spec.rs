@@ -5,8 +5,8 @@ use std::sync::Arc;
 use serde::de::Error as _;
 
 use super::{
-    ConfigError, ExpertForm, Family, Indexer, LayerSpec, Mixer, RotaryScaling, Storage, Streams, common::Common,
-    invalid, sizes::Sizes, storage::Source,
+    ConfigError, ExpertForm, Family, Indexer, LayerSpec, Mixer, PerLayerInputs, RotaryScaling, Storage, Streams,
+    common::Common, invalid, sizes::Sizes, storage::Source,
 };
 
 /// Granite's scalar multipliers. Gemma has the first two.
@@ -87,7 +87,13 @@ impl ModelSpec {
 
     /// Values per token that pass from one layer to the next.
     pub fn residual_width(&self) -> usize {
-        self.hidden_size() * self.streams().map_or(1, |streams| streams.count)
+        let per_layer = self.per_layer_inputs().map_or(0, |inputs| inputs.total_width());
+        self.hidden_size() * self.streams().map_or(1, |streams| streams.count) + per_layer
+    }
+
+    /// The per-layer inputs as the first layer has them; `None` in a model without any.
+    pub fn per_layer_inputs(&self) -> Option<PerLayerInputs> {
+        self.layers.first()?.per_layer
     }
 
     /// Values in a routed expert's input row and in its output row.
@@ -107,9 +113,16 @@ impl ModelSpec {
         self.layers.first().is_none_or(|layer| layer.activation.is_gated())
     }
 
-    /// Whether a pipeline stage can start at `layer`, which it cannot if that layer reuses an earlier one's selection.
+    /// Whether a pipeline stage can start at `layer`, which it cannot if it would need the selection or the keys and
+    /// values of an earlier layer.
     pub fn can_cut_before(&self, layer: usize) -> bool {
-        self.layers.get(layer).and_then(|layer| layer.latent()?.selection_from).is_none()
+        let mut sources = self.layers.iter().skip(layer).filter_map(LayerSpec::kv_from);
+        !self.reuses_selection(layer) && sources.all(|source| source >= layer)
+    }
+
+    /// Whether `layer` exists and attends to the tokens that an earlier layer's indexer chose.
+    pub fn reuses_selection(&self, layer: usize) -> bool {
+        self.layers.get(layer).and_then(|layer| layer.latent()?.selection_from).is_some()
     }
 
     /// The indexer that chooses the tokens to which `layer` attends: its own, or the one whose selection it reuses.

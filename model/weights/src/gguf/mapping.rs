@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use super::{
     TensorInfo,
     header::ROPE_FREQS,
-    names::{FUSED, NGRAM_TABLE, PROJECTIONS, TOKEN_EXPERTS, global_name, head_name, layer_name},
+    names::{FUSED, NGRAM_TABLE, PER_LAYER_SOURCE, PROJECTIONS, TOKEN_EXPERTS, global_name, head_name, layer_name},
     table::{Table, layer_of},
 };
 use crate::{
@@ -50,6 +50,7 @@ pub(super) fn tensors(
             prediction_layers.contains(&layer)
                 || rest == "exp_probs_b_vl.bias"
                 || layout::is_unused_indexer(spec, layer, rest)
+                || layout::is_unused_key_or_value(spec, layer, rest)
         };
         name == ROPE_FREQS || scales_activations(name) || layer_of(name).is_some_and(is_unused)
     };
@@ -132,7 +133,8 @@ impl<'a> Mapper<'a> {
                 Some(net) if name == "ssm_norm.weight" => vec![net.key_heads, net.value_width() / net.key_heads],
                 _ => tensor.shape.clone(),
             };
-            self.cut(&format!("blk.{index}.{name}"), &shape, [tensor])?;
+            let stored = if PER_LAYER_SOURCE.contains(&name) { name.to_owned() } else { format!("blk.{index}.{name}") };
+            self.cut(&stored, &shape, [tensor])?;
         }
         Ok(())
     }

@@ -5,8 +5,10 @@ use crate::{
     layout::{self, Role},
 };
 
-/// The n-gram embeddings of the one layer that has them.
+/// The n-gram embeddings of the one layer that has them, or the table of per-layer inputs.
 pub(super) const NGRAM_TABLE: &str = "per_layer_token_embd.weight";
+/// The projection and the norm of per-layer inputs. The first layer holds them, but they have no `blk.N.` prefix.
+pub(super) const PER_LAYER_SOURCE: [&str; 2] = ["per_layer_model_proj.weight", "per_layer_proj_norm.weight"];
 /// The only integer tensor, without its `blk.N.` prefix.
 pub(super) const TOKEN_EXPERTS: &str = "ffn_gate_tid2eid.weight";
 
@@ -163,6 +165,11 @@ pub(super) fn layer_name(architecture: &str, layer: &LayerSpec, role: Role) -> &
         Role::NgramQueryNorm => "ple_norm_query.weight",
         Role::NgramConvolutionNorm => "ple_norm_conv.weight",
         Role::NgramConvolution => "ple_conv1d.weight",
+        Role::PerLayerModelProjection => PER_LAYER_SOURCE[0],
+        Role::PerLayerInputNorm => PER_LAYER_SOURCE[1],
+        Role::PerLayerGate => "inp_gate.weight",
+        Role::PerLayerOutput => "proj.weight",
+        Role::PerLayerOutputNorm => "post_norm.weight",
         Role::TokenExperts => TOKEN_EXPERTS,
     }
 }

@@ -3,7 +3,7 @@
 use super::{LayerNames, NORM, PoolRoles, Role, SHARED_GATE, StreamRoles, TensorSpec};
 use crate::config::{
     Attention, CompressedAttention, DeltaNet, Experts, FeedForward, Indexer, LatentAttention, LayerSpec, Mixer, Mixing,
-    Ngrams, Pool, Pooling, QkNorm, Recurrence, Shared, Storage, Streams,
+    Ngrams, PerLayerInputs, Pool, Pooling, QkNorm, Recurrence, Shared, Storage, Streams,
 };
 
 /// The tensors of a layer, except those of its routed experts.
@@ -47,6 +47,9 @@ pub(super) fn table(
     }
     // Gate matrices were added unconditionally, but an ungated activation has none.
     table.tensors.retain(|(role, _)| *role != Role::Gate || layer.activation.is_gated());
+    if let Some(inputs) = layer.per_layer {
+        table.per_layer(inputs);
+    }
     if layer.scaled {
         table.add(Role::LayerScale, "layer_scalar", &[1]);
     }
@@ -142,6 +145,19 @@ impl Table<'_> {
         self.add(Role::NgramConvolution, "ple.conv1d.weight", &[spec.channels, 1, spec.conv_kernel]);
     }
 
+    fn per_layer(&mut self, spec: PerLayerInputs) {
+        let hidden = self.hidden;
+        // The first layer holds these two, although checkpoints name them as the whole model's.
+        if spec.is_source() {
+            let projection = TensorSpec::new("model.per_layer_model_projection.weight", &[spec.total_width(), hidden]);
+            let norm = TensorSpec::new("model.per_layer_projection_norm.weight", &[spec.width]);
+            self.tensors.extend([(Role::PerLayerModelProjection, projection), (Role::PerLayerInputNorm, norm)]);
+        }
+        self.add(Role::PerLayerGate, "per_layer_input_gate.weight", &[spec.width, hidden]);
+        self.add(Role::PerLayerOutput, "per_layer_projection.weight", &[hidden, spec.width]);
+        self.norm(Role::PerLayerOutputNorm, "post_per_layer_input_norm");
+    }
+
     fn attention(&mut self, spec: &Attention, storage: Storage) {
         let q = spec.q_width();
         let kv = spec.kv_width();
@@ -155,7 +171,8 @@ impl Table<'_> {
             ("v_proj", Role::Value, [kv, hidden], spec.qkv_bias.then_some(Role::ValueBias)),
         ];
         for (module, role, shape, bias) in projections {
-            if role == Role::Value && spec.value_from_key {
+            let is_shared = spec.kv_from.is_some() && matches!(role, Role::Key | Role::Value);
+            if is_shared || (role == Role::Value && spec.value_from_key) {
                 continue;
             }
             self.add(role, &format!("{}.{module}.weight", self.names.spelling.attention), &shape);
@@ -165,7 +182,9 @@ impl Table<'_> {
         }
         if let Some(norm) = spec.qk_norm {
             self.add(Role::QueryNorm, "self_attn.q_norm.weight", &[norm_width(norm, spec.head_dim, q)]);
-            self.add(Role::KeyNorm, "self_attn.k_norm.weight", &[norm_width(norm, spec.head_dim, kv)]);
+            if spec.kv_from.is_none() {
+                self.add(Role::KeyNorm, "self_attn.k_norm.weight", &[norm_width(norm, spec.head_dim, kv)]);
+            }
         }
         if spec.sinks {
             self.add(Role::Sinks, "self_attn.sinks", &[spec.heads]);

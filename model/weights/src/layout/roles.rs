@@ -141,6 +141,16 @@ pub enum Role {
     /// [`layer_tensors`](super::layer_tensors) has these roles.
     KeyConvolution,
     ValueConvolution,
+    /// Matrix `[total_width, hidden_size]`. Only the first layer has this role and the next.
+    PerLayerModelProjection,
+    /// Vector `[width]`.
+    PerLayerInputNorm,
+    /// Matrix `[width, hidden_size]`; never sliced.
+    PerLayerGate,
+    /// Matrix `[hidden_size, width]`.
+    PerLayerOutput,
+    /// Vector `[hidden_size]`.
+    PerLayerOutputNorm,
 }
 
 /// The roles with which one block reads and writes the residual streams.

@@ -119,9 +119,9 @@ pub fn is_sliced(name: &str, shape: &[usize]) -> bool {
     shape.len() == 2 && !EXACT.iter().any(|suffix| name.ends_with(suffix)) && !is_on_disk(name)
 }
 
-/// Whether a tensor belongs to an n-gram table, which is read by row and never loaded.
+/// Whether a tensor belongs to a table of n-grams or per-layer inputs, which is read by row and never loaded.
 pub fn is_on_disk(name: &str) -> bool {
-    name.contains(".ngram_embedding.")
+    name.contains(".ngram_embedding.") || name.contains(".embed_tokens_per_layer.")
 }
 
 /// The blobs of a part that a store has: the exact blob, the base blob, or base and refine.

@@ -207,7 +207,7 @@ fn trunk_bytes(input: &StageInput<'_>, node: NodeId, deployed: &Layout, planned:
             before.iter().any(|(slot, old)| slot.node == node && old.layers.contains(layer) && old.trunk >= stage.trunk)
         };
         let new_layers = stage.layers.clone().filter(|layer| !is_stored(layer)).map(usize::from);
-        let with_table = new_layers.clone().filter(|layer| sizes.spec().layers()[*layer].ngrams.is_some());
+        let with_table = new_layers.clone().filter(|layer| sizes.spec().layers()[*layer].table_width().is_some());
         to_fetch += with_table.map(|layer| sizes.of_range(layer..layer + 1).table_bytes(stage.trunk)).sum::<u64>();
         to_fetch += sizes.trunk_bytes(stage.trunk) * new_layers.count() as u64 / stage.layers.len() as u64;
         fixed += sizes.fixed_bytes_with(device.kv_tokens.max(stage.reserved_tokens as usize), device.kv, stage.trunk);

@@ -22,8 +22,8 @@ use crate::nn::{
 
 pub(super) struct Attention {
     query: Projection,
-    key: Projection,
-    /// `None` if the key projection also provides the values.
+    keys: Keys,
+    /// `None` if the key projection also provides the values, or they are shared.
     value: Option<Projection>,
     gate: Option<Projection>,
     output: Projection,
@@ -40,6 +40,15 @@ pub(super) struct Attention {
     scale: f32,
     /// An index into the batch's angles.
     rope: usize,
+}
+
+enum Keys {
+    Own(Box<Projection>),
+    /// An earlier layer has cached the keys and values, so only the queries are normed and rotated.
+    Shared {
+        query_norm: Norm,
+        head_dim: usize,
+    },
 }
 
 /// The projections of a layer's input.
@@ -59,10 +68,18 @@ impl Attention {
         } else {
             (rope, loader.scaling.scores(spec.head_dim))
         };
+        let query = loader.projection(Role::Query, Role::QueryBias);
+        let keys = match spec.kv_from {
+            None => Keys::Own(Box::new(loader.projection(Role::Key, Role::KeyBias))),
+            Some(_) => {
+                Keys::Shared { query_norm: loader.norm(Role::QueryNorm, layer.norm.eps), head_dim: spec.head_dim }
+            }
+        };
+        let has_values = spec.kv_from.is_none() && !spec.value_from_key;
         Self {
-            query: loader.projection(Role::Query, Role::QueryBias),
-            key: loader.projection(Role::Key, Role::KeyBias),
-            value: (!spec.value_from_key).then(|| loader.projection(Role::Value, Role::ValueBias)),
+            query,
+            keys,
+            value: has_values.then(|| loader.projection(Role::Value, Role::ValueBias)),
             gate: spec.output_gate.then(|| loader.projection(Role::AttentionGate, None)),
             output: loader.projection(Role::Output, Role::OutputBias),
             norms: loader.vector(Role::QueryNorm).zip(loader.vector(Role::KeyNorm)).map(Into::into),
@@ -81,11 +98,12 @@ impl Attention {
         &self,
         kernels: &mut dyn DynKernels,
         x: &DeviceRows,
+        key: &Projection,
         gate: Option<&Projection>,
         of: &mut Sequences<'_>,
     ) -> Inputs {
         let index_keys = self.indexer.iter().flat_map(|indexer| indexer.keys.projections());
-        let projections = [&self.query, &self.key].into_iter().chain(&self.value).chain(gate).chain(index_keys);
+        let projections = [&self.query, key].into_iter().chain(&self.value).chain(gate).chain(index_keys);
         let mut projected = project(kernels, x, projections, of.adapted);
         // Outputs are taken in the order of `projections`. The indexer takes the last ones.
         let q = projected.take();
@@ -108,32 +126,60 @@ impl Attention {
 
     /// Stores the keys and values of `x`, without attending.
     pub(super) fn store(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, mut of: Sequences<'_>) {
-        let Inputs { qkv, .. } = self.inputs(kernels, x, None, &mut of);
+        let Keys::Own(key) = &self.keys else { return };
+        let Inputs { qkv, .. } = self.inputs(kernels, x, key, None, &mut of);
         kernels.append(of.cache, of.slot, of.spans, qkv, self.rotary(of.angles));
     }
 
     pub(super) fn apply(&self, kernels: &mut dyn DynKernels, x: &DeviceRows, mut of: Sequences<'_>) -> DeviceRows {
-        let Inputs { qkv, gate, chosen } = self.inputs(kernels, x, self.gate.as_ref(), &mut of);
+        let key = match &self.keys {
+            Keys::Own(key) => key,
+            Keys::Shared { query_norm, head_dim } => {
+                let q = self.query.apply(kernels, x, of.adapted);
+                let q = kernels.rotate(q, Pairs::Leading.rotation(*head_dim, Some(query_norm), &of.angles[self.rope]));
+                let mixed = self.attend(kernels, q, None, &of);
+                return self.output.apply(kernels, &mixed, of.adapted);
+            }
+        };
+        let Inputs { qkv, gate, chosen } = self.inputs(kernels, x, key, self.gate.as_ref(), &mut of);
         let rotary = self.rotary(of.angles);
-        let image_parts = causal_parts(of.spans, of.images, self.window);
-        let options = |window| Attend { window, sinks: self.sinks.as_ref(), ..Attend::new(self.scale) };
-        let has_options = kernels.has_extended_operations();
-        if has_options && self.indexer.is_none() && image_parts.is_none() {
-            let how = options(self.window);
+        let is_causal = causal_parts(of.spans, of.images, self.window).is_none();
+        if kernels.has_extended_operations() && self.indexer.is_none() && is_causal {
+            let how = self.options(self.window);
             let mixed = kernels.append_and_attend(of.cache, of.slot, of.spans, qkv, rotary, how, gate.as_ref());
             return self.output.apply(kernels, &mixed, of.adapted);
         }
         let q = kernels.append(of.cache, of.slot, of.spans, qkv, rotary);
+        let mut mixed = self.attend(kernels, q, chosen.as_ref(), &of);
+        if let Some(gate) = gate {
+            mixed = kernels.sigmoid_gate(mixed, &gate);
+        }
+        self.output.apply(kernels, &mixed, of.adapted)
+    }
+
+    fn options(&self, window: Option<usize>) -> Attend<'_, DeviceVector> {
+        Attend { window, sinks: self.sinks.as_ref(), ..Attend::new(self.scale) }
+    }
+
+    /// Attends from the rotated queries `q` to the cached rows. `chosen` has the groups that the indexer chose.
+    fn attend(
+        &self,
+        kernels: &mut dyn DynKernels,
+        q: DeviceRows,
+        chosen: Option<&DeviceRows>,
+        of: &Sequences<'_>,
+    ) -> DeviceRows {
+        let has_options = kernels.has_extended_operations();
         let attend = |kernels: &mut dyn DynKernels, q, window, spans: &[Span<'_>]| match &self.indexer {
             Some(indexer) => {
-                let groups = Groups { ratio: indexer.keys.spec.block, chosen: chosen.as_ref(), pooled: None };
-                kernels.attend_groups(q, of.cache, of.slot, spans, options(window), groups)
+                let groups = Groups { ratio: indexer.keys.spec.block, chosen, pooled: None };
+                kernels.attend_groups(q, of.cache, of.slot, spans, self.options(window), groups)
             }
-            None if has_options => kernels.attend(q, of.cache, of.slot, spans, options(window)),
+            None if has_options => kernels.attend(q, of.cache, of.slot, spans, self.options(window)),
             // Such a device loads only plain layers.
             None => kernels.attention(q, of.cache, of.slot, window, spans),
         };
-        let mut mixed = match image_parts {
+        match causal_parts(of.spans, of.images, self.window) {
             None => attend(kernels, q, self.window, of.spans),
             // Bidirectional images need several causal calls, whose rows are joined on the host.
             Some(parts) => {
@@ -144,10 +190,6 @@ impl Attention {
                 let values = download_all(kernels, outputs).concat();
                 kernels.upload(values, q.dims()[1])
             }
-        };
-        if let Some(gate) = gate {
-            mixed = kernels.sigmoid_gate(mixed, &gate);
         }
-        self.output.apply(kernels, &mixed, of.adapted)
     }
 }

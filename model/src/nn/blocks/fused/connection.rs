@@ -96,13 +96,14 @@ impl Connection {
             Self::Mixed(mixed) => mixed.read(kernels, &residual),
             Self::Unread(_) => (residual.clone(), None),
         };
-        Stream { residual, input, gates, logits: None }
+        Stream { residual, per_layer: None, input, gates, logits: None }
     }
 
     /// Adds the previous block's `output` to `stream`, and computes this block's input from the sum.
     pub(super) fn add_and_read(&self, kernels: &mut dyn DynKernels, stream: &Stream, output: DeviceRows) -> Stream {
         if let Self::Single(norm) = self {
-            return norm.of_sum(kernels, &stream.residual, output).into();
+            let sum = Stream::from(norm.of_sum(kernels, &stream.residual, output));
+            return Stream { per_layer: stream.per_layer.clone(), ..sum };
         }
         let (gates, streams) = stream.gates.as_ref().zip(self.streams()).expect("all blocks have the same streams");
         let residual = kernels.write_streams(&stream.residual, &output, gates, streams);

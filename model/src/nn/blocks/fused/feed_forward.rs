@@ -15,6 +15,7 @@ use super::{
     ExpertResults, Stream,
     connection::Connection,
     loader::{Loader, Norm, Projection},
+    per_layer::InputBlock,
 };
 use crate::nn::{
     adapter::block_rows,
@@ -29,6 +30,7 @@ pub(crate) struct FeedForward {
     pub(super) input: Connection,
     block: Block,
     output_norm: Option<Norm>,
+    per_layer: Option<Box<InputBlock>>,
     /// Multiplies the residual stream at the end of the layer.
     scale: Option<f32>,
 }
@@ -190,6 +192,7 @@ impl FeedForward {
             input: Connection::load(loader, StreamRoles { norm: input_norm, ..StreamRoles::FEED_FORWARD }),
             block,
             output_norm: loader.output_norm(Role::FeedForwardOutputNorm),
+            per_layer: loader.spec.per_layer.map(|spec| Box::new(InputBlock::load(loader, spec))),
             scale: loader.spec.scaled.then(|| loader.values(Role::LayerScale)[0]),
         })
     }
@@ -251,12 +254,17 @@ impl FeedForward {
         self.end(kernels, stream, output, next)
     }
 
-    /// Adds the block's final `output` to the residual stream.
+    /// Adds the block's final `output` to the residual stream, and then the output for the layer's own input, if any.
     fn end(&self, kernels: &mut dyn DynKernels, stream: &Stream, output: DeviceRows, next: &Connection) -> Stream {
-        let sum = next.add_and_read(kernels, stream, output);
+        let mut sum = next.add_and_read(kernels, stream, output);
+        if let Some(block) = &self.per_layer {
+            let inputs = stream.per_layer.as_ref().expect("the first layer computes the per-layer inputs");
+            let output = block.apply(kernels, &sum.residual, inputs);
+            sum = next.add_and_read(kernels, &sum, output);
+        }
         let Some(scale) = self.scale else { return sum };
         let scaled = kernels.elementwise(sum.residual, Elementwise::Scale(scale));
-        next.read(kernels, scaled)
+        Stream { per_layer: sum.per_layer, ..next.read(kernels, scaled) }
     }
 }
 

@@ -30,6 +30,7 @@ use self::{
     latent::Latent,
     loader::{Loader, Norm},
     ngrams::Ngrams,
+    per_layer::InputSource,
 };
 use super::{Blocks, ExpertResults, Sequences, Stream};
 use crate::nn::{
@@ -47,6 +48,7 @@ mod groups;
 mod latent;
 mod loader;
 mod ngrams;
+mod per_layer;
 
 enum Mixer {
     Attention(Box<Attention>),
@@ -61,6 +63,8 @@ struct Layer {
     /// The n-gram block, and the connection that computes the mixer's input after it. If this is set, `input` does
     /// nothing, because the block must change the streams before they are read.
     ngrams: Option<(Ngrams, Connection)>,
+    /// Set in the first layer of a model with per-layer inputs.
+    input_source: Option<Box<InputSource>>,
     mixer: Option<Mixer>,
     mixer_output_norm: Option<Norm>,
     feed_forward: Option<FeedForward>,
@@ -75,6 +79,7 @@ impl Layer {
         let spec = loader.spec;
         let needs_stream_operations = spec.streams.is_some()
             || spec.compressed().is_some()
+            || spec.kv_from().is_some()
             || spec.indexer().is_some()
             || spec.latent().is_some_and(|latent| latent.query_scale.is_some())
             || spec.delta_net().is_some_and(|net| net.sigmoid_gate || net.recurrence != config::Recurrence::Delta)
@@ -88,7 +93,14 @@ impl Layer {
             _ => Some(FeedForward::load(loader)?),
         };
         if spec.mixer == config::Mixer::None {
-            return Some(Self { input: None, ngrams: None, mixer: None, mixer_output_norm: None, feed_forward });
+            return Some(Self {
+                input: None,
+                ngrams: None,
+                input_source: None,
+                mixer: None,
+                mixer_output_norm: None,
+                feed_forward,
+            });
         }
         let connection = Connection::load(loader, StreamRoles::MIXER);
         let (input, ngrams) = match &spec.ngrams {
@@ -105,9 +117,11 @@ impl Layer {
             config::Mixer::Compressed(spec) => Mixer::Compressed(Box::new(Compressed::load(loader, spec, ropes))),
             config::Mixer::None => return None,
         };
+        let input_source = spec.per_layer.filter(config::PerLayerInputs::is_source);
         Some(Self {
             input: Some(input),
             ngrams,
+            input_source: input_source.map(|inputs| Box::new(InputSource::load(loader, inputs))),
             mixer: Some(mixer),
             mixer_output_norm: loader.output_norm(Role::MixerOutputNorm),
             feed_forward,
@@ -136,6 +150,8 @@ pub(crate) struct Fused {
     /// The width of one stream.
     width: usize,
     streams: usize,
+    /// Values per token that follow the streams between ranges of layers.
+    per_layer_width: usize,
     embedding_scale: f32,
     /// Computes the output head's input. If the range ends before the model's last layer, the result is unused.
     last: Connection,
@@ -218,7 +234,8 @@ impl Fused {
             }
             Some(streams) => Connection::Unread(streams),
         };
-        let streams = spec.residual_width() / width;
+        let streams = spec.streams().map_or(1, |streams| streams.count);
+        let per_layer_width = spec.per_layer_inputs().map_or(0, |inputs| inputs.total_width());
         let embedding_scale = scaling.embedding;
         let softcap = spec.logit_softcap();
         Ok(Self {
@@ -227,6 +244,7 @@ impl Fused {
             ropes,
             width,
             streams,
+            per_layer_width,
             embedding_scale,
             last,
             head: None,
@@ -311,12 +329,20 @@ impl Blocks for Fused {
             let copies = Vec::from_iter(rows.chunks_exact(self.width).flat_map(|row| repeat_n(row, self.streams)));
             rows = RowPool::of(kernels).gather(&copies);
         }
-        self.enter(kernels, self.first, rows)
+        let residual = kernels.upload(rows, self.streams * self.width);
+        self.start(kernels, residual)
     }
 
     fn enter(&self, kernels: &mut dyn DynKernels, layer: usize, residual: Vec<f32>) -> Stream {
-        let residual = kernels.upload(residual, self.streams * self.width);
-        self.layer(layer).input().read(kernels, residual)
+        let width = self.streams * self.width;
+        let total = width + self.per_layer_width;
+        let mut residual = kernels.upload(residual, total);
+        let mut per_layer = None;
+        if self.per_layer_width > 0 {
+            per_layer = Some(kernels.columns(&residual, total, width, self.per_layer_width));
+            residual = kernels.columns(&residual, total, 0, width);
+        }
+        Stream { per_layer, ..self.layer(layer).input().read(kernels, residual) }
     }
 
     fn to_host(&self, residual: Vec<f32>) -> Vec<f32> {
@@ -324,12 +350,16 @@ impl Blocks for Fused {
     }
 
     fn mix(&self, kernels: &mut dyn DynKernels, layer: usize, stream: &Stream, mut of: Sequences<'_>) -> Stream {
-        let Layer { ngrams, mixer_output_norm, feed_forward, .. } = self.layer(layer);
+        let Layer { ngrams, input_source, mixer_output_norm, feed_forward, .. } = self.layer(layer);
         let with_ngrams = ngrams.as_ref().map(|(ngrams, connection)| {
             let residual = ngrams.apply(kernels, &stream.residual, &mut of);
             connection.read(kernels, residual)
         });
-        let stream = with_ngrams.as_ref().unwrap_or(stream);
+        let with_inputs = input_source.as_ref().map(|source| {
+            let inputs = source.apply(kernels, &stream.residual, of.ngrams.expect("the layer's table has been read"));
+            Stream { per_layer: Some(inputs), ..stream.clone() }
+        });
+        let stream = with_ngrams.as_ref().or(with_inputs.as_ref()).unwrap_or(stream);
         let x = &stream.input;
         let adapted = of.adapted;
         let mut output = match self.layer(layer).mixer() {

@@ -1,5 +1,5 @@
 //! Gemma 4: windowed and full attention with different head sizes, a dense block beside the experts, and a norm after
-//! every block. The E2B and E4B models, which have per-layer embeddings and reuse earlier layers' caches, are refused.
+//! every block. E2B and E4B also have per-layer inputs, and their later layers share earlier ones' keys and values.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 use super::{
     Activation, Attention, CacheKind, Common, ConfigError, Defaults, Definition, Description, Dialect, Experts,
-    FeedForward, FusedNames, LayerSpec, Mixer, Multipliers, QkNorm, Rotary, RotaryKeys, Setting, Shared, Spelling,
-    invalid, positive, product, refuse_if, routed, size,
+    FeedForward, FusedNames, LayerSpec, Mixer, Multipliers, PerLayerInputs, QkNorm, Rotary, RotaryKeys, Setting,
+    Shared, Spelling, invalid, positive, product, refuse_if, routed, size,
 };
 
 const FUSED: FusedNames = ["experts.gate_up_proj", "experts.down_proj", "router.proj.weight"];
@@ -70,6 +70,8 @@ struct Keys {
     sliding_window: Option<usize>,
     top_k_experts: Option<usize>,
     use_bidirectional_attention: Option<String>,
+    use_double_wide_mlp: Option<bool>,
+    vocab_size_per_layer_input: Option<usize>,
 }
 
 /// Per-layer overrides of the model's head sizes.
@@ -92,9 +94,6 @@ fn describe(common: &Common) -> Result<Description, ConfigError> {
 
 pub(super) fn with_defaults(common: &Common, default: LayerDefaults) -> Result<Description, ConfigError> {
     let keys: Keys = common.keys()?;
-    let per_layer =
-        Some(keys.hidden_size_per_layer_input.unwrap_or(default.per_layer_width)).filter(|width| *width > 0);
-    refuse_if("hidden_size_per_layer_input", per_layer, "it computes Gemma 4 without per-layer embeddings")?;
     keys.refuse_unsupported()?;
     let supported = "it computes full_attention and sliding_attention";
     // By default, every sixth layer has full attention and the others slide.
@@ -113,6 +112,8 @@ pub(super) fn with_defaults(common: &Common, default: LayerDefaults) -> Result<D
         layer.activation = Activation::GeluTanh;
         layers.push(layer);
     }
+    keys.share_keys_and_values(&mut layers, &sliding)?;
+    keys.add_per_layer_inputs(common, &mut layers, default.per_layer_width)?;
     let multipliers = Multipliers {
         embedding_multiplier: (common.hidden_size as f64).sqrt() as f32,
         attention_multiplier: 1.0,
@@ -125,8 +126,6 @@ pub(super) fn with_defaults(common: &Common, default: LayerDefaults) -> Result<D
 
 impl Keys {
     fn refuse_unsupported(&self) -> Result<(), ConfigError> {
-        let shared = self.num_kv_shared_layers.filter(|layers| *layers > 0);
-        refuse_if("num_kv_shared_layers", shared, "every layer must have its own keys and values")?;
         let activation = self.hidden_activation.as_ref().filter(|name| *name != "gelu_pytorch_tanh");
         refuse_if("hidden_activation", activation, "it computes gelu_pytorch_tanh in this family")?;
         // `vision` affects image tokens only.
@@ -134,6 +133,56 @@ impl Keys {
         refuse_if("use_bidirectional_attention", bidirectional, "it computes causal attention")?;
         refuse_if("attn_logit_softcapping", self.attn_logit_softcapping, "it caps only the final logits")?;
         refuse_if("rope_scaling", self.rope_scaling.as_ref(), "set rope_parameters for each layer type")
+    }
+
+    /// Makes each of the last `num_kv_shared_layers` attend to the keys and values of the last layer of its type before
+    /// them. These layers may also have wider dense blocks.
+    fn share_keys_and_values(&self, layers: &mut [LayerSpec], sliding: &[bool]) -> Result<(), ConfigError> {
+        const KEY: &str = "num_kv_shared_layers";
+        let count = self.num_kv_shared_layers.unwrap_or(0);
+        let is_sparse = self.enable_moe_block == Some(true);
+        refuse_if(KEY, Some(count).filter(|count| *count > 0 && is_sparse), "it shares keys only in dense models")?;
+        let first = layers.len().saturating_sub(count);
+        let (own, shared) = layers.split_at_mut(first);
+        let sizes = |layer: &LayerSpec| layer.attention().map(|attention| (attention.kv_heads, attention.head_dim));
+        for (layer, slides) in shared.iter_mut().zip(&sliding[first..]) {
+            let source = sliding[..first].iter().rposition(|other| other == slides);
+            let Some(source) = source.filter(|source| sizes(&own[*source]) == sizes(layer)) else {
+                return Err(invalid(KEY, count, "each of these layers needs an earlier one of its type and sizes"));
+            };
+            if let Mixer::Attention(attention) = &mut layer.mixer {
+                attention.kv_from = Some(source);
+            }
+            if let FeedForward::Dense { width } = &mut layer.feed_forward
+                && self.use_double_wide_mlp == Some(true)
+            {
+                *width = product("intermediate_size", *width, 2)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn add_per_layer_inputs(
+        &self,
+        common: &Common,
+        layers: &mut [LayerSpec],
+        default: usize,
+    ) -> Result<(), ConfigError> {
+        const KEY: &str = "hidden_size_per_layer_input";
+        let width = self.hidden_size_per_layer_input.unwrap_or(default);
+        if width == 0 {
+            return Ok(());
+        }
+        let is_sparse = self.enable_moe_block == Some(true);
+        refuse_if(KEY, is_sparse.then_some(width), "it computes per-layer embeddings only in dense models")?;
+        let vocab = self.vocab_size_per_layer_input.filter(|vocab| *vocab != common.vocab_size);
+        refuse_if("vocab_size_per_layer_input", vocab, "it must equal vocab_size")?;
+        let count = layers.len();
+        product(KEY, width, count)?;
+        for (index, layer) in layers.iter_mut().enumerate() {
+            layer.per_layer = Some(PerLayerInputs { width, layers: count, index });
+        }
+        Ok(())
     }
 
     /// The head sizes of each layer. Without `per_layer_config`, the `global` keys apply to layers with full attention.

@@ -40,8 +40,8 @@ mod tests;
 
 use super::{
     Activation, Attention, CacheKind, CompressedAttention, ConfigError, DeltaNet, ExpertForm, Experts, FeedForward,
-    Groups, Indexer, LatentAttention, LayerSpec, Mixer, Mixing, Multipliers, Pool, Pooling, QkNorm, Recurrence, Rotary,
-    Scoring, Shared, Storage, Streams,
+    Groups, Indexer, LatentAttention, LayerSpec, Mixer, Mixing, Multipliers, PerLayerInputs, Pool, Pooling, QkNorm,
+    Recurrence, Rotary, Scoring, Shared, Storage, Streams,
     common::{Common, Defaults, count, given, positive, product, rotated, size, within},
     invalid, refuse_if,
     rope::Fields,

@@ -34,6 +34,13 @@ fn gemma4() -> Value {
             "sliding_window": 1024, "use_bidirectional_attention": "vision"}})
 }
 
+fn gemma4_e2b() -> Value {
+    let types: Vec<_> =
+        (1..=35).map(|layer| if layer % 5 == 0 { "full_attention" } else { "sliding_attention" }).collect();
+    json!({"model_type": "gemma4_text", "hidden_size": 1536, "intermediate_size": 6144, "num_hidden_layers": 35,
+        "layer_types": types, "num_key_value_heads": 1, "num_kv_shared_layers": 20, "use_double_wide_mlp": true})
+}
+
 fn deepseek_v3() -> Value {
     json!({"architectures": ["DeepseekV3ForCausalLM"], "model_type": "deepseek_v3", "moe_layer_freq": 1,
         "max_position_embeddings": 163_840, "num_nextn_predict_layers": 1, "rope_theta": 10_000,
@@ -147,6 +154,7 @@ fn every_parameter_is_in_the_layout() {
         (json!({"model_type": "flint"}), Family::Flint, 39_785_287_456),
         (gemma4(), Family::Gemma4, 25_233_141_790),
         (json!({"model_type": "gemma4_unified", "text_config": {}}), Family::Gemma4Unified, 3_010_758_430),
+        (gemma4_e2b(), Family::Gemma4, 2_279_759_139),
         (deepseek_v3(), Family::DeepseekV3, 671_026_419_200),
         (glm4_moe(), Family::Glm4Moe, 106_852_251_264),
         (glm4_moe_lite(), Family::Glm4MoeLite, 29_943_393_920),
@@ -220,6 +228,15 @@ fn layers_follow_each_familys_pattern() {
 }
 
 #[test]
+fn layers_that_share_keys_and_values_stay_in_one_stage() {
+    let spec = parse(&gemma4_e2b());
+    let sources: Vec<_> = spec.layers()[14..20].iter().map(LayerSpec::kv_from).collect();
+    assert_eq!(sources, [None, Some(13), Some(13), Some(13), Some(13), Some(14)]);
+    assert_eq!((1..35).rfind(|layer| spec.can_cut_before(*layer)), Some(13));
+    assert_eq!((spec.layers()[15].cached_per_token(), spec.residual_width()), (0, 1536 + 35 * 256));
+}
+
+#[test]
 fn the_ngram_hash_has_the_published_constants() {
     let mut config = qwen4_exp();
     config["eos_token_id"] = json!([248_046, 248_044]);
@@ -278,6 +295,8 @@ fn unsupported_features_are_refused_by_name() {
         (gpt_oss(), json!({"swiglu_limit": 0}), "swiglu_limit = 0"),
         (gemma4(), json!({"hidden_size_per_layer_input": 256}), "per-layer embeddings"),
         (gemma4(), json!({"num_kv_shared_layers": 18}), "num_kv_shared_layers = 18"),
+        (gemma4_e2b(), json!({"num_kv_shared_layers": 31}), "an earlier one of its type"),
+        (gemma4_e2b(), json!({"vocab_size_per_layer_input": 8}), "vocab_size_per_layer_input = 8"),
         (gemma4(), json!({"hidden_activation": "gelu"}), "hidden_activation = gelu"),
         (gemma4(), json!({"use_bidirectional_attention": "all"}), "causal attention"),
         (gemma4(), json!({"num_global_key_value_heads": 0}), "num_global_key_value_heads = 0"),

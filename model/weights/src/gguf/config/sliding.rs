@@ -91,6 +91,10 @@ pub(super) fn gemma4(source: &Source, config: &mut Config) -> Result<(), Setting
         "hidden_size_per_layer_input": keys.count("embedding_length_per_layer_input")?.unwrap_or(0),
         "enable_moe_block": false,
     }));
+    let widths = keys.per_layer("feed_forward_length", *layers)?.unwrap_or_default();
+    if widths.first() != widths.last() {
+        config.set(json!({"use_double_wide_mlp": true}));
+    }
     if keys.count("expert_count")?.unwrap_or(0) > 0 {
         config.set(json!({
             "enable_moe_block": true,

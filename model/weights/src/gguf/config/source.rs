@@ -75,7 +75,9 @@ impl<'a> Source<'a> {
             "tie_word_embeddings": !table.has("output.weight"),
             "eos_token_id": keys.metadata.get_integer("tokenizer.ggml.eos_token_id")?,
         }));
-        if let Some(width) = keys.where_present("feed_forward_length", self.layers)? {
+        // Layers that share keys and values may have wider blocks.
+        let own_layers = self.layers.saturating_sub(keys.count("attention.shared_kv_layers")?.unwrap_or(0));
+        if let Some(width) = keys.where_present("feed_forward_length", own_layers)? {
             config.set(json!({"intermediate_size": width}));
         }
         Ok(config)
