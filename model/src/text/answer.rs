@@ -136,6 +136,8 @@ pub(crate) enum CallFormat {
         is_fenced: bool,
     },
     Kimi,
+    /// A marker before each call's name, and another before its JSON.
+    Mistral,
     /// `<invoke name="NAME">` and `<parameter name="NAME">` tags.
     MiniMax,
     /// DeepSeek's variant of those tags, since V3.2.

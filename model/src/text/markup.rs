@@ -1,5 +1,5 @@
-//! Reply formats that are made of control tokens: Harmony (gpt-oss), Gemma 4's channels and calls, and the calls of
-//! DeepSeek, Kimi and MiniMax.
+//! Reply formats that are made of control tokens: Harmony (gpt-oss), the reasoning and calls of Gemma 4 and Mistral,
+//! and the calls of DeepSeek, Kimi and MiniMax.
 //!
 //! A tokenizer has one of these formats if all of the format's markers are among its added tokens. [`Reader`] rewrites
 //! such a reply as the text that [`answer`](super::answer) parses for every model: reasoning between `<think>` tags,
@@ -66,6 +66,14 @@ pub(crate) mod kimi {
     pub const NAMESPACE: &str = "functions.";
 }
 
+/// Reasoning is `OPEN_THOUGHT text CLOSE_THOUGHT`. A call is `OPEN_CALL name SEPARATOR json`, and has no closing marker.
+pub(crate) mod mistral {
+    pub const OPEN_THOUGHT: &str = "[THINK]";
+    pub const CLOSE_THOUGHT: &str = "[/THINK]";
+    pub const OPEN_CALL: &str = "[TOOL_CALLS]";
+    pub const SEPARATOR: &str = "[ARGS]";
+}
+
 /// The markers around MiniMax's block of calls. The tags inside the block are ordinary text.
 pub(crate) mod minimax {
     pub const OPEN_CALLS: &str = "<minimax:tool_call>";
@@ -102,6 +110,7 @@ pub(crate) enum Markup {
     DeepSeek,
     Kimi,
     MiniMax,
+    Mistral,
     Dsml(dsml::Version),
 }
 
@@ -125,8 +134,20 @@ impl Markup {
                 &[OPEN_CALLS, CLOSE_CALLS, OPEN_CALL, CLOSE_CALL, SEPARATOR]
             }
             Self::MiniMax => &[minimax::OPEN_CALLS, minimax::CLOSE_CALLS],
+            Self::Mistral => {
+                use mistral::*;
+                &[OPEN_THOUGHT, CLOSE_THOUGHT, OPEN_CALL, SEPARATOR]
+            }
             Self::Dsml(dsml::Version::V3_2) => &[dsml::PREFIX],
             Self::Dsml(dsml::Version::V4) => &[dsml::PREFIX, dsml::REMINDER],
+        }
+    }
+
+    /// The markers that take the place of `<think>` and `</think>`, if the format has such a pair.
+    pub fn thought(self) -> Option<[&'static str; 2]> {
+        match self {
+            Self::Mistral => Some([mistral::OPEN_THOUGHT, mistral::CLOSE_THOUGHT]),
+            _ => None,
         }
     }
 
@@ -136,7 +157,7 @@ impl Markup {
         match self {
             Self::Harmony => &[harmony::CALL, harmony::RETURN],
             Self::Gemma => &[gemma::OPEN_RESULT, gemma::CLOSE_TURN],
-            Self::DeepSeek | Self::Kimi | Self::MiniMax | Self::Dsml(_) => &[],
+            Self::DeepSeek | Self::Kimi | Self::MiniMax | Self::Mistral | Self::Dsml(_) => &[],
         }
     }
 
@@ -145,7 +166,7 @@ impl Markup {
         match self {
             Self::Kimi => &[kimi::OPEN_CALLS, kimi::OPEN_CALL],
             Self::Dsml(_) => &[dsml::PREFIX],
-            Self::Harmony | Self::Gemma | Self::DeepSeek | Self::MiniMax => &[],
+            Self::Harmony | Self::Gemma | Self::DeepSeek | Self::MiniMax | Self::Mistral => &[],
         }
     }
 }
@@ -163,7 +184,16 @@ impl Markers {
     pub fn find(added: impl Fn(&str) -> Option<u32>) -> Option<Self> {
         // Try DeepSeek's newest format first, because each of its tokenizers keeps the earlier markers.
         let [v4, v3_2] = [dsml::Version::V4, dsml::Version::V3_2].map(Markup::Dsml);
-        let all = [Markup::Harmony, Markup::Gemma, v4, v3_2, Markup::DeepSeek, Markup::Kimi, Markup::MiniMax];
+        let all = [
+            Markup::Harmony,
+            Markup::Gemma,
+            v4,
+            v3_2,
+            Markup::DeepSeek,
+            Markup::Kimi,
+            Markup::MiniMax,
+            Markup::Mistral,
+        ];
         all.into_iter().find_map(|markup| {
             Some(Self { markup, ids: markup.markers().iter().map(|name| added(name)).collect::<Option<_>>()? })
         })

@@ -48,7 +48,7 @@ pub(super) fn variables(
                 variables.to_mut().entry(typescript::VARIABLE).or_insert(declared.into());
             }
         }
-        Some(Markup::MiniMax) | None => {}
+        Some(Markup::MiniMax | Markup::Mistral) | None => {}
     }
     variables
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::{GrammarError, Tokens, lark_string as literal, schema};
 use crate::text::answer::{ARGUMENT_KEY, ARGUMENT_VALUE, CallFormat};
-use crate::text::markup::{deepseek, gemma, harmony, kimi, minimax};
+use crate::text::markup::{deepseek, gemma, harmony, kimi, minimax, mistral};
 use shape::{Member, Schema, Shape};
 
 /// Maximum depth to which values use Gemma's native syntax; deeper values are JSON. This also bounds the expansion of
@@ -99,7 +99,9 @@ pub(super) fn grammar(
             let close = if style.format == CallFormat::Tagged { r#""\n"?"# } else { "" };
             (r"/\n{1,2}/?".into(), Some(literal("\n")), close.into())
         }
-        CallFormat::Keyed { has_newlines: false } | CallFormat::Gemma => (String::new(), None, String::new()),
+        CallFormat::Keyed { has_newlines: false } | CallFormat::Gemma | CallFormat::Mistral => {
+            (String::new(), None, String::new())
+        }
         CallFormat::Harmony if style.has_channel => (String::new(), None, String::new()),
         CallFormat::Harmony => (format!("{} \"commentary\"", marker(harmony::CHANNEL)), None, String::new()),
         CallFormat::DeepSeek { is_fenced } => {
@@ -194,6 +196,10 @@ impl Rules<'_> {
                 let [open, separator, close] = [OPEN_CALL, SEPARATOR, CLOSE_CALL].map(|name| tokens.marker(name));
                 let name = literal(&format!("{NAMESPACE}{tool}:"));
                 format!("{open} {name} /[0-9]{{1,6}}/ {separator} {} {close}", self.json(schema.whole))
+            }
+            CallFormat::Mistral => {
+                let [open, separator] = [mistral::OPEN_CALL, mistral::SEPARATOR].map(|name| tokens.marker(name));
+                format!("{open} {} {separator} {}", literal(tool), self.json(schema.whole))
             }
             CallFormat::Harmony => {
                 let [constrain, message] = [harmony::CONSTRAIN, harmony::MESSAGE].map(|name| tokens.marker(name));

@@ -63,6 +63,14 @@ pub(super) fn grammar(
                 _ => (format!("{open} {} {TEXT} {close}", lark_string(gemma::LABEL)), Role::Optional),
             }
         }
+        (Some(markup), _) if let Some(thought) = markup.thought() => {
+            let [open, close] = thought.map(|name| tokens.marker(name));
+            match position {
+                Position::Reasoning => (format!("{TEXT} {close}"), Role::Required),
+                _ if markers?.name(*prompt.last()?) == Some(thought[1]) => return None,
+                _ => (format!("{open} {TEXT} {close}"), Role::Optional),
+            }
+        }
         // Let a reasoning model, such as Qwen3, reason before it chooses between calls and an answer.
         _ if expects_tags || (is_optional && tokenizer.token_named(open_tag).is_some()) => {
             let tail = tokenizer.decode(tail(prompt));

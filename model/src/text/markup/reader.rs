@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::blocks::Blocks;
 use super::gemma_arguments::GemmaArguments;
 use super::gemma_unmarked::UnmarkedCall;
-use super::{Markup, deepseek, gemma, harmony, kimi};
+use super::{Markup, deepseek, gemma, harmony, kimi, mistral};
 use crate::text::answer::{JsonObject, MALFORMED, RESTART, THOUGHT, WRAPPER};
 use crate::text::reasoning::Reasoning;
 use crate::text::tokenizer::{BREAK, Tokenizer};
@@ -100,6 +100,7 @@ impl Reader {
         let start = match markers.markup {
             Markup::Harmony => markers_from_end.find(|(_, marker)| *marker == harmony::START),
             Markup::Gemma => markers_from_end.next().filter(|(_, marker)| *marker == gemma::OPEN_CHANNEL),
+            Markup::Mistral => markers_from_end.next().filter(|(_, marker)| *marker == mistral::OPEN_THOUGHT),
             Markup::DeepSeek => None,
             Markup::Kimi | Markup::MiniMax | Markup::Dsml(_) => {
                 return Some(Self { thinking: thinking_after(prompt, tokenizer), ..new(State::Text) });
@@ -192,12 +193,20 @@ impl Reader {
                     self.close();
                 }
             }
-            (deepseek::SEPARATOR | kimi::SEPARATOR, State::Name(name)) => name.push(' '),
+            (deepseek::SEPARATOR | kimi::SEPARATOR | mistral::SEPARATOR, State::Name(name)) => name.push(' '),
             (deepseek::SEPARATOR | kimi::SEPARATOR, State::BetweenCalls(name)) => {
                 self.state = State::Name(format!("{name} "));
             }
             // In any other state, these markers are ignored.
-            (harmony::CONSTRAIN | harmony::MESSAGE | gemma::QUOTE | deepseek::SEPARATOR | kimi::SEPARATOR, _) => {}
+            (
+                harmony::CONSTRAIN
+                | harmony::MESSAGE
+                | gemma::QUOTE
+                | deepseek::SEPARATOR
+                | kimi::SEPARATOR
+                | mistral::SEPARATOR,
+                _,
+            ) => {}
             _ => {
                 self.close();
                 self.state = match marker {
@@ -207,7 +216,13 @@ impl Reader {
                         self.open_reasoning();
                         State::Label(String::new())
                     }
-                    gemma::OPEN_CALL | deepseek::OPEN_CALL | kimi::OPEN_CALL => State::Name(String::new()),
+                    mistral::OPEN_THOUGHT => {
+                        self.open_reasoning();
+                        State::Reasoning(String::new())
+                    }
+                    gemma::OPEN_CALL | deepseek::OPEN_CALL | kimi::OPEN_CALL | mistral::OPEN_CALL => {
+                        State::Name(String::new())
+                    }
                     deepseek::OPEN_CALLS | deepseek::CLOSE_CALL | kimi::OPEN_CALLS | kimi::CLOSE_CALL => {
                         State::BetweenCalls(String::new())
                     }

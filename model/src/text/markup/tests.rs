@@ -4,6 +4,7 @@
 mod agents;
 mod blocks;
 mod slips;
+mod thought_markers;
 
 use std::sync::LazyLock;
 

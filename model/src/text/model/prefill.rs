@@ -25,6 +25,7 @@ impl TextModel {
         let markup = self.tokenizer.markers().map(|markers| markers.markup);
         let is_harmony = markup == Some(Markup::Harmony) && prompt.ends_with(&format!("{START}assistant"));
         let is_gemma = markup == Some(Markup::Gemma);
+        let thought = markup.and_then(Markup::thought);
         // `open` and `close` surround the reasoning, and `open_text` precedes the content. `is_open` says whether the
         // prompt ends inside the reasoning.
         let (open, close, open_text, mut is_open) = if is_harmony {
@@ -34,6 +35,8 @@ impl TextModel {
             let open = format!("{OPEN_CHANNEL}{LABEL}");
             let is_open = prompt.ends_with(&open);
             (open, format!("\n{CLOSE_CHANNEL}"), String::new(), is_open)
+        } else if let Some([open, close]) = thought {
+            (open.to_owned(), close.to_owned(), String::new(), prompt.ends_with(open))
         } else {
             if self.has_bare_tags() && prefill.is_some_and(|message| message.reasoning.is_some()) {
                 prompt.truncate(prompt.trim_end_matches(THOUGHT.1).len());
@@ -55,6 +58,6 @@ impl TextModel {
             }
             prompt.extend([open_text, self.tokenizer.plain(content)]);
         }
-        is_open && !is_harmony && !is_gemma
+        is_open && !is_harmony && !is_gemma && thought.is_none()
     }
 }
