@@ -1,5 +1,5 @@
-//! Reply formats that are made of control tokens: Harmony (gpt-oss), the reasoning and calls of Gemma 4 and Mistral,
-//! and the calls of DeepSeek, Kimi and MiniMax.
+//! Reply formats that are made of control tokens: Harmony (gpt-oss), the reasoning and calls of Gemma 4, Mistral and
+//! Hy3, and the calls of DeepSeek, Kimi and MiniMax.
 //!
 //! A tokenizer has one of these formats if all of the format's markers are among its added tokens. [`Reader`] rewrites
 //! such a reply as the text that [`answer`](super::answer) parses for every model: reasoning between `<think>` tags,
@@ -74,6 +74,22 @@ pub(crate) mod mistral {
     pub const SEPARATOR: &str = "[ARGS]";
 }
 
+/// Hy3's tags are GLM's with a suffix. It also has tags around all calls, and one after a call's name.
+pub(crate) mod hy3 {
+    pub const OPEN_THOUGHT: &str = "<think:opensource>";
+    pub const CLOSE_THOUGHT: &str = "</think:opensource>";
+    pub const OPEN_CALLS: &str = "<tool_calls:opensource>";
+    pub const CLOSE_CALLS: &str = "</tool_calls:opensource>";
+    pub const SEPARATOR: &str = "<tool_sep:opensource>";
+    pub const OPEN_CALL: &str = "<tool_call:opensource>";
+    pub const CLOSE_CALL: &str = "</tool_call:opensource>";
+    pub const OPEN_KEY: &str = "<arg_key:opensource>";
+    pub const CLOSE_KEY: &str = "</arg_key:opensource>";
+    pub const OPEN_VALUE: &str = "<arg_value:opensource>";
+    pub const CLOSE_VALUE: &str = "</arg_value:opensource>";
+    pub const SUFFIX: &str = ":opensource";
+}
+
 /// The markers around MiniMax's block of calls. The tags inside the block are ordinary text.
 pub(crate) mod minimax {
     pub const OPEN_CALLS: &str = "<minimax:tool_call>";
@@ -111,6 +127,7 @@ pub(crate) enum Markup {
     Kimi,
     MiniMax,
     Mistral,
+    Hy3,
     Dsml(dsml::Version),
 }
 
@@ -138,6 +155,22 @@ impl Markup {
                 use mistral::*;
                 &[OPEN_THOUGHT, CLOSE_THOUGHT, OPEN_CALL, SEPARATOR]
             }
+            Self::Hy3 => {
+                use hy3::*;
+                &[
+                    OPEN_THOUGHT,
+                    CLOSE_THOUGHT,
+                    OPEN_CALLS,
+                    CLOSE_CALLS,
+                    SEPARATOR,
+                    OPEN_CALL,
+                    CLOSE_CALL,
+                    OPEN_KEY,
+                    CLOSE_KEY,
+                    OPEN_VALUE,
+                    CLOSE_VALUE,
+                ]
+            }
             Self::Dsml(dsml::Version::V3_2) => &[dsml::PREFIX],
             Self::Dsml(dsml::Version::V4) => &[dsml::PREFIX, dsml::REMINDER],
         }
@@ -147,6 +180,7 @@ impl Markup {
     pub fn thought(self) -> Option<[&'static str; 2]> {
         match self {
             Self::Mistral => Some([mistral::OPEN_THOUGHT, mistral::CLOSE_THOUGHT]),
+            Self::Hy3 => Some([hy3::OPEN_THOUGHT, hy3::CLOSE_THOUGHT]),
             _ => None,
         }
     }
@@ -157,7 +191,7 @@ impl Markup {
         match self {
             Self::Harmony => &[harmony::CALL, harmony::RETURN],
             Self::Gemma => &[gemma::OPEN_RESULT, gemma::CLOSE_TURN],
-            Self::DeepSeek | Self::Kimi | Self::MiniMax | Self::Mistral | Self::Dsml(_) => &[],
+            Self::DeepSeek | Self::Kimi | Self::MiniMax | Self::Mistral | Self::Hy3 | Self::Dsml(_) => &[],
         }
     }
 
@@ -166,7 +200,7 @@ impl Markup {
         match self {
             Self::Kimi => &[kimi::OPEN_CALLS, kimi::OPEN_CALL],
             Self::Dsml(_) => &[dsml::PREFIX],
-            Self::Harmony | Self::Gemma | Self::DeepSeek | Self::MiniMax | Self::Mistral => &[],
+            Self::Harmony | Self::Gemma | Self::DeepSeek | Self::MiniMax | Self::Mistral | Self::Hy3 => &[],
         }
     }
 }
@@ -193,6 +227,7 @@ impl Markers {
             Markup::Kimi,
             Markup::MiniMax,
             Markup::Mistral,
+            Markup::Hy3,
         ];
         all.into_iter().find_map(|markup| {
             Some(Self { markup, ids: markup.markers().iter().map(|name| added(name)).collect::<Option<_>>()? })

@@ -43,6 +43,14 @@ pub(super) fn variables(
                 }
             }
         }
+        // Hy3's template reads only the effort, and reasons only if it has one.
+        Some(Markup::Hy3) => {
+            if is_off {
+                variables.to_mut().remove(EFFORT);
+            } else if effort.is_none() && SWITCHES.iter().any(|name| given.get(*name) == Some(&true.into())) {
+                variables.to_mut().insert(EFFORT.into(), "high".into());
+            }
+        }
         Some(Markup::Kimi) => {
             if let Some(declared) = typescript::declare(&conversation.tools) {
                 variables.to_mut().entry(typescript::VARIABLE).or_insert(declared.into());

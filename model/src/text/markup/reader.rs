@@ -7,7 +7,7 @@ use serde_json::Value;
 use super::blocks::Blocks;
 use super::gemma_arguments::GemmaArguments;
 use super::gemma_unmarked::UnmarkedCall;
-use super::{Markup, deepseek, gemma, harmony, kimi, mistral};
+use super::{Markup, deepseek, gemma, harmony, hy3, kimi, mistral};
 use crate::text::answer::{JsonObject, MALFORMED, RESTART, THOUGHT, WRAPPER};
 use crate::text::reasoning::Reasoning;
 use crate::text::tokenizer::{BREAK, Tokenizer};
@@ -101,6 +101,7 @@ impl Reader {
             Markup::Harmony => markers_from_end.find(|(_, marker)| *marker == harmony::START),
             Markup::Gemma => markers_from_end.next().filter(|(_, marker)| *marker == gemma::OPEN_CHANNEL),
             Markup::Mistral => markers_from_end.next().filter(|(_, marker)| *marker == mistral::OPEN_THOUGHT),
+            Markup::Hy3 => markers_from_end.next().filter(|(_, marker)| *marker == hy3::OPEN_THOUGHT),
             Markup::DeepSeek => None,
             Markup::Kimi | Markup::MiniMax | Markup::Dsml(_) => {
                 return Some(Self { thinking: thinking_after(prompt, tokenizer), ..new(State::Text) });
@@ -216,7 +217,16 @@ impl Reader {
                         self.open_reasoning();
                         State::Label(String::new())
                     }
-                    mistral::OPEN_THOUGHT => {
+                    hy3::OPEN_CALL
+                    | hy3::CLOSE_CALL
+                    | hy3::OPEN_KEY
+                    | hy3::CLOSE_KEY
+                    | hy3::OPEN_VALUE
+                    | hy3::CLOSE_VALUE => {
+                        self.output.structure.push_str(&marker.replace(hy3::SUFFIX, ""));
+                        State::Text
+                    }
+                    mistral::OPEN_THOUGHT | hy3::OPEN_THOUGHT => {
                         self.open_reasoning();
                         State::Reasoning(String::new())
                     }

@@ -6,7 +6,7 @@
 
 use crate::text::answer::THOUGHT;
 use crate::text::grammar::Allowed;
-use crate::text::markup::{Markup, gemma, harmony, mistral};
+use crate::text::markup::{Markup, gemma, harmony, hy3, mistral};
 use crate::text::tokenizer::Tokenizer;
 
 /// Once reasoning ends, the budget is topped up to this many tokens, in case the reply starts reasoning again. Drafting
@@ -44,6 +44,7 @@ impl Budget {
             Some(Markup::Harmony) => [harmony::END, harmony::START, "assistant", harmony::CHANNEL].concat(),
             Some(Markup::Gemma) => ["\n", gemma::CLOSE_CHANNEL].concat(),
             Some(Markup::Mistral) => mistral::CLOSE_THOUGHT.to_owned(),
+            Some(Markup::Hy3) => hy3::CLOSE_THOUGHT.to_owned(),
             Some(Markup::Kimi | Markup::Dsml(_)) => THOUGHT.1.to_owned(),
             Some(Markup::DeepSeek | Markup::MiniMax) | None => ["\n", THOUGHT.1].concat(),
         };
