@@ -4,7 +4,7 @@ use cubecl::prelude::*;
 
 use super::{
     numbers::{INFINITE, NAN, magnitude, sigmoid, silu, tanh},
-    quantize::{THREADS, emit},
+    quantize::{GELU_TANH, THREADS, activated, emit},
 };
 
 /// `x * constant`
@@ -15,6 +15,8 @@ pub const SOFTCAP: u32 = 1;
 pub const GATE: u32 = 2;
 /// `silu(x * constant)`
 pub const SCALED_SILU: u32 = 3;
+/// `x * gelu_tanh(gate)`
+pub const GELU_GATE: u32 = 4;
 
 /// Applies `function` to the first `values` elements of `x`.
 #[cube(launch_unchecked)]
@@ -38,6 +40,8 @@ pub fn apply(
         value = f32::reinterpret(select(magnitude(value) < INFINITE, capped, NAN));
     } else if function == SCALED_SILU {
         value = silu(value * constant);
+    } else if function == GELU_GATE {
+        value = activated(gate[from], value, constant, constant, GELU_TANH);
     } else {
         value *= sigmoid(gate[from]);
     }

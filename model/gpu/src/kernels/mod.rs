@@ -539,6 +539,10 @@ impl<R: CubeRuntime> Kernels for GpuKernels<R> {
         self.apply(&x, gate, elementwise::GATE, 0.0, self.operand(x.dims()))
     }
 
+    fn gelu_gate(&mut self, x: Rows<R>, gate: &Rows<R>) -> Rows<R> {
+        self.apply(&x, gate, elementwise::GELU_GATE, 0.0, self.operand(x.dims()))
+    }
+
     fn can_export_pages(&self) -> bool {
         true
     }

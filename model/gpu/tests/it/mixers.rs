@@ -263,6 +263,7 @@ fn elementwise_operations_and_norms_of_heads_match_the_cpu() {
         [
             kernels.columns(&x, 48, 20, 24),
             kernels.sigmoid_gate(x.clone(), &gate),
+            kernels.gelu_gate(x.clone(), &gate),
             kernels.elementwise(x.clone(), Elementwise::Scale(0.3)),
             kernels.elementwise(x.clone(), Elementwise::Softcap(2.5)),
             kernels.rms_norm(&x, &norms[0], 1e-6),
