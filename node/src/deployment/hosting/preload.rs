@@ -1,9 +1,11 @@
 //! Keeps [preloaded](Preload) weights within the memory that nothing else uses.
 
 use std::collections::BTreeSet;
+use std::sync::Mutex;
 
 use coel_base::system::run_blocking;
 use coel_common::inventory::range_needs;
+use coel_os::sync::lock;
 use coel_placement::Allowance;
 use coel_placement::ids::to_model;
 use coel_store::{BlobId, Precision, Preload, PreloadClaim};
@@ -16,9 +18,14 @@ use super::reclaim::displaced_preload_bytes;
 use super::{Hosted, ModelHosting, RETRY};
 use crate::mesh::MeshView;
 
+/// Held during a [`fit`]. A concurrent one could set an outdated limit, or count blobs that are still being unmapped and
+/// free the excess twice.
+static FITTING: Mutex<()> = Mutex::new(());
+
 /// Limits `preload` to the memory that the node's models, its encoders and memory pressure leave. It blocks while the
 /// excess is freed.
 pub(super) fn fit(preload: &Preload, loans: &Loans, allowed: Allowance) {
+    let _turn = lock(&FITTING);
     let accounts = loans.accounts();
     let withheld = allowed.memory_bytes.map_or(0, |bytes| accounts.budget_bytes.saturating_sub(bytes));
     let lent = accounts.encoder_bytes() + accounts.awaited_bytes + displaced_preload_bytes(loans.ledger());
