@@ -92,17 +92,14 @@ impl Carryover {
     /// Lists the retained blobs as preloaded, and frees what exceeds the unused memory. Call it after each update of
     /// the model's occupancy, and before that memory is allocated.
     pub async fn settle(&self) {
-        let retained = {
-            let mut state = lock(&self.state);
-            if state.guard.is_none() {
-                return;
-            }
-            std::mem::take(&mut state.retained)
-        };
+        let retained = std::mem::take(&mut lock(&self.state).retained);
         for (id, memory) in retained {
             self.preload.keep(id, memory);
         }
-        self.fit().await;
+        // The blobs may be another model's.
+        if self.preload.bytes() > 0 {
+            self.fit().await;
+        }
     }
 
     async fn fit(&self) {
@@ -221,6 +218,23 @@ mod tests {
         }
         let _import = preload.enable();
         carryover.end().await;
+        assert_eq!(preload.bytes(), 0);
+    }
+
+    #[tokio::test]
+    async fn a_growing_model_frees_the_blobs_of_another_before_it_allocates() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Blobs::open(dir.path()).unwrap();
+        let preload = Preload::of(&blobs);
+        let _other = preload.enable();
+        preload.set_limit(30);
+        Preload::read_ahead(&blobs, &blobs.put(&[1; 10]).unwrap()).unwrap();
+        assert_eq!(preload.bytes(), 10);
+
+        let loans = Loans::default();
+        loans.change(|accounts| accounts.budget_bytes = 30);
+        loans.occupy(1, Occupancy { used: 21, ..Occupancy::default() }).await;
+        Carryover::new(preload.clone(), loans, watch::channel(Allowance::default()).1).settle().await;
         assert_eq!(preload.bytes(), 0);
     }
 }
