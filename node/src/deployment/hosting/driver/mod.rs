@@ -207,7 +207,7 @@ impl Driver {
             let around = self.surroundings(log_changes);
             let states = self.engine_states(known_states);
             let mut seen_reserve = around.encoders;
-            let is_layout_pending = around.facts.state.record().deployment.pending.is_some();
+            let was_layout_pending = around.facts.state.record().deployment.pending.is_some();
             let seen_failed_reads = around.failed_reads;
             let experts_to_visit = if machine.is_settled() { 0 } else { view.expert_count() };
             let decide = move || {
@@ -233,7 +233,8 @@ impl Driver {
             }
             self.interrupt.send_replace(false);
             let is_resting = matches!(action, Action::Wait(time) if time > super::RETRY);
-            if is_resting && !is_layout_pending {
+            // A layout may have been deployed or become pending since the decision.
+            if is_resting && !was_layout_pending && view.snapshot().record().deployment.pending.is_none() {
                 self.carryover.end().await;
             }
             let is_under_pressure = || *offer.allowance().borrow() != Allowance::default();
