@@ -228,6 +228,11 @@ impl Preload {
         lock(&self.loaded).get(id)?.upgrade()
     }
 
+    /// Drops the records of loaded blobs that are no longer [in use](Self::in_use).
+    pub fn forget_unused(&self) {
+        lock(&self.loaded).retain(|_, memory| memory.strong_count() > 0);
+    }
+
     /// Whether the blob is preloaded or [in use](Self::in_use).
     pub fn is_in_memory(&self, id: &BlobId) -> bool {
         self.in_use(id).is_some() || lock(&self.state).blobs.contains_key(id)
@@ -392,6 +397,8 @@ mod tests {
         assert!(Arc::ptr_eq(&first, &second) && preload.bytes() == 0);
         drop((first, second));
         assert!(!preload.is_in_memory(&entry.id), "only engines keep it alive");
+        preload.forget_unused();
+        assert!(lock(&preload.loaded).is_empty());
     }
 
     #[test]

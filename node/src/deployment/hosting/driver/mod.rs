@@ -153,6 +153,7 @@ async fn run_with_rungs(
     offer.set_stall(None);
     driver.stop_engines().await;
     driver.carryover.end().await;
+    Preload::of(&driver.node.blobs).forget_unused();
     loaded.adapters().evict_unused(0);
     loaded.set_budgets(Vec::new());
     loaded.set_share_bytes(0);
