@@ -165,7 +165,12 @@ impl ModelHosting {
         // A KV pool gives up only what it would lose at the switch, so that reading ahead costs no context.
         let unread_bytes: u64 = unread.iter().map(|(_, blob)| blob.bytes).sum();
         let growth_bytes = layout_bytes.saturating_sub(self.weight_bytes());
-        let aside = carryover.make_room(growth_bytes.min(unread_bytes)).await;
+        let room_bytes = growth_bytes.min(unread_bytes);
+        if room_bytes > 0 {
+            // A resize pauses replies until the pool's pages are written, and a flush does not.
+            self.loaded.flush_prompt_cache().await;
+        }
+        let aside = carryover.make_room(room_bytes).await;
         let mut reads = Vec::new();
         for (what, blob) in unread {
             reads.push(self.fetcher.held(what, blob, Preload::read_ahead));

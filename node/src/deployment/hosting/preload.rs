@@ -18,8 +18,8 @@ use super::reclaim::displaced_preload_bytes;
 use super::{Hosted, ModelHosting, RETRY};
 use crate::mesh::MeshView;
 
-/// Held during a [`fit`]. A concurrent one could set an outdated limit, or count blobs that are still being unmapped and
-/// free the excess twice.
+/// Held during a [`fit`]. A concurrent one could set an outdated limit, or count blobs that are still being unmapped
+/// and free the excess twice.
 static FITTING: Mutex<()> = Mutex::new(());
 
 /// Limits `preload` to the memory that the node's models, its encoders and memory pressure leave. It blocks while the
