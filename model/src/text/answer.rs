@@ -138,6 +138,8 @@ pub(crate) enum CallFormat {
     Kimi,
     /// A marker before each call's name, and another before its JSON.
     Mistral,
+    /// GLM's tags as control tokens with a suffix, inside a block of calls.
+    Hy3,
     /// `<invoke name="NAME">` and `<parameter name="NAME">` tags.
     MiniMax,
     /// DeepSeek's variant of those tags, since V3.2.

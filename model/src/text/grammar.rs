@@ -458,8 +458,8 @@ impl Grammars {
 
 /// Whether a format writes arguments in another syntax than JSON.
 fn has_own_syntax(format: CallFormat) -> bool {
-    use CallFormat::{Dsml, Gemma, Keyed, MiniMax, Tagged};
-    matches!(format, Tagged | Keyed { .. } | Gemma | MiniMax | Dsml(_))
+    use CallFormat::{Dsml, Gemma, Hy3, Keyed, MiniMax, Tagged};
+    matches!(format, Tagged | Keyed { .. } | Gemma | Hy3 | MiniMax | Dsml(_))
 }
 
 /// Runs `work` on a thread with a stack of [`COMPILER_STACK_BYTES`]. Fails if that thread cannot start, or panics.

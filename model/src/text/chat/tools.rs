@@ -14,7 +14,7 @@ use super::jinja::json_text;
 use super::markup::complete_harmony_tools;
 use super::{Conversation, Message, ToolCall, results};
 use crate::text::answer::{ARGUMENT_KEY, CallFormat, LIST_MARKERS};
-use crate::text::markup::{Markup, deepseek, dsml, gemma, kimi, minimax, mistral};
+use crate::text::markup::{Markup, deepseek, dsml, gemma, hy3, kimi, minimax, mistral};
 
 const INSTRUCTIONS: &str = "You may call one or more of these functions to help with the user's request. Each line \
     between <tools> and </tools> describes one of them as JSON:";
@@ -80,6 +80,7 @@ fn own_format(markup: Option<Markup>, offer: &str, history: Option<&str>) -> Opt
         Some(Markup::Gemma) if shows(&[gemma::OPEN_CALL, "call:", PROBE_TOOL]) => CallFormat::Gemma,
         Some(Markup::Kimi) if shows(&[kimi::SEPARATOR]) => CallFormat::Kimi,
         Some(Markup::Mistral) if shows(&[mistral::OPEN_CALL, PROBE_TOOL]) => CallFormat::Mistral,
+        Some(Markup::Hy3) if shows(&[hy3::OPEN_CALL, PROBE_TOOL]) => CallFormat::Hy3,
         Some(Markup::MiniMax) if shows(&[minimax::OPEN_CALLS, "\n<invoke name=\"", PROBE_TOOL]) => CallFormat::MiniMax,
         Some(Markup::Dsml(version)) if shows(&[dsml::PREFIX, "invoke name=\"", PROBE_TOOL]) => {
             CallFormat::Dsml(version)

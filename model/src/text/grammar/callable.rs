@@ -11,7 +11,7 @@ use llguidance::toktrie::TokTrie;
 
 use super::{Allowed, Tokens};
 use crate::text::answer::{CallFormat, LIST_MARKERS, WRAPPER};
-use crate::text::markup::{deepseek, dsml, gemma, harmony, kimi, minimax, mistral};
+use crate::text::markup::{deepseek, dsml, gemma, harmony, hy3, kimi, minimax, mistral};
 
 /// The number of tokens at the end of a prompt that may begin a lead.
 const TAIL_TOKENS: usize = 8;
@@ -123,6 +123,7 @@ fn markers(format: CallFormat) -> Vec<String> {
         CallFormat::Kimi => &[kimi::OPEN_CALLS, kimi::OPEN_CALL],
         CallFormat::MiniMax => &[minimax::OPEN_CALLS],
         CallFormat::Mistral => &[mistral::OPEN_CALL],
+        CallFormat::Hy3 => &[hy3::OPEN_CALLS, hy3::OPEN_CALL],
         CallFormat::Dsml(_) => &[dsml::PREFIX],
     };
     own.iter().chain([&WRAPPER.0]).map(|marker| (*marker).to_owned()).collect()
@@ -145,6 +146,7 @@ pub(super) fn name_delimiters(format: CallFormat) -> (Vec<String>, &'static [&'s
         CallFormat::DeepSeek { is_fenced: false } => (vec![deepseek::OPEN_CALL.into()], &["<"]),
         CallFormat::Kimi => (vec![format!("{}{}", kimi::OPEN_CALL, kimi::NAMESPACE)], &[":"]),
         CallFormat::Mistral => (vec![mistral::OPEN_CALL.into()], &["["]),
+        CallFormat::Hy3 => (vec![hy3::OPEN_CALL.into()], &["<", "\n"]),
         CallFormat::MiniMax => (vec!["<invoke name=\"".into()], &["\""]),
         CallFormat::Dsml(_) => (vec![format!("<{}invoke name=\"", dsml::PREFIX)], &["\""]),
     }

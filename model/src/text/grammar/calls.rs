@@ -5,6 +5,7 @@
 //! enforces the same constraints.
 
 mod dsml;
+mod hy3;
 mod shape;
 
 use std::collections::HashMap;
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{GrammarError, Tokens, lark_string as literal, schema};
 use crate::text::answer::{ARGUMENT_KEY, ARGUMENT_VALUE, CallFormat};
-use crate::text::markup::{deepseek, gemma, harmony, kimi, minimax, mistral};
+use crate::text::markup::{self, deepseek, gemma, harmony, kimi, minimax, mistral};
 use shape::{Member, Schema, Shape};
 
 /// Maximum depth to which values use Gemma's native syntax; deeper values are JSON. This also bounds the expansion of
@@ -107,6 +108,9 @@ pub(super) fn grammar(
         CallFormat::DeepSeek { is_fenced } => {
             (marker(deepseek::OPEN_CALLS), is_fenced.then(|| literal("\n")), marker(deepseek::CLOSE_CALLS))
         }
+        CallFormat::Hy3 => {
+            (format!(r#"{} "\n""#, marker(markup::hy3::OPEN_CALLS)), None, marker(markup::hy3::CLOSE_CALLS))
+        }
         CallFormat::Kimi => (marker(kimi::OPEN_CALLS), None, marker(kimi::CLOSE_CALLS)),
         CallFormat::MiniMax => {
             (format!(r#"/\n{{1,3}}/? {} "\n""#, marker(minimax::OPEN_CALLS)), None, marker(minimax::CLOSE_CALLS))
@@ -191,6 +195,7 @@ impl Rules<'_> {
                 self.or_json(native, schema, |json| format!("{open} {json} {close}"))
             }
             CallFormat::Dsml(_) => self.dsml_call(tool, schema),
+            CallFormat::Hy3 => self.hy3_call(tool, schema),
             CallFormat::Kimi => {
                 use kimi::{CLOSE_CALL, NAMESPACE, OPEN_CALL, SEPARATOR};
                 let [open, separator, close] = [OPEN_CALL, SEPARATOR, CLOSE_CALL].map(|name| tokens.marker(name));

@@ -22,7 +22,7 @@ use super::callable::name_delimiters;
 use super::calls::UNMARKED;
 use super::{Allowed, Tokens};
 use crate::text::answer::{ARGUMENT_KEY, CallFormat, LIST_MARKERS, WRAPPER};
-use crate::text::markup::{deepseek, dsml, gemma, harmony, kimi, minimax, mistral};
+use crate::text::markup::{deepseek, dsml, gemma, harmony, hy3, kimi, minimax, mistral};
 
 /// Stands for the start of the answer, after which white space is ignored. This byte never occurs in UTF-8.
 const START: &[u8] = b"\xfe";
@@ -267,6 +267,10 @@ fn spellings(strict: &[String], format: CallFormat, tokens: &Tokens) -> BTreeMap
         }
         CallFormat::Gemma => add(&[gemma::OPEN_CALL], &[gemma::OPEN_CALL]),
         CallFormat::Mistral => add(&[mistral::OPEN_CALL], &[mistral::OPEN_CALL]),
+        CallFormat::Hy3 => {
+            add(&[hy3::OPEN_CALLS], &[hy3::OPEN_CALLS]);
+            add(&[hy3::OPEN_CALL], &[hy3::OPEN_CALLS, "\n", hy3::OPEN_CALL]);
+        }
         CallFormat::MiniMax => {
             add(&[minimax::OPEN_CALLS], &[minimax::OPEN_CALLS]);
             add(&["</invoke>\n<invoke name="], &[minimax::OPEN_CALLS, "\n<invoke name="]);
