@@ -12,6 +12,7 @@ use coel_model::{
 };
 use coel_weights::{
     checkpoint::Checkpoint,
+    config::QueryScale,
     gguf::{self, Header, TensorType, Writer},
     layer_weights::LayerWeights,
     layout::Role,
@@ -94,6 +95,12 @@ fn mistral4_matches_transformers_with_its_query_scale() {
     writer.metadata.insert("mistral4.attention.temperature_scale", 0.3f32);
     writer.write(&dir.path().join("scaled.gguf")).unwrap();
     check(dir.path(), &family("mistral4"));
+}
+
+#[test]
+fn mistral4_without_its_query_scale_gets_the_default() {
+    let opened = Checkpoint::open(&converted("mistral4")).unwrap();
+    assert_eq!(opened.spec().layers()[0].latent().unwrap().query_scale, Some(QueryScale { beta: 0.1, period: 6 }));
 }
 
 /// Without rotation, the logits do not show the order of a head's rows, but adapters depend on it.

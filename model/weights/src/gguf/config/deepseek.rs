@@ -21,17 +21,21 @@ pub(super) fn deepseek2(source: &Source, config: &mut Config) -> Result<(), Sett
     Ok(())
 }
 
-/// Mistral Small 4. As in llama.cpp, its queries are scaled only if the file has `attention.temperature_scale`.
+/// Mistral Small 4. llama.cpp's converter drops `llama_4_scaling_beta`, so a file without
+/// `attention.temperature_scale` gets transformers' default, which goes with YaRN.
 pub(super) fn mistral4(source: &Source, config: &mut Config) -> Result<(), SettingError> {
     const LENGTH: &str = "attention.temperature_length";
     const SOFTMAX: usize = 1;
+    const DEFAULT_BETA: f64 = 0.1;
     let keys = &source.keys;
     if keys.count("expert_gating_func")?.is_some_and(|function| function > SOFTMAX) {
         return Err(SettingError::UnsupportedKey { key: keys.name("expert_gating_func") });
     }
     let mut attention = latent_attention(source)?;
-    if let Some(beta) = keys.nonzero("attention.temperature_scale")? {
-        let rope = &mut attention["rope_parameters"];
+    let rope = &mut attention["rope_parameters"];
+    let default_beta = if rope["rope_type"] == "yarn" { DEFAULT_BETA } else { 0.0 };
+    let beta = keys.float("attention.temperature_scale")?.unwrap_or(default_beta);
+    if beta != 0.0 {
         // `config.json` has one key for this length and for the original context.
         let original = rope["original_max_position_embeddings"].as_u64();
         if keys.count(LENGTH)?.is_some_and(|length| Some(length as u64) != original) {
