@@ -73,6 +73,13 @@ fn glm_role_tokens_end_generation() {
 }
 
 #[test]
+fn flint_role_tokens_end_generation() {
+    let mut flint = metadata("gpt2", &[("a", 1), ("<|user|>", 3), ("<|assistant|>", 3), ("<|observation|>", 4)], &[]);
+    flint.insert("tokenizer.ggml.pre", "flint");
+    assert_eq!(parsed(&flint)[2]["eos_token_id"], json!([1, 3]));
+}
+
+#[test]
 fn templates_and_sampling_settings_are_carried_over() {
     let mut metadata = byte_level();
     metadata.insert(TEMPLATE, "one");

@@ -119,10 +119,14 @@ impl<'a> Vocabulary<'a> {
         // Require a control token, because `</s>` is an HTML tag in Qwen's and Gemma's vocabularies.
         let is_end = |token: &Token| token.kind == Kind::Control && END_TOKENS.contains(&token.text.as_ref());
         ends.extend((0..tokens.len()).filter(|id| is_end(&tokens[*id])));
-        // GLM has no end-of-turn token: it ends its turn by emitting the next role's token.
+        // GLM and Flint end a turn by emitting the next role's token.
         let find = |name: &str| tokens.iter().position(|token| token.kind == Kind::Control && token.text == name);
         if let (Some(user), Some(observation), Some(_)) = (find("<|user|>"), find("<|observation|>"), find("[gMASK]")) {
             ends.extend([user, observation]);
+        }
+        if metadata.get_string(&key("pre"))? == Some("flint") {
+            let is_role = |id: &usize| ["<|user|>", "<|observation|>"].contains(&tokens[*id].text.as_ref());
+            ends.extend((0..tokens.len()).filter(is_role));
         }
         for id in &ends {
             tokens[*id].kind = Kind::Control;
