@@ -73,6 +73,9 @@ impl TowerConfig {
             |name: &str| tower.tensors.iter().find(|tensor| tensor.name == name).map(|tensor| tensor.shape.clone());
         let names = Names::new(&shape_of);
         let family = family(architecture, &vision, &names)?;
+        if architecture == "gemma4" && text.size(&["embedding_length_per_layer_input"], Some(0))? > 0 {
+            return Err(TowerConfigError::ModelType("gemma4 with per-layer embeddings".into()));
+        }
 
         let width = vision.size(&["embedding_length"], None)?;
         let rows = |name: String| names.values(&name).map(|values| values / width);
