@@ -225,7 +225,7 @@ fn form(random: &mut impl Rng) -> Form {
 /// Cycles through three kinds of request: on one engine, on two stages with a grammar, and on two stages with a
 /// failover. Each prompt starts with the previous request's tokens on the same engines, so it exercises the prefix
 /// cache.
-fn check_families(requests: usize) {
+fn check_families(cycles: usize) {
     let folders = fs::read_dir(family("")).unwrap().map(|entry| entry.unwrap().path()).filter(|path| path.is_dir());
     let mut folders: Vec<_> = folders.collect();
     folders.sort();
@@ -237,7 +237,7 @@ fn check_families(requests: usize) {
         let [reference, whole, staged] = [&[][..], &[], &[1]]
             .map(|splits| Chain::on(Device::Cpu, ExecutorKind::Tuned, &checkpoint, splits, &settings));
         let (mut counts, mut previous) = (DraftCounts::default(), [Vec::new(), Vec::new()]);
-        for request in 0..requests.div_ceil(folders.len()) {
+        for request in 0..3 * cycles {
             let (kind, mut params) = (request % 3, params(&mut random));
             let prompt = &mut previous[kind.min(1)];
             prompt.truncate(if prompt.len() > 70 { 5 } else { 70 });
@@ -291,13 +291,13 @@ fn check_families(requests: usize) {
 
 #[test]
 fn speculation_changes_no_token_of_any_family() {
-    check_families(100);
+    check_families(1);
 }
 
 #[test]
 #[ignore = "slow; run by .ci/full slow"]
 fn speculation_changes_no_token_in_1000_requests() {
-    check_families(1000);
+    check_families(8);
 }
 
 /// Compares a greedy reply with and without the default drafters, and returns their counts.
