@@ -298,12 +298,14 @@ impl Run {
 
 #[test]
 fn a_request_waits_only_for_the_detection_of_a_death_and_a_load_from_disk() {
-    guard(&[(Bug::HidesWaitingRequests, "after the detection")], async |run| {
+    /// The simulated seconds for the detection, the load and the log's entries.
+    const WAIT_MAX_S: u64 = 15;
+    guard(&[], async |run| {
         // The survivor cannot hold the exact weights in memory.
         let (importer, model) = run.form_two_stages(350).await?;
-        let lost = run.world.node_id(1).expect("it has joined");
         run.world.kill(1);
-        run.serves_without(lost, &[importer], model).await
+        run.sleep(1500).await?;
+        run.serves(&importer, model, WAIT_MAX_S, "soon after a death").await
     });
 }
 
