@@ -177,7 +177,8 @@ fn specialized_kernels_find_experts_in_many_slabs() {
                 (outputs, (kernels.routing().unwrap().counts() - before).launches)
             });
             check(&found, &expected, &format!("{pair:?}, {n} rows"));
-            assert!(more > few, "{pair:?}: ten slabs take two launches");
+            // Only the portable kernels launch the activation of a single row.
+            assert!(more > few - u64::from(n == 1), "{pair:?}: ten slabs take two launches");
         }
     }
 }
