@@ -91,7 +91,8 @@ fn files_of_llama_cpp_match_transformers() {
 /// llama.cpp's converter leaves out the key of this scale, although llama.cpp reads it.
 #[test]
 fn mistral4_matches_transformers_with_its_query_scale() {
-    let (dir, mut writer) = (tempfile::tempdir().unwrap(), editable("mistral4"));
+    let dir = tempfile::tempdir().unwrap();
+    let mut writer = editable("mistral4");
     writer.metadata.insert("mistral4.attention.temperature_scale", 0.3f32);
     writer.write(&dir.path().join("scaled.gguf")).unwrap();
     check(dir.path(), &family("mistral4"));

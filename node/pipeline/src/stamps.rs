@@ -26,9 +26,9 @@ pub struct Stamp {
 /// The times of one message along its route: a link and a stage in turn, and then the link back.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Trip {
-    /// What the message adds to the time that each was busy, without the stretch that it shared with the previous one.
+    /// The busy time of each link and stage. Time that overlaps with the previous message is not counted again.
     pub busy: Vec<Duration>,
-    /// What it would have taken alone. That has a link's whole latency, however many messages were in flight.
+    /// The latency of each link and stage, as if no other message were in flight.
     pub alone: Vec<Duration>,
 }
 
