@@ -48,8 +48,8 @@ pub use blobs::draft::{import_note, keep_drafts, keep_written};
 pub use blobs::preload::{Preload, PreloadClaim, PreloadGuard, PreloadHasher};
 pub use blobs::promises::Promises;
 pub use blobs::{
-    BlobError, BlobReader, Blobs, Draft, INDEX_FORMAT, NewPart, NewSlices, PartKey, Partial, Pinned, Segment, Tracker,
-    stamps,
+    BlobError, BlobReader, Blobs, Draft, INDEX_FORMAT, NewPart, NewSlices, PageSums, PartKey, Partial, Pinned, Segment,
+    Tracker, stamps,
 };
 pub use disk::privacy::make_data_private;
 pub use disk::reclaim::{Reclaimable, cache_room_bytes, reclaim_space, register_cache};

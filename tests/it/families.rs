@@ -121,6 +121,15 @@ async fn a_node_restarts_its_engines_after_a_table_read_error() {
     let log = fs::read_to_string(mesh.nodes()[0].log()).unwrap();
     assert_eq!(log.matches("an n-gram table has changed").count(), 1, "{log}");
     assert_same(&reply.expect("the request waits for the restart"), &expected);
+
+    // Damaged checksums are no damaged table. The reader writes them again.
+    let sums = fs::read_dir(mesh.nodes()[0].data().join("sums")).unwrap();
+    let sums = Vec::from_iter(sums.map(|file| file.unwrap().path()));
+    for file in &sums {
+        fs::write(file, "damaged").unwrap();
+    }
+    assert_same(&client.complete(request(0, 0, 8)).await.unwrap(), &expected);
+    assert!(sums.iter().any(|file| fs::read(file).unwrap() != b"damaged"));
 }
 
 /// No earlier prompt ended or diverged at these positions, so each stage must find them from the chat template.

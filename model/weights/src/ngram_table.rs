@@ -4,7 +4,7 @@
 //! Rows are read with positioned reads. Touching them through the mapping would read ahead, and would add their pages
 //! to the memory of the process.
 
-use std::{collections::BTreeMap, fs::File, io, sync::Arc};
+use std::{collections::BTreeMap, fs::File, sync::Arc};
 
 use coel_os::file::FileExt;
 
@@ -61,7 +61,7 @@ impl NgramTable {
                 && let Some((seal, place)) = scales.bytes.seal().zip(scales.bytes.place())
             {
                 let failed = |source| LoadError::Io { file: place.file.display().to_string(), source };
-                seal.check_chunks(&place, &File::open(place.file).map_err(failed)?)?;
+                seal.read(&place, &File::open(place.file).map_err(failed)?)?;
             }
             shards.push(Shard { matrix: tensors.matrix(&name, &shape)?, file: path.map(|path| files[path].clone()) });
         }
@@ -91,14 +91,15 @@ impl Shard {
     fn read_row(&self, index: usize, out: &mut [f32]) -> Result<(), ReadError> {
         let mut row = self.matrix.row_range(index..index + 1).expect("every head is inside the table");
         if let Some((file, place)) = self.file.as_deref().zip(row.place()) {
-            let mut bytes = vec![0; row.row_bytes()];
-            file.read_exact_at(&mut bytes, place.offset).map_err(|error| match error.kind() {
-                io::ErrorKind::UnexpectedEof => ReadError::Lost { file: place.file.into() },
-                _ => ReadError::Io { file: place.file.into(), why: error.to_string() },
-            })?;
-            if let Some(seal) = row.memory().seal() {
-                seal.check_chunks(&place, file)?;
-            }
+            let bytes = match row.memory().seal() {
+                Some(seal) => seal.read(&place, file)?,
+                None => {
+                    let mut bytes = vec![0; row.row_bytes()];
+                    let read = file.read_exact_at(&mut bytes, place.offset);
+                    read.map_err(|error| ReadError::of_read(place.file, &error))?;
+                    bytes
+                }
+            };
             row = row.with_memory(bytes.into()).expect("a row's length");
         }
         row.widen_row(0, out);

@@ -10,7 +10,7 @@ use coel_os::process::trim_heap;
 use coel_placement::budget::ModelSizes;
 use coel_placement::ids::to_store;
 use coel_store::{BlobEntry, Blobs, Loss, Manifest, Model, ModelDetails, ModelId, PartEntry, Slices};
-use coel_transfer::exact::{mapped_tensors, verify_if_changed};
+use coel_transfer::exact::{mapped_tensors, verify_table};
 use coel_weights::error::LoadError;
 use coel_weights::layout::ExpertId;
 use coel_weights::layout::tables::table_layer;
@@ -110,7 +110,7 @@ fn measure(workspace: &mut dyn Workspace, input: &Input, threads: usize) -> Resu
 /// therefore rehashed only if its file has changed.
 fn verify(blobs: &Blobs, PartEntry { name, slices }: &PartEntry) -> Result<(), WorkError> {
     let verified = match table_layer(name) {
-        Some(_) => verify_if_changed(blobs, &slices.exact),
+        Some(_) => verify_table(blobs, &slices.exact),
         None => blobs.verify(&slices.exact),
     };
     verified.map_err(|error| WorkError::of_part(&PartKind::Trunk { name: name.clone() }, error))

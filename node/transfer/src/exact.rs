@@ -84,19 +84,23 @@ fn map_blob(blobs: &Blobs, entry: &BlobEntry, what: &str, is_sealed: bool) -> Re
     Ok(Tensors::parse_pieces(&pieces, what)?)
 }
 
-/// Verifies a blob that is too large to hash at every load. Hashing is skipped if the blob was verified before, none of
-/// its files has been modified since, and its first chunk matches. The last check detects a replaced file with an old
-/// timestamp.
+/// Prepares a shard of a table for reads of its rows. It is too large to hash at every load, so only its first load
+/// reads all of it, for the [sums of its pages](Blobs::fill_sums). Later ones hash the first chunk, which has the
+/// header, and the rest only [if it was modified](verify_if_modified).
 ///
 /// # Errors
 /// As [`Blobs::verify`].
-pub fn verify_if_changed(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobError> {
+pub fn verify_table(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobError> {
     let starts_intact = || blobs.read_chunk(&entry.id, 0).is_ok_and(|chunk| entry.chunk_matches(0, &chunk));
-    if is_unmodified(blobs, entry)? && starts_intact() { Ok(()) } else { verify_and_note(blobs, entry) }
+    if is_unmodified(blobs, entry)? && starts_intact() && blobs.fill_sums(entry).is_ok() {
+        return Ok(());
+    }
+    // This records any damage, and switches to another checkpoint that has the blob.
+    verify_and_note(blobs, entry)?;
+    blobs.fill_sums(entry)
 }
 
-/// Like [`verify_if_changed`], but reads nothing of an unmodified blob. The first chunks of a model's experts would be
-/// most of the model.
+/// Verifies a blob, unless it was verified before and none of its files has been modified since.
 pub fn verify_if_modified(blobs: &Blobs, entry: &BlobEntry) -> Result<(), BlobError> {
     if is_unmodified(blobs, entry)? { Ok(()) } else { verify_and_note(blobs, entry) }
 }
@@ -163,6 +167,7 @@ mod tests {
             blobs
                 .keep(vec![NewPart { key: [0; 32], exact: (entry.clone(), segments), slices: NewSlices::None }])
                 .unwrap();
+            verify_table(&blobs, &entry).unwrap();
             if !is_noted {
                 blobs.note_checked(&[(entry.id, false)]).unwrap();
             }
@@ -171,11 +176,7 @@ mod tests {
             fs::File::options().write(true).open(&path).unwrap().set_modified(modified).unwrap();
             let is_modified = modified != UNIX_EPOCH || !is_noted;
             assert_eq!(verify_if_modified(&blobs, &entry).is_err(), is_modified, "{modified:?}, {is_noted}");
-            assert_eq!(
-                verify_if_changed(&blobs, &entry).is_err(),
-                is_noticed,
-                "byte {damaged}, {modified:?}, {is_noted}"
-            );
+            assert_eq!(verify_table(&blobs, &entry).is_err(), is_noticed, "byte {damaged}, {modified:?}, {is_noted}");
         }
     }
 }

@@ -308,7 +308,7 @@ impl Blobs {
             // stays, because open readers refer to its path, and the segments become its fallback.
             let has_file = self.record_of(&exact).is_ok_and(|record| matches!(record.keep, Keep::File));
             if !has_file || !is_intact(&exact) {
-                verified::note_stored(&mut batch, &exact.id, &segments);
+                verified::note(&mut batch, &exact.id);
                 // The caller has just hashed it.
                 self.stamped(&exact.id, &segments, || Ok(()))?;
                 self.refer(&mut batch, &exact, segments)?;
@@ -400,7 +400,7 @@ impl Blobs {
     ) -> Result<(), BlobError> {
         self.rename(renames, &draft.path, &self.path(&entry.id))?;
         let record = Record { bytes: entry.bytes, keep: Keep::File };
-        verified::note_stored(batch, &entry.id, &self.recorded_segments(&entry.id, &record));
+        verified::note(batch, &entry.id);
         self.demote_reference(batch, &entry.id)?;
         put_record(batch, &index_key(&entry.id), &record, RECORD_BYTES_MAX)
     }

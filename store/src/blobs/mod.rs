@@ -6,6 +6,7 @@
 //! | `partial/abcd...` | a partial download |
 //! | `partial/draft-1` | a blob being written locally |
 //! | `partial/1234...` | a resumable draft, named by its key, with its chunk hashes in `partial/1234....chunks` |
+//! | `sums/abcd...` | checksums of the pages of a blob that is read in small pieces |
 //! | `index/` | a sled database of the stored blobs, their locations and the imported parts |
 //! | `damaged-index/` | the last corrupt index, which was rebuilt from the files |
 //!
@@ -23,7 +24,7 @@
 //! locates a blob's bytes, [`quota`] enforces the budget, [`verified`] records verification times, and [`error`]
 //! defines the errors. `references` handles blobs that several checkpoints contain, `stamps` detects changed
 //! checkpoints, `promises` protects the copies that peers rely on, and `purge` deletes the blobs of a removed model.
-//! `preload` keeps the blobs of an import in memory until they are used.
+//! `preload` keeps the blobs of an import in memory until they are used, and `sums` keeps the checksums of pages.
 
 pub(crate) mod background;
 pub(crate) mod draft;
@@ -39,6 +40,7 @@ mod references;
 mod segment;
 pub mod stamps;
 mod store;
+mod sums;
 mod verified;
 
 pub use draft::{Draft, NewPart, NewSlices, PartKey};
@@ -49,6 +51,7 @@ pub use purge::Tracker;
 pub use quota::Usage;
 pub use segment::Segment;
 pub use store::{BlobReader, Blobs};
+pub use sums::PageSums;
 
 /// The format of the index and of the folders that hold blobs.
 pub const INDEX_FORMAT: u32 = 1;

@@ -85,6 +85,7 @@ impl Blobs {
                 // Delete the files first, because the index write may need their space.
                 self.delete(&self.path(id))?;
                 self.delete(&self.partial_path(id))?;
+                self.delete_sums(id);
                 Self::forget(&mut batch, id);
                 promised.end(id);
                 gone.insert(*id);

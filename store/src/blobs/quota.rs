@@ -1,8 +1,8 @@
 //! Enforces the disk budget for blob files.
 //!
 //! A writer reserves bytes before a file grows and releases what it did not use. No reservation exceeds the budget. A
-//! store that is already over budget when it opens keeps its files but accepts no more. Referenced checkpoints and the
-//! small index do not count.
+//! store that is already over budget when it opens keeps its files but accepts no more. Referenced checkpoints, the
+//! small index and the page sums do not count.
 
 use super::error::{BlobError, io};
 use coel_os::sync::lock;

@@ -128,10 +128,7 @@ impl Blobs {
     /// Checks every chunk without keeping the content.
     pub fn verify(&self, entry: &BlobEntry) -> Result<(), BlobError> {
         let segments = self.segments(entry)?;
-        let before = super::verified::version(&segments);
-        self.check_or_switch(entry, segments, &mut vec![0; entry.bytes.min(CHUNK_BYTES as u64) as usize])?;
-        self.note_version(&entry.id, before);
-        Ok(())
+        self.check_or_switch(entry, segments, &mut vec![0; entry.bytes.min(CHUNK_BYTES as u64) as usize])
     }
 }
 

@@ -45,6 +45,8 @@ pub(super) struct Inner {
     pub unsaved: Mutex<BTreeMap<BlobId, stamps::Results>>,
     files: PathBuf,
     pub partial: PathBuf,
+    /// The folder of page sums, which is created when it is first needed.
+    pub sums: PathBuf,
     /// The blobs that have a receiver.
     pub receiving: Mutex<BTreeSet<BlobId>>,
     pub promised: Mutex<Promises>,
@@ -173,6 +175,7 @@ impl Blobs {
             index,
             files,
             partial,
+            sums: dir.join("sums"),
             receiving: Mutex::default(),
             promised: Mutex::default(),
             pinned: Mutex::default(),
@@ -193,6 +196,7 @@ impl Blobs {
             blobs.index_files()?;
         }
         blobs.sweep_completed_partials()?;
+        blobs.sweep_sums();
         Ok(blobs)
     }
 
@@ -309,7 +313,7 @@ impl Blobs {
         for (id, record) in records {
             self.demote_reference(&mut batch, &id)?;
             put_record(&mut batch, &index_key(&id), &record, RECORD_BYTES_MAX)?;
-            verified::note_stored(&mut batch, &id, &self.recorded_segments(&id, &record));
+            verified::note(&mut batch, &id);
         }
         Ok(self.write_index(batch)?)
     }
@@ -345,6 +349,7 @@ impl Blobs {
     /// Removes a blob from the index and deletes its own file, if any. Returns whether either existed.
     pub fn remove(&self, id: &BlobId) -> Result<bool, BlobError> {
         let held = self.0.index.get(&index_key(id))?.is_some();
+        self.delete_sums(id);
         if held {
             let mut batch = WriteBatch::default();
             Self::forget(&mut batch, id);

@@ -1,36 +1,17 @@
 //! Records in the index when each blob last passed verification.
 //!
 //! A timestamp is written only after the whole blob was hashed. A blob without one was found damaged, or has not been
-//! verified since the index was rebuilt. A second record has the version of the files that were hashed.
+//! verified since the index was rebuilt.
 
 use super::error::BlobError;
-use super::segment::Segment;
 use super::store::{Blobs, erase};
 use crate::disk::WriteBatch;
 use crate::ids::BlobId;
 use crate::manifest::CHUNK_BYTES;
-use coel_os::file::Stat;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 fn key(id: &BlobId) -> Vec<u8> {
     [b"V".as_slice(), &id.0].concat()
-}
-
-fn version_key(id: &BlobId) -> Vec<u8> {
-    [b"W".as_slice(), &id.0].concat()
-}
-
-/// A hash of the segments' ranges, and of their files' inodes, sizes, modification times and change times. `None` if a
-/// file is missing.
-pub(super) fn version(segments: &[Segment]) -> Option<BlobId> {
-    let mut hasher = blake3::Hasher::new();
-    for segment in segments {
-        let Segment::File { path, offset, bytes } = segment else { continue };
-        let file = Stat::of(path).ok()?;
-        hasher.update([*offset, *bytes, file.stamp.inode, file.bytes].map(u64::to_be_bytes).as_flattened());
-        hasher.update([file.modified_ns, file.stamp.changed_ns].map(i128::to_be_bytes).as_flattened());
-    }
-    Some(BlobId(*hasher.finalize().as_bytes()))
 }
 
 /// Records that the blob has just been verified.
@@ -39,41 +20,12 @@ pub(super) fn note(batch: &mut WriteBatch, id: &BlobId) {
     batch.put(&key(id), &now.to_be_bytes());
 }
 
-/// Like [`note`], for a blob that has just been stored in `segments`.
-pub(super) fn note_stored(batch: &mut WriteBatch, id: &BlobId, segments: &[Segment]) {
-    note(batch, id);
-    if let Some(version) = version(segments) {
-        batch.put(&version_key(id), &version.0);
-    }
-}
-
-/// Removes the timestamp and the version.
+/// Removes the timestamp.
 pub(super) fn forget(batch: &mut WriteBatch, id: &BlobId) {
     erase(batch, &key(id));
-    erase(batch, &version_key(id));
 }
 
 impl Blobs {
-    /// Whether the files of `segments` have the very version at which the whole blob was last verified.
-    pub fn is_verified_in(&self, id: &BlobId, segments: &[Segment]) -> bool {
-        version(segments).is_some_and(|now| self.has_version(id, now))
-    }
-
-    fn has_version(&self, id: &BlobId, version: BlobId) -> bool {
-        self.0.index.get(&version_key(id)).ok().flatten().is_some_and(|noted| noted.as_slice() == version.0.as_slice())
-    }
-
-    /// Records the version that a blob had `before` it was found intact, if the copy in use still has it.
-    pub(super) fn note_version(&self, id: &BlobId, before: Option<BlobId>) {
-        let now = self.record(id).ok().and_then(|record| version(&self.recorded_segments(id, &record)));
-        if let Some(now) = now.filter(|now| Some(*now) == before && !self.has_version(id, *now)) {
-            let mut batch = WriteBatch::default();
-            batch.put(&version_key(id), &now.0);
-            // Without the record, readers only hash more.
-            let _ = self.write_index(batch);
-        }
-    }
-
     /// Records verification results: `true` sets a blob's timestamp, and `false` clears it.
     pub fn note_checked(&self, checked: &[(BlobId, bool)]) -> Result<(), BlobError> {
         let mut batch = WriteBatch::default();
@@ -90,7 +42,6 @@ impl Blobs {
     pub fn check(&self, id: &BlobId) -> Result<bool, BlobError> {
         let record = self.record(id)?;
         let segments = self.recorded_segments(id, &record);
-        let before = version(&segments);
         let hashed = self.stamped(id, &segments, || {
             let mut hasher = blake3::Hasher::new();
             for chunk in 0..record.bytes.div_ceil(CHUNK_BYTES as u64) {
@@ -104,7 +55,6 @@ impl Blobs {
             Err(BlobError::OtherContent { .. }) => false,
             Err(error) => return Err(error),
         };
-        self.note_version(id, before.filter(|_| is_whole));
         match self.note_checked(&[(*id, is_whole)]) {
             // The result is valid even if the disk is too full to record it.
             Err(error) if !error.is_full_disk() => Err(error),

@@ -6,7 +6,7 @@ use std::path::Path;
 use coel_os::access::{is_common, is_private, make_private};
 
 /// The subfolders of a data folder, apart from logs. A file system puts `lost+found` at its root.
-const SUBFOLDERS: [&str; 10] = [
+const SUBFOLDERS: [&str; 11] = [
     "blobs",
     "cache",
     "chats",
@@ -16,6 +16,7 @@ const SUBFOLDERS: [&str; 10] = [
     "lost+found",
     "partial",
     "removed-adapters",
+    "sums",
     "training",
 ];
 /// How the names of archived logs begin.

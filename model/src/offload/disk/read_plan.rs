@@ -237,7 +237,7 @@ mod tests {
             if read.concat() == self.1 { Ok(()) } else { Err(ReadError::Corrupt { file: self.0.clone() }) }
         }
 
-        fn check_chunks(&self, _: &FileRange<'_>, _: &File) -> Result<(), ReadError> {
+        fn read(&self, _: &FileRange<'_>, _: &File) -> Result<Vec<u8>, ReadError> {
             unreachable!("an expert is checked as a whole")
         }
     }

@@ -4,7 +4,10 @@
 //! weights into. [`MappedFiles`] detects mapped files that became unreadable, and a [`Seal`] files with other
 //! content.
 
-use std::path::PathBuf;
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 pub use self::{
     buffer::{Buffer, Buffers, PAGE},
@@ -31,4 +34,14 @@ pub enum ReadError {
     Corrupt { file: PathBuf },
     #[error("the read was cancelled")]
     Abandoned,
+}
+
+impl ReadError {
+    /// The error of a failed read inside a range that `file` had when it was mapped.
+    pub fn of_read(file: &Path, error: &io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof => Self::Lost { file: file.into() },
+            _ => Self::Io { file: file.into(), why: error.to_string() },
+        }
+    }
 }

@@ -14,9 +14,8 @@ pub trait Seal: Debug + Send + Sync {
     /// Checks the bytes that were just read from each of the [places](Self::places).
     fn check_all(&self, read: &[&[u8]]) -> Result<(), ReadError>;
 
-    /// Checks the chunks that hold `place`, whose file is open as `file`. A chunk is hashed at most once, so the caller
-    /// must watch the file's [version](FileVersion).
-    fn check_chunks(&self, place: &FileRange<'_>, file: &File) -> Result<(), ReadError>;
+    /// Reads `place`, whose file is open as `file`, and checks the bytes that it returns.
+    fn read(&self, place: &FileRange<'_>, file: &File) -> Result<Vec<u8>, ReadError>;
 }
 
 /// Differs after any write to a file, even one that restores its modification time.

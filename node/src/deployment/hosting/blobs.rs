@@ -17,7 +17,7 @@ use coel_store::{
     BlobEntry, BlobError, BlobId, Blobs, ExpertId, Manifest, MeshState, Nesting, PartEntry, Precision, Preload, Slice,
     Slices,
 };
-use coel_transfer::exact::{sealed_tensors, verify_if_changed};
+use coel_transfer::exact::{sealed_tensors, verify_table};
 use coel_transfer::fetch::{FetchError, Fetcher};
 use coel_transfer::sources::{BlobSource, Priority, Source, SourceFault};
 use coel_weights::layout::tables::table_layer;
@@ -121,7 +121,7 @@ impl ModelHosting {
         meta: &ModelMeta,
     ) -> Result<Tensors, HostingError> {
         if wanted.is_table() {
-            self.checked(wanted, state, meta, verify_if_changed).await?;
+            self.checked(wanted, state, meta, verify_table).await?;
             let blobs = self.blobs.clone();
             let (_, main_entry) = wanted.blobs()?[0];
             let entry = main_entry.clone();
