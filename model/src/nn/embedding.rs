@@ -8,7 +8,7 @@ use std::{fs::File, path::PathBuf};
 use coel_os::{file::FileExt, page_cache};
 use coel_weights::{
     matrix::{DType, Matrix},
-    memory::{FileRange, ReadError, WeightBytes},
+    memory::{FileRange, FileVersion, ReadError, WeightBytes},
     packed::{BlockScales, Encoding},
     slices::{BASE_CELL, BLOCK_ROWS, GROUP, REFINE_CELL, Sliced, Weight},
 };
@@ -46,6 +46,7 @@ enum Elements {
 struct Region {
     path: PathBuf,
     file: File,
+    opened: Option<FileVersion>,
     offset: u64,
 }
 
@@ -116,13 +117,16 @@ impl Region {
         let failed = |error: std::io::Error| ReadError::Io { file: place.file.to_owned(), why: error.to_string() };
         // With readahead, each row would pull in megabytes.
         let file = page_cache::open_random(place.file).map_err(failed)?;
-        Ok(Self { path: place.file.to_owned(), file, offset: place.offset })
+        Ok(Self { path: place.file.to_owned(), file, opened: FileVersion::of(place.file), offset: place.offset })
     }
 
     fn read(&self, at: u64, bytes: usize) -> Result<WeightBytes, ReadError> {
         let mut buffer = vec![0; bytes];
         let read = self.file.read_exact_at(&mut buffer, self.offset + at);
         read.map_err(|error| ReadError::Io { file: self.path.clone(), why: error.to_string() })?;
+        if let Some(opened) = &self.opened {
+            opened.check_open(&self.path)?;
+        }
         Ok(buffer.into())
     }
 }

@@ -530,6 +530,7 @@ mod tests {
         let expected = logits();
 
         unmap_experts(&engine, &folder, Precision::Exact).unwrap();
+        drop(folder);
         let mut file = fs::File::options().write(true).open(dir.path().join("model.safetensors")).unwrap();
         let zeros = vec![0; file.metadata().unwrap().len() as usize];
         file.write_all(&zeros).unwrap();

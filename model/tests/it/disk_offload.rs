@@ -281,7 +281,15 @@ fn a_missing_file_fails_only_its_requests_and_is_named_in_the_error() {
     for (index, bytes) in damaged.iter().zip(kept) {
         fs::write(file(*index), bytes).unwrap();
     }
-    assert!(follow(&engine, 40, 2, 1) == expected, "restored files are read again");
+    // Without hashes, a file that was written may hold any weights.
+    let mut session = engine.open_session(40).unwrap();
+    let error = block_on(session.advance(&tokens(40, 1), Want::Last)).unwrap_err();
+    assert!(matches!(error, EngineError::Offload(OffloadError::Read { why: ReadError::Changed { .. }, .. })));
+    drop(session);
+    for id in folder.spec().experts().filter(|id| id.layer == 2) {
+        block_on(engine.load_expert_tensors_on_disk(id, folder.expert(id, Precision::Q4).unwrap())).unwrap();
+    }
+    assert!(follow(&engine, 40, 2, 1) == expected, "restored files can be loaded again");
 }
 
 #[test]

@@ -115,7 +115,8 @@ impl LoadError {
                 ReadError::Io { file, .. }
                 | ReadError::Truncated { file, .. }
                 | ReadError::Lost { file }
-                | ReadError::Corrupt { file },
+                | ReadError::Corrupt { file }
+                | ReadError::Changed { file },
             ) => file.starts_with(&path),
             Self::Read(ReadError::NotInAFile { .. } | ReadError::Abandoned) => false,
         }

@@ -318,8 +318,10 @@ impl DiskOffload {
             }
             Err(ReadError::Abandoned) => None,
             Err(why) => {
-                if let ReadError::Io { file, .. } | ReadError::Truncated { file, .. } | ReadError::Corrupt { file } =
-                    &why
+                if let ReadError::Io { file, .. }
+                | ReadError::Truncated { file, .. }
+                | ReadError::Corrupt { file }
+                | ReadError::Changed { file } = &why
                 {
                     self.failed_reads.entry(file.clone()).or_insert(id);
                 }

@@ -12,7 +12,7 @@ use std::{
 
 use super::piece::{PIECE_BYTES, Piece};
 use coel_weights::{
-    memory::{Buffer, PAGE, ReadError, Seal, WeightBytes},
+    memory::{Buffer, FileVersion, PAGE, ReadError, Seal, WeightBytes},
     tensors::Tensors,
 };
 
@@ -49,6 +49,8 @@ pub(super) struct ReadPlan {
     ranges: Vec<(usize, usize)>,
     /// The seals of the tensors' blobs, each with the indices of its places in `ranges`.
     seals: Vec<(Arc<dyn Seal>, Range<usize>)>,
+    /// The files without a seal, as they were when their tensors were mapped.
+    versions: Vec<(PathBuf, FileVersion)>,
 }
 
 impl ReadPlan {
@@ -56,6 +58,7 @@ impl ReadPlan {
     pub(super) fn of(tensors: &Tensors) -> Result<Self, ReadError> {
         let mut places = Vec::new();
         let mut seals: Vec<Arc<dyn Seal>> = Vec::new();
+        let mut versions: Vec<(PathBuf, FileVersion)> = Vec::new();
         let empty = WeightBytes::from(Vec::new());
         let bare = tensors.moved(|name, bytes| {
             let place = bytes.place().ok_or_else(|| ReadError::NotInAFile { tensor: name.to_owned() })?;
@@ -64,6 +67,11 @@ impl ReadPlan {
                 && !seals.iter().any(|known| Arc::ptr_eq(known, seal))
             {
                 seals.push(seal.clone());
+            }
+            if let Some(version) = bytes.unsealed_version()
+                && !versions.iter().any(|(known, _)| known == place.file)
+            {
+                versions.push((place.file.to_owned(), version));
             }
             Ok(empty.clone())
         })?;
@@ -74,7 +82,7 @@ impl ReadPlan {
             (seal, first..places.len())
         };
         let seals = seals.into_iter().map(with_places).collect();
-        Ok(Self { tensors: bare, seals, ..Self::of_places(&places) })
+        Ok(Self { tensors: bare, seals, versions, ..Self::of_places(&places) })
     }
 
     /// Plans to read `places`, each a file with the start and the end of a range in it. The plan has no tensors.
@@ -99,7 +107,7 @@ impl ReadPlan {
             let first = run.at + (start - run.offset) as usize;
             ranges[index] = (first, first + (end - start) as usize);
         }
-        Self { runs, tensors: Tensors::default(), ranges, seals: Vec::new() }
+        Self { runs, tensors: Tensors::default(), ranges, seals: Vec::new(), versions: Vec::new() }
     }
 
     /// The size of the buffer that the plan fills, a multiple of the page size.
@@ -124,8 +132,14 @@ impl ReadPlan {
         pieces
     }
 
-    /// Checks a buffer that was just filled against the seals. Blocks.
+    /// Checks a buffer that was just filled against the seals, or else that its files are unchanged. Blocks.
     pub(super) fn check(&self, buffer: &Buffer) -> Result<(), ReadError> {
+        // Each read opens its file anew, so a file that was replaced counts too.
+        for (file, mapped) in &self.versions {
+            if FileVersion::of(file).is_some_and(|now| now != *mapped) {
+                return Err(ReadError::Changed { file: file.clone() });
+            }
+        }
         self.seals.iter().try_for_each(|(seal, places)| {
             let read = self.ranges[places.clone()].iter().map(|&(start, end)| &buffer.as_slice()[start..end]);
             seal.check_all(&Vec::from_iter(read))

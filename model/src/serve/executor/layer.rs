@@ -85,6 +85,15 @@ impl Executor {
     /// Computes the layer's resident experts. Once all outputs have arrived, advances to the next layer's experts, or
     /// returns the logits after the last layer.
     pub(crate) fn step(&mut self, batch: &mut InFlightBatch) -> Result<Option<Vec<Vec<f32>>>, EngineError> {
+        let logits = self.step_unchecked(batch)?;
+        // Checked last, so that a write during the batch is noticed too.
+        if logits.is_some() {
+            self.files.unchanged()?;
+        }
+        Ok(logits)
+    }
+
+    fn step_unchecked(&mut self, batch: &mut InFlightBatch) -> Result<Option<Vec<Vec<f32>>>, EngineError> {
         if let Some(mut tiles) = batch.tiles.take() {
             let stepped = self.step_tiles(batch, &mut tiles);
             batch.tiles = Some(tiles);

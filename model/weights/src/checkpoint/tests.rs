@@ -282,7 +282,7 @@ fn blank_expert_matches_real_shapes_without_reading_weights() {
         let real = expert(spec, id, &tensors).unwrap().map(form);
         fs::write(dir.path().join(SINGLE), []).unwrap();
         assert_eq!(blank_expert(spec, id, &tensors).unwrap().map(form), real, "{fixture}");
-        tensors.intact().unwrap();
+        std::assert_matches!(tensors.intact(), Err(ReadError::Changed { .. }), "a read would have lost the file");
         assert!(blank_expert(spec, ExpertId { index: 0, ..id }, &tensors).is_none());
         assert!(blank_expert(spec, id, checkpoint.tensors()).is_none());
     }

@@ -1,7 +1,7 @@
 //! Shared, immutable byte ranges that hold weights.
 //!
 //! [`WeightBytes`] are memory-mapped or owned. They never change, and slicing and cloning them copies nothing.
-//! [`MappedFiles`] detects failed reads of mapped files.
+//! [`MappedFiles`] detects changes to mapped files, and failed reads of them.
 
 use std::{
     collections::BTreeMap,
@@ -13,10 +13,17 @@ use std::{
 
 use coel_os::mapping::{MappedFile, Resident, is_any_lost};
 
-use super::{Buffer, ReadError, Seal};
+use super::{Buffer, FileVersion, ReadError, Seal};
+
+/// The most files that one call of [`MappedFiles::unchanged`] checks. A folder of slices has thousands.
+const CHECKED_FILES_MAX: usize = 32;
 
 fn intact(mapped: &MappedFile) -> Result<(), ReadError> {
     if mapped.is_lost() { Err(ReadError::Lost { file: mapped.path().into() }) } else { Ok(()) }
+}
+
+fn unchanged(mapped: &MappedFile) -> Result<(), ReadError> {
+    mapped.opened().map_or(Ok(()), |opened| FileVersion::from(opened).check_open(mapped.path()))
 }
 
 #[derive(Clone)]
@@ -74,6 +81,11 @@ impl WeightBytes {
         if let Owner::Map(_, seal) = &self.owner { seal.as_ref() } else { None }
     }
 
+    /// The version that the file had when it was mapped. `None` if a [seal](Self::seal) checks these bytes instead.
+    pub fn unsealed_version(&self) -> Option<FileVersion> {
+        if let Owner::Map(mapped, None) = &self.owner { mapped.opened().map(FileVersion::from) } else { None }
+    }
+
     /// The sub-range `range`, or `None` if it is out of bounds.
     pub fn slice(&self, range: Range<usize>) -> Option<Self> {
         let start = self.range.start.checked_add(range.start)?;
@@ -122,13 +134,15 @@ impl WeightBytes {
         Ok(buffer.into())
     }
 
-    /// Checks that no read of the underlying mapped file has failed so far.
+    /// Checks that no read of the underlying mapped file has failed so far and, unless it is sealed, that it has not
+    /// changed since it was mapped.
     ///
     /// # Errors
-    /// [`ReadError::Lost`] names the file. Results computed from it may be wrong.
+    /// [`ReadError::Lost`] or [`ReadError::Changed`] names the file. Results computed from it may be wrong.
     pub fn intact(&self) -> Result<(), ReadError> {
         match &self.owner {
-            Owner::Map(mapped, _) => intact(mapped),
+            Owner::Map(mapped, None) => intact(mapped).and_then(|()| unchanged(mapped)),
+            Owner::Map(mapped, Some(_)) => intact(mapped),
             Owner::Heap(_) | Owner::Buffer(_) | Owner::Resident(_) => Ok(()),
         }
     }
@@ -149,18 +163,23 @@ impl WeightBytes {
     }
 }
 
-/// Weak references to the mapped files that a computation reads, by their `watch_index`.
+/// Weak references to the mapped files that a computation reads.
 #[derive(Default)]
-pub struct MappedFiles(BTreeMap<usize, Weak<MappedFile>>);
+pub struct MappedFiles {
+    /// By `watch_index`, each file and whether it is sealed.
+    files: BTreeMap<usize, (Weak<MappedFile>, bool)>,
+    /// The index at which [`unchanged`](Self::unchanged) continues.
+    next_index: usize,
+}
 
 impl MappedFiles {
     /// Adds the file that holds `bytes`, if they are mapped.
     pub fn add(&mut self, bytes: &WeightBytes) {
-        if let Owner::Map(mapped, _) = &bytes.owner
+        if let Owner::Map(mapped, seal) = &bytes.owner
             && let Some(index) = mapped.watch_index()
         {
             // An index is reused only after its mapping is dropped.
-            self.0.insert(index, Arc::downgrade(mapped));
+            self.files.insert(index, (Arc::downgrade(mapped), seal.is_some()));
         }
     }
 
@@ -173,7 +192,23 @@ impl MappedFiles {
         if !is_any_lost() {
             return Ok(());
         }
-        self.0.values().filter_map(Weak::upgrade).try_for_each(|mapped| intact(&mapped))
+        self.files.values().filter_map(|(mapped, _)| mapped.upgrade()).try_for_each(|mapped| intact(&mapped))
+    }
+
+    /// Checks that the files without a seal have not changed since they were mapped. Each costs a system call, so many
+    /// files take turns.
+    ///
+    /// # Errors
+    /// [`ReadError::Changed`] names a file. Results computed from it may be wrong.
+    pub fn unchanged(&mut self) -> Result<(), ReadError> {
+        let in_turn = self.files.range(self.next_index..).chain(self.files.range(..self.next_index));
+        for (index, (mapped, is_sealed)) in in_turn.take(CHECKED_FILES_MAX) {
+            if !*is_sealed && let Some(mapped) = mapped.upgrade() {
+                unchanged(&mapped)?;
+            }
+            self.next_index = index + 1;
+        }
+        Ok(())
     }
 }
 
@@ -229,6 +264,30 @@ mod tests {
         assert_eq!(inner.slice(1..2).unwrap().as_slice(), [3]);
         assert!(inner.slice(0..3).is_none());
         assert!(inner.slice(usize::MAX..usize::MAX).is_none());
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn an_overwritten_mapped_file_is_reported_but_not_a_replaced_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let paths = Vec::from_iter((0..=CHECKED_FILES_MAX).map(|index| dir.path().join(index.to_string())));
+        let mut files = MappedFiles::default();
+        let mut mapped = Vec::new();
+        for path in &paths {
+            std::fs::write(path, "old").unwrap();
+            let bytes = WeightBytes::map(path).unwrap();
+            files.add(&bytes);
+            mapped.push(bytes);
+        }
+        std::fs::remove_file(&paths[0]).unwrap();
+        std::fs::write(&paths[0], "newer").unwrap();
+        assert_eq!((mapped[0].intact(), files.unchanged(), files.unchanged()), (Ok(()), Ok(()), Ok(())));
+
+        std::fs::write(&paths[1], "newer").unwrap();
+        let changed = Err(ReadError::Changed { file: paths[1].clone() });
+        assert_eq!(mapped[1].intact(), changed);
+        assert_eq!(files.unchanged().and_then(|()| files.unchanged()), changed, "two turns cover all files");
+        assert_eq!(files.unchanged(), changed);
     }
 
     #[cfg(unix)]

@@ -1,8 +1,8 @@
 //! Memory that holds weights, regardless of their format.
 //!
 //! [`WeightBytes`] is a mapped or owned byte range. [`Buffer`] and [`Buffers`] provide page-aligned memory to read
-//! weights into. [`MappedFiles`] detects mapped files that became unreadable, and a [`Seal`] files with other
-//! content.
+//! weights into. [`MappedFiles`] detects mapped files that changed or became unreadable, and a [`Seal`] files with
+//! other content.
 
 use std::{
     io,
@@ -32,6 +32,8 @@ pub enum ReadError {
     Lost { file: PathBuf },
     #[error("{file} has other bytes than the model's weights: it was overwritten or is damaged", file = file.display())]
     Corrupt { file: PathBuf },
+    #[error("{file} changed while its weights were in use; leave it alone and start again", file = file.display())]
+    Changed { file: PathBuf },
     #[error("the read was cancelled")]
     Abandoned,
 }

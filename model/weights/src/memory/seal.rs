@@ -30,7 +30,23 @@ pub struct FileVersion {
 impl FileVersion {
     /// `None` if the file is missing or inaccessible.
     pub fn of(file: &Path) -> Option<Self> {
-        let Stat { stamp, bytes, modified_ns } = Stat::of(file).ok()?;
-        Some(Self { inode: stamp.inode, bytes, modified_ns, changed_ns: stamp.changed_ns })
+        Stat::of(file).ok().map(Self::from)
+    }
+
+    /// Checks an open or mapped file that had this version. Moving, replacing or deleting it changes no bytes.
+    ///
+    /// # Errors
+    /// [`ReadError::Changed`].
+    pub fn check_open(&self, file: &Path) -> Result<(), ReadError> {
+        match Self::of(file) {
+            Some(now) if now.inode == self.inode && now != *self => Err(ReadError::Changed { file: file.into() }),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl From<Stat> for FileVersion {
+    fn from(Stat { stamp, bytes, modified_ns }: Stat) -> Self {
+        Self { inode: stamp.inode, bytes, modified_ns, changed_ns: stamp.changed_ns }
     }
 }

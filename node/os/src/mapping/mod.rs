@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use memmap2::Mmap;
 
+use crate::file::Stat;
+
 #[cfg(unix)]
 mod lost;
 mod pages;
@@ -29,6 +31,7 @@ pub struct MappedFile {
     map: Mmap,
     // Declared after `map`, so that it is dropped once the file is unmapped.
     name: Name,
+    opened: Option<Stat>,
 }
 
 /// The path of a mapped file. Dropping it deletes the file if it was removed while mapped, which Windows may have
@@ -56,6 +59,7 @@ impl MappedFile {
             watch: lost::Watch::new(map.as_ptr(), map.len()),
             map,
             name: Name(path.to_owned()),
+            opened: Stat::of(path).ok(),
         }))
     }
 
@@ -66,6 +70,11 @@ impl MappedFile {
 
     pub fn path(&self) -> &Path {
         &self.name.0
+    }
+
+    /// The file as it was when it was mapped, if its path still led to it.
+    pub fn opened(&self) -> Option<Stat> {
+        self.opened
     }
 
     /// Turns off readahead.
