@@ -10,7 +10,7 @@ use coel_os::process::trim_heap;
 use coel_placement::budget::ModelSizes;
 use coel_placement::ids::to_store;
 use coel_store::{BlobEntry, Blobs, Loss, Manifest, Model, ModelDetails, ModelId, PartEntry, Slices};
-use coel_transfer::exact::{mapped_tensors, verify_table};
+use coel_transfer::exact::{sealed_tensors, verify_table};
 use coel_weights::error::LoadError;
 use coel_weights::layout::ExpertId;
 use coel_weights::layout::tables::table_layer;
@@ -94,7 +94,7 @@ fn measure(workspace: &mut dyn Workspace, input: &Input, threads: usize) -> Resu
         experts.workspace.obtain(&kind, exact)?;
         let blobs = experts.workspace.blobs();
         verify(blobs, part)?;
-        trunk.push(mapped_tensors(blobs, exact, &kind.to_string()).map_err(|why| WorkError::Map { why })?);
+        trunk.push(sealed_tensors(blobs, exact, &kind.to_string()).map_err(|why| WorkError::Map { why })?);
     }
     let trunk = Tensors::merge(trunk).map_err(|error| WorkError::Load(Box::new(error)))?;
     let measured = Calibration::measure(input.sizes.spec().clone(), &trunk, &input.tokens, threads, &mut experts);
@@ -106,8 +106,8 @@ fn measure(workspace: &mut dyn Workspace, input: &Input, threads: usize) -> Resu
     measured.map_err(|error| WorkError::Survey(Box::new(error)))
 }
 
-/// Verifies a trunk part. An n-gram table can be 100 GB, and calibration reads only a few of its rows. The table is
-/// therefore rehashed only if its file has changed.
+/// Verifies a trunk part. An n-gram table can be 100 GB, and calibration reads only a few of its rows. Those are
+/// verified as they are read, so the table is rehashed only if its file has changed.
 fn verify(blobs: &Blobs, PartEntry { name, slices }: &PartEntry) -> Result<(), WorkError> {
     let verified = match table_layer(name) {
         Some(_) => verify_table(blobs, &slices.exact),

@@ -29,7 +29,7 @@ pub(crate) enum WorkError {
     /// One part cannot be read, verified or sliced.
     #[error("{part}: {cause}")]
     Part { part: PartKind, cause: Box<dyn Error + Send + Sync> },
-    /// A part of the trunk cannot be memory-mapped. `why` is from [`coel_transfer::exact::mapped_tensors`].
+    /// A part of the trunk cannot be memory-mapped. `why` is from [`coel_transfer::exact::sealed_tensors`].
     #[error("{why}")]
     Map { why: String },
     #[error(transparent)]

@@ -72,7 +72,9 @@ impl ModelTraining<'_> {
             }
             let read = run_blocking(move || {
                 let tensors = weights::map(&blobs, &stored).map_err(|error| Fault::Failed(error.to_string()))?;
-                look_up(&spec, layer, &tensors, &batch, &tokens).map_err(|error| Fault::Failed(error.to_string()))
+                let values = look_up(&spec, layer, &tensors, &batch, &tokens);
+                tensors.intact().map_err(|error| Fault::Failed(error.to_string()))?;
+                values.map_err(|error| Fault::Failed(error.to_string()))
             });
             let values = link.during(read, || Packet::Alive).await?;
             link.send_message(wire::encode(&Rows(values))).await?;

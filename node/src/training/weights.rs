@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use coel_base::system::run_blocking;
 use coel_store::{BlobEntry, Blobs, ExpertId, Precision, free_disk_bytes};
-use coel_transfer::exact::mapped_tensors;
+use coel_transfer::exact::{VerifiedMaps, sealed_tensors};
 use coel_weights::tensors::Tensors;
 
 use super::ModelTraining;
@@ -19,11 +19,14 @@ use crate::deployment::hosting::{HostingError, WantedPart};
 pub(super) struct StoredPart {
     what: String,
     pub blobs: Vec<BlobEntry>,
+    is_table: bool,
+    maps: VerifiedMaps,
 }
 
 impl StoredPart {
     pub fn of(part: &WantedPart<'_>) -> Result<Self, Fault> {
-        Ok(Self { what: part.what.clone(), blobs: part.blobs()?.into_iter().map(|(_, blob)| blob.clone()).collect() })
+        let blobs = part.blobs()?.into_iter().map(|(_, blob)| blob.clone()).collect();
+        Ok(Self { what: part.what.clone(), blobs, is_table: part.is_table(), maps: VerifiedMaps::default() })
     }
 
     pub fn bytes(&self) -> u64 {
@@ -31,11 +34,15 @@ impl StoredPart {
     }
 }
 
-/// Memory-maps verified parts. Dropping the result releases their pages.
+/// Memory-maps and verifies parts. The rows of a table are verified as they are read. Dropping the result releases the
+/// pages.
 pub(super) fn map(blobs: &Blobs, parts: &[StoredPart]) -> anyhow::Result<Tensors> {
     let mut all = Vec::with_capacity(parts.len());
-    for StoredPart { what, blobs: entries } in parts {
-        let mut slices = entries.iter().map(|entry| mapped_tensors(blobs, entry, what).map_err(anyhow::Error::msg));
+    for StoredPart { what, blobs: entries, is_table, maps } in parts {
+        let mut slices = entries.iter().map(|entry| {
+            let tensors = if *is_table { sealed_tensors(blobs, entry, what) } else { maps.tensors(blobs, entry, what) };
+            tensors.map_err(anyhow::Error::msg)
+        });
         let main = slices.next().with_context(|| format!("{what} has no blobs"))??;
         all.push(slices.try_fold(main, |main, refine| anyhow::Ok(main.with_refine(refine?)?))?);
     }

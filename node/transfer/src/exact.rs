@@ -1,17 +1,18 @@
 //! Reads local blobs in place, as input for slicing or as memory-mapped tensors.
 //!
-//! Reads are not verified: the caller must verify the blob first or check the output. The exception is
-//! [`sealed_tensors`].
+//! Reads of an [`ExactBlob`] are not verified: the caller must verify the blob first or check the output.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::UNIX_EPOCH;
 use std::{fs, io};
 
-use coel_store::{BlobEntry, BlobError, BlobReader, Blobs, Segment};
+use coel_os::sync::lock;
+use coel_store::{BlobEntry, BlobError, BlobId, BlobReader, Blobs, Segment};
 use coel_weights::error::LoadError;
-use coel_weights::memory::WeightBytes;
+use coel_weights::memory::{ReadError, Seal, WeightBytes};
 use coel_weights::parts::{Part, PartKind};
 use coel_weights::slicing::ReadAt;
 use coel_weights::tensors::Tensors;
@@ -48,17 +49,43 @@ impl ReadAt for ExactBlob {
     }
 }
 
-/// Memory-maps a blob's tensors without loading them. `what` names the blob in errors.
+/// Memory-maps a blob's tensors without loading them, for an engine that reads them from their files later, and
+/// verifies them as it does. `what` names the blob in errors.
 ///
 /// # Errors
 /// A message if the files are missing or are not a weight blob.
-pub fn mapped_tensors(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, String> {
-    map_blob(blobs, entry, what, false).map_err(|error| error.to_string())
+pub fn sealed_tensors(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, String> {
+    map_sealed(blobs, entry, what).map_err(|error| error.to_string())
 }
 
-/// Like [`mapped_tensors`], for an engine that reads them from their files later, and verifies them as it does.
-pub fn sealed_tensors(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, String> {
-    map_blob(blobs, entry, what, true).map_err(|error| error.to_string())
+/// Maps blobs repeatedly, for a caller that computes on the mappings. A blob is hashed at its first mapping, and again
+/// after one of its files has changed.
+#[derive(Default)]
+pub struct VerifiedMaps(Mutex<BTreeMap<BlobId, BlobSeal>>);
+
+impl VerifiedMaps {
+    /// Memory-maps a blob's tensors. The caller must check that they are still [intact](Tensors::intact) before it uses
+    /// a result. `what` names the blob in errors.
+    ///
+    /// # Errors
+    /// A message if the files are missing or have other bytes.
+    pub fn tensors(&self, blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, String> {
+        self.map(blobs, entry, what).map_err(|error| error.to_string())
+    }
+
+    fn map(&self, blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, MapError> {
+        let segments = blobs.segments(entry)?;
+        let pieces = segments.iter().cloned().map(mapped).collect::<Result<Vec<_>, _>>()?;
+        let in_files = pieces.iter().zip(&segments).filter(|(_, segment)| matches!(segment, Segment::File { .. }));
+        let read = Vec::from_iter(in_files.map(|(piece, _)| piece.as_slice()));
+        let mut seals = lock(&self.0);
+        // A repair may have moved the blob to other files.
+        let known = seals.remove(&entry.id).filter(|seal| seal.segments == segments);
+        let seal = known.unwrap_or_else(|| BlobSeal::new(blobs, entry, segments.clone()));
+        seal.check_all(&read)?;
+        seals.insert(entry.id, seal);
+        Ok(Tensors::parse_pieces(&pieces, what)?)
+    }
 }
 
 /// A blob whose tensors cannot be mapped.
@@ -72,15 +99,15 @@ enum MapError {
     Truncated { path: PathBuf },
     #[error(transparent)]
     Tensors(#[from] LoadError),
+    #[error(transparent)]
+    Read(#[from] ReadError),
 }
 
-fn map_blob(blobs: &Blobs, entry: &BlobEntry, what: &str, is_sealed: bool) -> Result<Tensors, MapError> {
+fn map_sealed(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, MapError> {
     let segments = blobs.segments(entry)?;
-    let mut pieces = segments.iter().cloned().map(mapped).collect::<Result<Vec<_>, _>>()?;
-    if is_sealed {
-        let seal = Arc::new(BlobSeal::new(blobs, entry, segments));
-        pieces = pieces.into_iter().map(|piece| piece.sealed(seal.clone())).collect();
-    }
+    let pieces = segments.iter().cloned().map(mapped).collect::<Result<Vec<_>, _>>()?;
+    let seal = Arc::new(BlobSeal::new(blobs, entry, segments));
+    let pieces = Vec::from_iter(pieces.into_iter().map(|piece| piece.sealed(seal.clone())));
     Ok(Tensors::parse_pieces(&pieces, what)?)
 }
 
@@ -145,8 +172,30 @@ mod tests {
     use std::time::{Duration, SystemTime};
 
     use coel_store::{CHUNK_BYTES, NewPart, NewSlices};
+    use coel_weights::parts::{Entry, frame};
 
     use super::*;
+
+    #[test]
+    fn a_blob_that_changed_between_two_mappings_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let blobs = Blobs::open(dir.path()).unwrap();
+        let mut bytes = frame(None, &[Entry { name: "weight", dtype: "F32", shape: vec![4], bytes: 16 }]);
+        bytes.extend([7; 16]);
+        let entry = blobs.put(&bytes).unwrap();
+        let Segment::File { path, .. } = blobs.segments(&entry).unwrap().remove(0) else { panic!("not a file") };
+        let maps = VerifiedMaps::default();
+        let map = || maps.tensors(&blobs, &entry, "blob").map(|tensors| tensors.data_bytes());
+        let touch = |time| fs::File::options().write(true).open(&path).unwrap().set_modified(time).unwrap();
+        assert_eq!(map(), Ok(16));
+        touch(UNIX_EPOCH);
+        assert_eq!(map(), Ok(16));
+
+        *bytes.last_mut().unwrap() = 8;
+        fs::write(&path, &bytes).unwrap();
+        touch(UNIX_EPOCH + Duration::from_secs(9));
+        assert_eq!(map(), Err(ReadError::Corrupt { file: path.clone() }.to_string()));
+    }
 
     #[test]
     fn a_blob_is_rehashed_only_if_it_may_have_changed() {

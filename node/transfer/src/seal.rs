@@ -18,7 +18,7 @@ use coel_weights::memory::{FileRange, FileVersion, ReadError, Seal};
 pub(crate) struct BlobSeal {
     blobs: Blobs,
     entry: BlobEntry,
-    segments: Vec<Segment>,
+    pub(crate) segments: Vec<Segment>,
     /// The files' versions at the last successful check of the whole blob, and whether they are known to be intact.
     whole: Mutex<(Option<Vec<FileVersion>>, bool)>,
     /// Opened at the first read of a row.

@@ -89,7 +89,7 @@ impl<'a> WantedPart<'a> {
     }
 
     /// Whether it is a shard of an n-gram table, which stays on disk.
-    pub(super) fn is_table(&self) -> bool {
+    pub(crate) fn is_table(&self) -> bool {
         matches!(&self.kind, PartKind::Trunk { name } if table_layer(name).is_some())
     }
 

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use coel_store::{BlobEntry, BlobError, Blobs, Pinned};
 use coel_transfer::exact::verify_table;
 use coel_transfer::sources::Priority;
-use coel_weights::layout::tables::table_layer;
 use futures::{StreamExt, TryStreamExt, stream};
 
 use super::{HostingError, ModelHosting, WantedPart};
@@ -53,9 +52,8 @@ impl ModelHosting {
         progress: &DiskProgress,
     ) -> Result<(), HostingError> {
         let blobs = part.blobs()?;
-        let is_table = table_layer(&part.kind.to_string()).is_some();
         let verify: fn(&Blobs, &BlobEntry) -> Result<(), BlobError> =
-            if is_table { verify_table } else { Blobs::verify };
+            if part.is_table() { verify_table } else { Blobs::verify };
         // The first check may find damage, which the second fetch repairs.
         for _ in 0..2 {
             // Use a low priority, so that downloads for serving go first.
