@@ -6,9 +6,9 @@
 use std::path::PathBuf;
 
 use coel_placement::ids::to_store;
-use coel_store::stamps::FileStamp;
 use coel_store::{BlobEntry, BlobError, Blobs, CHUNK_BYTES, Manifest, NewPart, NewSlices, PartKey, Segment, Slices};
 use coel_weights::checkpoint::Checkpoint;
+use coel_weights::memory::FileVersion;
 use coel_weights::parts::{Part, PartKind, parts};
 use coel_weights::slices::SliceError;
 use coel_weights::slicing::writer::PartError;
@@ -129,7 +129,7 @@ impl<'a> Cut<'a> {
         progress: OnStep<'_>,
         stopped: &dyn Fn() -> bool,
     ) -> Result<Vec<Slices>, CutError> {
-        let stamps: Vec<_> = self.paths.iter().map(|path| (path, FileStamp::of(path))).collect();
+        let versions: Vec<_> = self.paths.iter().map(|path| (path, FileVersion::of(path))).collect();
         let mut part_blobs = self.keys.iter().map(|key| self.blobs.noted(key)).collect::<Result<Vec<_>, _>>()?;
         let mut unhashed: Vec<_> = (0..part_blobs.len()).filter(|index| part_blobs[*index].is_none()).collect();
         let total: u64 = self.parts.iter().map(Part::data_bytes).sum();
@@ -148,7 +148,7 @@ impl<'a> Cut<'a> {
                 let (indices, parts): (Vec<usize>, Vec<_>) = batch.drain(..).unzip();
                 // The store records the stamps of the files now at these paths. Check that they are still the files
                 // that were hashed.
-                if let Some((path, _)) = stamps.iter().find(|(path, stamp)| FileStamp::of(path) != *stamp) {
+                if let Some((path, _)) = versions.iter().find(|(path, version)| FileVersion::of(path) != *version) {
                     return Err(CutError::from(SourceError::Changed { path: path.to_path_buf() }));
                 }
                 let blobs = self.blobs.keep(parts)?;

@@ -146,6 +146,28 @@ fn changed_checkpoint_is_hashed_again() {
     assert_eq!(before.iter().zip(&after).filter(|(before, after)| before != after).count(), 1);
 }
 
+#[cfg(unix)]
+#[test]
+fn an_overwrite_that_keeps_size_and_modification_time_fails_the_import() {
+    use coel_os::file::FileExt;
+
+    let (dir, data) = (modified_fixture(|_, _| ()), tempfile::tempdir().unwrap());
+    let (blobs, checkpoint) = (Blobs::open(data.path()).unwrap(), Checkpoint::open(dir.path()).unwrap());
+    let path = dir.path().join("model.safetensors");
+    let file = fs::File::options().write(true).open(&path).unwrap();
+    let (before, version) = (file.metadata().unwrap(), FileVersion::of(&path));
+    let overwrite = || {
+        // The change time advances in ticks.
+        while FileVersion::of(&path) == version {
+            file.write_all_at(&[1], before.len() - 2).unwrap();
+            file.set_modified(before.modified().unwrap()).unwrap();
+        }
+    };
+    let cut = Cut::new(&checkpoint, &blobs).unwrap();
+    let hashed = cut.run(&Ahead::default(), &mut |_, _, _| overwrite(), &|| false);
+    assert_matches!(hashed, Err(CutError::Source(SourceError::Changed { .. })));
+}
+
 #[test]
 fn non_finite_weights_are_rejected_with_the_tensor_name() {
     const EXPERT: &str = "model.layers.3.mlp.experts.7.up_proj.weight";
