@@ -9,14 +9,17 @@ use std::{
     ops::Range,
     path::Path,
     sync::{Arc, Weak},
+    time::Instant,
 };
 
 use coel_os::mapping::{MappedFile, Resident, is_any_lost};
 
 use super::{Buffer, FileVersion, ReadError, Seal};
 
-/// The most files that one call of [`MappedFiles::unchanged`] checks. A folder of slices has thousands.
-const CHECKED_FILES_MAX: usize = 32;
+/// The length of the shortest turn of [`MappedFiles::unchanged`]. A folder of slices has thousands of files.
+const TURN_FILES_MIN: usize = 8;
+/// A longer turn has one file for each such time since the last turn. A check takes about 1.5 µs, which is 0.4% of it.
+const MICROS_PER_FILE: u128 = 400;
 
 fn intact(mapped: &MappedFile) -> Result<(), ReadError> {
     if mapped.is_lost() { Err(ReadError::Lost { file: mapped.path().into() }) } else { Ok(()) }
@@ -170,6 +173,7 @@ pub struct MappedFiles {
     files: BTreeMap<usize, (Weak<MappedFile>, bool)>,
     /// The index at which [`unchanged`](Self::unchanged) continues.
     next_index: usize,
+    last_turn: Option<Instant>,
 }
 
 impl MappedFiles {
@@ -195,14 +199,17 @@ impl MappedFiles {
         self.files.values().filter_map(|(mapped, _)| mapped.upgrade()).try_for_each(|mapped| intact(&mapped))
     }
 
-    /// Checks that the files without a seal have not changed since they were mapped. Each costs a system call, so many
-    /// files take turns.
+    /// Checks that the files without a seal have not changed since they were mapped. Each costs a system call, so files
+    /// take turns if calls follow each other quickly.
     ///
     /// # Errors
     /// [`ReadError::Changed`] names a file. Results computed from it may be wrong.
     pub fn unchanged(&mut self) -> Result<(), ReadError> {
+        let now = Instant::now();
+        let since_last = self.last_turn.replace(now).map(|last| now.duration_since(last));
+        let turn_files = since_last.map_or(usize::MAX, |since| (since.as_micros() / MICROS_PER_FILE) as usize);
         let in_turn = self.files.range(self.next_index..).chain(self.files.range(..self.next_index));
-        for (index, (mapped, is_sealed)) in in_turn.take(CHECKED_FILES_MAX) {
+        for (index, (mapped, is_sealed)) in in_turn.take(turn_files.max(TURN_FILES_MIN)) {
             if !*is_sealed && let Some(mapped) = mapped.upgrade() {
                 unchanged(&mapped)?;
             }
@@ -270,7 +277,7 @@ mod tests {
     #[test]
     fn an_overwritten_mapped_file_is_reported_but_not_a_replaced_one() {
         let dir = tempfile::tempdir().unwrap();
-        let paths = Vec::from_iter((0..=CHECKED_FILES_MAX).map(|index| dir.path().join(index.to_string())));
+        let paths = Vec::from_iter((0..=TURN_FILES_MIN).map(|index| dir.path().join(index.to_string())));
         let mut files = MappedFiles::default();
         let mut mapped = Vec::new();
         for path in &paths {
