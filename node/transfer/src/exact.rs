@@ -75,13 +75,14 @@ impl VerifiedMaps {
 
     fn map(&self, blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, MapError> {
         let segments = blobs.segments(entry)?;
-        let pieces = segments.iter().cloned().map(mapped).collect::<Result<Vec<_>, _>>()?;
-        let in_files = pieces.iter().zip(&segments).filter(|(_, segment)| matches!(segment, Segment::File { .. }));
-        let read = Vec::from_iter(in_files.map(|(piece, _)| piece.as_slice()));
         let mut seals = lock(&self.0);
         // A repair may have moved the blob to other files.
         let known = seals.remove(&entry.id).filter(|seal| seal.segments == segments);
+        // The seal notes the versions first, so that the hash cannot vouch for a file that replaced the mapped one.
         let seal = known.unwrap_or_else(|| BlobSeal::new(blobs, entry, segments.clone()));
+        let pieces = segments.iter().cloned().map(mapped).collect::<Result<Vec<_>, _>>()?;
+        let in_files = pieces.iter().zip(&segments).filter(|(_, segment)| matches!(segment, Segment::File { .. }));
+        let read = Vec::from_iter(in_files.map(|(piece, _)| piece.as_slice()));
         seal.check_all(&read)?;
         seals.insert(entry.id, seal);
         Ok(Tensors::parse_pieces(&pieces, what)?)
