@@ -64,12 +64,11 @@ impl Role {
         let experts = placed().filter(|(_, replica)| replica.ready.is_some()).count();
         let running = deployment.running.iter().filter(|(slot, _)| slot.node == node);
         let layers = Vec::from_iter(running.map(|(_, running)| ends(&running.stage.layers)));
-        let has_trunk = !deployment.is_staged() && placement.is_some_and(|it| it.trunk_ready.contains(&node));
         let has_stage = deployment.stages_of(node).next().is_some();
         let is_assigned = record.resident.is_some() && (has_stage || placed().next().is_some());
         let kind = if !layers.is_empty() {
             RoleKind::Layers
-        } else if has_trunk {
+        } else if placement.is_some_and(|placed| deployment.has_loaded(placed, node)) {
             RoleKind::AllLayers
         } else if experts > 0 {
             RoleKind::Experts

@@ -104,11 +104,12 @@ impl Absences {
 /// Whether the deployed layout relies on `node`.
 fn has_part(facts: &PlanFacts, node: NodeId) -> bool {
     let Some(placed) = facts.state.placement() else { return false };
-    // If the last node that runs all layers is down, replacement stages have no other source of weights.
-    let is_last_whole = placed.trunk_ready.contains(&node) && placed.trunk_ready.is_subset(&facts.down());
-    placed.of(node).next().is_some()
-        || facts.state.deployment(placed.model).stages_of(node).next().is_some()
-        || is_last_whole
+    let deployment = facts.state.deployment(placed.model);
+    let down = facts.down();
+    // If every node that has loaded layers is down, replacement stages have no other source of weights.
+    let is_last_source = deployment.has_loaded(placed, node)
+        && deployment.loaded(placed, u16::MAX).all(|(slot, _)| down.contains(&slot.node));
+    placed.of(node).next().is_some() || deployment.stages_of(node).next().is_some() || is_last_source
 }
 
 /// The time that another member would need to download the part of `node`. Zero if no plan makes any download.

@@ -165,13 +165,6 @@ impl DeploymentStatus {
         let pending = self.pending.iter_mut().flat_map(|pending| &mut pending.stages);
         self.stages.iter_mut().map(|stage| &mut stage.hop).chain(&mut self.route).chain(pending)
     }
-
-    /// The minimum number of running replicas over all layers.
-    pub(crate) fn replicas_min(&self) -> usize {
-        let running = || self.stages.iter().filter(|stage| stage.state == StageState::Running);
-        let layers = 0..self.stages.iter().map(|stage| stage.hop.layers[1]).max().unwrap_or(0);
-        layers.map(|layer| running().filter(|stage| stage.hop.range().contains(&layer)).count()).min().unwrap_or(0)
-    }
 }
 
 impl Facts<'_> {
@@ -238,7 +231,7 @@ impl Facts<'_> {
 
 #[cfg(test)]
 mod tests {
-    use coel_store::{Member, RunningStage, Stage};
+    use coel_store::{Epoch, Member, ModelId, Placement, RunningStage, Stage};
     use serde_json::json;
 
     use super::*;
@@ -261,10 +254,13 @@ mod tests {
             deployment.stages.insert(slot, Stage::new(layers.clone(), Precision::Q8));
             deployment.running.extend(runs.then(|| (slot, RunningStage::new(Stage::new(layers, Precision::Q4), 64))));
         }
+        let placed =
+            Placement { epoch: Epoch(1), model: ModelId([0; 32]), replicas: [].into(), trunk_ready: [].into() };
+        let down = BTreeSet::from([NodeId(3)]);
         let found = status(&deployment);
         let stages = found.stages.iter().map(|one| format!("{} {} {}", one.hop.name, one.state.name(), one.trunk));
         assert_eq!(stages.collect::<Vec<_>>(), ["n3 down q4", "n4 loading q8", "n1 running q4", "node 9 down q8"]);
-        assert_eq!((&found.entry_only[..], found.replicas_min()), (&[NodeId(2)][..], 0));
+        assert_eq!((&found.entry_only[..], deployment.replicas_min(&placed, &down)), (&[NodeId(2)][..], 0));
         let expected = json!({"node": 1, "name": "n1", "device": 0, "device_name": null, "layers": [4, 8], "trunk": "q4",
                               "trunk_wanted": "q8", "state": "running", "kv_tokens": 64});
         assert_eq!(serde_json::to_value(&found.stages[2]).unwrap(), expected);
@@ -272,7 +268,7 @@ mod tests {
 
         let loaded = RunningStage::new(Stage::new(0..4, Precision::Q8), 64);
         deployment.running.insert(Slot::new(NodeId(4), 0), loaded);
-        assert_eq!(status(&deployment).replicas_min(), 1);
+        assert_eq!(deployment.replicas_min(&placed, &down), 1);
     }
 
     #[test]

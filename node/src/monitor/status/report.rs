@@ -135,9 +135,7 @@ impl StatusSource {
             precisions: record.precision.bounds,
             preference: record.precision.preference,
             coverage: readiness.coverage,
-            replicas_min: model
-                .zip(placement)
-                .map_or(0, |(model, placement)| model.replicas_min(placement, &deployment)),
+            replicas_min: model.zip(placement).map_or(0, |(model, placement)| model.replicas_min(placement)),
             planner: leader_report.problem,
             awaited: leader_report.awaited.into_iter().collect(),
             warnings,
@@ -296,18 +294,14 @@ impl Selected<'_> {
     }
 
     /// The smallest number of live replicas of any expert.
-    fn replicas_min(self, placement: &Placement, deployment: &DeploymentStatus) -> usize {
+    fn replicas_min(self, placement: &Placement) -> usize {
         let held = self.loaded.held();
         let live_replicas = self.view.live_replicas(placement, &held);
         if let Some(fewest) = live_replicas.into_values().min() {
             return fewest;
         }
         // A dense model has no experts to count, so the replicas of its layers count instead.
-        if deployment.stages.is_empty() {
-            placement.trunk_ready.difference(&self.view.down()).count()
-        } else {
-            deployment.replicas_min()
-        }
+        self.view.snapshot().record().deployment.replicas_min(placement, &self.view.down())
     }
 
     fn wire(self) -> WireStatus {

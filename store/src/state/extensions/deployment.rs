@@ -214,6 +214,14 @@ impl Deployment {
         self.loaded(placed, u16::MAX).any(|(slot, _)| slot.node == node)
     }
 
+    /// The fewest devices that have loaded any one layer, on the nodes that are not `absent`.
+    pub fn replicas_min(&self, placed: &Placement, absent: &BTreeSet<NodeId>) -> usize {
+        // Without stages, all layers have the same hosts, so it is enough to count one.
+        let layers = self.stages.values().map(|stage| stage.layers.end).max().unwrap_or(1);
+        let live = || self.loaded(placed, layers).filter(|(slot, _)| !absent.contains(&slot.node));
+        (0..layers).map(|layer| live().filter(|(_, range)| range.contains(&layer)).count()).min().unwrap_or(0)
+    }
+
     /// Whether the nodes that are not `absent` have loaded a route through all `layers`, and every expert.
     pub fn is_serving(&self, placed: &Placement, layers: u16, absent: &BTreeSet<NodeId>) -> bool {
         let live = self.loaded(placed, layers).filter(|(slot, _)| !absent.contains(&slot.node));

@@ -128,7 +128,7 @@ impl Situation<'_> {
         let stays = self.state.members.get(&self.node).is_none_or(|member| !member.leaving);
         let has_experts = placement.of(self.node).next().is_some();
         let is_planned = has_experts || (stays && (is_offer_considered || self.has_kept_trunk));
-        placement.trunk_ready.contains(&self.node) || (is_planned && !expects_stages)
+        self.deployment.has_loaded(placement, self.node) || (is_planned && !expects_stages)
     }
 }
 

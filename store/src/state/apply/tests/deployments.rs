@@ -91,7 +91,9 @@ fn an_empty_stage_report_clears_trunk_readiness() {
     mesh.deploy(Layout::default()).unwrap();
     mesh.0.default_record_mut().placement.as_mut().unwrap().trunk_ready = [A, B].into();
     mesh.update(B, Update::Running { model: MODEL, node: B, stages: BTreeMap::new() }).unwrap();
-    assert_eq!(mesh.0.placement_of(MODEL).unwrap().trunk_ready, [A].into());
+    let placed = mesh.0.placement_of(MODEL).unwrap();
+    assert_eq!(placed.trunk_ready, [A].into());
+    assert_eq!([A, B].map(|absent| mesh.0.deployment(MODEL).replicas_min(placed, &[absent].into())), [0, 1]);
 }
 
 #[test]
