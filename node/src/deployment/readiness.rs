@@ -126,13 +126,10 @@ impl ModelReadiness {
             return Layers::Loading;
         }
         let is_too_small = || self.view.too_small_for_trunk().contains(&self.view.node());
-        if !self.view.snapshot().record().deployment.is_staged() && !is_too_small() {
-            // A node uses its peers until it has loaded its own copy.
-            let has_peer = stages::route(&self.view, &self.loaded).is_ok();
-            return if has_peer { Layers::Running } else { Layers::Loading };
-        }
         match stages::route(&self.view, &self.loaded) {
             Ok(_) => Layers::Running,
+            // No peer serves, but this node will once it has loaded its own copy.
+            Err(_) if !self.view.snapshot().record().deployment.is_staged() && !is_too_small() => Layers::Loading,
             Err(gaps) => {
                 let awaited = Awaited::of(&self.view);
                 Layers::Missing(gaps.describe(|nodes| awaited.describe(nodes)))

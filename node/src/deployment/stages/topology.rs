@@ -11,7 +11,7 @@ use coel_model::serve::state_pool::SNAPSHOT_GAIN_MIN;
 use coel_pipeline::{Candidate, Entry, Hop, NoRoute, Route, Settings, Topology};
 use coel_placement::budget::StageOffer;
 use coel_placement::pass_rows;
-use coel_store::{MeshState, ModelId, NodeId, Preference, Slot, Split};
+use coel_store::{ModelId, NodeId, Preference, Slot, Split, explicit_stages};
 
 use super::profile;
 use crate::catalog::registry::ModelMeta;
@@ -60,7 +60,7 @@ pub(crate) fn kv_tokens_max(view: &ModelView, loaded: &Loaded) -> Option<usize> 
     of_model(view, loaded).context()
 }
 
-/// The model's stages, or the nodes that run all of its layers.
+/// The model's stages. A node that runs all layers is a route of one stage.
 pub(crate) fn of_model(view: &ModelView, loaded: &Loaded) -> Topology {
     let Some(meta) = view.meta() else { return Topology::default() };
     let model = view.id();
@@ -69,16 +69,22 @@ pub(crate) fn of_model(view: &ModelView, loaded: &Loaded) -> Topology {
     let peer = |node: NodeId| peers.get(&ids::peer_id(&state.members.get(&node)?.peer)?);
     let deployment = state.deployment(model);
     let layers = meta.spec().num_hidden_layers() as u16;
+    let offer = |node: NodeId| view.offer_of(node, peer(node)).filter(|offer| !offer.store_only);
+    let trunks = state.members.keys().filter_map(|&node| Some((node, offer(node)?.trunk?)));
+    let placement = state.placement_of(model);
+    let ready: BTreeMap<_, _> = placement.into_iter().flat_map(|placed| deployment.loaded(placed, layers)).collect();
     let mut stages = Vec::new();
-    for (&slot, stage) in &deployment.stages {
+    for (slot, stage) in explicit_stages(&deployment.stages, layers, trunks) {
         let running = deployment.running.get(&slot).filter(|running| running.stage.layers == stage.layers);
-        let mut candidate = Candidate::new(slot, stage.layers.clone(), running.map_or(0, |it| it.kv_tokens as usize));
-        candidate.is_usable = running.is_some();
+        let kv_tokens = match running {
+            Some(running) => running.kv_tokens as usize,
+            None if deployment.is_staged() => 0,
+            None => offer(slot.node).map_or(0, |offer| meta.sizes.kv_tokens(offer.kv_tokens as usize)),
+        };
+        let mut candidate = Candidate::new(slot, stage.layers.clone(), kv_tokens);
+        candidate.is_usable = ready.get(&slot) == Some(&stage.layers);
         candidate.trunk = running.map_or(stage.trunk, |running| running.stage.trunk);
         stages.push(candidate);
-    }
-    if !deployment.is_staged() {
-        stages.extend(state.members.keys().filter_map(|&node| whole_node(view, &state, &meta, node, peer(node))));
     }
     // Use a complete copy on this node even if the log does not list it, since nothing can be logged without a quorum.
     for (device, _) in loaded.stages().into_iter().filter(|(_, own)| layers_of(own) == (0..layers)) {
@@ -106,23 +112,6 @@ pub(crate) fn of_model(view: &ModelView, loaded: &Loaded) -> Topology {
     topology.snapshot_margin = has_recurrent_state.then_some(PROMPT_MARGIN);
     topology.snapshot_gain_min = SNAPSHOT_GAIN_MIN;
     topology
-}
-
-/// The candidate for a node that runs all layers, which is a route of one stage.
-fn whole_node(
-    view: &ModelView,
-    state: &MeshState,
-    meta: &ModelMeta,
-    node: NodeId,
-    peer: Option<&PeerView>,
-) -> Option<Candidate> {
-    let offer = view.offer_of(node, peer).filter(|offer| !offer.store_only)?;
-    let placement = state.placement_of(meta.id);
-    let layers = 0..meta.spec().num_hidden_layers() as u16;
-    let mut candidate = Candidate::new(Slot::new(node, 0), layers, meta.sizes.kv_tokens(offer.kv_tokens as usize));
-    candidate.trunk = offer.trunk?;
-    candidate.is_usable = placement.is_some_and(|placement| placement.trunk_ready.contains(&node));
-    Some(candidate)
 }
 
 fn describe_own(stage: &mut Candidate, view: &ModelView, loaded: &Loaded, model: ModelId) {

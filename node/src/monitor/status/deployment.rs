@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use coel_pipeline::Route;
 use coel_placement::budget::StageOffer;
-use coel_store::{Deployment, MeshState, NodeId, Precision, Slot, Split, Stages};
+use coel_store::{Deployment, MeshState, NodeId, Precision, Slot, Split, Stages, explicit_stages};
 use serde::{Deserialize, Serialize};
 
 use crate::deployment::hosting::Loaded;
@@ -184,26 +184,21 @@ impl Facts<'_> {
             let trunk = running.map_or(trunk_wanted, |running| running.stage.trunk);
             StageStatus { hop, trunk, trunk_wanted, state, kv_tokens: running.map(|running| running.kv_tokens) }
         };
-        let is_entry_only = |node: &NodeId| {
-            if deployment.is_staged() {
-                deployment.stages_of(*node).next().is_none()
-            } else {
-                self.too_small.contains(node)
-            }
+        let live = || self.devices.keys().copied().filter(|node| !self.down.contains(node));
+        let hosts = |stages: &Stages| -> BTreeSet<NodeId> {
+            // Only the nodes matter here, and not their layers or precisions.
+            let trunks = live().filter(|node| !self.too_small.contains(node)).map(|node| (node, Precision::Exact));
+            explicit_stages(stages, u16::MAX, trunks).keys().map(|slot| slot.node).collect()
         };
-        let computing = || self.devices.keys().copied();
+        let deployed = hosts(&deployment.stages);
         let pending = deployment.pending.as_ref().map(|pending| {
-            let mut nodes: BTreeSet<_> = pending.layout.nodes().collect();
-            // Without stages, every live node that has room for the trunk will run all layers.
-            if pending.layout.stages.is_empty() {
-                nodes.extend(computing().filter(|node| !self.too_small.contains(node) && !self.down.contains(node)));
-            }
+            let nodes: BTreeSet<_> = pending.layout.nodes().chain(hosts(&pending.layout.stages)).collect();
             let (fetched, waiting) = nodes.into_iter().partition(|node| pending.fetched.contains(node));
             PendingStatus { revision: pending.revision, stages: self.hops(&pending.layout.stages), fetched, waiting }
         });
         DeploymentStatus {
             stages: self.hops(&deployment.stages).into_iter().map(stage).collect(),
-            entry_only: computing().filter(|node| !self.down.contains(node)).filter(is_entry_only).collect(),
+            entry_only: live().filter(|node| !deployed.contains(node)).collect(),
             route: route.iter().flat_map(|route| &route.hops).map(|hop| self.hop(hop.slot, &hop.layers)).collect(),
             kv_tokens: route.map(|route| route.kv_tokens as u64),
             pending,
