@@ -236,8 +236,7 @@ pub struct Tally {
     pub(crate) stamps: Vec<Stamp>,
 }
 
-/// Stages report this while a route opens, so that the entry can size its chunks. It travels in the annex, and a stage
-/// of an earlier release drops it.
+/// Stages report this while a route opens, so that the entry can size its chunks. It travels in the annex.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Joining {
     /// The number of stages that join [`Body::Rows`] into chunks.

@@ -39,24 +39,18 @@ const SLOW_RATIO: f64 = 1.5;
 pub struct Proposal {
     /// Layers that have experts.
     pub layers: usize,
-    /// The number of concurrent requests, on different nodes, that the predictions assume. Older versions assume one.
-    #[serde(default = "one")]
+    /// The number of concurrent requests, on different nodes, that the predictions assume.
     pub answers: f64,
     /// The error message if some experts cannot be placed.
     pub problem: Option<String>,
     /// The nodes that would hold experts, or hold some now.
     pub homes: Vec<HomeProposal>,
     /// The planned hosts and precisions of each expert.
-    #[serde(default)]
     pub replicas: Assignment,
     /// The predicted speed and precision.
     pub outlook: Outlook,
     /// The predicted effects of changing the mesh.
     pub alternatives: Vec<Alternative>,
-}
-
-fn one() -> f64 {
-    1.0
 }
 
 /// One node's part of a proposal.

@@ -13,7 +13,6 @@ use crate::budget::SizeByPrecision;
 use crate::experts::planner::Shortfall;
 use crate::experts::safe_step::next_safe_step;
 use crate::experts::{planner, table, upgrade};
-use crate::proposal::HomeProposal;
 use crate::search::outlook::PlannerInput;
 
 mod best;
@@ -521,23 +520,6 @@ fn the_last_ready_replica_stays_until_another_is_ready() {
     check_safe_step(&[(2, q4)], &[1], &[1, 2]);
     check_safe_step(&[(2, ready), (3, q4)], &[3], &[3]);
     check_safe_step(&[(2, q4), (3, ready)], &[1], &[1, 3]);
-}
-
-#[test]
-fn a_proposal_from_an_older_node_assumes_one_request() {
-    #[derive(serde::Serialize)]
-    struct Older {
-        layers: usize,
-        problem: Option<String>,
-        homes: Vec<HomeProposal>,
-        outlook: Outlook,
-        alternatives: Vec<Alternative>,
-    }
-    let older =
-        Older { layers: 6, problem: None, homes: Vec::new(), outlook: Outlook::default(), alternatives: Vec::new() };
-    let said = coel_store::cbor::to_vec(&older).unwrap();
-    let proposal: Proposal = coel_store::cbor::from_slice(&said, said.len()).unwrap();
-    assert_eq!((proposal.layers, proposal.answers), (6, 1.0));
 }
 
 #[test]

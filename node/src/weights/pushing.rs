@@ -55,7 +55,7 @@ struct PushRequest {
     is_extra: bool,
 }
 
-/// Asks a member to delete the files that belong to no model. Earlier releases refuse it as malformed.
+/// Asks a member to delete the files that belong to no model.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Sweep {
     pub dry_run: bool,

@@ -263,7 +263,7 @@ async fn fetch_in_pieces(
         // The end of a chunk may cut a piece short, which is no reason for smaller ones.
         *piece_bytes = if rest.is_zero() { next_bytes.max(*piece_bytes) } else { next_bytes };
         pace.pacer.rest(rest).await;
-        // An earlier release replies with the whole chunk. Any other unexpected length fails verification later.
+        // A piece of another length ends the chunk, and verification decides. Empty pieces would never end it.
         if end == length || received.len() != end {
             return Ok(Answer::Chunk { blob, chunk, bytes: received.into() });
         }

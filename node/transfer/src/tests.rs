@@ -457,7 +457,7 @@ async fn a_background_download_learns_that_requests_use_the_link_of_its_source()
     }
 }
 
-/// The holder ignores ranges, as earlier releases do.
+/// The holder ignores the range, so one reply ends the download.
 #[tokio::test]
 async fn only_background_downloads_on_a_used_link_ask_for_pieces_and_they_accept_a_whole_chunk() {
     let cases = [

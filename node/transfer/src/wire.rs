@@ -28,7 +28,7 @@ pub(crate) struct Request {
     pub version: u32,
     /// The operation.
     pub ask: Ask,
-    /// Nothing waits for the reply, so the source's requests go first. Earlier releases ignore this.
+    /// Nothing waits for the reply, so the source's requests go first. Release `aa6ffddd` ignores this.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_background: bool,
 }
@@ -69,7 +69,7 @@ pub enum ChunkReply {
     /// The request is invalid.
     Refused(String),
     /// Like `Chunk`, from a node whose requests exchange this many messages over its link. Only a background request
-    /// gets this reply, so earlier releases never do.
+    /// gets this reply, so release `aa6ffddd` never does.
     SharedChunk { chunk: u32, messages_per_s: u32 },
 }
 
@@ -104,7 +104,7 @@ pub fn request(ask: Ask) -> Frame {
     encode(&Request::new(ask, false), Bytes::new())
 }
 
-/// Encodes a background request for a range of a chunk. Earlier releases ignore the range and send the whole chunk.
+/// Encodes a background request for a range of a chunk.
 pub(super) fn ask_piece(blob: BlobId, chunk: u32, range: Range<usize>) -> Frame {
     let bounds = [range.start, range.end].map(|at| (at as u32).to_le_bytes());
     encode(&Request::new(Ask::Chunk { blob, chunk }, true), bounds.concat().into())

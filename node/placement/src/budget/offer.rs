@@ -14,28 +14,23 @@ pub const AUTO_DISK_BYTES: u64 = 1 << 50;
 pub struct Offer {
     /// The limit of its memory ledger, in bytes.
     pub memory_bytes: u64,
-    /// Its disk budget for weights, in bytes. Only a node with one may page experts. Older versions omit it.
-    #[serde(default)]
+    /// Its disk budget for weights, in bytes. Only a node with one may page experts.
     pub disk_bytes: Option<u64>,
     /// Its KV cache size in tokens.
     pub kv_tokens: u64,
-    /// Its KV cache precision. Older versions omit it and use f32.
-    #[serde(default)]
+    /// Its KV cache precision.
     pub kv: Option<KvPrecision>,
     /// The expert precisions that it accepts.
     pub accepts: Bounds,
-    /// Its device's expert speed, once measured. Older versions omit it.
-    #[serde(default)]
+    /// Its device's expert speed, once measured.
     pub speed: Option<SpeedReport>,
     /// Its trunk's precision, once it knows a model.
     pub trunk: Option<Precision>,
     /// The models that it stores completely, and can therefore serve to new members.
     pub complete_models: Vec<ModelId>,
-    /// It stores weights for other nodes and computes nothing. Older versions always compute.
-    #[serde(default)]
+    /// It stores weights for other nodes and computes nothing.
     pub store_only: bool,
-    /// The expert blobs on its disk. Older versions omit it.
-    #[serde(default)]
+    /// The expert blobs on its disk.
     pub holds: Option<Holdings>,
 }
 

@@ -8,8 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct SpeedReport {
     /// Decode bandwidth for exact experts, in bytes per second.
     pub bytes_s: u64,
-    /// Decode bandwidth for Q4 and for Q8 experts. Older versions omit it.
-    #[serde(default)]
+    /// Decode bandwidth for Q4 and for Q8 experts.
     pub sliced_bytes_s: Option<[u64; 2]>,
     /// Prefill rows per second through one expert.
     pub rows_s: u64,

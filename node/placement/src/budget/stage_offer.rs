@@ -14,7 +14,6 @@ pub struct StageOffer {
     /// The precisions at which it accepts a stage's trunk.
     pub trunk: Bounds,
     /// Its smallest KV pool, if plans may reserve a larger one. `None` if the pool has the size in its offer.
-    #[serde(default)]
     pub kv_tokens_min: Option<u32>,
     /// The space that the file system has for the model, including what it already uses. `None` sets no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -37,7 +36,6 @@ pub struct DeviceOffer {
     /// Its measured speed. With CPU offload, this is a mean over the experts on the GPU and in host memory.
     pub speed: Option<SpeedReport>,
     /// Its prefill speed with Q4 and with Q8 weights, in percent of that with exact weights.
-    #[serde(default)]
     pub prefill_percent: Option<[u32; 2]>,
     /// The two parts of `speed`, on a GPU with CPU offload.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -56,7 +54,6 @@ pub struct StageTimes {
     pub(crate) trunk: Precision,
     pub(crate) engine: EngineTimes,
     /// The length of the longest stage on which the device has been timed.
-    #[serde(default)]
     pub(crate) layers_max: usize,
 }
 

@@ -25,26 +25,20 @@ const PLAUSIBLE_BYTES_S: RangeInclusive<u64> = 1_000_000..=100_000_000_000_000;
 pub struct HomeReport {
     /// Its sampled expert selections; `None` if the sample is incomplete, or the requester already has it.
     pub traffic: Option<Traffic>,
-    /// Changes whenever `traffic` does. Older versions always send 0.
-    #[serde(default)]
+    /// Changes whenever `traffic` does.
     pub traffic_version: u64,
     /// Recent tokens of the requests that entered at it, with exponential decay. Under `--split experts`, those that it
     /// has decoded.
-    #[serde(default)]
     pub written: u32,
     /// The percentage of recent time in which it had running requests.
-    #[serde(default)]
     pub busy_percent: u8,
     /// Ping times to other members, in microseconds.
     pub round_trip_us: BTreeMap<NodeId, u32>,
     /// The overhead of its expert calls to each host, once there are enough samples.
-    #[serde(default)]
     pub ways: BTreeMap<NodeId, WayReport>,
     /// The wire precision of its expert calls.
-    #[serde(default)]
     pub wire: WireMode,
     /// Its expert speed, measured on real work.
-    #[serde(default)]
     pub speed: Option<SpeedReport>,
 }
 

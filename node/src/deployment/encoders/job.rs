@@ -59,8 +59,7 @@ pub(super) enum Fault {
     Memory {
         needed_bytes: u64,
         room_bytes: u64,
-        /// The host's draft model, adapters and scratch memory. Older releases leave it out.
-        #[serde(default)]
+        /// The host's draft model, adapters and scratch memory.
         unplanned_bytes: u64,
     },
     Unavailable(String),

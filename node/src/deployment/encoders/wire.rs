@@ -34,9 +34,8 @@ enum Kind {
     Unload,
     Embed(Lane),
     Encode(u16),
-    /// A node of an earlier release closes the stream instead of replying.
     Drain,
-    /// `Encode` for a [reduced](Image::reduced) image. A node of an earlier release closes the stream here too.
+    /// `Encode` for a [reduced](Image::reduced) image. Release `aa6ffddd` closes the stream instead of replying.
     EncodeReduced(u16),
 }
 

@@ -46,6 +46,7 @@ pub enum Message {
     Hello {
         version: u32,
         mesh: MeshId,
+        /// Version 1 has none, and must still be told why it is refused.
         #[serde(default)]
         speaks: String,
     },
@@ -56,7 +57,7 @@ pub enum Message {
     },
     /// Joiner: the details for its member entry.
     Proof {
-        /// Unused, but hosts of earlier releases require the field.
+        /// Unused, but hosts of release `aa6ffddd` require the field.
         #[serde(with = "serde_bytes")]
         proof: [u8; 32],
         name: String,
@@ -71,7 +72,7 @@ pub enum Message {
     /// Host: the joiner is not admitted.
     Refused {
         reason: String,
-        /// The refusal is temporary: a retry, here or at another member, may succeed.
+        /// The refusal is temporary: a retry, here or at another member, may succeed. Version 1 omits it.
         #[serde(default)]
         for_now: bool,
     },
