@@ -97,7 +97,7 @@ mod tests;
 /// Plans for hypothetical machines, as if they joined in list order.
 ///
 /// # Errors
-/// As for [`Proposal::for_machines_with_stages`].
+/// As for [`Proposal::for_machines`], or the model fits neither with nor without stages.
 pub fn plan_machines(
     model: &str,
     sizes: &ModelSizes,

@@ -94,7 +94,7 @@ fn measure(workspace: &mut dyn Workspace, input: &Input, threads: usize) -> Resu
         experts.workspace.obtain(&kind, exact)?;
         let blobs = experts.workspace.blobs();
         verify(blobs, part)?;
-        trunk.push(sealed_tensors(blobs, exact, &kind.to_string()).map_err(|why| WorkError::Map { why })?);
+        trunk.push(sealed_tensors(blobs, exact, &kind.to_string()).map_err(|error| WorkError::Map(Box::new(error)))?);
     }
     let trunk = Tensors::merge(trunk).map_err(|error| WorkError::Load(Box::new(error)))?;
     let measured = Calibration::measure(input.sizes.spec().clone(), &trunk, &input.tokens, threads, &mut experts);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use coel_model::tools::survey::SurveyError;
 use coel_placement::ids::to_store;
 use coel_store::{BlobEntry, BlobError, BlobId, Blobs, ModelId, Precision, Slice};
+use coel_transfer::exact::MapError;
 use coel_transfer::fetch::FetchError;
 use coel_transfer::sources::Priority;
 use coel_weights::error::LoadError;
@@ -29,9 +30,9 @@ pub(crate) enum WorkError {
     /// One part cannot be read, verified or sliced.
     #[error("{part}: {cause}")]
     Part { part: PartKind, cause: Box<dyn Error + Send + Sync> },
-    /// A part of the trunk cannot be memory-mapped. `why` is from [`coel_transfer::exact::sealed_tensors`].
-    #[error("{why}")]
-    Map { why: String },
+    /// A part of the trunk cannot be memory-mapped.
+    #[error("{0}")]
+    Map(Box<MapError>),
     #[error(transparent)]
     Load(Box<LoadError>),
     #[error(transparent)]

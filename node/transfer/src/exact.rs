@@ -53,9 +53,13 @@ impl ReadAt for ExactBlob {
 /// verifies them as it does. `what` names the blob in errors.
 ///
 /// # Errors
-/// A message if the files are missing or are not a weight blob.
-pub fn sealed_tensors(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, String> {
-    map_sealed(blobs, entry, what).map_err(|error| error.to_string())
+/// [`MapError`] if the files are missing or are not a weight blob.
+pub fn sealed_tensors(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, MapError> {
+    let segments = blobs.segments(entry)?;
+    let pieces = segments.iter().cloned().map(mapped).collect::<Result<Vec<_>, _>>()?;
+    let seal = Arc::new(BlobSeal::new(blobs, entry, segments));
+    let pieces = Vec::from_iter(pieces.into_iter().map(|piece| piece.sealed(seal.clone())));
+    Ok(Tensors::parse_pieces(&pieces, what)?)
 }
 
 /// Maps blobs repeatedly, for a caller that computes on the mappings. A blob is hashed at its first mapping, and again
@@ -68,12 +72,8 @@ impl VerifiedMaps {
     /// a result. `what` names the blob in errors.
     ///
     /// # Errors
-    /// A message if the files are missing or have other bytes.
-    pub fn tensors(&self, blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, String> {
-        self.map(blobs, entry, what).map_err(|error| error.to_string())
-    }
-
-    fn map(&self, blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, MapError> {
+    /// [`MapError`] if the files are missing or have other bytes.
+    pub fn tensors(&self, blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, MapError> {
         let segments = blobs.segments(entry)?;
         let mut seals = lock(&self.0);
         // A repair may have moved the blob to other files.
@@ -91,7 +91,7 @@ impl VerifiedMaps {
 
 /// A blob whose tensors cannot be mapped.
 #[derive(Debug, thiserror::Error)]
-enum MapError {
+pub enum MapError {
     #[error(transparent)]
     Blob(#[from] BlobError),
     #[error("{}: {error}", path.display())]
@@ -102,14 +102,6 @@ enum MapError {
     Tensors(#[from] LoadError),
     #[error(transparent)]
     Read(#[from] ReadError),
-}
-
-fn map_sealed(blobs: &Blobs, entry: &BlobEntry, what: &str) -> Result<Tensors, MapError> {
-    let segments = blobs.segments(entry)?;
-    let pieces = segments.iter().cloned().map(mapped).collect::<Result<Vec<_>, _>>()?;
-    let seal = Arc::new(BlobSeal::new(blobs, entry, segments));
-    let pieces = Vec::from_iter(pieces.into_iter().map(|piece| piece.sealed(seal.clone())));
-    Ok(Tensors::parse_pieces(&pieces, what)?)
 }
 
 /// Prepares a shard of a table for reads of its rows. It is too large to hash at every load, so only its first load
@@ -186,7 +178,9 @@ mod tests {
         let entry = blobs.put(&bytes).unwrap();
         let Segment::File { path, .. } = blobs.segments(&entry).unwrap().remove(0) else { panic!("not a file") };
         let maps = VerifiedMaps::default();
-        let map = || maps.tensors(&blobs, &entry, "blob").map(|tensors| tensors.data_bytes());
+        let map = || {
+            maps.tensors(&blobs, &entry, "blob").map(|tensors| tensors.data_bytes()).map_err(|error| error.to_string())
+        };
         let touch = |time| fs::File::options().write(true).open(&path).unwrap().set_modified(time).unwrap();
         assert_eq!(map(), Ok(16));
         touch(UNIX_EPOCH);

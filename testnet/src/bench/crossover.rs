@@ -7,7 +7,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Result, ensure};
 use coel_placement::Outlook;
 use coel_placement::budget::ModelSizes;
 use coel_store::Precision;
@@ -64,7 +64,7 @@ pub async fn measure(model: &Path, svg: Option<&Path>, runs: bool) -> Result<()>
     for gb_s in GB_S {
         let token_ms = |nodes: usize, share: f64, ping_ms: f64| {
             let one = machine(&sizes, Precision::Q4, share, gb_s, ping_ms, None);
-            let outlook = Outlook::for_machines("the model", &sizes, &vec![one; nodes]).map_err(|why| anyhow!(why))?;
+            let outlook = Outlook::for_machines("the model", &sizes, &vec![one; nodes])?;
             anyhow::Ok(1e3 / outlook.tokens_s)
         };
         let in_memory_ms = token_ms(1, ALL, 0.0)?;

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Context, Result};
 use coel_kernels::kv::KvPrecision;
 use coel_placement::budget::{Limits, ModelSizes};
 use coel_placement::size::Rate;
@@ -144,8 +144,7 @@ async fn compare(
             let ping_s = slowdown * (ping_ms * 1e-3 + CALL_S) - CALL_S;
             let link_bytes_s = real.link_bytes_s * sizes.row_bytes(Precision::Exact) as f64 / real.row_bytes / slowdown;
             let each = machine(sizes, Precision::Exact, share, GB_S, ping_s * 1e3, Some(link_bytes_s));
-            let plan = Proposal::for_machines("the scaled-down mesh", sizes, &vec![each; 2], None, 1.0)
-                .map_err(|why| anyhow!(why))?;
+            let plan = Proposal::for_machines("the scaled-down mesh", sizes, &vec![each; 2], None, 1.0)?;
             progress.step(format!("two machines of {gb_s} GB/s, {ping_ms} ms from each other"));
             // Move the experts over fast links, then slow the links for the measurement.
             reshape(&with_links(0.0, 1e9), mesh, &links);

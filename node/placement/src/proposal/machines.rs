@@ -147,34 +147,15 @@ impl Proposal {
     /// experts' popularity and co-activation.
     ///
     /// # Errors
-    /// A message that lists the machines too small for the trunk and their missing bytes, or says that the trace
-    /// belongs to another model.
+    /// Some machines are too small for the trunk, or the trace belongs to another model.
     pub fn for_machines(
         model: &str,
         sizes: &ModelSizes,
         machines: &[Machine],
         trace: Option<&RouteTrace>,
         answers: f64,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, ProposalError> {
         whole(model, sizes, &numbered(machines), &BTreeSet::new(), trace, answers, &MachineSettings::default())
-            .map_err(|error| error.to_string())
-    }
-
-    /// Like [`Self::for_machines`], in a mesh that may split the model by layers. Unless `split` forbids that, a
-    /// machine may be too small for the whole trunk.
-    ///
-    /// # Errors
-    /// As for [`Self::for_machines`], or a message if the model fits neither with nor without stages.
-    pub fn for_machines_with_stages(
-        model: &str,
-        sizes: &ModelSizes,
-        machines: &[Machine],
-        trace: Option<&RouteTrace>,
-        answers: f64,
-        split: Split,
-    ) -> Result<(Self, PipelinePlan), String> {
-        plan_joins(model, sizes, machines, trace, answers, &MachineSettings { split, ..Default::default() })
-            .map_err(|error| error.to_string())
     }
 }
 
@@ -200,7 +181,7 @@ pub(crate) fn plan_with_paging(
 }
 
 /// Plans as if the machines joined in list order, so that adding one never makes the plan worse.
-fn plan_joins(
+pub(crate) fn plan_joins(
     model: &str,
     sizes: &ModelSizes,
     machines: &[Machine],
@@ -342,9 +323,8 @@ impl Outlook {
     ///
     /// # Errors
     /// As [`Proposal::for_machines`].
-    pub fn for_machines(model: &str, sizes: &ModelSizes, machines: &[Machine]) -> Result<Self, String> {
+    pub fn for_machines(model: &str, sizes: &ModelSizes, machines: &[Machine]) -> Result<Self, ProposalError> {
         with_input(model, sizes, &numbered(machines), &BTreeSet::new(), None, 1.0, |input| input.outlook())
-            .map_err(|error| error.to_string())
     }
 }
 

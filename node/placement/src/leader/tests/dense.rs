@@ -82,6 +82,6 @@ fn each_machine_must_hold_a_whole_dense_model() {
         Proposal::for_machines("tiny", &sizes, &[("big", 1 << 40), ("small", small)].map(machine), None, 2.0)
     };
     assert!(plan(least[0]).unwrap().homes.iter().all(|home| home.planned.tokens_s.is_some_and(f64::is_finite)));
-    let refused = plan(least[0] - 1).unwrap_err();
+    let refused = plan(least[0] - 1).unwrap_err().to_string();
     assert!(refused.starts_with("small: ") && refused.contains("not split between nodes"), "{refused}");
 }

@@ -4,7 +4,8 @@ use coel_store::Precision::{Exact, Q4};
 
 use super::*;
 use crate::budget::layers::LayerSizes;
-use crate::{Machine, WayReport};
+use crate::proposal::machines::plan_joins;
+use crate::{Machine, MachineSettings, WayReport};
 
 #[test]
 fn totals_per_layer_agree_with_the_sizes_of_a_range() {
@@ -250,7 +251,9 @@ fn scarce_memory_keeps_layers_local_in_both_modes() {
         Machine { name: name.into(), limits, bytes_s: Some(50e9), ping_us: Some(1500), link_bytes_s: None }
     };
     let machines = [("desk", 24 * GB), ("one", 12 * GB), ("other", 12 * GB)].map(machine);
-    let plan = |split| Proposal::for_machines_with_stages("qwen", &sizes, &machines, None, 1.0, split).unwrap();
+    let plan = |split| {
+        plan_joins("qwen", &sizes, &machines, None, 1.0, &MachineSettings { split, ..Default::default() }).unwrap()
+    };
     let (experts, _) = plan(Split::Experts);
     let rounds: Vec<_> = experts.homes.iter().map(|home| home.planned.remote_rounds).collect();
     assert!(rounds[0] < 26.0 && rounds[1] < 41.0 && rounds[2] < 41.0, "{rounds:?}");

@@ -277,11 +277,12 @@ impl Driver {
 
     /// The tensors of an expert whose files were just verified.
     fn map_verified(&self, wanted: &WantedPart<'_>) -> Result<Tensors, HostingError> {
-        let failed = |why: String| HostingError::load(&wanted.what, why);
-        let mut mapped =
-            wanted.blobs()?.into_iter().map(|(_, entry)| sealed_tensors(&self.node.blobs, entry, &wanted.what));
-        let main = mapped.next().unwrap_or_else(|| Err("it has no blobs".into())).map_err(failed)?;
+        let what = &wanted.what;
+        let mut mapped = wanted.blobs()?.into_iter().map(|(_, entry)| {
+            sealed_tensors(&self.node.blobs, entry, what).map_err(|error| HostingError::load(what, error))
+        });
+        let main = mapped.next().ok_or_else(|| HostingError::load(what, "it has no blobs"))??;
         let Some(refine) = mapped.next() else { return Ok(wanted.label(main)) };
-        main.with_refine(refine.map_err(failed)?).map_err(|error| failed(error.to_string()))
+        main.with_refine(refine?).map_err(|error| HostingError::load(what, error))
     }
 }
