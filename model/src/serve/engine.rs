@@ -331,6 +331,11 @@ impl Engine {
         Ok(measured)
     }
 
+    /// See [`Job::CheckFiles`].
+    pub(crate) async fn check_files(&self) -> Result<(), EngineError> {
+        self.queue.ask(|reply| Job::CheckFiles { reply }).await
+    }
+
     /// See [`Job::Profile`].
     pub(crate) async fn profile(&self, threads: Option<usize>) -> Result<Option<Profile>, EngineError> {
         self.queue.ask(|reply| Job::Profile { threads, reply }).await

@@ -92,6 +92,10 @@ pub(crate) enum Job {
     ListOnDevice {
         reply: JobReply<BTreeSet<ExpertId>>,
     },
+    /// Checks all mapped files for changes.
+    CheckFiles {
+        reply: JobReply<()>,
+    },
     /// Benchmarks expert throughput.
     MeasureSpeed {
         reply: JobReply<ExpertSpeed>,

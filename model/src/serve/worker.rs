@@ -392,6 +392,7 @@ impl Worker {
             }
             Job::DropExpert { id, reply } => answer(reply, Ok(executor.drop_expert(id))),
             Job::ListOnDevice { reply } => answer(reply, Ok(executor.on_device())),
+            Job::CheckFiles { reply } => answer(reply, executor.check_files()),
             Job::MeasureSpeed { reply } => answer(reply, executor.measure_speed()),
             Job::Profile { threads, reply } => {
                 answer(reply, Ok(executor.kernels().cpu().and_then(|cpu| cpu.profile(threads))))

@@ -160,6 +160,12 @@ impl LocalModel {
         Ok(Self { engine: engine.with_sessions(SessionOptions::default().with_adapter(adapter.clone())), text })
     }
 
+    /// Checks that no mapped weight file has changed. A batch may check only some of them, so a tool calls this before
+    /// it reports success.
+    pub fn check_files(&self) -> Result<(), LocalError> {
+        Ok(block_on(self.engine.check_files())?)
+    }
+
     /// Reloads one expert from `folder` at another precision.
     pub fn hold(&self, folder: &ModelFolder, id: ExpertId, precision: Precision) -> Result<(), LocalError> {
         Ok(block_on(self.engine.load_expert_tensors(id, folder.expert(id, precision)?))?)
@@ -535,6 +541,26 @@ mod tests {
         let zeros = vec![0; file.metadata().unwrap().len() as usize];
         file.write_all(&zeros).unwrap();
         assert_eq!(logits(), expected);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_changed_file_is_noticed_without_a_further_batch() {
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families/mixtral");
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["config.json", "model.safetensors"] {
+            fs::write(dir.path().join(name), fs::read(source.join(name)).unwrap()).unwrap();
+        }
+        let folder = ModelFolder::open(dir.path()).unwrap();
+        let settings = EngineSettings { kv_tokens: 64, threads: 1, ..EngineSettings::default() };
+        let engine = Engine::launch(Device::Cpu, folder.spec().clone(), settings).unwrap();
+        load_trunk(&engine, folder.trunk(Precision::Exact).unwrap(), false).unwrap();
+        block_on(engine.check_files()).unwrap();
+
+        let mut file = fs::File::options().append(true).open(dir.path().join("model.safetensors")).unwrap();
+        file.write_all(&[0]).unwrap();
+        let error = block_on(engine.check_files()).unwrap_err();
+        assert!(matches!(error, EngineError::Read(_)), "{error}");
     }
 
     #[test]

@@ -93,6 +93,11 @@ impl Executor {
         Ok(logits)
     }
 
+    /// Checks all mapped files for changes, including those whose turn no [`step`](Self::step) has reached.
+    pub(crate) fn check_files(&mut self) -> Result<(), EngineError> {
+        Ok(self.files.all_unchanged()?)
+    }
+
     fn step_unchecked(&mut self, batch: &mut InFlightBatch) -> Result<Option<Vec<Vec<f32>>>, EngineError> {
         if let Some(mut tiles) = batch.tiles.take() {
             let stepped = self.step_tiles(batch, &mut tiles);

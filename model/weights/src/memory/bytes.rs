@@ -217,6 +217,12 @@ impl MappedFiles {
         }
         Ok(())
     }
+
+    /// Like [`unchanged`](Self::unchanged), for all files at once.
+    pub fn all_unchanged(&mut self) -> Result<(), ReadError> {
+        self.last_turn = None;
+        self.unchanged()
+    }
 }
 
 impl From<Buffer> for WeightBytes {
@@ -295,6 +301,29 @@ mod tests {
         assert_eq!(mapped[1].intact(), changed);
         assert_eq!(files.unchanged().and_then(|()| files.unchanged()), changed, "two turns cover all files");
         assert_eq!(files.unchanged(), changed);
+    }
+
+    #[cfg(unix)]
+    #[test]
+    fn a_full_check_reaches_the_files_beyond_one_turn() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut files = MappedFiles::default();
+        let mut mapped = Vec::new();
+        for index in 0..8 * TURN_FILES_MIN {
+            let path = dir.path().join(index.to_string());
+            std::fs::write(&path, "old").unwrap();
+            let bytes = WeightBytes::map(&path).unwrap();
+            files.add(&bytes);
+            mapped.push(bytes);
+        }
+        assert_eq!(files.all_unchanged(), Ok(()));
+
+        // The next turn would start at the lowest index.
+        let (last, _) = files.files.values().next_back().unwrap();
+        let file = last.upgrade().unwrap().path().to_owned();
+        std::fs::write(&file, "newer").unwrap();
+        assert_eq!(files.all_unchanged(), Err(ReadError::Changed { file }));
+        drop(mapped);
     }
 
     #[cfg(unix)]

@@ -120,7 +120,8 @@ impl Eval {
         let logit_rows = if self.measure.qa.is_some() { 0 } else { LOGIT_ROWS };
         let model = self.local.open_for_texts(kv_tokens, logit_rows, self.recall)?;
         if remote_flag.is_some() {
-            return self.with_remote_experts(&model, self.quality.unwrap_or_default());
+            self.with_remote_experts(&model, self.quality.unwrap_or_default())?;
+            return Ok(model.check_files()?);
         }
         // References come from the exact model. At lower precision the results only measure the distance, with no pass
         // or fail.
@@ -153,6 +154,9 @@ impl Eval {
             None => eval_text(&model, file, self.window),
         });
         let reports = reports.collect::<Result<Vec<_>, _>>()?;
+        if let Some(exact) = &exact {
+            exact.check_files()?;
+        }
         match TextReport::together(&reports) {
             Some(report) => self.verdict(&model, &report, Some(report.passed), "the perplexity is not a number"),
             None => Err(Failure::usage("name one of --reference, --text, --qa")),
@@ -207,6 +211,7 @@ impl Eval {
         passed: Option<bool>,
         otherwise: &str,
     ) -> Result<(), Failure> {
+        model.check_files()?;
         let mut fields = serde_json::to_value(report)?;
         self.local.describe_source(model, &mut fields);
         if passed.is_none()

@@ -138,6 +138,7 @@ impl Generate {
         }
         let (answer, drafts) = model.run_speculating(sequence, speculation, show)?;
         write_result?;
+        model.check_files()?;
         if json {
             let mut fields = serde_json::json!({
                 "text": answer.text,
