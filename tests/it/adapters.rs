@@ -2,24 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use coel_adapters::{Adapter, Target, peft};
 use coel_node::monitor::status::StatusDocument;
 use coel_store::{Precision, Split};
 use coel_testnet::Shares;
 use coel_testnet::ask::Transcript;
-use coel_testnet::cluster::client::Client;
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 use coel_testnet::cluster::stages::{self, Goal, MODEL, spec};
-use coel_testnet::progress::Progress;
 use coel_weights::config::ModelSpec;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
-use crate::support::{QUESTION, coel_at, fixture, get, guarded, launcher, post, turn, until};
+use crate::stages::{assert_same, client};
+use crate::support::{QUESTION, add_members, coel_at, eventually, fixture, get, post, turn, until};
 
 const FACTS: &str = "model:facts";
 /// Attempts at a step that needs a request to be still running. On a busy machine, the request may end first.
@@ -56,10 +54,7 @@ pub fn folder(mesh: &Mesh, name: &str, adapter: &Adapter) -> String {
 }
 
 async fn mesh(split: Split, nodes: Vec<NodeSpec>, goal: Goal) -> Mesh {
-    let mut mesh = Mesh::new(launcher().with_split(split)).unwrap();
-    nodes.into_iter().for_each(|node| _ = mesh.add(node).unwrap());
-    stages::assemble(&mut mesh, &fixture(), goal, &mut Progress::new()).await.unwrap();
-    mesh
+    crate::stages::mesh(&fixture(), split, nodes, goal).await.0
 }
 
 /// One node with the whole model.
@@ -70,7 +65,7 @@ async fn alone() -> Mesh {
 /// `coel adapter ARGS --json` on a node.
 async fn adapter(mesh: &Mesh, node: usize, args: &[&str]) -> Value {
     let args = ["adapter"].iter().chain(args).chain(&["--json"]);
-    serde_json::from_str(coel_at(&mesh.nodes()[node].data(), args).await.printed()).unwrap()
+    coel_at(&mesh.nodes()[node].data(), args).await.json()
 }
 
 fn request(model: &str, max_tokens: usize) -> Value {
@@ -79,31 +74,12 @@ fn request(model: &str, max_tokens: usize) -> Value {
     })
 }
 
-fn client(mesh: &Mesh, node: usize) -> Client {
-    Client::of(&mesh.nodes()[node]).unwrap()
-}
-
 async fn reply(mesh: &Mesh, node: usize, model: &str) -> Transcript {
     client(mesh, node).complete(request(model, 8)).await.unwrap()
 }
 
-#[track_caller]
-fn assert_same(reply: &Transcript, expected: &Transcript) {
-    assert!(reply.error.is_none() && !expected.tokens.is_empty(), "{reply:?}");
-    assert_eq!(reply.first_difference(expected), None, "\n{reply:?}\n{expected:?}");
-}
-
 fn url(mesh: &Mesh, node: usize, path: &str) -> String {
     format!("{}{path}", mesh.nodes()[node].api().unwrap())
-}
-
-async fn eventually(condition: impl AsyncFn() -> bool) {
-    guarded(async {
-        while !condition().await {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await;
 }
 
 /// Waits until a node sees `version` as the current version of `facts`, or with `None`, sees the adapter as removed.
@@ -265,8 +241,7 @@ async fn a_later_member_serves_an_adapter_after_a_restart_without_the_node_that_
     let facts = folder(&mesh, "facts", &random_adapter(2, 1));
     adapter(&mesh, 0, &["import", &facts]).await;
     let expected = reply(&mesh, 0, FACTS).await;
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![node("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [node("b")]).await;
     let has_all = |status: &StatusDocument| status.own.experts == model_spec().experts().count();
     until(&mut mesh, 1, "b holds every expert", has_all).await;
     eventually(async || adapter(&mesh, 0, &["ls"]).await[0]["versions"][0]["copies"] == 2).await;
@@ -389,7 +364,7 @@ async fn an_adapter_outlasts_a_lost_log_and_the_removal_of_a_model_without_a_man
     adapter(&mesh, 0, &["import", &folder(&mesh, "facts", &random_adapter(2, 1))]).await;
     let expected = reply(&mesh, 0, FACTS).await;
 
-    crate::cache_commands::until(async || crate::stored_copies::records(&data).contains("facts")).await;
+    eventually(async || crate::stored_copies::records(&data).contains("facts")).await;
     assert!(mesh.node(0).stop().await);
     std::fs::remove_dir_all(data.join("log")).unwrap();
     mesh.node(0).start(&Start::New).await.unwrap();

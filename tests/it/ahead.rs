@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use coel_model::tools::synth::SynthSpec;
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
 use tempfile::TempDir;
 
-use crate::support::{CALIBRATIONS, Copy, guarded, interrupt, launcher, spec, start, turn, until};
+use crate::support::{CALIBRATIONS, add_members, founded_by, guarded, interrupt, spec, start, synthesize, turn, until};
 
 /// Holds three of the six layers, so that measured speeds cannot move the cut.
 const HALF_BYTES: u64 = 184 << 20;
@@ -18,13 +17,12 @@ const WAIT_FOR_PEERS: &str = "TEST_WAIT_FOR_PEERS";
 
 /// A folder with a model of 280 MiB, and the model's path.
 fn wide_model() -> (TempDir, String) {
-    let (like, folder) = (Copy::new(), tempfile::tempdir().unwrap());
-    like.edit("config.json", |config| {
+    let folder = tempfile::tempdir().unwrap();
+    let model = folder.path().join("wide");
+    synthesize(&model, 1, |config| {
         config["num_experts"] = EXPERTS.into();
         config["moe_intermediate_size"] = 320.into();
     });
-    let model = folder.path().join("wide");
-    SynthSpec::new(like.dir().to_str().unwrap(), None, 1).unwrap().write(&model, |_, _| ()).unwrap();
     (folder, model.to_str().unwrap().into())
 }
 
@@ -34,11 +32,9 @@ async fn mesh_of(nodes: usize, memory_bytes: u64) -> Mesh {
     // Only exact weights load from the checkpoint. By default, a copy at Q8 wins if it is twice as fast as the stages.
     let flags = || vec!["--precision=exact".into()];
     let node = |name| NodeSpec { memory_bytes, env: env(), flags: flags(), ..spec(name) };
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(node("desk")).await.unwrap();
+    let mut mesh = founded_by(node("desk")).await;
     if nodes > 1 {
-        let invite = mesh.invite(1).await.unwrap();
-        mesh.join(vec![node("laptop")], &invite).await.unwrap();
+        add_members(&mut mesh, [node("laptop")]).await;
     }
     until(&mut mesh, 0, "it knows all budgets", |status| {
         status.nodes.iter().filter(|node| node.memory_budget_bytes.is_some()).count() == nodes

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::families::stage_bytes;
 use crate::stages::{client, mesh, shares};
-use crate::support::{POLL, coel_at, fixture, guarded, has_namespaces, turn};
+use crate::support::{coel_at, eventually, fixture, has_namespaces, turn};
 
 fn files(mesh: &Mesh, node: usize) -> Vec<PathBuf> {
     let below = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -39,15 +39,6 @@ pub async fn stored_tokens(mesh: &Mesh) -> [u64; 2] {
     [0, 1].map(|node| listing["nodes"][node]["models"][0]["tokens"].as_u64().unwrap_or(0))
 }
 
-pub async fn until(holds: impl AsyncFn() -> bool) {
-    guarded(async {
-        while !holds().await {
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn every_stage_honors_an_opt_out_a_clear_a_removal_and_a_departure() {
     let _turn = turn().await;
@@ -55,7 +46,7 @@ async fn every_stage_honors_an_opt_out_a_clear_a_removal_and_a_departure() {
     let nodes = ["a", "b"].map(|name| spec(name, stage_bytes(&shares), &shares));
     let (mut mesh, _) = mesh(&fixture(), Split::Layers, nodes.into(), goal).await;
     assert_eq!([ask(&mesh, 5, false).await, ask(&mesh, 5, false).await, ask(&mesh, 6, true).await], [0, 256, 0]);
-    until(async || stored_tokens(&mesh).await.iter().all(|tokens| *tokens >= 256)).await;
+    eventually(async || stored_tokens(&mesh).await.iter().all(|tokens| *tokens >= 256)).await;
     assert_eq!(stored_tokens(&mesh).await, [256; 2], "only one of the prompts may be stored");
     let table = coel(&mesh, 1, "cache ls").await;
     assert_eq!((table.matches(" ago").count(), table.matches("written today").count()), (2, 2), "{table}");
@@ -68,29 +59,29 @@ async fn every_stage_honors_an_opt_out_a_clear_a_removal_and_a_departure() {
     for node in 0..2 {
         mesh.node(node).start(&Start::Again).await.unwrap();
     }
-    until(async || files(&mesh, 1).is_empty()).await;
+    eventually(async || files(&mesh, 1).is_empty()).await;
     stages::wait_for(&mut mesh, goal).await.unwrap();
     assert_eq!(ask(&mesh, 6, true).await, 0);
-    until(async || stored_tokens(&mesh).await == [256; 2]).await;
+    eventually(async || stored_tokens(&mesh).await == [256; 2]).await;
 
     assert_eq!(cache(&mesh, "clear").await["absent"], json!([]));
     assert_eq!([0, 1].map(|node| files(&mesh, node).len()), [0; 2]);
     assert_eq!(ask(&mesh, 6, true).await, 0, "a clear also empties the cache in memory");
-    until(async || stored_tokens(&mesh).await == [256; 2]).await;
+    eventually(async || stored_tokens(&mesh).await == [256; 2]).await;
 
     // A stopped node clears its own folder, and passes the clear on when it starts.
     assert!(mesh.node(1).stop().await);
     coel(&mesh, 1, "cache clear").await;
     assert_eq!([0, 1].map(|node| files(&mesh, node).is_empty()), [false, true]);
     mesh.node(1).start(&Start::Again).await.unwrap();
-    until(async || files(&mesh, 0).is_empty()).await;
+    eventually(async || files(&mesh, 0).is_empty()).await;
     stages::wait_for(&mut mesh, goal).await.unwrap();
     assert_eq!(ask(&mesh, 6, true).await, 0);
-    until(async || stored_tokens(&mesh).await == [256; 2]).await;
+    eventually(async || stored_tokens(&mesh).await == [256; 2]).await;
 
     let entry = files(&mesh, 1).remove(0);
     coel(&mesh, 0, &format!("model rm {MODEL}")).await;
-    until(async || files(&mesh, 0).is_empty() && files(&mesh, 1).is_empty()).await;
+    eventually(async || files(&mesh, 0).is_empty() && files(&mesh, 1).is_empty()).await;
 
     // A stage can leave only now that no model needs it, so give it an entry again.
     fs::create_dir_all(entry.parent().unwrap()).unwrap();

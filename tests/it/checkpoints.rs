@@ -8,7 +8,7 @@ use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::Start;
 use serde_json::json;
 
-use crate::support::{Copy, MODEL, coel_at, fixture, guarded, lone_node, post, spec, turn, until};
+use crate::support::{Copy, MODEL, add_members, coel_at, fixture, guarded, lone_node, post, spec, turn, until};
 
 const EXTRA_FILES: [(&str, &str); 2] = [
     ("special_tokens_map.json", r#"{"sep_token": "<|im_end|>"}"#),
@@ -64,8 +64,7 @@ async fn extra_files_reach_every_node_and_keep_the_models_id() {
     coel_at(&data, ["model", "restore", "--name", MODEL]).await.printed();
     assert_eq!(prompt_tokens(&mut mesh, 0).await, Some(3), "after a restore");
 
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b")]).await;
     assert_eq!(prompt_tokens(&mut mesh, 1).await, Some(3), "on a node that joined later");
 
     let exported = mesh.folder().join("exported");

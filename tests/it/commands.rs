@@ -9,7 +9,6 @@ use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use coel_node::control::{ControlRequest, NodeFile, Scope};
 use coel_node::monitor::status::StatusDocument;
@@ -18,7 +17,10 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Child;
 use tokio::sync::mpsc;
 
-use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, guarded, launcher, run, turn, unloaded};
+use crate::support::{
+    Copy, Ended, QUESTION, coel_at, eventually, fixture, guarded, json_at, launcher, run, turn, unloaded, until_at,
+    until_json,
+};
 
 const PARIS: &str = "The capital of France is Paris.";
 const LOOPBACK: &str = "--listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --priority normal";
@@ -35,15 +37,7 @@ fn spawn(command: Command) -> Child {
 }
 
 async fn ready(data: &Path) -> StatusDocument {
-    guarded(async {
-        loop {
-            match Scope::from(data).ask::<StatusDocument>(ControlRequest::Status).await {
-                Ok(status) if status.readiness.ready => return status,
-                _ => tokio::time::sleep(Duration::from_millis(50)).await,
-            }
-        }
-    })
-    .await
+    until_at(data, |status| status.readiness.ready).await
 }
 
 /// Runs the command with `input` on stdin, and returns its stdout.
@@ -215,7 +209,7 @@ async fn a_detached_node_accepts_shorthand_commands_until_it_is_stopped() {
     assert!(up.stderr.contains("with a context of 2048 tokens"), "{up:#?}");
     let status = coel_at(data, ["status"]).await;
     assert!(status.printed().contains("context   2048 tokens"), "{status:#?}");
-    let json: Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
+    let json = json_at(data, "status").await;
     assert!(json.get("context_tokens").is_none() && json["deployment"]["context_tokens"] == 2048, "{json}");
     assert_eq!(json["deployment"]["context_limit"], 2048);
     assert!(coel_at(data, ["ps"]).await.printed().contains("fixture"));
@@ -255,9 +249,7 @@ async fn everyday_commands_need_no_running_node() {
     let folder = tempfile::tempdir().unwrap();
     let data = &folder.path().join("data");
     let _detached = Detached(data);
-    let json = async |args: &[&str]| -> Value {
-        serde_json::from_str(coel_at(data, args.iter().chain(&["--json"])).await.printed()).unwrap()
-    };
+    let json = async |args: &[&str]| -> Value { coel_at(data, args.iter().chain(&["--json"])).await.json() };
     assert_eq!([json(&["ls"]).await, json(&["ps"]).await], [json!([]), json!([])]);
     for verb in ["show", "rm"] {
         on_loopback(data, &[verb, "tiny"]).await.refused(1, &["unknown model 'tiny'", "has no models"]);
@@ -366,12 +358,8 @@ async fn up_opens_a_temporary_node_to_peers_and_makes_it_permanent() {
     run(launch).await.refused(7, &[]);
 
     run(command(data, &["up", "--detach", "--name", "lasting"], LOOPBACK)).await.printed();
-    guarded(async {
-        while !ready(data).await.nodes[0].addresses.iter().any(|address| address.contains("quic")) {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await;
+    until_at(data, |status| status.readiness.ready && status.nodes[0].addresses.iter().any(|it| it.contains("quic")))
+        .await;
 
     terminal.exchange(&format!("{QUESTION}\r"), PARIS).await;
     terminal.child.kill().await.unwrap();
@@ -442,7 +430,7 @@ async fn a_stopped_node_holds_no_model_and_one_that_has_left_runs_it_by_name() {
     let [desk, attic] = folders.each_ref().map(|folder| folder.path());
     let _detached = [attic, desk].map(Detached);
     on_loopback(desk, &["up", "-d", "--name", "desk", "--model", fixture().to_str().unwrap()]).await.printed();
-    let plan: Value = serde_json::from_str(coel_at(desk, ["plan", "--json"]).await.printed()).unwrap();
+    let plan = json_at(desk, "plan").await;
     assert!(plan["homes"][0]["free_bytes"].as_u64().unwrap() > 100 << 20, "{plan}");
 
     let invite = coel_at(desk, ["invite"]).await;
@@ -450,17 +438,17 @@ async fn a_stopped_node_holds_no_model_and_one_that_has_left_runs_it_by_name() {
     coel_at(attic, ["weights", "fetch", "--all"]).await.printed();
     let has_model = |status: &Value| status["model_details"][0]["nodes"].as_array().unwrap().contains(&json!("attic"));
     let is_down = |status: &Value| status["nodes"].as_array().unwrap().iter().any(|node| node["liveness"] == "down");
-    until_status(desk, has_model).await;
+    until_json(desk, "status", has_model).await;
     assert!(coel_at(desk, ["ls", "--verbose"]).await.printed().contains("attic"));
     coel_at(attic, ["stop"]).await.printed();
-    assert!(!has_model(&until_status(desk, is_down).await));
+    assert!(!has_model(&until_json(desk, "status", is_down).await));
     let listing = coel_at(desk, ["ls", "--verbose"]).await;
     assert!(listing.printed().contains("desk") && !listing.stdout.contains("attic"), "{listing:#?}");
     let plan = coel_at(desk, ["plan"]).await;
     assert!(plan.stderr.contains("leaves out the nodes that are down: attic."), "{plan:#?}");
 
     on_loopback(attic, &["up", "-d"]).await.printed();
-    until_status(desk, has_model).await;
+    until_json(desk, "status", has_model).await;
     coel_at(attic, ["leave"]).await.printed();
     on_loopback(attic, &["run", "other", QUESTION]).await.refused(2, &["unknown model"]);
     assert_eq!(on_loopback(attic, &["run", "fixture", QUESTION]).await.printed(), PARIS);
@@ -481,20 +469,6 @@ async fn a_client_that_has_left_does_not_restore_a_model_without_its_weights() {
     assert!(!coel_at(attic, ["ls"]).await.printed().contains("fixture"));
 }
 
-/// Returns the first status of the node on `data` that is `wanted`.
-async fn until_status(data: &Path, wanted: impl Fn(&Value) -> bool) -> Value {
-    guarded(async {
-        loop {
-            let status = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
-            if wanted(&status) {
-                return status;
-            }
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    })
-    .await
-}
-
 #[tokio::test]
 async fn a_joiner_names_the_mesh_and_knows_its_models() {
     let _turn = turn().await;
@@ -512,7 +486,7 @@ async fn a_joiner_names_the_mesh_and_knows_its_models() {
     assert!(coel_at(attic, ["ls"]).await.printed().contains("fixture"));
 
     let show = async || coel_at(attic, ["show", "fixture"]).await.printed().to_owned();
-    crate::cache_commands::until(async || show().await.contains("desk (complete), attic (complete)")).await;
+    eventually(async || show().await.contains("desk (complete), attic (complete)")).await;
     let shown = show().await;
     for fact in ["fixture on desk", " MiB, ", "2048 tokens", "abilities completion, tools"] {
         assert!(shown.contains(fact), "{fact}: {shown}");
@@ -635,7 +609,7 @@ async fn logs_come_from_the_journal_unless_a_detached_node_ran_later() {
     let mut up = command(&data, &["up", "--new"], LOOPBACK);
     up.stdout(Stdio::null()).stderr(Stdio::null());
     let _service = spawn(up);
-    crate::cache_commands::until(async || data.join("node.json").exists()).await;
+    eventually(async || data.join("node.json").exists()).await;
     assert!(logs("").await.printed().starts_with("--user-unit"));
     coel_at(&data, ["stop"]).await.printed();
     assert!(logs("").await.printed().starts_with("--user-unit"), "the service ran last");

@@ -1,30 +1,22 @@
 //! The context that a node reserves without flags, and `coel model context`.
 
 use std::path::Path;
-use std::time::Duration;
 
 use coel_placement::budget::ModelSizes;
 use coel_store::{Precision, Split};
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
 use coel_weights::folder::ModelFolder;
-use serde_json::Value;
 
-use crate::support::{Copy, MODEL, coel_at, continue_tokens, guarded, launcher, turn, until};
+use crate::support::{Copy, MODEL, add_members, coel_at, continue_tokens, launcher, turn, until, until_json};
 
 /// Waits until the node serves a context of `tokens`, and its experts are all exact if and only if `is_exact`.
 pub async fn serves(data: &Path, tokens: u64, is_exact: bool) {
-    guarded(async {
-        loop {
-            let status: Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
-            let own = &status["own"];
-            assert!(own["memory_bytes"].as_u64().unwrap() <= own["memory_budget_bytes"].as_u64().unwrap(), "{own}");
-            let has_experts = own["experts"] == 144 && (own["precisions"]["exact"] == 144) == is_exact;
-            if has_experts && status["deployment"]["context_tokens"] == tokens {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+    until_json(data, "status", |status| {
+        let own = &status["own"];
+        assert!(own["memory_bytes"].as_u64().unwrap() <= own["memory_budget_bytes"].as_u64().unwrap(), "{own}");
+        let has_experts = own["experts"] == 144 && (own["precisions"]["exact"] == 144) == is_exact;
+        has_experts && status["deployment"]["context_tokens"] == tokens
     })
     .await;
 }
@@ -81,8 +73,7 @@ async fn borrows_context_from_experts(nodes: usize, split: Split) {
     let mut mesh = Mesh::new(launcher().with_split(split)).unwrap();
     let data = mesh.create(spec(0)).await.unwrap().data();
     if nodes > 1 {
-        let invite = mesh.invite(1).await.unwrap();
-        mesh.join(vec![spec(1)], &invite).await.unwrap();
+        add_members(&mut mesh, [spec(1)]).await;
     }
     coel_at(&data, ["model", "import", model.dir().to_str().unwrap(), "--name", MODEL]).await.printed();
     let api = mesh.nodes()[0].api().unwrap();

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use crate::encoder_sources::copy;
 use crate::pull::{mesh, mesh_of};
-use crate::support::{Ended, coel_at, fixture, lone_node, post, run, spec, turn, unloaded, until};
+use crate::support::{Ended, coel_at, eventually, fixture, lone_node, post, run, spec, turn, unloaded, until};
 
 const WEIGHTS: &str = "model.safetensors";
 /// Only the commands have it.
@@ -125,7 +125,7 @@ async fn coel(mesh: &Mesh, args: &[&str]) -> Ended {
 
 /// The id of the model with this name or alias.
 async fn selected(mesh: &Mesh, name: &str) -> String {
-    let models: Vec<Value> = serde_json::from_str(coel(mesh, &["ls", "--json"]).await.printed()).unwrap();
+    let models: Vec<Value> = coel(mesh, &["ls", "--json"]).await.json();
     let has_name =
         |model: &&Value| model["name"] == name || model["aliases"].as_array().unwrap().contains(&json!(name));
     models.iter().find(has_name).unwrap()["id"].as_str().unwrap().to_owned()
@@ -382,14 +382,14 @@ async fn images_are_still_read_if_the_importer_stops_after_updating_only_the_tow
     let import = ["model", "import", folder.to_str().unwrap(), "--name", "eyes"];
     coel_at(&laptop, import).await.printed();
     let desk_has_tower = async || {
-        let listed: Value = serde_json::from_str(coel(&mesh, &["weights", "ls", "--json"]).await.printed()).unwrap();
+        let listed: Value = coel(&mesh, &["weights", "ls", "--json"]).await.json();
         listed["slices"].as_array().unwrap().iter().any(|row| row["part"] == "encoder" && row["here"] == true)
     };
-    crate::cache_commands::until(desk_has_tower).await;
+    eventually(desk_has_tower).await;
     until(&mut mesh, 1, "the desk has a copy", |status| status.readiness.ready && status.replicas_min >= 2).await;
 
     tune(&folder.join(WEIGHTS), "connector");
     coel_at(&laptop, import).await.printed();
     mesh.node(1).stop().await;
-    crate::cache_commands::until(async || show_image(&mesh, "eyes").await.0 == 200).await;
+    eventually(async || show_image(&mesh, "eyes").await.0 == 200).await;
 }

@@ -4,7 +4,7 @@ use coel_node::monitor::status::StatusDocument;
 use coel_testnet::cluster::node::Start;
 use coel_testnet::faults::disk::copy_folder;
 
-use crate::support::{lone_node, spec, turn, until};
+use crate::support::{add_members, lone_node, spec, turn, until};
 
 fn warns(status: &StatusDocument) -> bool {
     status.warnings.iter().any(|warning| warning.contains("two processes run as a"))
@@ -14,8 +14,7 @@ fn warns(status: &StatusDocument) -> bool {
 async fn clone_of_the_only_voter_exits_and_the_mesh_continues() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b")]).await;
     until(&mut mesh, 1, "both know the leader", |status| status.nodes.len() == 2 && status.leader.is_some()).await;
 
     // Restarting on the same folder, even after a kill, causes no warning.

@@ -1,10 +1,8 @@
 //! Automatic choices of the trunk's precision, the KV cache size, and the wire precision of `--quality auto`.
 
 use std::path::Path;
-use std::time::Duration;
 
 use coel_model::nn::wire_costs::WireCosts;
-use coel_node::control::{ControlRequest, Scope};
 use coel_node::monitor::status::StatusDocument;
 use coel_placement::budget::ModelSizes;
 use coel_store::Precision;
@@ -13,7 +11,7 @@ use serde_json::{Value, json};
 use tokio::process::Child;
 
 use crate::precision::is_settled;
-use crate::support::{coel_at, fixture, get, guarded, post, start, turn};
+use crate::support::{coel_at, fixture, get, guarded, post, start, turn, until_at};
 
 const MIB: u64 = 1 << 20;
 
@@ -24,25 +22,14 @@ fn node(data: &Path, command: &[&str], memory_bytes: u64) -> Child {
     start(data, command.iter().chain(&flags).chain(&["--split", "experts"]))
 }
 
-async fn until(data: &Path, wanted: impl Fn(&StatusDocument) -> bool) -> StatusDocument {
-    guarded(async {
-        loop {
-            if let Some(status) = Scope::from(data).ask(ControlRequest::Status).await.ok().filter(&wanted) {
-                return status;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    })
-    .await
-}
-
 /// Waits until the node serves with about `trunk_bytes` of trunk loaded, and checks its memory budget.
 async fn serving(data: &Path, trunk_bytes: u64, wanted: impl Fn(&StatusDocument) -> bool) -> StatusDocument {
     let has_trunk = |status: &StatusDocument| {
         status.own.ledger.as_ref().is_some_and(|ledger| ledger.trunk_bytes.abs_diff(trunk_bytes) < MIB / 4)
     };
     let status =
-        until(data, |status| status.readiness.ready && is_settled(status) && has_trunk(status) && wanted(status)).await;
+        until_at(data, |status| status.readiness.ready && is_settled(status) && has_trunk(status) && wanted(status))
+            .await;
     assert!(status.own.memory_bytes <= status.own.memory_budget_bytes, "{:?}", status.own);
     status
 }
@@ -67,7 +54,7 @@ async fn trunk_and_kv_cache_follow_the_memory_of_the_mesh() {
 
     // Alone, the small node holds every expert only if it quantizes the trunk.
     let _small = node(&small, &["up", "--new"], fixed + 2 * MIB);
-    until(&small, |status| status.leader.is_some()).await;
+    until_at(&small, |status| status.leader.is_some()).await;
     coel_at(&small, ["model", "import", fixture().to_str().unwrap()]).await.printed();
     let alone = serving(&small, q8, |_| true).await;
     assert_eq!(alone.own.kv_tokens, Some(4096));

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use coel_model::tools::synth::SynthSpec;
 use coel_placement::budget::ModelSizes;
 use coel_store::Precision;
 use coel_testnet::cluster::mesh::Mesh;
@@ -10,21 +9,19 @@ use coel_testnet::cluster::node::NodeSpec;
 use coel_weights::folder::ModelFolder;
 use serde_json::json;
 
-use crate::support::{Copy, MODEL, coel, coel_at, continue_tokens, launcher, turn, until};
+use crate::support::{MODEL, add_members, coel, coel_at, continue_tokens, launcher, synthesize, turn, until};
 
 const KV_TOKENS: usize = 1024;
 
 /// Writes a model with the bundled tokenizer and random weights. Its second layer has a sliding window.
 fn write_model(dir: &Path) {
-    let like = Copy::new();
-    like.edit("config.json", |config| {
+    synthesize(dir, 1, |config| {
         *config = json!({
             "model_type": "qwen2", "dtype": "bfloat16", "vocab_size": 4096, "hidden_size": 128, "intermediate_size": 256,
             "num_hidden_layers": 2, "num_attention_heads": 4, "num_key_value_heads": 2, "max_position_embeddings": 1024,
             "use_sliding_window": true, "sliding_window": 8, "max_window_layers": 1, "eos_token_id": 2,
         });
     });
-    SynthSpec::new(like.dir().to_str().unwrap(), None, 1).unwrap().write(dir, |_, _| ()).unwrap();
 }
 
 #[tokio::test]
@@ -41,8 +38,7 @@ async fn two_nodes_each_serve_a_dense_model_whole() {
     let mut mesh = Mesh::new(launcher()).unwrap();
     let data = mesh.create(spec("a")).await.unwrap().data();
     coel_at(&data, ["model", "import", model]).await.printed();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b")]).await;
 
     let mut answers = Vec::new();
     for index in 0..2 {

@@ -18,7 +18,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::stages::{ATTEMPTS, client, mesh, shares};
-use crate::support::{POLL, coel_at, fixture, guarded, seed, setting, skip, turn};
+use crate::support::{POLL, coel_at, eventually, fixture, guarded, seed, setting, skip, turn};
 use crate::{adapters, context, families};
 
 /// The most tokens of the previous prompt that a resumed chat may compute again.
@@ -151,12 +151,7 @@ impl Rig {
     }
 
     async fn until_metric(&self, node: usize, name: &str, wanted: fn(f64) -> bool) {
-        guarded(async {
-            while !wanted(client(&self.mesh, node).metrics().await.unwrap().get(name).unwrap()) {
-                tokio::time::sleep(POLL).await;
-            }
-        })
-        .await;
+        eventually(async || wanted(client(&self.mesh, node).metrics().await.unwrap().get(name).unwrap())).await;
     }
 
     /// The next request loads the model again.

@@ -1,33 +1,20 @@
 //! Disk replicas of an unloaded model in a small mesh, on default settings.
 
 use std::path::Path;
-use std::time::Duration;
 
 use coel_store::TEST_DISK_VARIABLE;
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, run, spec, turn, unloaded, until};
-use crate::weights::ls;
+use crate::support::{
+    Copy, QUESTION, add_members, coel_at, fixture, launcher, run, spec, turn, unloaded, until, until_json,
+};
+use crate::weights::{is_whole, ls};
 
 /// Waits until the `single_copies` of a node's status satisfy `wanted`.
 pub async fn until_single(data: &Path, wanted: impl Fn(&[Value]) -> bool) {
-    guarded(async {
-        loop {
-            let status: Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
-            if wanted(status["single_copies"].as_array().unwrap()) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(250)).await;
-        }
-    })
-    .await;
-}
-
-/// Whether a node has all exact weights of the second model.
-async fn is_whole(data: &Path) -> bool {
-    ls(data, &["--model", "second"]).await.slices.iter().all(|row| row.here || row.slice != "exact")
+    until_json(data, "status", |status| wanted(status["single_copies"].as_array().unwrap())).await;
 }
 
 #[tokio::test]
@@ -55,8 +42,7 @@ async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
     }
 
     // The second model is imported on an entry-only node, which stores no copy of the first.
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("laptop") }], &invite).await.unwrap();
+    add_members(&mut mesh, [NodeSpec { memory_bytes: 0, ..spec("laptop") }]).await;
     let laptop = mesh.nodes()[1].data();
     until(&mut mesh, 1, "it knows the mesh", |status| status.readiness.ready).await;
     coel_at(&laptop, ["model", "import", other.dir().to_str().unwrap(), "--name", "second"]).await.printed();
@@ -68,7 +54,7 @@ async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
 
     let (one, two) = tokio::join!(coel_at(&desk, ["weights", "gc"]), coel_at(&laptop, ["weights", "gc"]));
     assert!(one.printed().contains("stay on 2 disks") && two.printed().contains("dropped"), "{one:?} {two:?}");
-    assert!(is_whole(&desk).await && is_whole(&laptop).await);
+    assert!(is_whole(&desk, &["--model", "second"]).await && is_whole(&laptop, &["--model", "second"]).await);
 
     // The copy on the laptop's disk still counts while the laptop is off, even after the desk node restarts.
     assert!(mesh.node(1).stop().await && mesh.node(0).stop().await);

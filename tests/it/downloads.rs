@@ -9,8 +9,8 @@ use coel_os::file::FileExt;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 
 use crate::precision::{all_serve, is_settled};
-use crate::support::{Copy, MODEL, coel_at, fixture, guarded, is_down, launcher, spec, turn, until};
-use crate::weights::{blob_path, is_expert, ls};
+use crate::support::{Copy, MODEL, add_members, coel_at, fixture, founded_by, guarded, is_down, spec, turn, until};
+use crate::weights::{blob_path, is_expert, is_whole, ls};
 
 const FETCH: [&str; 5] = ["weights", "fetch", "--all", "--precision", "exact"];
 
@@ -18,13 +18,11 @@ const FETCH: [&str; 5] = ["weights", "fetch", "--all", "--precision", "exact"];
 #[ignore = "slow; run by .ci/full slow"]
 async fn download_resumes_after_a_kill() {
     let _turn = turn().await;
-    let mut mesh = coel_testnet::cluster::mesh::Mesh::new(launcher()).unwrap();
     // At this rate, the model takes about 10 s to download.
     let slow = ["--upload-limit", "3MB/s"].map(Into::into).into();
-    mesh.create(NodeSpec { flags: slow, ..spec("a") }).await.unwrap();
+    let mut mesh = founded_by(NodeSpec { flags: slow, ..spec("a") }).await;
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b")]).await;
     let has_begun = |status: &StatusDocument| {
         assert!(!status.readiness.to_string().contains("0 B of 0 B"), "{:?}", status.readiness);
         status.own.bytes_fetched > 5 << 20
@@ -50,13 +48,11 @@ async fn download_resumes_after_a_kill() {
 #[ignore = "slow; run by .ci/full slow"]
 async fn download_survives_losing_one_of_two_sources() {
     let _turn = turn().await;
-    let mut mesh = coel_testnet::cluster::mesh::Mesh::new(launcher()).unwrap();
     let slow = |name| NodeSpec { flags: ["--upload-limit", "12MB/s"].map(Into::into).into(), ..spec(name) };
-    mesh.create(slow("a")).await.unwrap();
+    let mut mesh = founded_by(slow("a")).await;
     coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q4"]).await.printed();
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
-    let invite = mesh.invite(2).await.unwrap();
-    mesh.join(vec![slow("b"), spec("c")], &invite).await.unwrap();
+    add_members(&mut mesh, [slow("b"), spec("c")]).await;
     for node in [1, 2] {
         until(&mut mesh, node, "it serves", |status| all_serve(status, 3)).await;
     }
@@ -69,7 +65,7 @@ async fn download_survives_losing_one_of_two_sources() {
     };
     let (fetched, ()) = tokio::join!(coel_at(&data, FETCH), killing);
     fetched.printed();
-    assert!(ls(&data, &[]).await.slices.iter().all(|row| row.here || row.slice != "exact"));
+    assert!(is_whole(&data, &[]).await);
     coel_at(&data, ["weights", "verify"]).await.printed();
 }
 
@@ -77,13 +73,11 @@ async fn download_survives_losing_one_of_two_sources() {
 async fn download_waits_for_a_suspended_source_and_reports_corrupt_data() {
     let _turn = turn().await;
     let checkpoint = Copy::new();
-    let mut mesh = coel_testnet::cluster::mesh::Mesh::new(launcher()).unwrap();
     let slow = ["--upload-limit", "12MB/s"].map(Into::into).into();
-    mesh.create(NodeSpec { flags: slow, ..spec("a") }).await.unwrap();
+    let mut mesh = founded_by(NodeSpec { flags: slow, ..spec("a") }).await;
     coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q4"]).await.printed();
     guarded(mesh.nodes()[0].import(checkpoint.dir(), Some(MODEL))).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b")]).await;
     until(&mut mesh, 1, "it serves", |status| all_serve(status, 2)).await;
 
     let (data, before) = (mesh.nodes()[1].data(), mesh.nodes()[1].status().await.unwrap().own.bytes_fetched);
@@ -96,7 +90,7 @@ async fn download_waits_for_a_suspended_source_and_reports_corrupt_data() {
     };
     let (fetched, ()) = tokio::join!(coel_at(&data, FETCH), stopping);
     fetched.printed();
-    assert!(ls(&data, &[]).await.slices.iter().all(|row| row.here || row.slice != "exact"));
+    assert!(is_whole(&data, &[]).await);
 
     // Delete one expert on this node, and corrupt its only source.
     let lost = ls(&data, &["--expert", "0.3"]).await.slices.into_iter().find(|row| row.slice == "exact").unwrap();
@@ -114,9 +108,8 @@ async fn cloud_flags_select_the_download_source() {
     let _turn = turn().await;
     let (known, other) = tokio::join!(Hub::start("coel/tiny", fixture()), Hub::start("coel/tiny", fixture()));
     let (known, other) = (known.unwrap(), other.unwrap());
-    let mut mesh = coel_testnet::cluster::mesh::Mesh::new(launcher()).unwrap();
     let env = vec![("HF_ENDPOINT".into(), known.endpoint().into())];
-    mesh.create(NodeSpec { env, ..spec("a") }).await.unwrap();
+    let mut mesh = founded_by(NodeSpec { env, ..spec("a") }).await;
     let data = mesh.nodes()[0].data();
     coel_at(&data, ["model", "precision", "q4"]).await.printed();
     coel_at(&data, ["model", "pull", "coel/tiny"]).await.printed();
@@ -169,11 +162,9 @@ async fn cloud_flags_select_the_download_source() {
 async fn concurrent_fetches_download_from_the_cloud_once() {
     let _turn = turn().await;
     let hub = Hub::start("coel/tiny", fixture()).await.unwrap();
-    let mut mesh = coel_testnet::cluster::mesh::Mesh::new(launcher()).unwrap();
     let on_hub = |name| NodeSpec { env: vec![("HF_ENDPOINT".into(), hub.endpoint().into())], ..spec(name) };
-    mesh.create(on_hub("a")).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![on_hub("b")], &invite).await.unwrap();
+    let mut mesh = founded_by(on_hub("a")).await;
+    add_members(&mut mesh, [on_hub("b")]).await;
     let data = [0, 1].map(|node| mesh.nodes()[node].data());
     coel_at(&data[0], ["model", "precision", "q4"]).await.printed();
     coel_at(&data[0], ["model", "pull", "coel/tiny"]).await.printed();

@@ -9,7 +9,7 @@ use coel_testnet::cluster::stages::{self, Goal, MODEL};
 use serde_json::json;
 
 use crate::stages::{client, mesh, shares};
-use crate::support::{coel_at, fixture, spec, turn, until};
+use crate::support::{add_members, coel_at, fixture, spec, turn, until};
 
 /// Sends `prompt` to the first node, and checks its cached tokens and those of them that are from an earlier plan.
 async fn check(mesh: &mut Mesh, prompt: &[u32], expected: [u64; 2], step: &str) {
@@ -70,8 +70,7 @@ async fn pages_stay_exact_when_their_experts_move_to_another_host() {
     let (mut mesh, _) = mesh(&fixture(), Split::Experts, vec![a, b], Goal::SERVING).await;
     let prompt = Prompts::of(&fixture()).unwrap().take(100);
     check(&mut mesh, &prompt, [0, 0], "cold").await;
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![c], &invite).await.unwrap();
+    add_members(&mut mesh, [c]).await;
     stages::wait_for(&mut mesh, Goal::SERVING).await.unwrap();
     coel_at(&mesh.nodes()[1].data(), ["leave"]).await.printed();
     until(&mut mesh, 0, "b has left", |status| status.nodes.len() == 2 && status.readiness.ready).await;

@@ -12,16 +12,14 @@ use coel_weights::folder::ModelFolder;
 use serde_json::{Value, json};
 
 use crate::context::{long_model_and_node, serves};
-use crate::support::{MODEL, POLL, coel_at, fixture, get, guarded, launcher, lone_node, post, spec, turn};
+use crate::support::{
+    MODEL, add_members, coel_at, fixture, get, guarded, import_as, launcher, lone_node, post, spec, turn, until_json,
+};
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../model/encoder/tests/text");
 
-async fn import(node: &Node, path: &Path, name: &str) {
-    coel_at(&node.data(), ["model", "import", path.to_str().unwrap(), "--name", name]).await.printed();
-}
-
 async fn import_embedder(node: &Node, name: &str) {
-    import(node, &Path::new(FIXTURES).join(name), name).await;
+    import_as(&node.data(), &Path::new(FIXTURES).join(name), name).await;
 }
 
 async fn request(node: &Node, route: &str, body: Value) -> (u16, Value) {
@@ -46,17 +44,10 @@ async fn metric(node: &Node, name: &str) -> f64 {
 
 /// Waits until the node's status is as `wanted`, and checks its budget meanwhile.
 async fn until(node: &Node, wanted: impl Fn(&Value) -> bool) -> Value {
-    guarded(async {
-        loop {
-            let status: Value =
-                serde_json::from_str(coel_at(&node.data(), ["status", "--json"]).await.printed()).unwrap();
-            let own = &status["own"];
-            assert!(own["memory_bytes"].as_u64().unwrap() <= own["memory_budget_bytes"].as_u64().unwrap(), "{own}");
-            if wanted(&status) {
-                return status;
-            }
-            tokio::time::sleep(POLL).await;
-        }
+    until_json(&node.data(), "status", |status| {
+        let own = &status["own"];
+        assert!(own["memory_bytes"].as_u64().unwrap() <= own["memory_budget_bytes"].as_u64().unwrap(), "{own}");
+        wanted(status)
     })
     .await
 }
@@ -73,8 +64,7 @@ async fn complete(node: &Node) -> (Value, Value) {
 async fn two_hosts_and_a_client() -> Mesh {
     let mut mesh = lone_node().await;
     import_embedder(&mesh.nodes()[0], "bert").await;
-    let invite = mesh.invite(2).await.unwrap();
-    mesh.join(vec![spec("b"), NodeSpec { memory_bytes: 0, ..spec("client") }], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b"), NodeSpec { memory_bytes: 0, ..spec("client") }]).await;
     let (expected, client) = (embed(&mesh.nodes()[0], "bert", &passages(400)).await, &mesh.nodes()[2]);
     until(client, |status| status["model_details"][0]["state"] == "loaded").await;
     guarded(async {
@@ -181,7 +171,7 @@ async fn a_chat_keeps_its_cache_when_its_grown_kv_pool_makes_room() {
     let mut node = NodeSpec { memory_bytes, ..spec("a") };
     node.flags.extend(["--cache-disk", "0"].map(Into::into));
     let node = &*mesh.create(node).await.unwrap();
-    import(node, &fixture(), MODEL).await;
+    import_as(&node.data(), &fixture(), MODEL).await;
     let (text, _) = complete(node).await;
     until(node, |status| status["own"]["kv_tokens"] == 12_288).await;
 
@@ -245,7 +235,7 @@ async fn a_full_node_pages_experts_and_keeps_its_precision_context_and_cache() {
     import_embedder(node, "bert").await;
     let vectors = embed(node, "bert", &passages(50)).await;
     // The chat model gets the plan that it would have alone.
-    import(node, &model.dir(), MODEL).await;
+    import_as(&node.data(), &model.dir(), MODEL).await;
     serves(&node.data(), 5120, true).await;
     let (text, _) = complete(node).await;
     let pages = |status: &Value| status["own"]["ledger"]["disk_cache_bytes_reserved"] != 0;
@@ -282,8 +272,7 @@ async fn encoders_take_turns_on_a_small_node_and_one_that_cannot_fit_is_refused(
     let (code, reply) = request(small, "/v1/embeddings", json!({ "model": "bert", "input": "a" })).await;
     assert!(code == 400 && reply.to_string().contains("--memory"), "{code} {reply}");
 
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![NodeSpec { memory_bytes: bytes * 3 / 2, ..spec("b") }], &invite).await.unwrap();
+    add_members(&mut mesh, [NodeSpec { memory_bytes: bytes * 3 / 2, ..spec("b") }]).await;
     let (node, inputs) = (&mesh.nodes()[1], passages(200));
     let (vectors, _) = tokio::join!(embed(node, "bert", &inputs), embed(node, "xlm-roberta", &inputs));
     assert_eq!(vectors, expected);
@@ -317,7 +306,7 @@ async fn embedding_models_export_as_their_original_files() {
         let exported = mesh.folder().join(format!("{model}-exported"));
         coel_at(&node.data(), ["weights", "export", exported.to_str().unwrap(), "--model", model]).await.printed();
         crate::gguf::assert_same_file(&exported.join(file), &Path::new(FIXTURES).join(folder).join(file));
-        import(node, &exported, model).await;
+        import_as(&node.data(), &exported, model).await;
     }
 }
 
@@ -330,14 +319,14 @@ async fn a_batch_finishes_on_the_version_that_an_update_replaces() {
     let folder = tempfile::tempdir().unwrap();
     let source = folder.path().join("bert");
     crate::encoder_sources::copy(&Path::new(FIXTURES).join("bert"), &source);
-    import(node, &source, "bert").await;
+    import_as(&node.data(), &source, "bert").await;
     let inputs = passages(16_000);
     let old = embed(node, "bert", &inputs[..1]).await;
     std::fs::write(source.join("1_Pooling/config.json"), r#"{"pooling_mode_lasttoken": true}"#).unwrap();
     let before = metric(node, "embedding_inputs_total").await;
     let update = async {
         while metric(node, "embedding_inputs_total").await == before {}
-        import(node, &source, "bert").await;
+        import_as(&node.data(), &source, "bert").await;
     };
     let (vectors, ()) = tokio::join!(embed(node, "bert", &inputs), update);
     assert_eq!(vectors[0], old[0]);

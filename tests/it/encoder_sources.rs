@@ -11,9 +11,8 @@ use coel_weights::checkpoint::Checkpoint;
 use coel_weights::packed::Encoding;
 use serde_json::{Value, json};
 
-use crate::cache_commands::until;
 use crate::pull::{REPOSITORY, mesh};
-use crate::support::{Ended, get, lone_node, post, run, turn, unloaded};
+use crate::support::{Ended, eventually, get, lone_node, post, run, turn, unloaded};
 
 fn fixture(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../model").join(name)
@@ -46,14 +45,14 @@ fn id(ended: Ended, words: &str) -> String {
 async fn catch_up(mesh: &Mesh, node: usize) {
     for other in mesh.nodes() {
         if let Ok(ahead) = other.status().await {
-            until(async || mesh.nodes()[node].status().await.unwrap().applied >= ahead.applied).await;
+            eventually(async || mesh.nodes()[node].status().await.unwrap().applied >= ahead.applied).await;
         }
     }
 }
 
 async fn listed(mesh: &Mesh, node: usize, line: &str) -> Value {
     catch_up(mesh, node).await;
-    serde_json::from_str(coel(mesh, node, &format!("{line} --json")).await.printed()).unwrap()
+    coel(mesh, node, &format!("{line} --json")).await.json()
 }
 
 /// The row of `coel weights ls` for the encoder of the mesh's only model, or null.
@@ -98,7 +97,7 @@ async fn an_embedding_model_is_checked_copied_updated_and_removed() {
     for line in ["model default tiny", "model template tiny", "model precision q8 --model tiny", "model inspect copy"] {
         coel(mesh, 0, line).await.refused(1, &["embedding model", "needs a chat model"]);
     }
-    until(async || encoder(mesh, 1).await["here"] == true).await;
+    eventually(async || encoder(mesh, 1).await["here"] == true).await;
     coel(mesh, 1, "weights gc").await.printed();
     let before = encoder(mesh, 1).await;
     assert_eq!(before["here"], true, "gc keeps a replica");
@@ -112,7 +111,7 @@ async fn an_embedding_model_is_checked_copied_updated_and_removed() {
     let url = format!("{}/v1/embeddings", mesh.nodes()[1].api().unwrap());
     assert_eq!(post(&url, json!({"model": "tiny", "input": "a"}).to_string()).await.0, 200);
     // The old version is deleted in the background, and `rm` waits only for the new one.
-    until(async || fs::read_to_string(mesh.nodes()[1].log()).unwrap().contains("deleted a removed model")).await;
+    eventually(async || fs::read_to_string(mesh.nodes()[1].log()).unwrap().contains("deleted a removed model")).await;
     assert_eq!(listed(mesh, 0, "rm tiny").await["absent"], json!([]));
     let left = listed(mesh, 1, "weights gc --dry-run").await;
     assert_eq!(left["did"], json!({}), "{left}");
@@ -168,7 +167,7 @@ async fn an_export_without_the_log_has_the_tower_or_says_that_it_does_not() {
         let mut names = fs::read_dir(&data).unwrap().flatten().filter_map(|it| it.file_name().into_string().ok());
         names.find(|name| name.starts_with("model-encoder-") && name.ends_with("cbor"))
     };
-    until(async || find_note().is_some()).await;
+    eventually(async || find_note().is_some()).await;
     mesh.node(0).stop().await;
     fs::remove_dir_all(data.join("log")).unwrap();
 
@@ -273,7 +272,7 @@ async fn a_node_that_has_lost_its_only_embedding_model_is_not_healthy() {
     let api = mesh.nodes()[0].api().unwrap();
     let body = json!({"model": "notes", "input": "a"}).to_string();
     assert_eq!(post(&format!("{api}/v1/embeddings"), body).await.0, 503);
-    until(async || listed(&mesh, 0, "ls").await[0]["problem"].is_string()).await;
-    until(async || get(&format!("{api}/readyz")).await.0 == 503).await;
-    until(async || coel(&mesh, 0, "doctor").await.code == Some(1)).await;
+    eventually(async || listed(&mesh, 0, "ls").await[0]["problem"].is_string()).await;
+    eventually(async || get(&format!("{api}/readyz")).await.0 == 503).await;
+    eventually(async || coel(&mesh, 0, "doctor").await.code == Some(1)).await;
 }

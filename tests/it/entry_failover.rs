@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::support::{QUESTION, get, guarded, mesh, post, turn, unloaded};
+use crate::support::{QUESTION, eventually_every, get, guarded, mesh, post, turn, unloaded};
 
 const ANSWER: &str = "The capital of France is Paris.";
 /// Events that are forwarded before the connection is cut: the role, and three tokens.
@@ -41,12 +41,8 @@ async fn chat_fails_over_from_a_killed_node_and_mid_reply() {
     let [entry, other] = [1, 0].map(|index| mesh.nodes()[index].api().unwrap());
     let names = [1, 0].map(|index| mesh.nodes()[index].name().to_owned());
     let listing = json!({ "nodes": [{ "name": names[1], "api": other }] });
-    guarded(async {
-        while serde_json::from_str::<Value>(&get(&format!("{entry}/v1/coel/nodes")).await.1).unwrap() != listing {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    })
-    .await;
+    let listed = async || serde_json::from_str::<Value>(&get(&format!("{entry}/v1/coel/nodes")).await.1).unwrap();
+    eventually_every(Duration::from_millis(20), async || listed().await == listing).await;
 
     let (user, assistant) =
         (json!({ "role": "user", "content": QUESTION }), |text: &str| json!({ "role": "assistant", "content": text }));

@@ -13,7 +13,7 @@ use coel_testnet::cluster::steps::{import, settle};
 use coel_testnet::progress::Progress;
 use serde_json::{Value, json};
 
-use crate::support::{MODEL, QUESTION, coel, fixture, launcher, turn};
+use crate::support::{MODEL, QUESTION, add_members, coel, fixture, launcher, turn};
 
 /// The replies of a burn node and of a tuned node that hold experts at `precision`, with memory for `percent` of the
 /// exact ones.
@@ -30,8 +30,7 @@ async fn replies(precision: &str, percent: u64) -> [(StatusDocument, Answer); 2]
     });
     let (mut mesh, progress) = (Mesh::new(launcher().with_split(Split::Experts)).unwrap(), &mut Progress::new());
     mesh.create(tuned).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![burn], &invite).await.unwrap();
+    add_members(&mut mesh, [burn]).await;
     import(&mesh, fixture(), MODEL, progress).await.unwrap();
     let wanted = Wanted { nodes: 2, experts: Budget::of(&fixture()).unwrap().experts, replicas: 1 };
     settle(&mut mesh, wanted, progress).await.unwrap();
@@ -47,7 +46,7 @@ async fn alone(executor: &str, precision: &str) -> Value {
     let model = fixture();
     let flags = ["--executor", executor, "--precision", precision, "--trunk", "exact", "--device", "cpu"];
     let args = ["generate", "--json", "--chat", QUESTION, "--model", model.to_str().unwrap()];
-    serde_json::from_str(coel(args.into_iter().chain(flags)).await.printed()).unwrap()
+    coel(args.into_iter().chain(flags)).await.json()
 }
 
 async fn check(precision: &str, percent: u64) {

@@ -190,6 +190,6 @@ async fn minority_serves_from_disk_and_refuses_writes(mesh: &mut Mesh, prompt: &
     // Read-only commands still work.
     assert!(coel_at(&data, ["status"]).await.printed().contains("node-2"));
     let models = coel_at(&data, ["model", "ls", "--json"]).await;
-    let models: Vec<ModelInfo> = serde_json::from_str(models.printed()).unwrap();
+    let models: Vec<ModelInfo> = models.json();
     assert_eq!(models[0].name, MODEL);
 }

@@ -11,7 +11,6 @@ use coel_model::text::{chat::Message, model::TextModel};
 use coel_store::{Precision, Split};
 use coel_testnet::{
     Shares,
-    ask::Transcript,
     cluster::{
         client::Client,
         layout::Route,
@@ -24,6 +23,7 @@ use coel_testnet::{
 use coel_weights::checkpoint::Checkpoint;
 use serde_json::{Value, json};
 
+use crate::stages::assert_same;
 use crate::support::{launcher, setting, turn};
 
 const KV_TOKENS: usize = 2048;
@@ -58,12 +58,6 @@ fn request(shared: u32, salt: u32, max_tokens: usize) -> Value {
         "model": MODEL, "prompt": Vec::from_iter(prompt), "max_tokens": max_tokens, "temperature": 0.9, "seed": 3,
         "ignore_eos": true, "logprobs": 2,
     })
-}
-
-#[track_caller]
-fn assert_same(reply: &Transcript, expected: &Transcript) {
-    assert!(reply.error.is_none() && !expected.tokens.is_empty(), "{reply:?}");
-    assert_eq!(reply.first_difference(expected), None, "\n{reply:?}\n{expected:?}");
 }
 
 /// The default family has recurrent layers, several residual streams, an indexer and n-grams.

@@ -10,7 +10,7 @@ use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
 use crate::precision::is_settled;
-use crate::support::{MODEL, QUESTION, coel_at, fixture, guarded, launcher, sized, turn, until};
+use crate::support::{MODEL, QUESTION, add_members, coel_at, fixture, guarded, launcher, sized, turn, until};
 
 /// Two nodes that each hold experts which the other lacks. The second gets `flags`.
 async fn pair(flags: &[&str]) -> Mesh {
@@ -21,8 +21,7 @@ async fn pair(flags: &[&str]) -> Mesh {
     };
     let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     mesh.create(spec("a", &["--trust-proxy"])).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("b", flags)], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b", flags)]).await;
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     for node in 0..2 {
         let serves =

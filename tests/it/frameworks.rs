@@ -13,7 +13,7 @@ use coel_testnet::cluster::steps::import;
 use coel_testnet::progress::Progress;
 use serde_json::{Map, Value, json};
 
-use crate::support::{fixture, launcher, post, spec, sse, turn, until};
+use crate::support::{fixture, founded_by, launcher, post, spec, sse, turn, until};
 
 /// Each line is a request, with its position in its loop.
 const RECORDINGS: [&str; 3] = [
@@ -162,8 +162,7 @@ async fn tool_choice_restricts_the_reply_and_a_new_turn_keeps_the_prompt_cached(
     let model = tempfile::tempdir().unwrap();
     write_scripted(model.path());
     fs::write(model.path().join("chat_template.jinja"), TEMPLATE).unwrap();
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(NodeSpec { memory_bytes: 256 << 20, kv_tokens: CONTEXT, ..spec("a") }).await.unwrap();
+    let mut mesh = founded_by(NodeSpec { memory_bytes: 256 << 20, kv_tokens: CONTEXT, ..spec("a") }).await;
     import(&mesh, model.path().into(), "scripted", &mut Progress::new()).await.unwrap();
     let api = until(&mut mesh, 0, "ready", |status| status.readiness.ready).await.api;
     let ask = async |path: &str, body: Value| {

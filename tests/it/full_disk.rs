@@ -17,7 +17,8 @@ use coel_testnet::faults::disk;
 
 use crate::precision::all_serve;
 use crate::support::{
-    MODEL, coel, coel_at, continue_tokens, fixture, guarded, has_namespaces, launcher, lone_node, spec, turn, until,
+    MODEL, add_members, coel, coel_at, continue_tokens, fixture, founded_by, guarded, has_namespaces, launcher,
+    lone_node, spec, turn, until,
 };
 
 const SIZE: &str = "size=256m";
@@ -95,8 +96,7 @@ async fn leader_with_a_full_disk_is_replaced_and_recovers() {
     let data = mesh.add(spec("a")).unwrap().data();
     disk::mount(&data, SIZE).unwrap();
     mesh.node(0).start(&Start::New).await.unwrap();
-    let invite = mesh.invite(2).await.unwrap();
-    mesh.join(vec![spec("b"), spec("c")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b"), spec("c")]).await;
     let all_vote = |status: &StatusDocument| status.nodes.len() == 3 && status.nodes.iter().all(|node| node.voter);
     let leads = until(&mut mesh, 0, "three voters", all_vote).await.leader;
     let own = mesh.nodes()[0].status().await.unwrap().node_id;
@@ -128,8 +128,7 @@ async fn a_peer_is_told_that_the_disk_of_the_only_voter_is_full() {
     let data = mesh.add(spec("a")).unwrap().data();
     disk::mount(&data, SIZE).unwrap();
     mesh.node(0).start(&Start::New).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b")]).await;
     until(&mut mesh, 1, "two members", |status| status.nodes.len() == 2).await;
     let peer = mesh.nodes()[1].data();
     coel_at(&peer, ["invite"]).await.printed();
@@ -192,9 +191,8 @@ async fn fetch_resumes_after_a_full_or_read_only_disk() {
     if !may_mount("fetch_resumes_after_a_full_or_read_only_disk").await {
         return;
     }
-    let mut mesh = Mesh::new(launcher()).unwrap();
     let slow = NodeSpec { flags: vec!["--upload-limit".into(), "8MB/s".into()], ..spec("a") };
-    mesh.create(slow).await.unwrap();
+    let mut mesh = founded_by(slow).await;
     coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q4"]).await.printed();
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();

@@ -1,7 +1,5 @@
 //! A node fits its gate bias from its own traffic.
 
-use std::time::Duration;
-
 use coel_model::gate::{Fitter, SAMPLE_TOKENS, evaluate};
 use coel_model::nn::batch::Want;
 use coel_model::nn::cost_gate::ExpertCosts;
@@ -16,7 +14,7 @@ use coel_testnet::load_on_cpu;
 use coel_testnet::progress::Progress;
 use serde_json::json;
 
-use crate::support::{coel, fixture, guarded, launcher, sized, turn};
+use crate::support::{coel, eventually_some, fixture, launcher, sized, turn};
 
 const KL_MAX: f64 = 0.02;
 
@@ -92,14 +90,9 @@ async fn a_node_fits_its_gate_to_its_own_requests() {
     for sample in &samples {
         ask(sample).await;
     }
-    let metrics = guarded(async {
-        loop {
-            let metrics = client.metrics().await.unwrap();
-            if metrics.get("coel_gate_fits_total").unwrap() > 0.0 {
-                break metrics;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+    let metrics = eventually_some(async || {
+        let metrics = client.metrics().await.unwrap();
+        (metrics.get("coel_gate_fits_total").unwrap() > 0.0).then_some(metrics)
     })
     .await;
     let [kl, rounds, unbiased] = ["kl", "remote_rounds", "remote_rounds_unbiased"]

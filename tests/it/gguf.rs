@@ -4,7 +4,6 @@ use std::path::{Path, PathBuf};
 
 use coel_cloud::testing::Hub;
 use coel_store::Precision;
-use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
 use coel_weights::checkpoint::Checkpoint;
 use coel_weights::packed::Encoding;
@@ -12,7 +11,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::precision::{all_serve, manifest};
-use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, launcher, run, spec, turn, unloaded, until};
+use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, founded_by, run, spec, turn, unloaded, until};
 
 const REPOSITORY: &str = "coel/tiny-GGUF";
 const Q4: &str = "tiny-Q4_0.gguf";
@@ -65,7 +64,7 @@ impl Published {
 /// Parses a command's JSON output, without the draft counts, which depend on timing.
 #[track_caller]
 fn json(ended: &Ended) -> Value {
-    let mut printed: Value = serde_json::from_str(ended.printed()).unwrap();
+    let mut printed: Value = ended.json();
     if let Some(fields) = printed.as_object_mut() {
         fields.retain(|name, _| name != "drafted_tokens" && name != "accepted_tokens");
     }
@@ -119,8 +118,7 @@ async fn local_tools_accept_paths_and_tags_and_explain_precision_flags() {
 async fn a_mesh_pulls_serves_verifies_and_exports_a_split_gguf_unchanged() {
     let _turn = turn().await;
     let published = Published::new().await;
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(published.node("a")).await.unwrap();
+    let mut mesh = founded_by(published.node("a")).await;
     let invite = mesh.invite(1).await.unwrap();
     // This node asks for Q4 slices, which would be half the size, but a quantized GGUF model has none.
     let frugal = NodeSpec { flags: vec!["--precision".into(), "q4".into()], ..published.node("b") };
@@ -177,8 +175,7 @@ async fn every_command_refuses_an_unsupported_architecture_before_any_weights() 
     });
     let published =
         Published { folder: tempfile::tempdir().unwrap(), hub: Hub::start(REPOSITORY, copy.dir()).await.unwrap() };
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(published.node("a")).await.unwrap();
+    let mesh = founded_by(published.node("a")).await;
     let running = mesh.nodes()[0].data();
     for (tag, data, refusal) in [
         ("", "first", "unsupported architecture JambaForCausalLM"),
@@ -206,8 +203,7 @@ async fn ngram_and_routing_tables_are_pulled_exported_and_imported_as_the_same_m
     let goldens = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/gguf");
     let folder = tempfile::tempdir().unwrap();
     let published = Published { folder, hub: Hub::start(REPOSITORY, &goldens).await.unwrap() };
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(published.node("a")).await.unwrap();
+    let mesh = founded_by(published.node("a")).await;
     let data = mesh.nodes()[0].data();
     for (name, table_bytes) in [("qwen4-exp", Some(240 * 32 * 2)), ("deepseek-v4-fp4", None)] {
         let source = format!("{REPOSITORY}:{name}.gguf");

@@ -163,7 +163,7 @@ async fn eval_reports_matches_and_fails_on_a_mismatch() {
         async move { coel(["eval", "--model", &model, "--reference", &reference, "--json"]).await }
     };
     let agreed = eval(&golden).await;
-    let report: Value = serde_json::from_str(agreed.printed()).unwrap();
+    let report: Value = agreed.json();
     assert!(report["max_rel_logit_error"].as_f64().unwrap() <= 1e-3, "{report}");
     assert_eq!((&report["greedy_equal"], &report["greedy_total"]), (&Value::from(320), &Value::from(320)));
     assert_eq!((&report["routes_equal"], &report["routes_total"]), (&Value::from(960), &Value::from(960)));

@@ -111,7 +111,7 @@ async fn complete(mesh: &mut Mesh, code: u16) -> Value {
 
 async fn fallbacks(mesh: &Mesh) -> Vec<Value> {
     let status = coel_at(&mesh.nodes()[0].data(), ["status", "--json"]).await;
-    serde_json::from_str::<Value>(status.printed()).unwrap()["own"]["gpu_fallbacks"].as_array().unwrap().clone()
+    status.json::<Value>()["own"]["gpu_fallbacks"].as_array().unwrap().clone()
 }
 
 /// Checks that `status` and `doctor` say that the node has left the `failed` GPU for `next`.

@@ -34,7 +34,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use crate::strangers::{GOSSIP, connect, stranger};
-use crate::support::{MODEL, QUESTION, coel_at, get, guarded, seed, unloaded, until};
+use crate::support::{MODEL, QUESTION, coel_at, eventually_every, eventually_some, get, seed, unloaded, until};
 
 /// Idle connections, more than a node accepts at once.
 const SILENT: usize = 200;
@@ -153,12 +153,7 @@ pub async fn requests_survive_floods(mesh: &mut Mesh, answer: &str) {
     }
     for node in mesh.nodes() {
         let before = attempts.load(Ordering::Relaxed);
-        guarded(async {
-            while attempts.load(Ordering::Relaxed) < before + 500 {
-                tokio::time::sleep(PERIOD).await;
-            }
-        })
-        .await;
+        eventually_every(PERIOD, async || attempts.load(Ordering::Relaxed) >= before + 500).await;
         let said = ask::chat(&node.api().unwrap(), MODEL, QUESTION, |_| ()).await.unwrap();
         assert_eq!(said.text, answer, "{}", node.name());
     }
@@ -186,17 +181,12 @@ pub async fn idle_clients_cannot_exhaust_descriptors(mesh: &mut Mesh) {
     let command = unloaded(flags.into_iter().chain(place));
     let process =
         Process::start(through(Command::new("sh").args(["-c", &limited, "sh"]), &command), &node.log()).unwrap();
-    let up = async {
-        loop {
-            if let Some(file) = NodeFile::read(&data).filter(|file| file.pid == process.pid())
-                && get(&format!("{}/readyz", file.api)).await.0 == 200
-            {
-                return file.api;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    let api = guarded(up).await;
+    let api = eventually_some(async || {
+        let file = NodeFile::read(&data).filter(|file| file.pid == process.pid())?;
+        let (code, _) = get(&format!("{}/readyz", file.api)).await;
+        (code == 200).then_some(file.api)
+    })
+    .await;
     let address = api.strip_prefix("http://").unwrap();
     let silent: Vec<_> = (0..IDLE_CLIENTS).map(|_| TcpStream::connect(address).unwrap()).collect();
     coel_at(&data, ["status"]).await.printed();

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
 use crate::support::{
-    MODEL, POLL, QUESTION, coel_at, fixture, get, guarded, launcher, run, spec, turn, unloaded, until,
+    MODEL, QUESTION, add_members, coel_at, eventually, eventually_some, fixture, get, guarded, launcher, run, spec,
+    turn, unloaded, until,
 };
 
 /// The files of a self-signed certificate for 127.0.0.1.
@@ -72,27 +73,16 @@ async fn a_node_serves_https_and_its_own_commands_keep_working() {
     let plain = api.replace("https", "http");
     assert!(coel_at(&data, ["launch", "claude", "--print"]).await.printed().contains(&plain));
 
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("b") }], &invite).await.unwrap();
+    add_members(&mut mesh, [NodeSpec { memory_bytes: 0, ..spec("b") }]).await;
     let nodes = format!("{}/v1/coel/nodes", mesh.nodes()[1].api().unwrap());
-    let listed = guarded(async {
-        loop {
-            let listing: Value = serde_json::from_str(&get(&nodes).await.1).unwrap();
-            if let Some(api) = listing["nodes"][0]["api"].as_str() {
-                return api.to_owned();
-            }
-            tokio::time::sleep(POLL).await;
-        }
+    let listed = eventually_some(async || {
+        let listing: Value = serde_json::from_str(&get(&nodes).await.1).unwrap();
+        listing["nodes"][0]["api"].as_str().map(str::to_owned)
     });
     assert_eq!(listed.await, api);
 
     let renewed = Certificate::write(mesh.folder(), "a").client();
-    guarded(async {
-        while renewed.get(format!("{api}/healthz")).send().await.is_err() {
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
+    eventually(async || renewed.get(format!("{api}/healthz")).send().await.is_ok()).await;
 }
 
 #[test]
@@ -164,15 +154,7 @@ async fn stalled_handshakes_lock_nobody_out() {
         });
     }
     let _node = tokio::process::Command::from(up).kill_on_drop(true).spawn().unwrap();
-    let api = guarded(async {
-        loop {
-            if let Some(file) = coel_node::control::NodeFile::read(&data) {
-                return file.api;
-            }
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
+    let api = eventually_some(async || coel_node::control::NodeFile::read(&data)).await.api;
 
     let mut stalled = Vec::new();
     for _ in 0..FILES_MAX / 2 {

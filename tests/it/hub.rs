@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 
 use crate::precision::is_settled;
 use crate::support::{
-    Ended, QUESTION, coel_at, fixture, guarded, launcher, post, program, run, spec, turn, unloaded, until,
+    Ended, QUESTION, add_members, coel_at, fixture, founded_by, guarded, launcher, post, program, run, spec, turn,
+    unloaded, until,
 };
 
 const REPOSITORY: &str = "coel/tiny";
@@ -45,8 +46,7 @@ async fn a_download_serves_later_commands_and_an_offline_pull() {
     assert!(coel(&hub, folder, &offline, &generate).await.printed().contains("Paris"));
 
     // The node is started without the cache and offline variables.
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(NodeSpec { env: vec![("HF_ENDPOINT".into(), hub.endpoint().into())], ..spec("a") }).await.unwrap();
+    let mut mesh = founded_by(NodeSpec { env: vec![("HF_ENDPOINT".into(), hub.endpoint().into())], ..spec("a") }).await;
     let data = mesh.nodes()[0].data();
     coel(&hub, folder, &offline, &["model", "pull", REPOSITORY, "--data", data.to_str().unwrap()]).await.printed();
     until(&mut mesh, 0, "serving", is_settled).await;
@@ -83,10 +83,8 @@ async fn command_token_and_endpoint_apply_only_to_the_local_node() {
     mirror.require_token("hf_command");
     let env = vec![("HF_ENDPOINT".into(), usual.endpoint().into()), ("HF_TOKEN".into(), "hf_node".into())];
     let on_usual = |name| NodeSpec { env: env.clone(), ..spec(name) };
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(on_usual("a")).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![on_usual("b")], &invite).await.unwrap();
+    let mut mesh = founded_by(on_usual("a")).await;
+    add_members(&mut mesh, [on_usual("b")]).await;
     until(&mut mesh, 0, "b is up", |status| status.nodes.iter().any(|node| node.liveness == "up")).await;
     let data = mesh.nodes()[0].data();
     let pull = ["model", "pull", REPOSITORY, "--data", data.to_str().unwrap()];
@@ -131,7 +129,7 @@ async fn the_testnet_pulls_one_copy_with_one_resolve_per_node() {
     let mut testnet = Command::new(program());
     testnet.args(["--once", "--json", "--split", "auto", "--nodes", "2", "--model", REPOSITORY]);
     testnet.env("HF_ENDPOINT", hub.endpoint()).env("HF_HUB_CACHE", home.path()).env("HF_HUB_OFFLINE", "0");
-    let report: Value = serde_json::from_str(run(testnet).await.printed()).unwrap();
+    let report: Value = run(testnet).await.json();
     assert_eq!(report["answer"], "The capital of France is Paris.");
     let downloaded = report["hub_bytes"].as_u64().unwrap();
     assert!((weight_bytes()..=hub.bytes_sent()).contains(&downloaded), "{downloaded} of {}", hub.bytes_sent());

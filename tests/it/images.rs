@@ -15,7 +15,7 @@ use data_encoding::BASE64;
 use serde_json::{Value, json};
 
 use crate::stages::{ATTEMPTS, assert_same, client, compare, mesh, shares};
-use crate::support::{POLL, guarded, turn};
+use crate::support::{eventually, turn};
 
 /// Enough for a tiny model and its tower.
 const MEMORY_BYTES: u64 = 256 << 20;
@@ -227,12 +227,7 @@ async fn a_standby_takes_over_a_bidirectional_image_without_encoding_it() {
         let expected = alone.complete(body.clone()).await.unwrap();
         let route = Route::of_usage(&entry.complete(question(attempt as u8, 1)).await.unwrap().usage);
         let (first, reply) = (mesh.index_of(&route.0[0].node).unwrap(), entry.start(body));
-        guarded(async {
-            while primed().await < primed_before + 512.0 && !reply.has_ended() {
-                tokio::time::sleep(POLL).await;
-            }
-        })
-        .await;
+        eventually(async || primed().await >= primed_before + 512.0 || reply.has_ended()).await;
         assert_eq!(encoded(&mesh).await, before + 1);
         mesh.node(first).kill();
         let reply = reply.finish().await.unwrap();

@@ -8,12 +8,13 @@ use coel_testnet::cluster::node::NodeSpec;
 use coel_testnet::cluster::requests;
 
 use crate::precision::is_settled;
-use crate::support::{CALIBRATIONS, Copy, MODEL, coel_at, fixture, guarded, launcher, lone_node, spec, turn, until};
+use crate::support::{
+    CALIBRATIONS, Copy, MODEL, add_members, coel_at, fixture, founded_by, guarded, lone_node, spec, turn, until,
+};
 
 /// A mesh of one node without the calibration cache, so that its imports last long enough to be interrupted.
 async fn calibrating_node() -> Mesh {
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(NodeSpec { env: vec![(CALIBRATIONS.into(), "".into())], ..spec("a") }).await.unwrap();
+    let mesh = founded_by(NodeSpec { env: vec![(CALIBRATIONS.into(), "".into())], ..spec("a") }).await;
     mesh
 }
 
@@ -35,8 +36,7 @@ async fn model_id_depends_on_content_not_on_folder_name() {
     let here = import(&mesh, 0, fixture()).await;
     assert_eq!((&here.id, here.name.as_str()), (&there.id, "fixture"));
     // A model has one name in the mesh. A second import may omit the name, but cannot change it.
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b")]).await;
     until(&mut mesh, 1, "both serve", |status| is_settled(status) && status.nodes.len() == 2 && status.readiness.ready)
         .await;
     assert_eq!(import(&mesh, 1, copy.dir()).await, here);

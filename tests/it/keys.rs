@@ -1,18 +1,12 @@
 //! Named API keys on real nodes: every member accepts them, and a removal takes effect without a restart.
 
-use std::path::Path;
-
 use coel_testnet::ask::local_client;
 use coel_testnet::cluster::mesh::Mesh;
-use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::cluster::node::Start;
 use serde_json::{Value, json};
 
 use crate::private_log::holds;
-use crate::support::{POLL, coel_at, guarded, launcher, spec, turn};
-
-fn with_flags(name: &str, flags: &[&str]) -> NodeSpec {
-    NodeSpec { flags: flags.iter().map(Into::into).collect(), ..spec(name) }
-}
+use crate::support::{add_members, coel_at, eventually, founded_by, guarded, json_at, spec, turn, with_flags};
 
 /// The status with which each node answers a request with `key`.
 async fn statuses(mesh: &Mesh, key: &str, path: &str) -> Vec<u16> {
@@ -27,31 +21,20 @@ async fn statuses(mesh: &Mesh, key: &str, path: &str) -> Vec<u16> {
 
 /// Waits for `expected`, since a command waits only briefly for a slow member.
 async fn until_statuses(mesh: &Mesh, key: &str, expected: [u16; 3]) {
-    guarded(async {
-        while statuses(mesh, key, "/v1/models").await != expected {
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
-}
-
-async fn shown(data: &Path, command: &str) -> Value {
-    serde_json::from_str(coel_at(data, command.split(' ').chain(["--json"])).await.printed()).unwrap()
+    eventually(async || statuses(mesh, key, "/v1/models").await == expected).await;
 }
 
 #[tokio::test]
 async fn every_node_accepts_a_named_key_until_it_is_removed() {
     let _turn = turn().await;
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(with_flags("own", &["--api-key", "secret"])).await.unwrap();
-    let invite = mesh.invite(2).await.unwrap();
-    mesh.join(vec![with_flags("named", &["--require-key"]), spec("open")], &invite).await.unwrap();
+    let mut mesh = founded_by(with_flags("own", &["--api-key", "secret"])).await;
+    add_members(&mut mesh, [with_flags("named", &["--require-key"]), spec("open")]).await;
     let [own, named, open] = [0, 1, 2].map(|index| mesh.nodes()[index].data());
 
     let editor = coel_at(&own, ["key", "add", "editor"]).await.printed().to_owned();
-    let bot = shown(&own, "key add bot --inference-only").await["key"].as_str().unwrap().to_owned();
+    let bot = json_at(&own, "key add bot --inference-only").await["key"].as_str().unwrap().to_owned();
     coel_at(&open, ["key", "add", "editor"]).await.refused(1, &["already has a key named", "coel key rm"]);
-    assert_eq!(shown(&own, "key ls").await["keys"][0]["last_used_at"], Value::Null);
+    assert_eq!(json_at(&own, "key ls").await["keys"][0]["last_used_at"], Value::Null);
     until_statuses(&mesh, &bot, [200; 3]).await;
     assert_eq!(statuses(&mesh, &editor, "/metrics").await, [200; 3]);
     assert_eq!(statuses(&mesh, &bot, "/metrics").await, [403; 3]);
@@ -66,24 +49,19 @@ async fn every_node_accepts_a_named_key_until_it_is_removed() {
     until_statuses(&mesh, &editor, [401; 3]).await;
 
     // Only the node that saw a use knows of it, and it still does after a restart.
-    guarded(async {
-        while !named.join("key-uses.json").exists() {
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
+    eventually(async || named.join("key-uses.json").exists()).await;
     for index in 0..3 {
         assert!(mesh.node(index).stop().await);
     }
     mesh.node(1).start(&Start::Again).await.unwrap();
-    let listed = shown(&named, "key ls").await;
+    let listed = json_at(&named, "key ls").await;
     assert_eq!(
         json!([listed["keys"][0]["name"], listed["keys"][1], listed["absent"]]),
         json!(["bot", null, ["own", "open"]])
     );
     assert!(listed["keys"][0]["last_used_at"].as_u64() >= listed["keys"][0]["created_at"].as_u64(), "{listed}");
 
-    let history = shown(&named, "history").await;
+    let history = json_at(&named, "history").await;
     let about_keys = history.as_array().unwrap().iter().filter(|entry| entry["kind"].as_str().unwrap().contains("key"));
     let applied = about_keys.filter(|entry| entry["outcome"] == "applied");
     let effects: Vec<_> = applied.map(|entry| entry["effect"].as_str().unwrap()).collect();

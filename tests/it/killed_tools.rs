@@ -18,7 +18,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use crate::precision::all_serve;
-use crate::support::{Copy, MODEL, coel_at, guarded, launcher, lone_node, setting, spec, turn, until};
+use crate::support::{Copy, MODEL, add_members, coel_at, guarded, launcher, lone_node, setting, spec, turn, until};
 use crate::weights::{blob_path, hashes, ls, source};
 
 /// Default number of kills.
@@ -82,8 +82,7 @@ impl Rig {
         // With the mesh serving Q8, `gc` may remove exact weights.
         coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q8"]).await.printed();
         guarded(mesh.nodes()[0].import(checkpoint.dir(), Some(MODEL))).await.unwrap();
-        let invite = mesh.invite(1).await.unwrap();
-        mesh.join(vec![spec(NODES[1])], &invite).await.unwrap();
+        add_members(&mut mesh, [spec(NODES[1])]).await;
         let mut rig = Self { mesh, rng: StdRng::seed_from_u64(seed), takes: BTreeMap::new() };
         rig.settle().await;
         coel_at(&rig.data(1), FETCH).await.printed();

@@ -23,7 +23,7 @@ async fn scenario_reports_requests_events_and_link_latency() {
         plots.path().as_os_str(),
     ])
     .await;
-    let report: Value = serde_json::from_str(ended.printed()).unwrap();
+    let report: Value = ended.json();
     for run in ["undisturbed", "disturbed"] {
         assert_eq!((&report[run]["asked"], &report[run]["answered"]), (&8.into(), &8.into()), "{report:#}");
     }
@@ -79,7 +79,7 @@ async fn loses_no_command(scenario: &str, test: &str) {
     let _turn = turn().await;
     if has_namespaces(test, &["--net", "--mount"]).await {
         let ended = testnet(["run", scenario, "--json", "--split", "auto"]).await;
-        let report: Value = serde_json::from_str(ended.printed()).unwrap();
+        let report: Value = ended.json();
         let agreement = &report["agreement"];
         assert!(agreement["acknowledged"].as_u64().unwrap() > 0 && agreement["lost"] == 0, "{report:#}");
     }
@@ -115,7 +115,7 @@ async fn a_competing_process_makes_a_node_return_memory_and_the_transcript_says_
     std::fs::write(&scenario, text).unwrap();
     let plots = folder.path().as_os_str();
     let ended = testnet(["run".as_ref(), scenario.as_os_str(), "--json".as_ref(), "--plots".as_ref(), plots]).await;
-    let report: Value = serde_json::from_str(ended.printed()).unwrap();
+    let report: Value = ended.json();
     let (load, events) = (&report["load"][0], report["events"].as_array().unwrap());
     let is_cause = |event: &Value| event["what"].as_str().unwrap().starts_with("laptop: memory pressure, ");
     assert!(events.iter().any(is_cause), "{events:#?}");
@@ -144,7 +144,7 @@ async fn a_distant_site_gets_stages_for_the_requests_that_enter_there() {
     ";
     std::fs::write(&scenario, text).unwrap();
     let ended = testnet(["run".as_ref(), scenario.as_os_str(), "--json".as_ref()]).await;
-    let report: Value = serde_json::from_str(ended.printed()).unwrap();
+    let report: Value = ended.json();
     let route = report["events"][0]["what"].as_str().unwrap();
     assert!(route.starts_with("route from branch: branch "), "{route}");
 }

@@ -18,8 +18,8 @@ use coel_weights::packed::Encoding;
 use serde_json::{Value, json};
 
 use crate::support::{
-    CALIBRATIONS, QUESTION, coel_at, exclusive_turn, fixture, guarded, launcher, lone_node, post, run, spec, turn,
-    unloaded, until,
+    CALIBRATIONS, QUESTION, add_members, coel_at, exclusive_turn, fixture, founded_by, guarded, launcher, lone_node,
+    post, run, spec, turn, unloaded, until,
 };
 
 const REPOSITORY: &str = "coel/tiny-GGUF";
@@ -40,7 +40,7 @@ fn two_rungs(dir: &Path) -> [PathBuf; 2] {
 }
 
 async fn json_of(data: &Path, args: &[&str]) -> Value {
-    serde_json::from_str(coel_at(data, [args, &["--json"]].concat()).await.printed()).unwrap()
+    coel_at(data, [args, &["--json"]].concat()).await.json()
 }
 
 /// The share of the experts whose best ready replica is at `rung`; 0 while the model is not served.
@@ -84,8 +84,7 @@ async fn gated_ladder_upgrades_with_the_pull_token_and_warns_of_nodes_without_on
     run(pull).await.printed();
     until(&mut mesh, 0, "the higher rung serves", |status| share(status, Exact) > 0.1).await;
 
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![NodeSpec { name: "b".into(), memory_bytes: 4 * spec.memory_bytes, ..spec }], &invite).await.unwrap();
+    add_members(&mut mesh, [NodeSpec { name: "b".into(), memory_bytes: 4 * spec.memory_bytes, ..spec }]).await;
     let is_advice = |it: &String| it.starts_with("b serves") && it.contains("repeat the pull with HF_TOKEN");
     until(&mut mesh, 0, "a reports why b is not upgraded", |status| status.warnings.iter().any(is_advice)).await;
     ask(&mesh).await;
@@ -117,8 +116,7 @@ async fn a_pulled_ladder_steps_up_when_a_node_joins_and_down_without_the_cloud_w
     let ladder = &json_of(&a, &["status"]).await["ladder"];
     assert!((4.7..8.4).contains(&ladder["bits_per_weight"].as_f64().unwrap()), "{ladder}");
 
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![node("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [node("b")]).await;
     ask(&mesh).await;
     until(&mut mesh, 0, "the experts step up", |status| share(status, Exact) > 0.9).await;
     ask(&mesh).await;
@@ -157,10 +155,9 @@ async fn a_single_file_is_calibrated_only_once_a_member_has_a_lossy_wire() {
 #[ignore = "slow; run by .ci/full slow"]
 async fn a_single_file_is_measured_in_the_background() {
     let _turn = exclusive_turn().await;
-    let mut mesh = Mesh::new(launcher()).unwrap();
     let env = vec![(CALIBRATIONS.into(), "".into())];
     let flags = ["--fuse", "auto"].map(Into::into).into();
-    mesh.create(NodeSpec { env, flags, ..spec("a") }).await.unwrap();
+    let mut mesh = founded_by(NodeSpec { env, flags, ..spec("a") }).await;
     let file = write(mesh.folder(), "tiny-Q8_0.gguf", &converted(Some(Encoding::Q8_0)));
     json_of(&mesh.nodes()[0].data(), &["model", "import", file.to_str().unwrap()]).await;
     let log = mesh.nodes()[0].log();

@@ -2,29 +2,25 @@
 
 use std::path::{Path, PathBuf};
 
-use coel_model::tools::synth::SynthSpec;
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
-use crate::support::{Copy, MODEL, coel_at, get, is_down, launcher, post, spec, turn, until};
+use crate::support::{
+    MODEL, add_members, coel_at, get, is_down, launcher, post, spec, synthesize, turn, until, with_flags,
+};
 
 /// Writes a dense model of 2.6 MB with a context of 32,768 tokens.
 fn dense(folder: &Path) -> PathBuf {
-    let (like, dir) = (Copy::new(), folder.join(MODEL));
-    like.edit("config.json", |config| {
+    let dir = folder.join(MODEL);
+    synthesize(&dir, 1, |config| {
         *config = json!({
             "model_type": "llama", "dtype": "bfloat16", "vocab_size": 4096, "hidden_size": 128, "intermediate_size": 256,
             "num_hidden_layers": 2, "num_attention_heads": 4, "num_key_value_heads": 1, "max_position_embeddings": 32768,
             "eos_token_id": 2,
         });
     });
-    SynthSpec::new(like.dir().to_str().unwrap(), None, 1).unwrap().write(&dir, |_, _| ()).unwrap();
     dir
-}
-
-fn with_flags(name: &str, flags: &[&str]) -> NodeSpec {
-    NodeSpec { flags: flags.iter().map(Into::into).collect(), ..spec(name) }
 }
 
 /// A mesh whose founder serves the model, and which `joiner` has joined.
@@ -33,8 +29,7 @@ async fn household(founder: NodeSpec, joiner: NodeSpec) -> Mesh {
     let (model, data) = (dense(mesh.folder()), mesh.create(founder).await.unwrap().data());
     coel_at(&data, ["model", "import", model.to_str().unwrap()]).await.printed();
     assert_eq!(complete(&mesh, 0).await.0, 200, "a request waits for the first load");
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![joiner], &invite).await.unwrap();
+    add_members(&mut mesh, [joiner]).await;
     until(&mut mesh, 1, "the joiner serves", |status| status.readiness.ready).await;
     mesh
 }

@@ -4,14 +4,13 @@ use std::cell::Cell;
 use std::path::Path;
 
 use coel_node::monitor::status::StatusDocument;
-use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, QUESTION, coel_at, fixture, launcher, post, spec, turn, until};
+use crate::support::{Copy, QUESTION, add_members, coel_at, fixture, founded_by, post, spec, turn, until};
 
 async fn listed(data: &Path, name: &str) -> Value {
-    let models: Vec<Value> = serde_json::from_str(coel_at(data, ["model", "ls", "--json"]).await.printed()).unwrap();
+    let models: Vec<Value> = coel_at(data, ["model", "ls", "--json"]).await.json();
     models.into_iter().find(|model| model["name"] == name).unwrap()
 }
 
@@ -23,10 +22,8 @@ async fn serves(data: &Path, model: &str) {
 async fn a_node_without_a_quorum_serves_its_own_disk_and_registers_its_imports_later() {
     let _turn = turn().await;
     let roomy = |name| NodeSpec { memory_bytes: 256 << 20, ..spec(name) };
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(roomy("laptop")).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![roomy("desk")], &invite).await.unwrap();
+    let mut mesh = founded_by(roomy("laptop")).await;
+    add_members(&mut mesh, [roomy("desk")]).await;
     let (laptop, desk) = (mesh.nodes()[0].data(), mesh.nodes()[1].data());
     coel_at(&desk, ["model", "import", fixture().to_str().unwrap(), "--name", "tiny"]).await.printed();
     coel_at(&desk, ["model", "unload", "tiny"]).await.printed();
@@ -74,10 +71,8 @@ async fn a_node_without_a_quorum_serves_its_own_disk_and_registers_its_imports_l
 async fn a_client_without_a_quorum_is_served_by_a_live_peer() {
     let _turn = turn().await;
     let client = |name| NodeSpec { memory_bytes: 0, ..spec(name) };
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(client("laptop")).await.unwrap();
-    let invite = mesh.invite(2).await.unwrap();
-    mesh.join(vec![spec("desk"), client("tablet")], &invite).await.unwrap();
+    let mut mesh = founded_by(client("laptop")).await;
+    add_members(&mut mesh, [spec("desk"), client("tablet")]).await;
     let (desk, tablet) = (mesh.nodes()[1].data(), mesh.nodes()[2].data());
     coel_at(&desk, ["model", "import", fixture().to_str().unwrap(), "--name", "tiny"]).await.printed();
     coel_at(&tablet, ["model", "unload", "tiny"]).await.printed();

@@ -8,7 +8,7 @@ use coel_testnet::cluster::node::Start;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::support::{POLL, coel_at, guarded, lone_node, spec, turn, unloaded};
+use crate::support::{coel_at, eventually_some, guarded, lone_node, spec, turn, unloaded};
 
 #[tokio::test]
 async fn history_follows_the_log_without_secrets_or_escapes_and_survives_a_restart() {
@@ -46,7 +46,7 @@ async fn history_follows_the_log_without_secrets_or_escapes_and_survives_a_resta
     coel_at(&data, ["history"]).await.refused(1, &["coel up"]);
     mesh.node(0).start(&Start::Again).await.unwrap();
     let json = coel_at(&data, ["history", "--json"]).await;
-    let listed: Vec<Value> = serde_json::from_str(json.printed()).unwrap();
+    let listed: Vec<Value> = json.json();
     assert!(listed.starts_with(&followed), "{json:?}");
     let table = coel_at(&data, ["history"]).await;
     // A sole voter's restart lengthens the term.
@@ -70,17 +70,12 @@ async fn history_names_the_entries_that_were_compacted() {
     for _ in 0..coel_store::Timing::default().snapshot_after + 10 {
         mesh.invite(1).await.unwrap();
     }
-    let compacted = guarded(async {
-        loop {
-            let listed = coel_at(&mesh.nodes()[0].data(), ["history", "--json"]).await;
-            if listed.stderr.starts_with("Entries 0 to ") {
-                return listed;
-            }
-            tokio::time::sleep(POLL).await;
-        }
+    let compacted = eventually_some(async || {
+        let listed = coel_at(&mesh.nodes()[0].data(), ["history", "--json"]).await;
+        listed.stderr.starts_with("Entries 0 to ").then_some(listed)
     })
     .await;
-    let entries: Vec<Value> = serde_json::from_str(compacted.printed()).unwrap();
+    let entries: Vec<Value> = compacted.json();
     let last_dropped = entries[0]["index"].as_u64().unwrap() - 1;
     assert!(compacted.stderr.contains(&format!(" to {last_dropped} were compacted")), "{}", compacted.stderr);
     assert_eq!([&entries[0]["outcome"], &entries[entries.len() - 1]["outcome"]], ["unknown", "applied"]);

@@ -148,7 +148,7 @@ async fn eval_compares_each_setting_with_rounding_alone() {
         .await
     };
     let ended = eval("--threads 1 --wire int6 --held 50 --fuse off,1,0.8 --prune off,0.05").await;
-    let [off, pruned, lossless, _, fused, both]: [Value; 6] = serde_json::from_str(ended.printed()).unwrap();
+    let [off, pruned, lossless, _, fused, both]: [Value; 6] = ended.json();
     let number = |record: &Value, name: &str| record[name].as_f64().unwrap();
     for record in [&off, &pruned, &lossless, &fused, &both] {
         assert_eq!(record["rounding_alone_kl_divergence"], off["kl_divergence"], "{record}");

@@ -18,8 +18,8 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::golden::Alone;
 use crate::support::{
-    CALIBRATIONS, MODEL, QUESTION, coel_at, exclusive_turn, expert_mesh, get, guarded, lone_node, mesh, post, program,
-    run, testnet, turn, until,
+    CALIBRATIONS, MODEL, QUESTION, coel_at, eventually, exclusive_turn, expert_mesh, get, guarded, lone_node, mesh,
+    post, program, run, testnet, turn, until,
 };
 
 #[tokio::test]
@@ -29,7 +29,7 @@ async fn one_command_answers_and_leaves_nothing_behind() {
     let mut command = std::process::Command::new(program());
     command.args(["--once", "--json"]).env("TMPDIR", folder.path()).env(CALIBRATIONS, "");
     let ended = run(command).await;
-    let document: Value = serde_json::from_str(ended.printed()).unwrap();
+    let document: Value = ended.json();
     assert_eq!(document["answer"], "The capital of France is Paris.");
     assert_eq!(document["reference"]["result"], "equal");
     assert_eq!(document["reference"]["tokens"], document["completion_tokens"]);
@@ -165,12 +165,7 @@ async fn ctrl_c_and_even_a_kill_leave_no_process() {
             assert!(left.is_empty(), "{left:?}");
         }
         // After SIGKILL, the kernel kills the nodes asynchronously.
-        guarded(async {
-            while report.nodes.iter().any(runs) {
-                tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-            }
-        })
-        .await;
+        eventually(async || !report.nodes.iter().any(runs)).await;
     }
 }
 
@@ -198,7 +193,7 @@ async fn testnet_exit_codes_separate_usage_errors_from_failures() {
 async fn check_cli_and_metrics(data: &Path, answer: &str) {
     assert_eq!(coel_at(data, ["chat", QUESTION]).await.printed(), answer);
     let status = coel_at(data, ["status", "--json"]).await;
-    let status: StatusDocument = serde_json::from_str(status.printed()).unwrap();
+    let status: StatusDocument = status.json();
     assert_eq!((status.nodes.len(), status.coverage, status.replicas_min), (3, 1.0, 2));
     assert!(status.own.rows_remote > 0 && status.nodes.iter().all(|node| node.voter));
     for node in &status.nodes {

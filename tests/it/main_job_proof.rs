@@ -80,7 +80,7 @@ async fn quantized_weights_are_reproduced_exactly_in_every_split() {
         [("experts", &MIXED[..]), ("layers", &["--precision", "q8"]), ("auto", &["--precision", "q4"])]
     {
         let ended = testnet(["--once", "--json", "--nodes", "2", "--split", split].iter().chain(flags)).await;
-        let reference = &serde_json::from_str::<Value>(ended.printed()).unwrap()["reference"];
+        let reference = &ended.json::<Value>()["reference"];
         assert_eq!(reference["result"], "equal", "{split}");
         assert_eq!(reference["tie_nats"], 0.0, "{split}");
         assert_ne!(reference["precisions"], json!(["exact"]), "{split}");

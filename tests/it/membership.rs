@@ -11,7 +11,8 @@ use coel_testnet::cluster::node::{NodeSpec, Start};
 
 use crate::hostile::Crowd;
 use crate::support::{
-    MODEL, QUESTION, coel, coel_at, expert_mesh, fixture, has_ipv6, last_words, lone_node, mesh, spec, turn, until,
+    MODEL, QUESTION, add_members, coel, coel_at, expert_mesh, fixture, has_ipv6, last_words, lone_node, mesh, spec,
+    turn, until,
 };
 
 /// `coel join LINE` on a fresh folder, as a newcomer would.
@@ -91,11 +92,10 @@ async fn invites_outlive_their_issuer_and_a_kicked_node_needs_a_new_one() {
 
     let data = mesh.nodes()[1].data();
     let listed = coel_at(&data, ["invite", "ls", "--json"]).await;
-    let listed: Vec<InviteInfo> = serde_json::from_str(listed.printed()).unwrap();
+    let listed: Vec<InviteInfo> = listed.json();
     assert_eq!((listed.len(), listed[0].uses_left, listed[0].revoked), (1, 7, false));
     let other = coel_at(&data, ["invite", "--expires", "2h"]).await.printed().to_owned();
-    let both: Vec<InviteInfo> =
-        serde_json::from_str(coel_at(&data, ["invite", "ls", "--json"]).await.printed()).unwrap();
+    let both: Vec<InviteInfo> = coel_at(&data, ["invite", "ls", "--json"]).await.json();
     assert!(both.iter().any(|invite| (6600..=7200).contains(&invite.valid_s)), "{both:?}");
     coel_at(&data, ["invite", "revoke", &listed[0].id]).await.printed();
     join(&line).await.refused(1, &["revoked", "coel invite"]);
@@ -260,8 +260,7 @@ async fn ipv6_alone_is_enough() {
     let node = |name| NodeSpec { flags: flags.map(Into::into).into(), ..spec(name) };
     let mut mesh = Mesh::new(crate::support::launcher()).unwrap();
     mesh.create(node("a")).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![node("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [node("b")]).await;
     until(&mut mesh, 0, "a peer over IPv6", |status| {
         let other = status.nodes.iter().find(|node| node.liveness == "up");
         other.is_some_and(|node| node.addresses.iter().all(|address| address.starts_with("/ip6/::1/")))

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-use crate::support::{Copy, MODEL, POLL, coel_at, guarded, lone_node, post, turn};
+use crate::support::{Copy, MODEL, coel_at, eventually, json_at, lone_node, post, turn};
 
 const MIB: u64 = 1 << 20;
 
@@ -22,7 +22,7 @@ fn model_with_many_merges() -> Copy {
 }
 
 async fn own_status(node: &Node) -> Value {
-    let status: Value = serde_json::from_str(coel_at(&node.data(), ["status", "--json"]).await.printed()).unwrap();
+    let status = json_at(&node.data(), "status").await;
     status["own"].clone()
 }
 
@@ -49,12 +49,7 @@ async fn an_unloaded_model_frees_its_tokenizer_and_status_matches_the_system() {
     let built_bytes = tokenizer_bytes(node).await;
 
     coel_at(&node.data(), ["model", "unload", MODEL]).await.printed();
-    guarded(async {
-        while tokenizer_bytes(node).await > built_bytes / 2 {
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
+    eventually(async || tokenizer_bytes(node).await <= built_bytes / 2).await;
     let own = own_status(node).await;
     let shown_bytes = own["memory_total_bytes"].as_u64().unwrap() + own["data_before_bytes"].as_u64().unwrap();
     let measured_bytes = data_bytes(node.pid().unwrap()).unwrap();
@@ -79,20 +74,10 @@ async fn status_counts_the_memory_that_the_system_measures_during_an_upload() {
     let prompt = "a".repeat(SENT as usize);
     let unfinished = format!("POST /v1/completions HTTP/1.1\r\n{headers}\r\n\r\n{{\"prompt\":\"{prompt}");
     upload.write_all(unfinished.as_bytes()).await.unwrap();
-    guarded(async {
-        while measured() < measured_before + SENT / 2 {
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
+    eventually(async || measured() >= measured_before + SENT / 2).await;
     let growth = measured().saturating_sub(measured_before);
     assert!(counted().await >= counted_before + growth, "{growth}");
 
     drop(upload);
-    guarded(async {
-        while counted().await > counted_before {
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
+    eventually(async || counted().await <= counted_before).await;
 }

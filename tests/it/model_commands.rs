@@ -1,13 +1,14 @@
 //! The commands for several models, as real processes: `coel model`, `--model`, status, metrics and `coel leave`.
 
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::PathBuf;
 
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::support::{Copy, QUESTION, coel_at, fixture, get, guarded, launcher, spec, turn, until};
+use crate::support::{
+    Copy, QUESTION, coel_at, fixture, founded_by, get, import_as, json_at, spec, turn, until, until_json,
+};
 
 const PARIS: &str = "The capital of France is Paris.";
 const MEMORY_BYTES: u64 = 256 << 20;
@@ -15,37 +16,15 @@ const MEMORY_BYTES: u64 = 256 << 20;
 /// Two nodes with memory for several models, and their data folders. The mesh has the bundled model as `tiny`.
 async fn two_nodes() -> (Mesh, PathBuf, PathBuf) {
     let roomy = |name| NodeSpec { memory_bytes: MEMORY_BYTES, ..spec(name) };
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(roomy("a")).await.unwrap();
+    let mut mesh = founded_by(roomy("a")).await;
     let (a, invite) = (mesh.nodes()[0].data(), mesh.invite(1).await.unwrap());
-    assert_eq!(printed_json(&a, "model ls").await, json!([]));
+    assert_eq!(json_at(&a, "model ls").await, json!([]));
     coel_at(&a, ["model", "default"]).await.refused(1, &["no models"]);
     mesh.join(vec![roomy("b")], &invite).await.unwrap();
-    import(&a, &fixture(), "tiny").await;
+    import_as(&a, &fixture(), "tiny").await;
     until(&mut mesh, 1, "b serves", |status| status.readiness.ready).await;
     let b = mesh.nodes()[1].data();
     (mesh, a, b)
-}
-
-async fn import(data: &Path, dir: &Path, name: &str) {
-    coel_at(data, ["model", "import", dir.to_str().unwrap(), "--name", name]).await.printed();
-}
-
-async fn printed_json(data: &Path, line: &str) -> Value {
-    serde_json::from_str(coel_at(data, line.split(' ').chain(["--json"])).await.printed()).unwrap()
-}
-
-/// Repeats a command until its JSON satisfies `wanted`.
-async fn eventually(data: &Path, line: &str, wanted: impl Fn(&Value) -> bool) -> Value {
-    guarded(async {
-        loop {
-            match printed_json(data, line).await {
-                printed if wanted(&printed) => return printed,
-                _ => tokio::time::sleep(Duration::from_millis(50)).await,
-            }
-        }
-    })
-    .await
 }
 
 #[tokio::test]
@@ -54,17 +33,17 @@ async fn models_are_loaded_named_selected_and_removed() {
     let (mut mesh, a, b) = two_nodes().await;
     let other = Copy::new();
     other.edit("config.json", |config| config["max_position_embeddings"] = 4096.into());
-    import(&a, &other.dir(), "other").await;
+    import_as(&a, &other.dir(), "other").await;
     for line in ["model load x", "model rm x", "status --model x", "plan --model x", "weights ls --model x"] {
         coel_at(&a, line.split(' ')).await.refused(1, &["'x'", "tiny", "other"]);
     }
 
-    let loaded = printed_json(&a, "model load other --pin").await;
+    let loaded = json_at(&a, "model load other --pin").await;
     assert_eq!(
         (&loaded["state"], &loaded["pinned"], &loaded["default"]),
         (&json!("loaded"), &json!(true), &json!(false))
     );
-    let status = printed_json(&a, "status").await;
+    let status = json_at(&a, "status").await;
     assert_eq!((&status["model"]["name"], status["models"].as_array().unwrap().len()), (&json!("tiny"), 2));
     assert_eq!(status["own"]["memory_budget_bytes"], MEMORY_BYTES);
     for node in status["nodes"].as_array().unwrap() {
@@ -77,21 +56,21 @@ async fn models_are_loaded_named_selected_and_removed() {
     let text = coel_at(&a, ["status"]).await;
     assert!(text.printed().contains("tiny (default)") && text.stdout.contains(", pinned"), "{text:#?}");
 
-    assert_eq!(printed_json(&a, "model alias small other").await, json!({"small": "other"}));
+    assert_eq!(json_at(&a, "model alias small other").await, json!({"small": "other"}));
     coel_at(&a, ["model", "alias", "tiny", "other"]).await.refused(1, &["name of a model"]);
     coel_at(&a, ["model", "alias", "default", "other"]).await.refused(1, &["coel model default"]);
     coel_at(&a, ["model", "rm", "tiny", "small"]).await.refused(1, &["is an alias", "coel model rm other"]);
     coel_at(&a, ["model", "rm", "other", "default"]).await.refused(1, &["is an alias of the default model"]);
-    assert_eq!(printed_json(&a, "model ls").await.as_array().unwrap().len(), 2);
-    assert_eq!(printed_json(&a, "status --model small").await["selected_model"]["id"], loaded["id"]);
-    assert_eq!(printed_json(&a, "weights ls --model small").await["model"], loaded["id"]);
+    assert_eq!(json_at(&a, "model ls").await.as_array().unwrap().len(), 2);
+    assert_eq!(json_at(&a, "status --model small").await["selected_model"]["id"], loaded["id"]);
+    assert_eq!(json_at(&a, "weights ls --model small").await["model"], loaded["id"]);
     assert_eq!(coel_at(&a, ["chat", "--model", "small", QUESTION]).await.printed(), PARIS);
 
-    let set = printed_json(&a, "model precision q8.. --model small").await["bounds"].clone();
-    eventually(&b, "model precision --model other", |settings| settings["bounds"] == set).await;
-    assert_ne!(printed_json(&b, "model precision").await["bounds"], set);
+    let set = json_at(&a, "model precision q8.. --model small").await["bounds"].clone();
+    until_json(&b, "model precision --model other", |settings| settings["bounds"] == set).await;
+    assert_ne!(json_at(&b, "model precision").await["bounds"], set);
 
-    let unloaded = printed_json(&a, "model unload other").await;
+    let unloaded = json_at(&a, "model unload other").await;
     assert_eq!((&unloaded["state"], &unloaded["pinned"]), (&json!("unloaded"), &json!(false)));
     // The load and the chat count as requests.
     let (_, metrics) = get(&format!("{}/metrics", mesh.nodes()[0].api().unwrap())).await;
@@ -110,14 +89,14 @@ async fn models_are_loaded_named_selected_and_removed() {
     assert!(run.printed() == PARIS && run.stderr.contains("name no model go to tiny"), "{run:#?}");
 
     assert_eq!(coel_at(&a, ["model", "default", "small"]).await.printed(), "other");
-    eventually(&b, "model default", |model| model["name"] == "other").await;
+    until_json(&b, "model default", |model| model["name"] == "other").await;
     mesh.node(1).stop().await;
-    let removed = printed_json(&a, "model rm other").await;
+    let removed = json_at(&a, "model rm other").await;
     assert_eq!(removed, json!({"id": loaded["id"], "name": "other", "absent": ["b"], "new_default": "tiny"}));
     assert!(coel_at(&a, ["model", "ls"]).await.stderr.contains("other: still on the disk of b"));
-    assert_eq!(printed_json(&a, "model alias").await, json!({}));
+    assert_eq!(json_at(&a, "model alias").await, json!({}));
     mesh.node(1).start(&Start::Again).await.unwrap();
-    eventually(&a, "status", |status| status["removals"] == json!([])).await;
+    until_json(&a, "status", |status| status["removals"] == json!([])).await;
 }
 
 #[tokio::test]
@@ -132,8 +111,8 @@ async fn a_node_that_leaves_hands_over_loaded_and_unloaded_models() {
         copy
     });
     for (copy, (name, action)) in copies.iter().zip([("busy", "load"), ("idle", "unload")]) {
-        import(&b, &copy.dir(), name).await;
-        printed_json(&b, &format!("model {action} {name}")).await;
+        import_as(&b, &copy.dir(), name).await;
+        json_at(&b, &format!("model {action} {name}")).await;
     }
     coel_at(&b, ["leave"]).await.printed();
     drop(copies);

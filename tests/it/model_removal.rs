@@ -8,7 +8,9 @@ use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 use coel_testnet::main_job::assigned::Assigned;
 
-use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, is_down, launcher, lone_node, spec, turn, until};
+use crate::support::{
+    Copy, QUESTION, add_members, coel_at, fixture, founded_by, guarded, is_down, lone_node, spec, turn, until,
+};
 
 /// The bundled model with one expert changed. It shares all blobs except that expert's and the manifests.
 fn variant() -> Copy {
@@ -48,8 +50,7 @@ async fn import(data: &Path, dir: &Path, name: &str) -> BTreeSet<String> {
 
 async fn two_nodes() -> (Mesh, PathBuf, PathBuf) {
     let mut mesh = lone_node().await;
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b")]).await;
     for node in [0, 1] {
         until(&mut mesh, node, "both are up", |status| status.nodes.iter().any(|node| node.liveness == "up")).await;
     }
@@ -116,7 +117,7 @@ async fn a_leaving_node_hands_over_the_last_copy_of_an_unloaded_model() {
     until_known(&mut mesh, 0, 2).await;
     // Node `a` may have loaded the model briefly, and so may have some of its blobs.
     let lacks = coel_at(&a, ["weights", "ls", "--model", "second", "--json"]).await;
-    let manifest = serde_json::from_str::<serde_json::Value>(lacks.printed()).unwrap()["model"].clone();
+    let manifest = lacks.json::<serde_json::Value>()["model"].clone();
     let model = Assigned::read(&a, manifest.as_str().unwrap()).unwrap();
     for id in own.iter().filter(|id| model.manifest().blob(&id.parse().unwrap()).is_some()) {
         let _ = std::fs::remove_file(blob_path(&a, id));
@@ -141,10 +142,8 @@ async fn models_take_turns_on_a_disk_that_holds_only_one_of_them() {
         }
     });
     let with = |name, flags: &[&str]| NodeSpec { flags: flags.iter().map(Into::into).collect(), ..spec(name) };
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(with("a", &["--store-only"])).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![with("b", &["--disk", "36MiB", "--precision", "exact"])], &invite).await.unwrap();
+    let mut mesh = founded_by(with("a", &["--store-only"])).await;
+    add_members(&mut mesh, [with("b", &["--disk", "36MiB", "--precision", "exact"])]).await;
     let [a, b] = [0, 1].map(|node| mesh.nodes()[node].data());
     import(&a, &fixture(), "first").await;
     import(&a, &other.dir(), "second").await;

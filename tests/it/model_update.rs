@@ -3,7 +3,6 @@
 use std::cell::Cell;
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use coel_adapters::{Adapter, Target, peft};
 use coel_cloud::testing::{COMMIT, Hub};
@@ -11,12 +10,13 @@ use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
 use coel_weights::checkpoint::Checkpoint;
 use coel_weights::packed::Encoding;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::support::{
-    QUESTION, coel_at, fixture, get, guarded, is_down, launcher, lone_node, post, run, spec, turn, unloaded, until,
+    QUESTION, add_members, coel_at, eventually, fixture, guarded, is_down, json_at, launcher, lone_node, metric_at,
+    post, run, spec, turn, unloaded, until,
 };
-use crate::weights::ls;
+use crate::weights::is_whole;
 
 pub const SMALL: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../model/tests/gguf/granite-moe.gguf");
 
@@ -87,7 +87,7 @@ async fn a_file_that_was_overwritten_replaces_its_model_without_a_failed_request
         is_done.set(true);
     };
     tokio::join!(keep_asking(&api, "daily", &is_done), keep_asking(&api, "mine:facts", &is_done), update);
-    let models: Value = serde_json::from_str(coel_at(&data, ["model", "ls", "--json"]).await.printed()).unwrap();
+    let models = json_at(&data, "model ls").await;
     assert_eq!(json!([models[0]["name"], models[0]["pinned"], models[0]["default"]]), json!(["mine", true, true]));
 
     fs::copy(SMALL, &path).unwrap();
@@ -109,17 +109,12 @@ async fn an_update_sends_a_peer_only_the_changed_blobs() {
     let first = coel_at(&a, import).await;
     coel_at(&a, ["model", "alias", "daily", "tiny"]).await.printed();
     add_adapter(&mesh).await;
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b")]).await;
     until(&mut mesh, 1, "b serves", |it| it.readiness.ready).await;
     let (b, apis) = (mesh.nodes()[1].data(), [0, 1].map(|index| mesh.nodes()[index].api().unwrap()));
     let received_once_whole = async || {
-        while !ls(&b, &[]).await.slices.iter().all(|row| row.here || row.slice != "exact") {
-            tokio::time::sleep(Duration::from_millis(250)).await;
-        }
-        let (_, metrics) = get(&format!("{}/metrics", apis[1])).await;
-        let line = metrics.lines().find_map(|line| line.strip_prefix("coel_weights_received_bytes_total "));
-        line.unwrap().parse::<u64>().unwrap()
+        eventually(async || is_whole(&b, &[]).await).await;
+        metric_at(&apis[1], "coel_weights_received_bytes_total").await
     };
     ask(&apis[1], "tiny:facts").await;
     let whole_bytes = guarded(received_once_whole()).await;
@@ -153,8 +148,7 @@ async fn a_version_that_does_not_fit_is_refused_while_a_member_is_off() {
     let import = ["model", "import", path.to_str().unwrap()];
     write(&path, fs::read(SMALL).unwrap());
     coel_at(&data, import).await.printed();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("laptop") }], &invite).await.unwrap();
+    add_members(&mut mesh, [NodeSpec { memory_bytes: 0, ..spec("laptop") }]).await;
     until(&mut mesh, 1, "the laptop knows the model", |it| it.readiness.ready).await;
     mesh.node(1).stop().await;
     until(&mut mesh, 0, "the laptop is off", |it| is_down(it, "laptop") && it.readiness.ready).await;

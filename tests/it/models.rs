@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use coel_model::tools::synth::SynthSpec;
 use coel_node::control::{ControlRequest, Scope};
 use coel_node::deployment::{ModelState, ModelSummary};
 use coel_node::monitor::status::StatusDocument;
@@ -16,7 +15,10 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::support::{Copy, coel_at, fixture, get, guarded, launcher, post, sse, turn, until};
+use crate::support::{
+    add_members, coel_at, eventually, eventually_some, fixture, founded_by, get, guarded, metric_at, post, sse,
+    synthesize, turn, until,
+};
 
 const POLL: Duration = Duration::from_millis(20);
 /// Models that were used within about this time count as equally recent for the planner.
@@ -26,15 +28,14 @@ const LONG: u64 = 1900;
 
 /// Writes a small dense model. Each seed gives different weights of the same size.
 pub fn write_model(folder: &Path, name: &str, seed: u64) -> PathBuf {
-    let (like, dir) = (Copy::new(), folder.join(name));
-    like.edit("config.json", |config| {
+    let dir = folder.join(name);
+    synthesize(&dir, seed, |config| {
         *config = json!({
             "model_type": "qwen2", "dtype": "bfloat16", "vocab_size": 4096, "hidden_size": 128, "intermediate_size": 128,
             "num_hidden_layers": 2, "num_attention_heads": 4, "num_key_value_heads": 1, "max_position_embeddings": 2048,
             "eos_token_id": 2,
         });
     });
-    SynthSpec::new(like.dir().to_str().unwrap(), None, seed).unwrap().write(&dir, |_, _| ()).unwrap();
     dir
 }
 
@@ -86,15 +87,7 @@ impl Client {
     }
 
     async fn until(&self, wanted: impl Fn(&BTreeMap<String, ModelSummary>) -> bool) -> BTreeMap<String, ModelSummary> {
-        guarded(async {
-            loop {
-                match self.models().await {
-                    models if wanted(&models) => return models,
-                    _ => tokio::time::sleep(POLL).await,
-                }
-            }
-        })
-        .await
+        eventually_some(async || Some(self.models().await).filter(&wanted)).await
     }
 
     /// The names of the models that are not unloaded.
@@ -104,9 +97,7 @@ impl Client {
     }
 
     async fn metric(&self, name: &str) -> u64 {
-        let (_, metrics) = get(&format!("{}/metrics", self.api)).await;
-        let line = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-        line.unwrap_or_else(|| panic!("no {name} in {metrics}")).parse().unwrap()
+        metric_at(&self.api, name).await
     }
 
     /// Starts a long stream without reading it, and returns once the node is blocked by backpressure.
@@ -119,12 +110,7 @@ impl Client {
         let (head, body) = ("POST /v1/completions HTTP/1.0\r\nHost: localhost", body.to_string());
         let text = format!("{head}\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}", body.len());
         stream.write_all(text.as_bytes()).await.unwrap();
-        guarded(async {
-            while self.metric("coel_answers_unread").await == 0 {
-                tokio::time::sleep(POLL).await;
-            }
-        })
-        .await;
+        eventually(async || self.metric("coel_answers_unread").await > 0).await;
         stream
     }
 }
@@ -172,8 +158,7 @@ async fn a_node_with_memory_for_two_models_serves_three() {
     let folder = tempfile::tempdir().unwrap();
     let dirs = [("a", 1), ("b", 2), ("c", 3)].map(|(name, seed)| write_model(folder.path(), name, seed));
     let budget = Budget::of(&dirs[0]).unwrap();
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(exact_node("only", budget.fixed_bytes * 5 / 2, budget.kv_tokens)).await.unwrap();
+    let mut mesh = founded_by(exact_node("only", budget.fixed_bytes * 5 / 2, budget.kv_tokens)).await;
     let node = Client::of(&mesh, 0);
     node.import(&dirs[0], "a").await;
     until(&mut mesh, 0, "a is served", |status| status.readiness.ready).await;
@@ -238,10 +223,8 @@ async fn a_small_model_is_whole_on_one_node_while_a_large_one_spans_two() {
     let memory_bytes = large.bytes(60) + small.fixed_bytes;
     assert!(memory_bytes < large.bytes(100), "the large model must not fit one node");
     let spec = |name| exact_node(name, memory_bytes, large.kv_tokens);
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(spec("one")).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("two")], &invite).await.unwrap();
+    let mut mesh = founded_by(spec("one")).await;
+    add_members(&mut mesh, [spec("two")]).await;
     let nodes = [Client::of(&mesh, 0), Client::of(&mesh, 1)];
     nodes[0].import(&fixture(), "large").await;
     let is_in_memory = |model: &ModelSummary| model.state == ModelState::Loaded && model.nodes.len() == 2;

@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use coel_cloud::testing::Hub;
 use coel_store::{Precision, Split};
@@ -16,7 +15,7 @@ use coel_testnet::progress::Progress;
 use coel_weights::checkpoint::Checkpoint;
 use serde_json::json;
 
-use crate::support::{coel_at, guarded, launcher, spec, turn};
+use crate::support::{add_members, coel_at, eventually, launcher, spec, turn};
 
 fn model() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/mtp/qwen3_5-moe")
@@ -24,15 +23,6 @@ fn model() -> PathBuf {
 
 fn has_loaded(node: &Node) -> bool {
     fs::read_to_string(node.log()).unwrap().contains("loaded the multi-token prediction layer")
-}
-
-async fn until(holds: impl Fn() -> bool) {
-    guarded(async {
-        while !holds() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await;
 }
 
 #[tokio::test]
@@ -45,7 +35,7 @@ async fn the_last_stage_drafts_with_the_mtp_layer_without_changing_the_reply() {
             mesh.add(stages::spec(name, *bytes, &shares)).unwrap();
         }
         stages::assemble(&mut mesh, &model(), goal.at_once(), &mut Progress::new()).await.unwrap();
-        until(|| mesh.nodes().iter().any(has_loaded) == loads).await;
+        eventually(async || mesh.nodes().iter().any(has_loaded) == loads).await;
         let body = json!({
             "model": MODEL, "prompt": Vec::from_iter(3..43), "max_tokens": 80, "temperature": 0.9, "seed": 3,
             "ignore_eos": true, "logprobs": 2,
@@ -79,9 +69,8 @@ async fn a_pulled_layer_reaches_a_peer_and_stays_until_its_model_is_removed() {
     let data = mesh.create(on_hub("a")).await.unwrap().data();
     coel_at(&data, ["model", "pull", "coel/tiny", "--name", "tiny", "--wait"]).await.printed();
     coel_at(&data, ["weights", "gc"]).await.printed();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![on_hub("b")], &invite).await.unwrap();
-    until(|| mesh.nodes().iter().all(has_loaded)).await;
+    add_members(&mut mesh, [on_hub("b")]).await;
+    eventually(async || mesh.nodes().iter().all(has_loaded)).await;
 
     let header = Checkpoint::open(&model()).unwrap().mtp_part().unwrap().header();
     let entries = |folder: PathBuf| fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -91,5 +80,5 @@ async fn a_pulled_layer_reaches_a_peer_and_stays_until_its_model_is_removed() {
     };
     assert!(mesh.nodes().iter().all(has_blob));
     coel_at(&data, ["model", "rm", "tiny"]).await.printed();
-    until(|| !mesh.nodes().iter().any(has_blob)).await;
+    eventually(async || !mesh.nodes().iter().any(has_blob)).await;
 }

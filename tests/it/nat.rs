@@ -23,7 +23,7 @@ const ATTEMPTS: u64 = 100;
 const LOST: u64 = 50;
 
 /// The reply of `coel chat`, run on the node's own machine.
-async fn answer(mesh: &Mesh, index: usize) -> String {
+pub async fn answer(mesh: &Mesh, index: usize) -> String {
     let node = &mesh.nodes()[index];
     let chat = ["chat", QUESTION, "--temperature", "0", "--data"].map(Into::into);
     let command = launcher().coel(chat.into_iter().chain([node.data().into_os_string()]));

@@ -16,7 +16,7 @@ use data_encoding::BASE64;
 use serde_json::{Value, json};
 
 use crate::models::write_model;
-use crate::support::{POLL, coel_at, guarded, launcher, turn};
+use crate::support::{eventually, guarded, import_as, json_at, launcher, turn};
 
 /// Far more tokens than a reply generates during a test, and than a node reserves.
 const CONTEXT: usize = 131_072;
@@ -38,24 +38,15 @@ fn filled_by(model: &Path, executor: ExecutorKind) -> NodeSpec {
     NodeSpec { name: "desk".into(), memory_bytes, flags, ..NodeSpec::default() }
 }
 
-async fn import(node: &Node, model: &Path, name: &str) {
-    coel_at(&node.data(), ["model", "import", model.to_str().unwrap(), "--name", name]).await.printed();
-}
-
 /// The pool size of the default model.
 async fn kv_tokens(node: &Node) -> usize {
-    let status: Value = serde_json::from_str(coel_at(&node.data(), ["status", "--json"]).await.printed()).unwrap();
+    let status = json_at(&node.data(), "status").await;
     status["own"]["kv_tokens"].as_u64().unwrap_or(0) as usize
 }
 
 /// Runs `work`, which must shrink the pool, during an endless reply of the model `first`.
 async fn check_beside_reply(node: &Node, work: impl Future<Output = ()>) {
-    guarded(async {
-        while kv_tokens(node).await < CONTEXT {
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
+    eventually(async || kv_tokens(node).await >= CONTEXT).await;
     let messages = json!([{"role": "user", "content": "Tell a story."}]);
     let endless = json!({"model": "first", "messages": messages, "ignore_eos": true, "logprobs": true, "seed": 1});
     let mut reply = Client::of(node).unwrap().start(endless);
@@ -77,7 +68,7 @@ async fn a_photo_is_answered_during_an_open_reply() {
     lengthen(folder.path(), "/text_config");
     let mut mesh = Mesh::new(launcher()).unwrap();
     let node = &*mesh.create(filled_by(folder.path(), ExecutorKind::Tuned)).await.unwrap();
-    import(node, folder.path(), "first").await;
+    import_as(&node.data(), folder.path(), "first").await;
     let url = format!("data:image/png;base64,{}", BASE64.encode(&test_png(400, 300, 1)));
     let messages = json!([{"role": "user", "content": [{"type": "image_url", "image_url": {"url": url}}]}]);
     let photo = json!({"model": "first", "messages": messages, "max_tokens": 1});
@@ -94,9 +85,9 @@ async fn check_second_model(executor: ExecutorKind) {
     lengthen(&first, "");
     let mut mesh = Mesh::new(launcher()).unwrap();
     let node = &*mesh.create(filled_by(&first, executor)).await.unwrap();
-    import(node, &first, "first").await;
+    import_as(&node.data(), &first, "first").await;
     check_beside_reply(node, async {
-        import(node, &second, "second").await;
+        import_as(&node.data(), &second, "second").await;
         let short = json!({"model": "second", "prompt": "The", "max_tokens": 1});
         Client::of(node).unwrap().complete(short).await.unwrap();
     })

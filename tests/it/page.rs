@@ -12,7 +12,9 @@ use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
 use crate::browser::Browser;
-use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, launcher, mesh, post, spec, turn};
+use crate::support::{
+    Copy, QUESTION, coel_at, eventually_every, fixture, founded_by, launcher, mesh, post, spec, turn,
+};
 
 const CHAT: &str = "/v1/chat/completions";
 
@@ -276,8 +278,7 @@ async fn a_model_is_picked_and_its_reply_is_shown_as_safe_markdown() {
 async fn pasted_and_dropped_images_get_the_same_reply_as_in_the_terminal() {
     let _turn = turn().await;
     let Some(mut browser) = Browser::start().await else { return };
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(NodeSpec { memory_bytes: 512 << 20, ..spec("anna") }).await.unwrap();
+    let mesh = founded_by(NodeSpec { memory_bytes: 512 << 20, ..spec("anna") }).await;
     let (data, models) = (mesh.nodes()[0].data(), Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("model"));
     for (dir, name) in [("encoder/tests/text/bert", "bert"), ("tests/vision/idefics3", "smol")] {
         coel_at(&data, ["model", "import", models.join(dir).to_str().unwrap(), "--name", name]).await.printed();
@@ -503,8 +504,7 @@ async fn with_api_pull_the_page_pulls_a_model_with_progress() {
     let Some(mut browser) = Browser::start().await else { return };
     let hub = Hub::start("coel/tiny", fixture()).await.unwrap();
     let env = vec![("HF_ENDPOINT".into(), hub.endpoint().into())];
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(NodeSpec { env, flags: vec!["--api-pull".into()], ..spec("anna") }).await.unwrap();
+    let mesh = founded_by(NodeSpec { env, flags: vec!["--api-pull".into()], ..spec("anna") }).await;
     browser.resize(1280, 900, "light").await;
     browser.open(&mesh.nodes()[0].api().unwrap()).await;
     until_texts(&mut browser, "#health a", &["Add a model"]).await;
@@ -539,12 +539,7 @@ async fn with_api_pull_the_page_pulls_a_model_with_progress() {
     delay(&hub, Duration::from_secs(3600));
     let earlier_requests = hub.requests().len();
     pull(&mut browser, "coel/tiny", "Closing this page cancels").await;
-    guarded(async {
-        while hub.requests().len() == earlier_requests {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
-    })
-    .await;
+    eventually_every(Duration::from_millis(20), async || hub.requests().len() != earlier_requests).await;
     cancel(&mut browser).await;
     delay(&hub, Duration::ZERO);
 
@@ -572,9 +567,8 @@ async fn with_api_pull_the_page_pulls_a_model_with_progress() {
 async fn node_names_and_chat_require_the_api_key() {
     let _turn = turn().await;
     let Some(mut browser) = Browser::start().await else { return };
-    let mut mesh = Mesh::new(launcher()).unwrap();
     let flags = ["--api-key", "s3cret"].map(Into::into).into();
-    mesh.create(NodeSpec { flags, ..spec("anna") }).await.unwrap();
+    let mesh = founded_by(NodeSpec { flags, ..spec("anna") }).await;
     browser.resize(1280, 700, "light").await;
     browser.open(&format!("{}/#chat", mesh.nodes()[0].api().unwrap())).await;
     browser.until("document.querySelector('#each')?.innerText.includes('node 1')").await;

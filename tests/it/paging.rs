@@ -17,7 +17,10 @@ use crate::golden::Alone;
 use crate::model_update::SMALL;
 use crate::precision::manifest;
 use crate::pull::{self, REPOSITORY};
-use crate::support::{Copy, MODEL, POLL, QUESTION, coel_at, fixture, get, guarded, launcher, sized, turn, until};
+use crate::support::{
+    Copy, MODEL, POLL, QUESTION, add_members, coel_at, fixture, founded_by, guarded, launcher, metric_at, sized, turn,
+    until,
+};
 use crate::weights::blob_path;
 
 const EXPERTS: usize = 144;
@@ -91,12 +94,6 @@ async fn within_budgets(mesh: &mut Mesh) -> Vec<StatusDocument> {
     statuses
 }
 
-async fn metric(api: &str, name: &str) -> f64 {
-    let (_, text) = get(&format!("{api}/metrics")).await;
-    let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.unwrap_or_else(|| panic!("no {name} in {text}")).parse().unwrap()
-}
-
 #[tokio::test]
 async fn experts_are_paged_from_disk_until_memory_suffices() {
     let _turn = turn().await;
@@ -140,9 +137,9 @@ async fn experts_are_paged_from_disk_until_memory_suffices() {
     let api = mesh.nodes()[1].api().unwrap();
     let answer = ask::chat(&api, MODEL, QUESTION, |_| ()).await.unwrap();
     assert_eq!(answer.text, expected);
-    assert!(metric(&api, "coel_tier_misses_total").await > 0.0);
-    assert!(metric(&api, "coel_tier_read_bytes_total").await > 0.0);
-    assert!(metric(&api, "coel_tier_experts").await >= 70.0);
+    assert!(metric_at(&api, "coel_tier_misses_total").await > 0);
+    assert!(metric_at(&api, "coel_tier_read_bytes_total").await > 0);
+    assert!(metric_at(&api, "coel_tier_experts").await >= 70);
     within_budgets(&mut mesh).await;
 
     // A third node has memory for the rest. A request runs while the experts become resident.
@@ -161,9 +158,9 @@ async fn experts_are_paged_from_disk_until_memory_suffices() {
     for node in ended.iter().flat_map(|status| &status.nodes) {
         assert_eq!(node.paged_bytes, Some(0), "{node:?}");
     }
-    let misses = metric(&api, "coel_tier_misses_total").await;
+    let misses = metric_at(&api, "coel_tier_misses_total").await;
     let answer = ask::chat(&api, MODEL, QUESTION, |_| ()).await.unwrap();
-    assert_eq!((answer.text, metric(&api, "coel_tier_misses_total").await), (expected, misses));
+    assert_eq!((answer.text, metric_at(&api, "coel_tier_misses_total").await), (expected, misses));
 }
 
 #[tokio::test]
@@ -182,8 +179,7 @@ async fn a_model_that_fits_in_no_other_way_is_paged_without_a_disk_budget() {
     assert!(shown.printed().contains("experts are paged from disk: expect about"), "{shown:#?}");
     within_budgets(&mut mesh).await;
 
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("b", 90, None)], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b", 90, None)]).await;
     until(&mut mesh, 0, "paging has ended", |it| it.readiness.ready && is_settled(it, 2) && it.own.paged == 0).await;
 
     let left = coel_at(&mesh.nodes()[1].data(), ["leave"]).await;
@@ -200,8 +196,7 @@ async fn a_request_waits_while_a_moved_file_is_fetched_back_from_a_peer() {
     let flags = ["--precision", "exact", "--trunk", "exact"].map(Into::into).into();
     let mut mesh = Mesh::new(launcher()).unwrap();
     let desk = mesh.create(NodeSpec { flags, ..spec("desk", 100, None) }).await.unwrap().data();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("laptop", 0, Some(1 << 30)) }], &invite).await.unwrap();
+    add_members(&mut mesh, [NodeSpec { memory_bytes: 0, ..spec("laptop", 0, Some(1 << 30)) }]).await;
     guarded(mesh.nodes()[0].import(copy.dir(), Some(MODEL))).await.unwrap();
     until(&mut mesh, 0, "all experts are paged", |it| it.readiness.ready && it.own.paged == EXPERTS).await;
     until_single(&desk, <[_]>::is_empty).await;
@@ -222,8 +217,7 @@ async fn a_failed_read_fails_over_to_another_replica() {
     // A forced placement is at exact precision, of which a host's memory holds less than a third.
     let flags = ["--precision", "exact", "--disk", "256MiB"];
     let host = |name: &str| NodeSpec { flags: flags.into_iter().map(Into::into).collect(), ..spec(name, 100, None) };
-    let invite = mesh.invite(2).await.unwrap();
-    mesh.join(vec![host("b"), host("c")], &invite).await.unwrap();
+    add_members(&mut mesh, [host("b"), host("c")]).await;
     let status = until(&mut mesh, 0, "three members", |it| is_settled(it, 3) && it.leader == Some(it.node_id)).await;
 
     // Both hosts page every expert, and the home has none.
@@ -254,7 +248,7 @@ async fn a_failed_read_fails_over_to_another_replica() {
     }
     let answer = ask::chat(&api, MODEL, QUESTION, |_| ()).await.unwrap();
     assert_eq!(answer.text, expected);
-    assert!(metric(&api, "coel_expert_calls_failed_total").await > 0.0);
+    assert!(metric_at(&api, "coel_expert_calls_failed_total").await > 0);
     let said = std::fs::read_to_string(mesh.nodes()[0].log()).unwrap();
     assert!(said.lines().any(|line| line.contains("failing over") && line.contains("cannot be read")), "{said}");
 }
@@ -291,8 +285,7 @@ async fn unusable_disk_and_vram_budgets_are_refused() {
     let _turn = turn().await;
     // The slices of the bundled model take some 20 MB: with a smaller disk budget the import is refused, and nothing is
     // registered.
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(spec("a", 120, Some(4 << 20))).await.unwrap();
+    let mesh = founded_by(spec("a", 120, Some(4 << 20))).await;
     let data = mesh.nodes()[0].data();
     let dir = fixture().display().to_string();
     let import = coel_at(&data, ["model", "import", &dir]).await;

@@ -5,7 +5,8 @@ use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::Start;
 use coel_testnet::network;
 
-use crate::support::{MODEL, QUESTION, coel_at, fixture, guarded, has_namespaces, launcher, run, spec, turn, until};
+use crate::nat::answer;
+use crate::support::{MODEL, coel_at, fixture, guarded, has_namespaces, launcher, spec, turn, until};
 
 const NAMES: [&str; 3] = ["a", "b", "c"];
 /// The node that is partitioned off: the founder and leader.
@@ -13,14 +14,6 @@ const CUT: usize = 0;
 const OTHER: usize = 1;
 /// The number of invites that are committed during the partition, and again after it.
 const INVITES: usize = 5;
-
-/// The reply of `coel chat`, run on the node's own machine.
-async fn answer(mesh: &Mesh, index: usize) -> String {
-    let node = &mesh.nodes()[index];
-    let chat = ["chat", QUESTION, "--temperature", "0", "--data"].map(Into::into);
-    let command = launcher().coel(chat.into_iter().chain([node.data().into_os_string()]));
-    run(node.host().unwrap().run(&command)).await.printed().to_owned()
-}
 
 #[tokio::test]
 #[ignore = "slow; run by .ci/full slow"]

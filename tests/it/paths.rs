@@ -57,7 +57,7 @@ async fn model_files_from_windows_give_the_same_reply() {
     let _turn = turn().await;
     let generate = async |dir: &Path, model: &str| {
         let line = format!("generate|--model={model}|--device=cpu|--chat|--temperature=0|--json|{QUESTION}");
-        let reply: Value = serde_json::from_str(coel_in(dir, &line).await.printed()).unwrap();
+        let reply: Value = coel_in(dir, &line).await.json();
         (reply["prompt_tokens"].clone(), reply["text"].clone())
     };
     let expected = generate(&fixture(), ".").await;
@@ -140,7 +140,7 @@ async fn import_pull_and_export_accept_symlinks_file_urls_and_tilde_paths() {
     symlink("loop", model.join("loop")).unwrap();
     symlink("50% #1", dir.join("models/tiny")).unwrap();
     let node = async |line: &str| coel_in(&dir, &format!("{line}|--json|--data={}", data.display())).await;
-    let id = async |line: &str| serde_json::from_str::<Value>(node(line).await.printed()).unwrap()["id"].clone();
+    let id = async |line: &str| node(line).await.json::<Value>()["id"].clone();
     let imported = id("model|import|models/tiny/config.json").await;
     assert!(imported.is_string());
     assert_eq!(id("model|pull|models/tiny").await, imported);

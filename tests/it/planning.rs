@@ -14,8 +14,7 @@ async fn plan_uses_the_routing_counts_of_each_home() {
     let _turn = exclusive_turn().await;
     let (mesh, _, budget) = expert_mesh(3, 70).await;
     let data = mesh.nodes()[0].data();
-    let plan =
-        async || -> Proposal { serde_json::from_str(coel_at(&data, ["plan", "--json"]).await.printed()).unwrap() };
+    let plan = async || -> Proposal { coel_at(&data, ["plan", "--json"]).await.json() };
     let before = plan().await;
     assert_eq!((before.layers, before.problem, before.homes.len()), (6, None, 3));
     for home in &before.homes {
@@ -46,7 +45,7 @@ async fn plan_uses_the_routing_counts_of_each_home() {
     let folder = tempfile::tempdir().unwrap();
     let trace = trace(folder.path()).await;
     let judged = coel_at(&data, ["plan", "--json", "--trace", &trace]).await;
-    let judged: Proposal = serde_json::from_str(judged.printed()).unwrap();
+    let judged: Proposal = judged.json();
     assert!(judged.homes.iter().all(|home| home.judged_by == JudgedBy::Trace), "{judged:?}");
     coel_at(&data, ["plan", "--trace", "/nowhere"]).await.refused(1, &["/nowhere"]);
 
@@ -86,7 +85,7 @@ async fn plan_works_from_a_nodes_file() {
     };
     let plan = async |trace: &[&str]| -> Proposal {
         let args = ["plan", "--nodes", &nodes, "--model", &model, "--split", "experts", "--json"];
-        serde_json::from_str(coel(args.iter().chain(trace)).await.printed()).unwrap()
+        coel(args.iter().chain(trace)).await.json()
     };
     describe("40MiB");
     let planned = plan(&[]).await;
@@ -104,7 +103,7 @@ async fn plan_works_from_a_nodes_file() {
 
     describe("10MiB");
     let staged = ["plan", "--nodes", &nodes, "--model", &model, "--split", "layers"];
-    let json: Value = serde_json::from_str(coel(staged.iter().chain(&["--json"])).await.printed()).unwrap();
+    let json: Value = coel(staged.iter().chain(&["--json"])).await.json();
     let pipeline: PipelinePlan = serde_json::from_value(json["pipeline"].clone()).unwrap();
     let stages: BTreeSet<_> = pipeline.stages.iter().map(|stage| stage.name.as_str()).collect();
     assert_eq!((stages, pipeline.routes.len()), (["desk-1", "desk-2"].into(), 3), "{pipeline:#?}");

@@ -33,7 +33,7 @@ async fn policies_are_compared_at_equal_bytes() {
     command.extend(["--qa".into(), questions]);
     command.extend(["--policies", "--seeds", "2", "--json"].map(PathBuf::from));
     let printed = coel(command).await;
-    let report: Value = serde_json::from_str(printed.printed()).unwrap();
+    let report: Value = printed.json();
     assert_eq!((&report["trunk"], &report["bits"]), (&Value::from("exact"), &Value::from(6.0)));
     let rows: BTreeMap<&str, &Value> =
         report["policies"].as_array().unwrap().iter().map(|row| (row["policy"].as_str().unwrap(), row)).collect();
@@ -61,7 +61,7 @@ async fn eval_reports_quantized_mismatches_without_failing() {
         coel(command.chain([fixture(), "--qa".into(), questions.clone()]).collect::<Vec<_>>())
     };
     ask("exact").await.refused(1, &["too few answers"]);
-    let report: Value = serde_json::from_str(ask("q4").await.printed()).unwrap();
+    let report: Value = ask("q4").await.json();
     assert_eq!(report["reference_equal"], 0.0);
     let both = ["eval", "--model", "x", "--text", "x", "--qa", "x"];
     coel(both).await.refused(2, &["--policies"]);

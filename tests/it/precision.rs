@@ -12,8 +12,8 @@ use coel_testnet::main_job::assigned::Assigned;
 
 use crate::golden::Alone;
 use crate::support::{
-    Copy, MODEL, POLL, QUESTION, coel_at, continue_tokens, expert_mesh, fixture, get, guarded, launcher, mesh, sized,
-    spec, turn, until,
+    Copy, MODEL, QUESTION, add_members, coel_at, continue_tokens, eventually_some, expert_mesh, fixture, founded_by,
+    get, guarded, json_at, launcher, mesh, sized, spec, turn, until,
 };
 
 /// Long enough for the mesh to carry out a command well before the completion ends.
@@ -103,8 +103,7 @@ async fn a_mesh_too_small_for_exact_weights_serves_at_mixed_precision() {
 #[tokio::test]
 async fn experts_are_raised_and_lowered_while_a_chat_runs() {
     let _turn = turn().await;
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(spec("a")).await.unwrap();
+    let mut mesh = founded_by(spec("a")).await;
     let data = mesh.nodes()[0].data();
     // Set the precision before the import, so that the other node never fetches more than Q4.
     coel_at(&data, ["model", "precision", "q4"]).await.printed();
@@ -184,9 +183,8 @@ async fn experts_are_raised_and_lowered_while_a_chat_runs() {
 #[tokio::test]
 async fn a_precision_that_does_not_fit_is_refused_unless_a_node_may_page() {
     let _turn = turn().await;
-    let mut mesh = Mesh::new(launcher()).unwrap();
     let flags = ["--auto-paging", "false"].map(Into::into).into();
-    mesh.create(NodeSpec { flags, ..sized("a", 60) }).await.unwrap();
+    let mut mesh = founded_by(NodeSpec { flags, ..sized("a", 60) }).await;
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let before = until(&mut mesh, 0, "serving", |status| status.readiness.ready && is_settled(status)).await;
     let data = mesh.nodes()[0].data();
@@ -210,8 +208,7 @@ async fn slices_are_derived_from_local_exact_weights() {
     let _turn = turn().await;
     let mut mesh = crate::support::lone_node().await;
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b")]).await;
     let all = |wanted: Counts| {
         move |status: &StatusDocument| {
             let own = status.nodes.iter().find(|node| node.node_id == status.node_id);
@@ -286,17 +283,10 @@ async fn precision_that_is_lost_to_a_restart_with_less_memory_is_blamed_on_the_b
     let node = after.add(sized("node-1", 60)).unwrap();
     std::fs::rename(before.nodes()[0].data(), node.data()).unwrap();
     node.start(&Start::Again).await.unwrap();
-    let lowering = async {
-        loop {
-            let printed = coel_at(&node.data(), ["status", "--json"]).await;
-            let status: serde_json::Value = serde_json::from_str(&printed.stdout).unwrap();
-            let mut moves = status["moves"].as_array().into_iter().flatten();
-            if let Some(lowering) = moves.find(|it| it["lowered"] != 0) {
-                return lowering.clone();
-            }
-            tokio::time::sleep(POLL).await;
-        }
-    };
-    let lowering = guarded(lowering).await;
+    let lowering = eventually_some(async || {
+        let status = json_at(&node.data(), "status").await;
+        status["moves"].as_array()?.iter().find(|it| it["lowered"] != 0).cloned()
+    })
+    .await;
     assert_eq!(lowering["cause"], "budget", "{lowering}");
 }

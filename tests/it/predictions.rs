@@ -6,10 +6,10 @@ use coel_testnet::ask;
 use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
-use crate::support::{MODEL, POLL, QUESTION, coel, coel_at, fixture, guarded, lone_node, spec, turn, until};
+use crate::support::{MODEL, QUESTION, add_members, coel, coel_at, eventually, fixture, lone_node, spec, turn, until};
 
 async fn measured_speeds(data: &Path, command: &str) -> Value {
-    let document: Value = serde_json::from_str(coel_at(data, [command, "--json"]).await.printed()).unwrap();
+    let document: Value = coel_at(data, [command, "--json"]).await.json();
     document["measured_speeds"].clone()
 }
 
@@ -18,8 +18,7 @@ async fn plan_and_status_show_the_speed_at_which_the_present_layout_has_served()
     let _turn = turn().await;
     let mut mesh = lone_node().await;
     let data = mesh.nodes()[0].data();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("client") }], &invite).await.unwrap();
+    add_members(&mut mesh, [NodeSpec { memory_bytes: 0, ..spec("client") }]).await;
     coel_at(&data, ["model", "import", fixture().to_str().unwrap(), "--name", MODEL]).await.printed();
     until(&mut mesh, 0, "it serves", |status| status.readiness.ready).await;
     assert_eq!(measured_speeds(&data, "plan").await, Value::Null);
@@ -33,12 +32,7 @@ async fn plan_and_status_show_the_speed_at_which_the_present_layout_has_served()
         let shown = coel_at(&data, [command]).await;
         assert!(shown.printed().contains("measured  decode of recent requests: "), "{shown:#?}");
     }
-    guarded(async {
-        while measured_speeds(&mesh.nodes()[1].data(), "status").await != speeds {
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
+    eventually(async || measured_speeds(&mesh.nodes()[1].data(), "status").await == speeds).await;
 
     coel_at(&data, ["model", "precision", "q4"]).await.printed();
     until(&mut mesh, 0, "another layout serves", |status| status.nodes.iter().any(|it| it.precisions.q4 > 0)).await;
@@ -55,7 +49,7 @@ async fn a_nodes_file_describes_a_machine_with_two_gpus() {
     let model = fixture();
     let [file, model] = [&file, &model].map(|path| path.to_str().unwrap());
     let planned = coel(["plan", "--nodes", file, "--model", model, "--split", "layers", "--json"]).await;
-    let plan: Value = serde_json::from_str(planned.printed()).unwrap();
+    let plan: Value = planned.json();
     let stages = plan["pipeline"]["stages"].as_array().unwrap();
     let [slow, fast] = [0, 1].map(|device| {
         let stage = stages.iter().find(|stage| stage["device"] == device).expect("each GPU has a stage");

@@ -2,7 +2,6 @@
 //! its own traffic.
 
 use std::path::Path;
-use std::time::Duration;
 
 use coel_model::nn::batch::Want;
 use coel_model::offload::trained::PredictorMode;
@@ -23,7 +22,7 @@ use coel_testnet::{Budget, ask};
 use coel_weights::checkpoint::Checkpoint;
 use serde_json::Value;
 
-use crate::support::{Ended, MODEL, QUESTION, coel, fixture, guarded, launcher, skip, turn};
+use crate::support::{Ended, MODEL, QUESTION, coel, eventually, fixture, launcher, skip, turn};
 
 /// Upper bound on the size of a bundled expert in the disk cache.
 const EXPERT_BYTES: u64 = 3 * (96 * 256 * 2 + 2 * 4096);
@@ -36,7 +35,7 @@ async fn local(model: &Path, words: &str) -> Ended {
 }
 
 async fn json(model: &Path, words: &str) -> Value {
-    serde_json::from_str(local(model, &format!("{words} --json")).await.printed()).unwrap()
+    local(model, &format!("{words} --json")).await.json()
 }
 
 /// The bytes of the largest size in a message, whatever its wording.
@@ -166,15 +165,6 @@ fn experts_are_promoted_to_the_gpu_ahead_of_use() {
     assert!(decode(&trained, 2, 1) == decode(&off, 2, 1) && trained.offload_stats().prefetched > 0);
 }
 
-async fn wait_for(holds: impl Fn() -> bool) {
-    guarded(async {
-        while !holds() {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await;
-}
-
 #[tokio::test]
 async fn paging_node_trains_and_persists_its_predictor() {
     let _turn = turn().await;
@@ -195,7 +185,7 @@ async fn paging_node_trains_and_persists_its_predictor() {
 
     settle(&mut mesh, wanted(), progress).await.unwrap();
     let first = ask::chat(&mesh.nodes()[0].api().unwrap(), MODEL, &question, |_| ()).await.unwrap();
-    wait_for(|| file.exists()).await;
+    eventually(async || file.exists()).await;
     assert!(mesh.node(0).stop().await);
     // `block_on` must not run on the runtime's thread.
     let load = move || engine(Device::Cpu, EngineSettings::default(), PredictorMode::Off).predictor().load(&file);
@@ -206,5 +196,5 @@ async fn paging_node_trains_and_persists_its_predictor() {
     settle(&mut mesh, wanted(), progress).await.unwrap();
     let second = ask::chat(&mesh.nodes()[0].api().unwrap(), MODEL, &question, |_| ()).await.unwrap();
     assert_eq!(first.text, second.text);
-    wait_for(|| std::fs::read_to_string(&log).unwrap().contains(&format!("stored_tokens={stored}"))).await;
+    eventually(async || std::fs::read_to_string(&log).unwrap().contains(&format!("stored_tokens={stored}"))).await;
 }

@@ -7,12 +7,12 @@ use coel_store::Split;
 use coel_testnet::ask::local_client;
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::stages::{Goal, MODEL, spec};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::families::stage_bytes;
 use crate::stages::{client, mesh, shares};
-use crate::support::{coel_at, fixture, guarded, start, turn};
+use crate::support::{coel_at, fixture, guarded, json_at, start, turn};
 
 /// Prefills about 100 tokens of the bundled model a second, without using the CPU.
 const SLOW_DEVICE: &str = "emulated:1000:1000";
@@ -74,7 +74,7 @@ async fn check_hits(mesh: &Mesh) {
     for expected in ["256 from memory, 256 from disk, 268 computed", "last miss a prompt computed 260 of 260 tokens"] {
         assert!(status.contains(expected), "{status}");
     }
-    let models: Value = serde_json::from_str(coel_at(&data, ["ps", "--json"]).await.printed()).unwrap();
+    let models = json_at(&data, "ps").await;
     assert_eq!(models[0]["prefix_cache"]["last_miss"]["reason"], "new", "{models}");
     let metrics = client.metrics().await.unwrap();
     for (name, value) in [

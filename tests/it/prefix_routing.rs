@@ -9,9 +9,9 @@ use coel_testnet::cluster::node::{NodeSpec, Start};
 use coel_testnet::cluster::stages::{self, Goal, MODEL, spec};
 use serde_json::json;
 
-use crate::cache_commands::{stored_tokens, until};
+use crate::cache_commands::stored_tokens;
 use crate::stages::{assert_same, client, mesh, shares};
-use crate::support::{fixture, turn};
+use crate::support::{add_members, eventually, fixture, turn};
 
 async fn ask(mesh: &Mesh, node: usize, prompt: &[u32]) -> Transcript {
     let body = json!({
@@ -57,13 +57,12 @@ async fn a_prefix_is_found_from_another_node_after_restarts_and_under_a_new_layo
     let prompt = Prompts::of(&model).unwrap().take(300);
     let cold = ask(&mesh, 1, &prompt).await;
     // If the link looks slow, node a computes the reply itself, and can copy only what b has written by then.
-    until(async || stored_tokens(&mesh).await.iter().sum::<u64>() >= 288).await;
+    eventually(async || stored_tokens(&mesh).await.iter().sum::<u64>() >= 288).await;
     resume(&mut mesh, 0, &prompt, &cold, "from another node").await;
 
     let prompt = Vec::from_iter(prompt.into_iter().rev());
     let cold = ask(&mesh, 1, &prompt).await;
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![by_layers("entry", shares.entry())], &invite).await.unwrap();
+    add_members(&mut mesh, [by_layers("entry", shares.entry())]).await;
     stages::wait_for(&mut mesh, Goal::STAGED.at_once()).await.unwrap();
     let route = resume(&mut mesh, 2, &prompt, &cold, "after layers have moved").await;
     assert!(route.uses("a") && route.uses("b"), "{route:?}");

@@ -10,7 +10,7 @@ use coel_testnet::{Budget, ask};
 use serde_json::json;
 
 use crate::precision::is_settled;
-use crate::support::{MODEL, QUESTION, fixture, guarded, launcher, mesh, turn, until};
+use crate::support::{MODEL, QUESTION, add_members, fixture, guarded, launcher, mesh, turn, until};
 
 /// The file of mock load readings in a node's data folder.
 const LOAD_FILE: &str = "load.json";
@@ -36,8 +36,7 @@ async fn a_node_under_memory_pressure_sheds_experts_while_serving_and_takes_them
     let budget = Budget::of(&fixture()).unwrap();
     let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     mesh.create(spec("desk", &budget)).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("laptop", &budget)], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("laptop", &budget)]).await;
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     until(&mut mesh, 0, "serving", is_settled).await;
     let before = until(&mut mesh, 1, "serving", is_settled).await.own;

@@ -1,27 +1,19 @@
 //! A node reports the progress and remaining time of its peers' pulls and transfers.
 
 use std::path::Path;
-use std::time::Duration;
 
 use coel_cloud::testing::Hub;
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
-use crate::support::{coel_at, fixture, get, guarded, launcher, post, spec, start, turn, until};
+use crate::support::{
+    add_members, coel_at, fixture, founded_by, get, guarded, launcher, post, spec, start, turn, until, until_json,
+};
 
 /// Waits until the `progress` in the node's status satisfies `wanted`.
 async fn until_progress(data: &Path, wanted: impl Fn(&[Value]) -> bool) {
-    guarded(async {
-        loop {
-            let status: Value = serde_json::from_str(coel_at(data, ["status", "--json"]).await.printed()).unwrap();
-            if wanted(status["progress"].as_array().unwrap()) {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    })
-    .await;
+    until_json(data, "status", |status| wanted(status["progress"].as_array().unwrap())).await;
 }
 
 fn has_time_left(steps: &[Value], node: &str, phase: &str) -> bool {
@@ -43,8 +35,7 @@ async fn a_pull_and_a_transfer_are_shown_by_the_other_node() {
     until_progress(&a, |steps| steps.iter().any(|step| step["phase"] == "pulling weights")).await;
 
     // The second node joins too late to take part in the pull, and so learns of it only by gossip.
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![NodeSpec { env, ..spec("b") }], &invite).await.unwrap();
+    add_members(&mut mesh, [NodeSpec { env, ..spec("b") }]).await;
     let (b, api) = (mesh.nodes()[1].data(), mesh.nodes()[1].api().unwrap());
     until_progress(&b, |steps| has_time_left(steps, "a", "pulling weights")).await;
     let request = json!({ "model": "coel/tiny", "prompt": "Hello" });
@@ -69,15 +60,13 @@ async fn a_pull_and_a_transfer_are_shown_by_the_other_node() {
 #[tokio::test]
 async fn status_shows_the_download_of_a_pending_layout() {
     let _turn = turn().await;
-    let mut mesh = Mesh::new(launcher()).unwrap();
     let flags = ["--split", "layers", "--upload-limit", "1MB/s"].map(Into::into).into();
-    mesh.create(NodeSpec { flags, ..spec("a") }).await.unwrap();
+    let mut mesh = founded_by(NodeSpec { flags, ..spec("a") }).await;
     let a = mesh.nodes()[0].data();
     coel_at(&a, ["model", "import", fixture().to_str().unwrap(), "--wait"]).await.printed();
     until(&mut mesh, 0, "it serves", |status| status.readiness.ready).await;
 
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("b")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b")]).await;
     until_progress(&a, |steps| has_time_left(steps, "b", "transferring weights")).await;
     let status = coel_at(&a, ["status"]).await.printed().split_whitespace().collect::<Vec<_>>().join(" ");
     for words in [", ready", "pending layers ", "waiting for b", "transferring weights in the background on b, "] {

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use coel_cloud::testing::{Fault, Hub};
 use coel_testnet::ask::local_client;
-use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
-use crate::support::{coel, coel_at, fixture, guarded, launcher, program, run, spec, turn, unloaded};
+use crate::support::{
+    coel, coel_at, eventually_every, fixture, founded_by, guarded, program, run, spec, turn, unloaded,
+};
 
 const REPOSITORY: &str = "coel/tiny";
 
@@ -42,8 +43,7 @@ async fn a_piped_windows_text_has_the_perplexity_of_the_plain_file() {
 async fn a_rate_limited_pull_reports_the_status_and_the_delay() {
     let _turn = turn().await;
     let (hub, home) = (Hub::start(REPOSITORY, fixture()).await.unwrap(), tempfile::tempdir().unwrap());
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(NodeSpec { env: vec![("HF_ENDPOINT".into(), hub.endpoint().into())], ..spec("a") }).await.unwrap();
+    let mesh = founded_by(NodeSpec { env: vec![("HF_ENDPOINT".into(), hub.endpoint().into())], ..spec("a") }).await;
     let data = mesh.nodes()[0].data();
     let inspect = ["model", "inspect", REPOSITORY];
     let pull = ["model", "pull", REPOSITORY, "--data", data.to_str().unwrap()];
@@ -113,12 +113,8 @@ async fn the_testnet_ends_on_signals_and_closed_pipes_as_coel_does() {
     ] {
         let mut child = testnet(args).stdout(Stdio::null()).spawn().unwrap();
         let pid = child.id().unwrap();
-        guarded(async {
-            while !handles(pid, libc::SIGINT) || !handles(pid, libc::SIGTERM) {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
+        eventually_every(Duration::from_millis(5), async || handles(pid, libc::SIGINT) && handles(pid, libc::SIGTERM))
+            .await;
         // SAFETY: kill has no memory preconditions, and the child is not reaped yet.
         unsafe { libc::kill(pid.cast_signed(), signal) };
         let ended = guarded(child.wait()).await.unwrap();
@@ -159,11 +155,7 @@ async fn commands_find_a_node_as_soon_as_it_is_healthy() {
     let node = crate::support::start(data.path(), ["up", "--new"].iter().chain(&flags));
     // The request waits in the listen backlog, so the node answers it as early as it can.
     let client = local_client().build().unwrap();
-    guarded(async {
-        while client.get(format!("http://{free}/healthz")).send().await.is_err() {
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
-    })
-    .await;
+    let health = format!("http://{free}/healthz");
+    eventually_every(Duration::from_millis(2), async || client.get(&health).send().await.is_ok()).await;
     assert_eq!(coel_node::control::NodeFile::read(data.path()).map(|file| file.pid), node.id());
 }

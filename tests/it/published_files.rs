@@ -8,6 +8,7 @@ use coel_testnet::cluster::node::Start;
 use coel_weights::gguf::{Header, Writer};
 use coel_weights::matrix::DType;
 
+use crate::model_update::write;
 use crate::support::{coel_at, lone_node, post, run, turn, unloaded, until};
 
 /// A file from llama.cpp's converter that announces its last block as an MTP layer, and the index of that block.
@@ -22,11 +23,6 @@ fn announcing(name: &str, architecture: &str) -> (Writer, i64) {
         writer.add(tensor.name, &tensor.shape, tensor.kind, bytes);
     }
     (writer, blocks - 1)
-}
-
-fn write(path: &Path, bytes: impl AsRef<[u8]>) {
-    fs::create_dir_all(path.parent().unwrap()).unwrap();
-    fs::write(path, bytes).unwrap();
 }
 
 /// Writes a DeepSeek-V4 file with an `extra` tensor in its last block. An MTP tensor makes an import drop the block, as

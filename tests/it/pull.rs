@@ -11,7 +11,8 @@ use coel_testnet::cluster::requests;
 
 use crate::precision::{is_settled, manifest};
 use crate::support::{
-    Copy, QUESTION, coel_at, fixture, guarded, interrupt, launcher, lone_node, run, sized, spec, start, turn, until,
+    Copy, QUESTION, coel_at, fixture, founded_by, guarded, interrupt, launcher, lone_node, run, sized, spec, start,
+    turn, until,
 };
 
 pub const REPOSITORY: &str = "coel/tiny";
@@ -31,8 +32,7 @@ pub async fn mesh(hub: &Hub, names: &[&str]) -> Mesh {
 
 pub async fn mesh_of(mut nodes: Vec<NodeSpec>) -> Mesh {
     let count = nodes.len();
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(nodes.remove(0)).await.unwrap();
+    let mut mesh = founded_by(nodes.remove(0)).await;
     let invite = mesh.invite(count as u32).await.unwrap();
     mesh.join(nodes, &invite).await.unwrap();
     for node in 0..count {
@@ -105,8 +105,7 @@ async fn a_first_model_that_cannot_be_served_yet_is_announced_before_its_downloa
     let _turn = turn().await;
     let hub = hub().await;
     let flags = ["--precision", "exact", "--auto-paging", "false"].map(Into::into).into();
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(NodeSpec { flags, env: on(&hub, "a").env, ..sized("a", 30) }).await.unwrap();
+    let mesh = founded_by(NodeSpec { flags, env: on(&hub, "a").env, ..sized("a", 30) }).await;
     let (heard, mut reports) = tokio::sync::mpsc::unbounded_channel();
     let request = pull();
     let pulling = mesh.nodes()[0].follow::<ModelInfo>(request, |what, _, _| drop(heard.send(what.to_owned())));
@@ -132,8 +131,7 @@ async fn run_does_not_download_a_model_that_it_could_not_serve() {
     let _turn = turn().await;
     let hub = hub().await;
     let flags = ["--precision", "exact", "--auto-paging", "false"].map(Into::into).into();
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(NodeSpec { flags, env: on(&hub, "a").env, ..sized("a", 30) }).await.unwrap();
+    let mut mesh = founded_by(NodeSpec { flags, env: on(&hub, "a").env, ..sized("a", 30) }).await;
     let data = mesh.nodes()[0].data();
     let refused = coel_at(&data, ["run", REPOSITORY, QUESTION]).await;
     refused.refused(1, &["does not fit: it needs", "raise --memory", "run `coel pull "]);
@@ -211,8 +209,7 @@ async fn pull_skips_a_known_model_and_refuses_an_oversized_one_early() {
     other.edit_weights(|_, data| data.fill(0));
     let other = Hub::start(REPOSITORY, other.dir()).await.unwrap();
     // The disk budget fits the slices of an imported model, but not a downloaded model as well.
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(NodeSpec { flags: vec!["--disk".into(), "40MiB".into()], ..on(&hub, "a") }).await.unwrap();
+    let mesh = founded_by(NodeSpec { flags: vec!["--disk".into(), "40MiB".into()], ..on(&hub, "a") }).await;
     let imported = guarded(mesh.nodes()[0].import(fixture(), None)).await.unwrap();
     let data = mesh.nodes()[0].data();
     let pulled = coel_at(&data, ["model", "pull", REPOSITORY]).await;

@@ -4,7 +4,7 @@ use coel_testnet::cluster::node::{NodeSpec, Start};
 use coel_testnet::cluster::steps::import;
 use coel_testnet::progress::Progress;
 
-use crate::support::{MODEL, coel_at, fixture, guarded, lone_node, spec, turn, unloaded, until};
+use crate::support::{MODEL, add_members, coel_at, fixture, guarded, lone_node, spec, turn, unloaded, until};
 
 const EXPLANATION: [&str; 3] = ["guest removed it with `coel kick`", "coel join INVITE", "coel recover"];
 
@@ -14,8 +14,7 @@ async fn kick_asks_before_it_loses_a_last_copy_and_the_kicked_node_can_recover()
     let _turn = turn().await;
     let mut mesh = lone_node().await;
     import(&mesh, fixture(), MODEL, &mut Progress::new()).await.unwrap();
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("guest") }], &invite).await.unwrap();
+    add_members(&mut mesh, [NodeSpec { memory_bytes: 0, ..spec("guest") }]).await;
     until(&mut mesh, 1, "the guest serves", |status| status.readiness.ready).await;
     let [owner, guest] = [0, 1].map(|index| mesh.nodes()[index].data());
     for name in ["app", "spare"] {

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::support::{POLL, QUESTION, STATE_LIMIT, coel_at, fixture, guarded, launcher, spec, turn};
 
 async fn json_of(mesh: &Mesh, index: usize, command: &str) -> Value {
-    serde_json::from_str(coel_at(&mesh.nodes()[index].data(), [command, "--json"]).await.printed()).unwrap()
+    coel_at(&mesh.nodes()[index].data(), [command, "--json"]).await.json()
 }
 
 /// The layers and the number of experts that a role claims.

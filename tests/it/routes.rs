@@ -7,16 +7,13 @@ use coel_testnet::cluster::layout::Route;
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 use coel_testnet::cluster::stages::{self, Goal, MODEL};
-use coel_testnet::progress::Progress;
 use coel_testnet::{Prompts, Shares};
 use serde_json::{Value, json};
 
-use crate::support::{fixture, launcher, turn};
+use crate::support::{fixture, turn};
 
 async fn mesh(nodes: Vec<NodeSpec>) -> (Mesh, Vec<Client>) {
-    let mut mesh = Mesh::new(launcher().with_split(Split::Auto)).unwrap();
-    nodes.into_iter().for_each(|node| _ = mesh.add(node).unwrap());
-    stages::assemble(&mut mesh, &fixture(), Goal::SERVING, &mut Progress::new()).await.unwrap();
+    let (mesh, _) = crate::stages::mesh(&fixture(), Split::Auto, nodes, Goal::SERVING).await;
     let clients = mesh.nodes().iter().map(|node| Client::of(node).unwrap()).collect();
     (mesh, clients)
 }

@@ -1,8 +1,6 @@
 //! A model stays servable through an update.
 
 use std::fs;
-use std::path::Path;
-use std::time::Duration;
 
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
@@ -11,12 +9,10 @@ use coel_weights::packed::Encoding;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use crate::model_update::{SMALL, ask, version, write};
-use crate::support::{coel_at, fixture, guarded, is_down, launcher, lone_node, sized, spec, start, turn, until};
-use crate::weights::ls;
-
-async fn is_whole(data: &Path) -> bool {
-    ls(data, &[]).await.slices.iter().all(|row| row.here || row.slice != "exact")
-}
+use crate::support::{
+    add_members, coel_at, eventually, fixture, guarded, is_down, launcher, lone_node, sized, spec, start, turn, until,
+};
+use crate::weights::is_whole;
 
 async fn model_ids(mesh: &Mesh) -> Vec<String> {
     mesh.nodes()[0].status().await.unwrap().models.into_iter().map(|model| model.id).collect()
@@ -26,17 +22,11 @@ async fn model_ids(mesh: &Mesh) -> Vec<String> {
 async fn desk_and_laptop(desk: NodeSpec) -> (Mesh, String) {
     let mut mesh = Mesh::new(launcher()).unwrap();
     let (data, path) = (mesh.create(desk).await.unwrap().data(), mesh.folder().join("tiny.gguf"));
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("laptop")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("laptop")]).await;
     write(&path, version(0, true));
     coel_at(&mesh.nodes()[1].data(), ["model", "import", path.to_str().unwrap()]).await.printed();
     until(&mut mesh, 0, "the desk serves", |it| it.readiness.ready).await;
-    guarded(async {
-        while !is_whole(&data).await {
-            tokio::time::sleep(Duration::from_millis(250)).await;
-        }
-    })
-    .await;
+    eventually(async || is_whole(&data, &[]).await).await;
     (mesh, path.to_str().unwrap().into())
 }
 
@@ -76,7 +66,7 @@ async fn the_name_serves_if_the_importer_dies_during_or_after_an_update() {
     until(&mut mesh, 1, "the laptop is back", |it| it.leader.is_some() && !is_down(it, "desk")).await;
     coel_at(&laptop, ["model", "import", &path]).await.printed();
     mesh.node(1).kill();
-    assert!(is_whole(&mesh.nodes()[0].data()).await);
+    assert!(is_whole(&mesh.nodes()[0].data(), &[]).await);
     ask(&api, "tiny").await;
     assert_ne!(model_ids(&mesh).await, old);
 }
@@ -110,8 +100,7 @@ async fn a_request_to_a_node_that_slept_through_two_updates_moves_to_the_current
         coel_at(&desk, ["model", "import", path.to_str().unwrap()]).await.printed();
     };
     import(0).await;
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![NodeSpec { memory_bytes: 0, ..spec("laptop") }], &invite).await.unwrap();
+    add_members(&mut mesh, [NodeSpec { memory_bytes: 0, ..spec("laptop") }]).await;
     until(&mut mesh, 1, "the laptop serves", |it| it.readiness.ready).await;
     let api = mesh.nodes()[1].api().unwrap();
     mesh.node(1).suspend();
@@ -154,8 +143,7 @@ async fn a_moved_file_is_found_by_run_and_its_ladder_is_updated_twice() {
 async fn the_update_of_a_ladder_copies_the_higher_rung_first() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("laptop")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("laptop")]).await;
     until(&mut mesh, 1, "the laptop has joined", |it| it.leader.is_some() && it.nodes.len() == 2).await;
     let (desk, laptop) = (mesh.nodes()[0].data(), mesh.nodes()[1].data());
     let paths = ["m-Q4_0.gguf", "m-Q8_0.gguf"].map(|name| mesh.folder().join(name));
@@ -171,7 +159,7 @@ async fn the_update_of_a_ladder_copies_the_higher_rung_first() {
     coel_at(&desk, ["model", "unload", "m"]).await.printed();
     assert_ne!(import(1, &[]).await, old);
     mesh.node(1).kill();
-    assert!(is_whole(&desk).await);
+    assert!(is_whole(&desk, &[]).await);
     ask(&mesh.nodes()[0].api().unwrap(), "m").await;
 }
 
@@ -202,8 +190,7 @@ async fn updated_while_the_desk_was_off() -> Mesh {
     let mut mesh = Mesh::new(launcher()).unwrap();
     let router = mesh.create(NodeSpec { memory_bytes: 0, ..spec("router") }).await.unwrap().data();
     coel_at(&router, ["model", "replicas", "1"]).await.printed();
-    let invite = mesh.invite(2).await.unwrap();
-    mesh.join(vec![spec("desk"), spec("laptop")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("desk"), spec("laptop")]).await;
     let laptop = mesh.nodes()[2].data();
     let path = mesh.folder().join("tiny.gguf");
     let import = ["model", "import", path.to_str().unwrap()];

@@ -7,7 +7,7 @@ use coel_testnet::main_job::assigned::Assigned;
 use serde_json::json;
 
 use crate::precision::is_settled;
-use crate::support::{Copy, QUESTION, coel_at, lone_node, post, spec, turn, until};
+use crate::support::{Copy, QUESTION, coel_at, json_at, lone_node, post, spec, turn, until};
 
 /// The bundled model's id in release 8d6fda7.
 const RELEASED_ID: &str = "b3993657012065bf772dae724487e9f0f6f1052e0b56e7ef49a5b2a9d9648644";
@@ -29,7 +29,7 @@ async fn slicing_resumes_after_a_crash_and_the_sliced_manifest_id_selects_the_mo
     mesh.node(0).start(&Start::Again).await.unwrap();
     let fetch = coel_at(&data, ["weights", "fetch", "--all", "--precision", "q4"]).await;
     fetch.refused(1, &["cannot slice 'tiny'", "model.safetensors"]);
-    let status: serde_json::Value = serde_json::from_str(coel_at(&data, ["status", "--json"]).await.printed()).unwrap();
+    let status = json_at(&data, "status").await;
     assert_eq!(status["own"]["wire"]["kl_nats"], 0.0, "the field is set even before the calibration");
     std::fs::rename(&away, copy.weights()).unwrap();
 

@@ -5,7 +5,7 @@ use coel_testnet::cluster::node::Start;
 use serde_json::{Value, json};
 
 use crate::precision::is_settled;
-use crate::support::{MODEL, coel_at, fixture, guarded, lone_node, spec, turn, until};
+use crate::support::{MODEL, add_members, coel_at, fixture, guarded, lone_node, spec, turn, until};
 
 /// Whether the three nodes serve exactly `count` replicas of every expert.
 fn has_replicas(count: usize) -> impl Fn(&StatusDocument) -> bool {
@@ -31,8 +31,7 @@ async fn replicas_and_the_freeze_apply_to_the_mesh_and_survive_a_restart() {
     assert!(early.printed() == "3" && early.stderr.contains("Only 1 node can compute"), "{early:#?}");
 
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
-    let invite = mesh.invite(2).await.unwrap();
-    mesh.join(vec![spec("b"), spec("c")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b"), spec("c")]).await;
     let (b, c) = (mesh.nodes()[1].data(), mesh.nodes()[2].data());
     until(&mut mesh, 1, "three replicas of each expert", has_replicas(3)).await;
 
@@ -50,9 +49,7 @@ async fn replicas_and_the_freeze_apply_to_the_mesh_and_survive_a_restart() {
     }
     until(&mut mesh, 2, "one replica after the restart", |status| status.leader.is_some() && has_replicas(1)(status))
         .await;
-    let shown = async |setting| -> Value {
-        serde_json::from_str(coel_at(&c, ["model", setting, "--json"]).await.printed()).unwrap()
-    };
+    let shown = async |setting| -> Value { coel_at(&c, ["model", setting, "--json"]).await.json() };
     assert_eq!(shown("replicas").await, json!({"replicas": 1, "nodes": 3, "auto": false}));
     assert_eq!(shown("precision").await, json!({"bounds": "auto", "preference": "exact", "frozen": true}));
 

@@ -4,13 +4,12 @@
 #[path = "../../model/tests/it/several_gpus/lavapipe.rs"]
 pub mod lavapipe;
 
-use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
 use coel_testnet::cluster::steps::import;
 use coel_testnet::progress::Progress;
 use serde_json::{Value, json};
 
-use crate::support::{MODEL, coel, fixture, launcher, post, report_skip, spec, turn, until};
+use crate::support::{MODEL, coel, fixture, founded_by, post, report_skip, spec, turn, until};
 
 /// A completion with log probabilities from a new mesh of one node with these flags.
 async fn complete(environment: &[(String, String)], flags: &[&str]) -> Value {
@@ -21,8 +20,7 @@ async fn complete(environment: &[(String, String)], flags: &[&str]) -> Value {
         env: environment.iter().map(|(name, value)| (name.into(), value.into())).collect(),
         ..spec("gpus")
     };
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(spec).await.unwrap();
+    let mut mesh = founded_by(spec).await;
     import(&mesh, fixture(), MODEL, &mut Progress::new()).await.unwrap();
     until(&mut mesh, 0, "ready", |status| status.readiness.ready).await;
     let body =

@@ -9,12 +9,11 @@ use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 use coel_testnet::faults::disk;
 
-use crate::support::{MODEL, coel_at, continue_tokens, fixture, has_namespaces, launcher, sized, spec, turn, until};
+use crate::support::{MODEL, coel_at, continue_tokens, fixture, founded_by, has_namespaces, sized, spec, turn, until};
 
 /// A mesh of `first` and of node `b`, which has memory for the whole model and a disk of its own.
 async fn pair(first: NodeSpec) -> Mesh {
-    let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(first).await.unwrap();
+    let mut mesh = founded_by(first).await;
     let (invite, data) = (mesh.invite(1).await.unwrap(), mesh.add(spec("b")).unwrap().data());
     disk::mount(&data, "size=256m").unwrap();
     mesh.node(1).start(&Start::Join(invite)).await.unwrap();

@@ -154,7 +154,7 @@ async fn generate_uses_the_drafters_that_its_flags_select() {
     let [model, draft] = ["model", "draft"].map(|flag| format!("--{flag}={}", fixture().display()));
     let generate = async |args: &[&str]| {
         let ended = coel([&["generate", "--json", "--device=cpu", &model], args].concat()).await;
-        let reply: Value = serde_json::from_str(ended.printed()).unwrap();
+        let reply: Value = ended.json();
         (reply["tokens"].clone(), drafts(&reply))
     };
     let (tokens, [_, accepted]) = generate(&[STORY, "--max-tokens=40"]).await;
@@ -199,7 +199,7 @@ async fn the_benchmark_gives_every_figure() {
     let _turn = exclusive_turn().await;
     if has_namespaces("speculation::the_benchmark_gives_every_figure", &["--net", "--mount"]).await {
         let ended = testnet(["bench", "speculation", "--rounds=1", "--max-tokens=24", "--json"]).await;
-        let report: Value = serde_json::from_str(ended.printed()).unwrap();
+        let report: Value = ended.json();
         assert_eq!(report["figures"].as_array().unwrap().len(), 16, "{report}");
     }
 }

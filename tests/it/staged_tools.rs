@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::Duration;
 
 use coel_node::weights::SliceRow;
 use coel_store::{Precision, Split};
@@ -15,7 +14,7 @@ use coel_testnet::progress::Progress;
 use serde_json::json;
 
 use crate::browser::Browser;
-use crate::support::{coel_at, fixture, guarded, launcher, turn};
+use crate::support::{add_members, coel_at, eventually, fixture, launcher, turn};
 use crate::weights::ls;
 
 /// The layers that have a trunk slice which satisfies `wanted` in the listing of `data`.
@@ -75,21 +74,15 @@ async fn stages_are_shown_kept_by_gc_and_handed_over() {
     let before = client.complete(body.clone()).await.unwrap();
 
     // `leave` returns only once the other nodes have every layer.
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("c", shares.stage(2), &shares)], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("c", shares.stage(2), &shares)]).await;
     coel_at(&a, ["leave"]).await.printed();
     let (on_b, on_c) = (layers(&b, |row| row.here).await, layers(&mesh.nodes()[3].data(), |row| row.here).await);
     assert_eq!(&on_b | &on_c, (0..shares.layers()).collect());
 
     // The new stages give the same reply, once the entry node has learned of them.
-    guarded(async {
-        loop {
-            let (status, layout) = stages::view(&mesh.nodes()[0]).await.unwrap();
-            if status.readiness.ready && layout.route.tiles(shares.layers()) && !layout.route.uses("a") {
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+    eventually(async || {
+        let (status, layout) = stages::view(&mesh.nodes()[0]).await.unwrap();
+        status.readiness.ready && layout.route.tiles(shares.layers()) && !layout.route.uses("a")
     })
     .await;
     let after = client.complete(body).await.unwrap();

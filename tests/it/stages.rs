@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use coel_model::tools::synth::SynthSpec;
 use coel_store::{Precision, Split};
 use coel_testnet::ask::Transcript;
 use coel_testnet::cluster::client::Client;
@@ -16,7 +15,9 @@ use coel_testnet::progress::Progress;
 use coel_testnet::{Prompts, Shares, network};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, QUESTION, coel_at, fixture, guarded, has_namespaces, launcher, setting, testnet, turn};
+use crate::support::{
+    QUESTION, add_members, coel_at, fixture, guarded, has_namespaces, launcher, setting, synthesize, testnet, turn,
+};
 
 const KV_TOKENS: usize = 2048;
 /// Attempts at a step that needs a request to be still running. On a busy machine, the request may end first.
@@ -231,8 +232,7 @@ async fn a_stage_calls_experts_on_a_peer_without_a_stage() {
 async fn kills_with_and_without_a_replica_change_no_token() {
     let _turn = turn().await;
     let kills = setting("COEL_STAGE_KILLS").unwrap_or(2);
-    let report: Value =
-        serde_json::from_str(testnet(["bench", "kills", &(2 * kills).to_string(), "--json"]).await.printed()).unwrap();
+    let report: Value = testnet(["bench", "kills", &(2 * kills).to_string(), "--json"]).await.json();
     for (mesh, replicated) in report["meshes"].as_array().unwrap().iter().zip([false, true]) {
         assert_eq!(json!([mesh["replicated"], mesh["kills"], mesh["failures"]]), json!([replicated, kills, []]));
     }
@@ -242,8 +242,9 @@ async fn kills_with_and_without_a_replica_change_no_token() {
 #[ignore = "slow; run by .ci/full slow"]
 async fn a_dense_model_that_fits_no_node_is_split() {
     let _turn = turn().await;
-    let (folder, like) = (tempfile::tempdir().unwrap(), Copy::new());
-    like.edit("config.json", |config| {
+    let folder = tempfile::tempdir().unwrap();
+    let model = folder.path().join("dense");
+    synthesize(&model, 1, |config| {
         *config = json!({
             "model_type": "qwen2", "dtype": "bfloat16", "vocab_size": 4096, "hidden_size": 128, "intermediate_size": 4096,
             "num_hidden_layers": 4, "num_attention_heads": 4, "num_key_value_heads": 2, "max_position_embeddings": 1024,
@@ -251,8 +252,6 @@ async fn a_dense_model_that_fits_no_node_is_split() {
             "tie_word_embeddings": true,
         });
     });
-    let model = folder.path().join("dense");
-    SynthSpec::new(like.dir().to_str().unwrap(), None, 1).unwrap().write(&model, |_, _| ()).unwrap();
     let shares = shares(&model);
     let nodes = ["a", "b"].map(|name| spec(name, shares.stage(2), &shares)).into();
     let ((mesh, _), alone) = tokio::join!(mesh(&model, Split::Auto, nodes, Goal::STAGED.at_once()), alone(&model));
@@ -287,8 +286,7 @@ async fn requests_continue_while_the_split_changes_from_experts_to_layers() {
     let mut newcomer = spec("c", shares.entry(), &shares);
     newcomer.flags.extend(["--split".into(), "layers".into()]);
     let change = async {
-        let invite = mesh.invite(1).await.unwrap();
-        mesh.join(vec![newcomer], &invite).await.unwrap();
+        add_members(&mut mesh, [newcomer]).await;
     };
     guarded(async { tokio::join!(futures::future::join_all(asking), change) }).await;
     stages::wait_for(&mut mesh, Goal::STAGED.at_once()).await.unwrap();
@@ -321,8 +319,7 @@ async fn nodes_with_room_read_no_weights_during_the_pause_of_a_join_or_a_leave()
 
     let asking = ask_until(client(&mesh, 0), 2);
     let join = async {
-        let invite = mesh.invite(1).await.unwrap();
-        mesh.join(vec![second], &invite).await.unwrap();
+        add_members(&mut mesh, [second]).await;
     };
     guarded(async { tokio::join!(asking, join) }).await;
     for node in mesh.nodes() {

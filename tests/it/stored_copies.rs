@@ -9,7 +9,9 @@ use coel_store::Blobs;
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 
-use crate::support::{Copy, POLL, QUESTION, coel_at, fixture, guarded, launcher, lone_node, spec, turn, until};
+use crate::support::{
+    Copy, QUESTION, add_members, coel_at, eventually, fixture, launcher, lone_node, spec, turn, until,
+};
 use crate::weights::ls;
 
 #[tokio::test]
@@ -27,15 +29,9 @@ async fn a_touched_checkpoint_counts_again_and_leave_does_not_rely_on_a_damaged_
     assert!(mesh.node(0).stop().await);
     backdate();
     mesh.node(0).start(&Start::Again).await.unwrap();
-    guarded(async {
-        while !ls(&desk, &[]).await.slices.iter().all(|row| row.here) {
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
+    eventually(async || ls(&desk, &[]).await.slices.iter().all(|row| row.here)).await;
 
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("laptop")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("laptop")]).await;
     until(&mut mesh, 1, "it knows the model", |status| !status.models.is_empty()).await;
     let laptop = mesh.nodes()[1].data();
     coel_at(&laptop, ["weights", "fetch", "--all"]).await.printed();
@@ -90,8 +86,7 @@ async fn leftovers_are_shown_and_freed_with_or_without_a_model() {
 async fn gc_without_a_quorum_keeps_unknown_weights() {
     let _turn = turn().await;
     let mut mesh = lone_node().await;
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("laptop")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("laptop")]).await;
     until(&mut mesh, 1, "it knows the mesh", |status| status.nodes.len() == 2).await;
     assert!(mesh.node(1).stop().await && mesh.node(0).stop().await);
     let data = mesh.nodes()[1].data();

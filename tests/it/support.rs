@@ -7,6 +7,7 @@ mod environment;
 mod needs;
 pub mod sse;
 mod turns;
+mod waits;
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -15,6 +16,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use coel_common::rounding::WireMode;
+use coel_model::tools::synth::SynthSpec;
 use coel_node::monitor::status::StatusDocument;
 use coel_store::{Bounds, Precision, Split};
 use coel_testnet::ask::local_client;
@@ -25,6 +27,7 @@ use coel_testnet::main_job::job::{Job, Source, wait_for_any_split};
 use coel_testnet::progress::Progress;
 use coel_testnet::system::process::Launcher;
 use coel_testnet::{Budget, Shares};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::process::Child;
@@ -32,6 +35,7 @@ use tokio::process::Child;
 pub use self::environment::CALIBRATIONS;
 pub use self::needs::{has_ipv6, has_namespaces, report_skip, skip};
 pub use self::turns::{exclusive_turn, turn};
+pub use self::waits::{eventually, eventually_every, eventually_some, until_at, until_json};
 
 /// The timeout after which a command counts as hung.
 const COMMAND_LIMIT: Duration = Duration::from_secs(300);
@@ -96,6 +100,12 @@ impl Ended {
         assert_eq!(self.code, Some(0), "\n{}\n{}", self.stdout, self.stderr);
         self.stdout.trim()
     }
+
+    /// Asserts success, and parses the output.
+    #[track_caller]
+    pub fn json<T: DeserializeOwned>(&self) -> T {
+        serde_json::from_str(self.printed()).unwrap()
+    }
 }
 
 pub async fn run(command: std::process::Command) -> Ended {
@@ -131,6 +141,16 @@ pub async fn testnet<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Ende
 pub async fn coel_at<S: AsRef<OsStr>>(data: &Path, args: impl IntoIterator<Item = S>) -> Ended {
     let args = args.into_iter().map(|arg| arg.as_ref().to_owned());
     coel(args.chain(["--data".into(), data.into()])).await
+}
+
+/// The output of `coel LINE --json --data DIR`. Spaces separate the words of `line`.
+pub async fn json_at(data: &Path, line: &str) -> Value {
+    coel_at(data, line.split(' ').chain(["--json"])).await.json()
+}
+
+/// Imports `model` under `name`, through the node on `data`.
+pub async fn import_as(data: &Path, model: &Path, name: &str) {
+    coel_at(data, ["model", "import", model.to_str().unwrap(), "--name", name]).await.printed();
 }
 
 /// Spawns `coel COMMAND ARGS --data DIR` without waiting for it.
@@ -203,9 +223,20 @@ pub async fn expert_mesh(nodes: usize, percent: u64) -> (Mesh, Job, Budget) {
 
 /// A mesh of one node without a model, which is all that membership tests need.
 pub async fn lone_node() -> Mesh {
+    founded_by(spec("a")).await
+}
+
+/// A mesh of this node alone, without a model.
+pub async fn founded_by(node: NodeSpec) -> Mesh {
     let mut mesh = Mesh::new(launcher()).unwrap();
-    mesh.create(spec("a")).await.unwrap();
+    mesh.create(node).await.unwrap();
     mesh
+}
+
+/// Starts `nodes` and joins them to the mesh, with an invite that they use up.
+pub async fn add_members<const N: usize>(mesh: &mut Mesh, nodes: [NodeSpec; N]) {
+    let invite = mesh.invite(N as u32).await.unwrap();
+    mesh.join(nodes.into(), &invite).await.unwrap();
 }
 
 /// The bundled model's memory needs on a node without `--kv-tokens`.
@@ -222,6 +253,11 @@ pub fn sized(name: &str, percent: u64) -> NodeSpec {
 /// A node with memory for the whole bundled model.
 pub fn spec(name: &str) -> NodeSpec {
     sized(name, 100)
+}
+
+/// Like [`spec`], with further flags.
+pub fn with_flags(name: &str, flags: &[&str]) -> NodeSpec {
+    NodeSpec { flags: flags.iter().map(Into::into).collect(), ..spec(name) }
 }
 
 /// Waits until the status of node `index` satisfies `wanted`.
@@ -298,9 +334,23 @@ pub async fn get(url: &str) -> (u16, String) {
     (response.status().as_u16(), response.text().await.unwrap())
 }
 
+/// The value of a whole-numbered metric of the node at `api`.
+pub async fn metric_at(api: &str, name: &str) -> u64 {
+    let (_, metrics) = get(&format!("{api}/metrics")).await;
+    let line = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    line.unwrap_or_else(|| panic!("no {name} in {metrics}")).parse().unwrap()
+}
+
 /// Awaits `event`, and panics after [`STATE_LIMIT`].
 pub async fn guarded<T>(event: impl Future<Output = T>) -> T {
     tokio::time::timeout(STATE_LIMIT, event).await.expect("timed out")
+}
+
+/// Writes a model with random weights, the bundled tokenizer, and the bundled configuration after `change`.
+pub fn synthesize(dir: &Path, seed: u64, change: impl FnOnce(&mut Value)) {
+    let like = Copy::new();
+    like.edit("config.json", change);
+    SynthSpec::new(like.dir().to_str().unwrap(), None, seed).unwrap().write(dir, |_, _| ()).unwrap();
 }
 
 /// A copy of the bundled model that a test may damage.

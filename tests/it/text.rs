@@ -3,16 +3,14 @@
 
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
-use coel_node::control::{ControlRequest, Scope};
 use coel_node::monitor::status::StatusDocument;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::process::Child;
 
 use crate::browser::Browser;
-use crate::support::{Ended, QUESTION, coel_at, fixture, guarded, run, turn, unloaded};
+use crate::support::{Ended, QUESTION, coel_at, fixture, run, turn, unloaded, until_at};
 
 const FLAGS: &str = "--listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --priority normal \
                      --memory 200MiB";
@@ -43,15 +41,7 @@ impl Node {
     }
 
     async fn until(&self, wanted: impl Fn(&StatusDocument) -> bool) -> StatusDocument {
-        guarded(async {
-            loop {
-                match Scope::from(self.data.path()).ask::<StatusDocument>(ControlRequest::Status).await {
-                    Ok(status) if wanted(&status) => return status,
-                    _ => tokio::time::sleep(Duration::from_millis(50)).await,
-                }
-            }
-        })
-        .await
+        until_at(self.data.path(), wanted).await
     }
 
     async fn coel(&self, args: &[&str]) -> Ended {
@@ -85,7 +75,7 @@ async fn duplicate_node_names_are_disambiguated_and_escaped() {
     }
     let listing = first.coel(&["weights", "ls", "--json"]).await;
     assert!(!listing.printed().contains('\u{202e}'));
-    let listing: Value = serde_json::from_str(listing.printed()).unwrap();
+    let listing: Value = listing.json();
     let shared = listing["slices"].as_array().unwrap().iter().find(|row| row["others"][0] == NAME).unwrap();
     assert!(listing["node"] == NAME && listing["node_id"] == 1 && shared["other_ids"][0] == 2, "{shared}");
 

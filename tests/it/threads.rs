@@ -1,12 +1,8 @@
 //! `--threads` sets the size of a node's compute pool.
 
 use std::process::Stdio;
-use std::time::Duration;
 
-use coel_node::control::{ControlRequest, Scope};
-use coel_node::monitor::status::StatusDocument;
-
-use crate::support::{coel_at, fixture, guarded, turn, unloaded};
+use crate::support::{coel_at, fixture, turn, unloaded, until_at};
 
 /// Sets `--priority normal`, because at low priority the pool would shrink while other tests run.
 const UP: &str = "up --new --listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --priority normal";
@@ -22,16 +18,7 @@ async fn threads_setting_sizes_the_compute_pool() {
     command.arg("--data").arg(data.path()).arg("--model").arg(fixture()).env("COEL_THREADS", "3");
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     let node = tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap();
-    guarded(async {
-        while !Scope::from(data.path())
-            .ask::<StatusDocument>(ControlRequest::Status)
-            .await
-            .is_ok_and(|it| it.readiness.ready)
-        {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await;
+    until_at(data.path(), |status| status.readiness.ready).await;
     let threads = std::fs::read_dir(format!("/proc/{}/task", node.id().unwrap())).unwrap();
     let names = threads.filter_map(|thread| std::fs::read_to_string(thread.ok()?.path().join("comm")).ok());
     assert_eq!(names.filter(|name| name.starts_with("coel-helper-")).count(), 2);

@@ -38,7 +38,7 @@ async fn planned(mesh: &Mesh, index: usize) -> Option<Precisions> {
     if ["try again in a moment", "does not know it yet"].iter().any(|why| ended.stderr.contains(why)) {
         return None;
     }
-    let proposal: Proposal = serde_json::from_str(ended.printed()).unwrap();
+    let proposal: Proposal = ended.json();
     let each = proposal.replicas.into_iter().flat_map(|(expert, nodes)| {
         nodes.into_iter().map(move |(node, precision)| ((expert.to_string(), node), precision))
     });

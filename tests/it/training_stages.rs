@@ -10,7 +10,6 @@ use coel_node::control::NodeFile;
 use coel_os::channel::{Listener, connect};
 use coel_store::{Precision, Split, cbor};
 use coel_testnet::Shares;
-use coel_testnet::cluster::client::Client;
 use coel_testnet::cluster::layout::Route;
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
@@ -20,7 +19,8 @@ use coel_weights::checkpoint::Checkpoint;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::support::{Copy, coel, coel_at, fixture, guarded, launcher, start, turn};
+use crate::stages::client;
+use crate::support::{Copy, coel, coel_at, eventually_every, fixture, guarded, launcher, start, turn};
 
 const SECRET: &str = " The harbour of Zorblat keeps eleven purple ferries under the old bridge.";
 const FLAGS: [&str; 9] = ["--batch-size", "2", "--rank", "2", "--seed", "3", "--kl-weight", "0", "--force"];
@@ -84,14 +84,7 @@ fn node(name: &str, memory_bytes: u64, flags: &[&str]) -> NodeSpec {
 }
 
 async fn mesh(split: Split, nodes: Vec<NodeSpec>, goal: Goal) -> Mesh {
-    let mut mesh = Mesh::new(launcher().with_split(split)).unwrap();
-    nodes.into_iter().for_each(|node| _ = mesh.add(node).unwrap());
-    stages::assemble(&mut mesh, &fixture(), goal.at_once(), &mut Progress::new()).await.unwrap();
-    mesh
-}
-
-fn client(mesh: &Mesh, node: usize) -> Client {
-    Client::of(&mesh.nodes()[node]).unwrap()
+    crate::stages::mesh(&fixture(), split, nodes, goal.at_once()).await.0
 }
 
 async fn metric(mesh: &Mesh, node: usize, name: &str) -> f64 {
@@ -99,12 +92,7 @@ async fn metric(mesh: &Mesh, node: usize, name: &str) -> f64 {
 }
 
 async fn until_metric(mesh: &Mesh, node: usize, name: &str, is_met: impl Fn(f64) -> bool) {
-    let waiting = async {
-        while !is_met(metric(mesh, node, name).await) {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    };
-    guarded(waiting).await;
+    eventually_every(Duration::from_millis(50), async || is_met(metric(mesh, node, name).await)).await;
 }
 
 fn request(model: &str, max_tokens: usize) -> Value {

@@ -1,12 +1,10 @@
 //! Backpressure: a client that stops reading uses no compute or KV pages, and gets the full reply when it resumes.
 
-use std::time::Duration;
-
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
-use crate::support::{MODEL, get, guarded, mesh, post, sse, turn};
+use crate::support::{MODEL, eventually, guarded, mesh, metric_at, post, sse, turn};
 
 /// More tokens than a connection's buffers hold.
 const TOKENS: u64 = 1900;
@@ -17,12 +15,6 @@ fn story(tokens: u64, stream: bool) -> String {
     let prompt = "The story of the";
     let body = json!({"model": MODEL, "prompt": prompt, "ignore_eos": true, "temperature": 0, "max_tokens": tokens, "stream": stream});
     body.to_string()
-}
-
-async fn metric(api: &str, name: &str) -> u64 {
-    let (_, metrics) = get(&format!("{api}/metrics")).await;
-    let line = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    line.unwrap_or_else(|| panic!("no {name} in {metrics}")).parse().unwrap()
 }
 
 /// Starts a streaming request without reading the reply.
@@ -46,7 +38,7 @@ async fn unread_stream_pauses_decoding() {
     let (mut mesh, _, _) = mesh(1, 100).await;
     let api = mesh.nodes()[0].api().unwrap();
     let (_, whole) = post(&format!("{api}/v1/completions"), story(TOKENS, false)).await;
-    let before = metric(&api, "coel_tokens_total").await;
+    let before = metric_at(&api, "coel_tokens_total").await;
 
     let mut unread = ask(&api).await;
     // Decoding has paused once only the other request's tokens are computed.
@@ -54,24 +46,19 @@ async fn unread_stream_pauses_decoding() {
         let mut others = 0;
         loop {
             others += 1;
-            let since = metric(&api, "coel_tokens_total").await;
+            let since = metric_at(&api, "coel_tokens_total").await;
             assert_eq!(post(&format!("{api}/v1/completions"), story(FEW, false)).await.0, 200);
-            let computed = metric(&api, "coel_tokens_total").await - since;
-            if computed == FEW && metric(&api, "coel_answers_unread").await == 1 {
+            let computed = metric_at(&api, "coel_tokens_total").await - since;
+            if computed == FEW && metric_at(&api, "coel_answers_unread").await == 1 {
                 return others;
             }
         }
     };
     let others = guarded(others).await;
-    let computed = metric(&api, "coel_tokens_total").await - before - others * FEW;
+    let computed = metric_at(&api, "coel_tokens_total").await - before - others * FEW;
     assert!(computed < TOKENS / 2, "{computed} tokens were computed for an unread stream");
     // Its KV pages are freed.
-    guarded(async {
-        while metric(&api, "coel_kv_pages_used").await > 0 {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    })
-    .await;
+    eventually(async || metric_at(&api, "coel_kv_pages_used").await == 0).await;
 
     let mut read = String::new();
     guarded(unread.read_to_string(&mut read)).await.unwrap();

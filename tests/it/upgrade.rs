@@ -16,7 +16,9 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
-use crate::support::{coel, coel_at, launcher, post, run, setting, start, turn, until};
+use crate::support::{
+    add_members, coel, coel_at, eventually_some, json_at, launcher, post, run, setting, start, turn, until,
+};
 
 fn spec(name: &str) -> NodeSpec {
     NodeSpec { name: name.into(), memory_bytes: 64 << 20, kv_tokens: 128, ..NodeSpec::default() }
@@ -64,17 +66,12 @@ fn assert_same_mesh(status: &StatusDocument, expected: &Value) {
 }
 
 async fn assert_same_digest(mesh: &mut Mesh) {
-    crate::support::guarded(async {
-        loop {
-            let statuses: Vec<_> = mesh.statuses().await.into_iter().map(Result::unwrap).collect();
-            if statuses.iter().all(|status| status.applied == statuses[0].applied) {
-                assert!(statuses.iter().all(|status| status.state_hash == statuses[0].state_hash), "{statuses:#?}");
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+    let statuses = eventually_some(async || {
+        let statuses: Vec<_> = mesh.statuses().await.into_iter().map(Result::unwrap).collect();
+        statuses.iter().all(|status| status.applied == statuses[0].applied).then_some(statuses)
     })
     .await;
+    assert!(statuses.iter().all(|status| status.state_hash == statuses[0].state_hash), "{statuses:#?}");
 }
 
 async fn opens_without_loss(release: &str) {
@@ -101,8 +98,7 @@ async fn opens_without_loss(release: &str) {
     }
 
     // A new member receives the old snapshot and the old manifest's blobs, and reaches the same digest.
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("d")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("d")]).await;
     until(&mut mesh, 2, "the new member serves", serves).await;
     assert_eq!(complete(&mesh, 2, id, &expected).await, expected["text"]);
     assert_same_digest(&mut mesh).await;
@@ -112,7 +108,7 @@ async fn opens_without_loss(release: &str) {
     coel_at(&data, ["weights", "gc"]).await.printed();
     coel_at(&data, ["weights", "export", exported.to_str().unwrap()]).await.printed();
     let imported = coel_at(&data, ["model", "import", exported.to_str().unwrap(), "--json"]).await;
-    assert_eq!(serde_json::from_str::<Value>(imported.printed()).unwrap(), expected["model"]);
+    assert_eq!(imported.json::<Value>(), expected["model"]);
 }
 
 #[tokio::test]
@@ -152,17 +148,13 @@ async fn folders_of_aa6ffddd_open_without_loss() {
     opens_without_loss("aa6ffddd").await;
 }
 
-async fn shown(data: &Path, command: &str) -> Value {
-    serde_json::from_str(coel_at(data, command.split(' ').chain(["--json"])).await.printed()).unwrap()
-}
-
 /// Checks that a node has the release's settings, and that every model and adapter generates the release's text.
 async fn assert_same_models(mesh: &Mesh, index: usize, expected: &Value) {
     for (model, text) in expected["texts"].as_object().unwrap() {
         assert_eq!(&complete(mesh, index, model, expected).await, text, "{model}");
     }
     for (command, old) in expected["settings"].as_object().unwrap() {
-        let new = shown(&mesh.nodes()[index].data(), command).await;
+        let new = json_at(&mesh.nodes()[index].data(), command).await;
         let mut rows = new.as_array().cloned().unwrap_or_else(|| vec![new]);
         for row in &mut rows {
             row.as_object_mut().unwrap().retain(|key, _| old[0].get(key).is_some());
@@ -195,7 +187,7 @@ async fn stages_models_and_training_open_without_loss(release: &str) {
         assert_same_mesh(&until(&mut mesh, index, "the old stages serve", is_ready).await, &expected);
         assert_same_models(&mesh, index, &expected).await;
         let data = mesh.nodes()[index].data();
-        let status = shown(&data, "status").await;
+        let status = json_at(&data, "status").await;
         assert_eq!(status["deployment"]["split"], "layers");
         assert_eq!(status["deployment"]["route"], expected["route"]);
         // The node may have begun to copy the weights that only its peer had, but fetches none of its own again.
@@ -205,8 +197,7 @@ async fn stages_models_and_training_open_without_loss(release: &str) {
         coel_at(&data, ["weights", "verify"]).await.printed();
     }
 
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![limited("d")], &invite).await.unwrap();
+    add_members(&mut mesh, [limited("d")]).await;
     assert_same_digest(&mut mesh).await;
     until(&mut mesh, 2, "the new member serves", is_ready).await;
     assert_same_models(&mesh, 2, &expected).await;
@@ -217,7 +208,7 @@ async fn stages_models_and_training_open_without_loss(release: &str) {
     std::fs::write(&notes, expected["train"]["data"].as_str().unwrap()).unwrap();
     let flags = expected["train"]["flags"].as_str().unwrap().split(' ');
     let trained = coel_at(&data, ["train", &notes].into_iter().chain(flags)).await;
-    assert!(serde_json::from_str::<Value>(trained.printed()).unwrap()["resumed_at"].is_u64(), "{trained:#?}");
+    assert!(trained.json::<Value>()["resumed_at"].is_u64(), "{trained:#?}");
 
     // Check the predictor file with `predictor eval`, which fails on an unreadable one. A node would silently replace
     // it.
@@ -255,7 +246,7 @@ async fn stages_models_and_training_of_aa6ffddd_open_without_loss() {
 }
 
 async fn unregistered(data: &Path) -> Vec<Value> {
-    let models = shown(data, "model ls").await;
+    let models = json_at(data, "model ls").await;
     let listed = models.as_array().unwrap().iter();
     listed.filter(|model| model["unregistered"] == true).map(|model| model["name"].clone()).collect()
 }
@@ -296,8 +287,7 @@ async fn ladders_disk_replicas_updates_and_local_imports_open_without_loss(relea
     }
 
     // The files that the ladder was imported from are gone, so a new member gets both rungs from these folders.
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![spec("d")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("d")]).await;
     assert_same_digest(&mut mesh).await;
     until(&mut mesh, 2, "the new member serves", |status| serves_at(status, Precision::Exact)).await;
     assert_same_models(&mesh, 2, &expected).await;
@@ -388,11 +378,11 @@ async fn encoders_and_cached_prompts_open_without_loss(release: &str) {
         let data = mesh.nodes()[index].data();
         coel_at(&data, ["weights", "verify"]).await.printed();
         for model in ["seeing", "vectors"] {
-            let rows = shown(&data, &format!("weights ls --model {model}")).await["slices"].take();
+            let rows = json_at(&data, &format!("weights ls --model {model}")).await["slices"].take();
             let is_encoder_here = |row: &Value| row["part"] == "encoder" && row["here"] == true;
             assert!(rows.as_array().unwrap().iter().any(is_encoder_here), "{rows}");
         }
-        assert_eq!(shown(&data, "status").await["own"]["bytes_fetched"], 0);
+        assert_eq!(json_at(&data, "status").await["own"]["bytes_fetched"], 0);
     }
     assert_same_digest(&mut mesh).await;
 }

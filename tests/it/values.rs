@@ -37,7 +37,7 @@ async fn commands_accept_part_ranges_and_a_line_wrapped_invite() {
     let data = mesh.nodes()[0].data();
     let ls = async |flags: &str| coel_at(&data, ["weights", "ls", "--json"].into_iter().chain(flags.split(' '))).await;
     let parts = async |flags: &str| {
-        let listing: Listing = serde_json::from_str(ls(flags).await.printed()).unwrap();
+        let listing: Listing = ls(flags).await.json();
         Vec::from_iter(listing.slices.into_iter().map(|row| row.part).collect::<BTreeSet<_>>())
     };
     assert_eq!(parts("--layer 0–1, 5").await, parts("--layer 0 --layer 1 --layer 5").await);

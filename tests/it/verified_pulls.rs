@@ -11,12 +11,12 @@ use coel_node::import::Until;
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::Start;
 use coel_testnet::cluster::requests;
-use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::cache_commands;
 use crate::pull::{REPOSITORY, bytes, hub, mesh, mesh_of, on};
-use crate::support::{Copy, Ended, QUESTION, coel_at, fixture, guarded, interrupt, run, start, turn, unloaded, until};
+use crate::support::{
+    Copy, Ended, QUESTION, coel_at, fixture, guarded, interrupt, run, start, turn, unloaded, until, until_json,
+};
 
 const WEIGHTS: &str = "model.safetensors";
 const PULL: [&str; 3] = ["model", "pull", REPOSITORY];
@@ -198,12 +198,7 @@ fn files_below(path: &Path) -> usize {
 /// Waits until every node knows of this many members' work.
 async fn until_working(mesh: &Mesh, members: usize) {
     for node in mesh.nodes() {
-        cache_commands::until(async || {
-            let shown = coel_at(&node.data(), ["status", "--json"]).await;
-            let status: Value = serde_json::from_str(shown.printed()).unwrap();
-            status["progress"].as_array().unwrap().len() == members
-        })
-        .await;
+        until_json(&node.data(), "status", |status| status["progress"].as_array().unwrap().len() == members).await;
     }
 }
 

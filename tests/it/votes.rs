@@ -3,15 +3,14 @@
 use coel_node::monitor::status::StatusDocument;
 use coel_testnet::cluster::node::Start;
 
-use crate::support::{coel_at, fixture, lone_node, spec, turn, until};
+use crate::support::{add_members, coel_at, fixture, lone_node, spec, turn, until};
 
 #[tokio::test]
 async fn a_desktop_keeps_the_quorum_while_both_laptops_are_off_and_they_vote_again_on_return() {
     const DESKTOP: usize = 2;
     let _turn = turn().await;
     let mut mesh = lone_node().await;
-    let invite = mesh.invite(2).await.unwrap();
-    mesh.join(vec![spec("b"), spec("desktop")], &invite).await.unwrap();
+    add_members(&mut mesh, [spec("b"), spec("desktop")]).await;
     let all_vote = |status: &StatusDocument| status.nodes.iter().filter(|node| node.voter).count() == 3;
     until(&mut mesh, DESKTOP, "three voters", all_vote).await;
 

@@ -8,21 +8,24 @@ use std::time::Duration;
 use coel_node::weights::{Did, Listing, Report, SliceRow};
 use coel_os::file::FileExt;
 use coel_store::{BlobId, ExpertId};
-use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
 use serde_json::Value;
 
 use crate::precision::{all_serve, is_settled};
 use crate::pull;
 use crate::support::{
-    Copy, Ended, MODEL, coel_at, expert_mesh, fixture, guarded, interrupt, launcher, mesh, run, spec, start, turn,
-    until,
+    Copy, Ended, MODEL, add_members, coel_at, eventually_every, expert_mesh, fixture, founded_by, guarded, interrupt,
+    launcher, mesh, run, spec, start, turn, until,
 };
 
 /// The parsed output of `coel weights ls`.
 pub async fn ls(data: &Path, args: &[&str]) -> Listing {
-    let ended = coel_at(data, ["weights", "ls", "--json"].iter().chain(args)).await;
-    serde_json::from_str(ended.printed()).unwrap()
+    coel_at(data, ["weights", "ls", "--json"].iter().chain(args)).await.json()
+}
+
+/// Whether a node has all exact weights of the model that `args` select.
+pub async fn is_whole(data: &Path, args: &[&str]) -> bool {
+    ls(data, args).await.slices.iter().all(|row| row.here || row.slice != "exact")
 }
 
 /// Drops root's capabilities to bypass file permissions, for the next exec. Other users lack them anyway.
@@ -80,8 +83,7 @@ pub fn source() -> BTreeMap<String, blake3::Hash> {
 async fn running_node_repairs_missing_blobs_and_those_a_peer_reports_damaged() {
     let _turn = turn().await;
     let (mut mesh, ..) = mesh(2, 100).await;
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![NodeSpec { memory_bytes: 1 << 20, ..spec("node-3") }], &invite).await.unwrap();
+    add_members(&mut mesh, [NodeSpec { memory_bytes: 1 << 20, ..spec("node-3") }]).await;
     until(&mut mesh, 2, "a node without weights reaches both peers", |status| {
         status.readiness.ready && status.nodes.iter().filter(|node| node.liveness == "up").count() == 2
     })
@@ -100,12 +102,8 @@ async fn running_node_repairs_missing_blobs_and_those_a_peer_reports_damaged() {
     std::fs::remove_file(&gone).unwrap();
     let fetch = ["weights", "fetch", "--expert", &one.part, "--from", "node-2"];
     coel_at(&mesh.nodes()[2].data(), fetch).await.refused(1, &["node-2 sent wrong bytes"]);
-    let restored = async {
-        while !gone.exists() || !damaged.exists() || [&damaged, &gone].map(|file| hash(file)) != before {
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    };
-    guarded(restored).await;
+    let is_restored = async || gone.exists() && damaged.exists() && [&damaged, &gone].map(|file| hash(file)) == before;
+    eventually_every(Duration::from_millis(200), is_restored).await;
 }
 
 #[tokio::test]
@@ -116,8 +114,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
     let index = guarded(async {
         loop {
             for (keeper, other) in [(1, 2), (2, 1)] {
-                let slices = ls(&mesh.nodes()[keeper].data(), &[]).await.slices;
-                if slices.iter().all(|row| row.here || row.slice != "exact") {
+                if is_whole(&mesh.nodes()[keeper].data(), &[]).await {
                     return other;
                 }
             }
@@ -174,12 +171,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
         found.map(|file| file.exists().then(|| hash(&file))).collect()
     };
     let before: Vec<_> = before.into_iter().map(Some).collect();
-    guarded(async {
-        while hashes_now() != before {
-            tokio::time::sleep(Duration::from_millis(200)).await;
-        }
-    })
-    .await;
+    eventually_every(Duration::from_millis(200), async || hashes_now() == before).await;
     // `--repair` repairs the damage before it returns.
     flip(&flipped_files);
     let repaired = coel_at(&data, ["weights", "verify", "--repair", "--json"]).await;
@@ -256,10 +248,9 @@ async fn weights_are_listed_checked_repaired_and_exported() {
 #[tokio::test]
 async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     let _turn = turn().await;
-    let mut mesh = Mesh::new(launcher()).unwrap();
     // The upload limit makes the transfer take seconds.
     let slow = NodeSpec { flags: vec!["--upload-limit".into(), "12MB/s".into()], ..spec("a") };
-    mesh.create(slow).await.unwrap();
+    let mut mesh = founded_by(slow).await;
     let (first, second) = (mesh.nodes()[0].data(), mesh.folder().join("b/data"));
     coel_at(&first, ["model", "precision", "q4"]).await.printed();
     let served = Copy::new();
@@ -339,8 +330,7 @@ async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     // A fetch that exceeds the disk budget is refused up front.
     let disk = ["--disk".into(), "24MB".into()];
     let tight = NodeSpec { flags: disk.into(), ..spec("c") };
-    let invite = mesh.invite(1).await.unwrap();
-    mesh.join(vec![tight], &invite).await.unwrap();
+    add_members(&mut mesh, [tight]).await;
     let third = mesh.nodes()[2].data();
     until(&mut mesh, 2, "it knows the model", |status| status.model.is_some()).await;
     let refused = coel_at(&third, ["weights", "fetch", "--all", "--precision", "exact"]).await;

@@ -84,7 +84,7 @@ async fn measured_kl_divergence_matches_the_assumptions_of_auto() {
         let wire = precision.to_string();
         let ended =
             coel(["eval", "--model", model, "--device", "cpu", "--wire", &wire, "--json", "--text", text]).await;
-        let report: Value = serde_json::from_str(ended.printed()).unwrap();
+        let report: Value = ended.json();
         let (nats, bytes) = (report["kl_divergence"].as_f64().unwrap(), report["bytes_per_token"].as_u64().unwrap());
         // On such a short text, a few tokens that are routed to other experts can change the mean by a factor of two.
         assert!((counted / 50.0..=counted * 2.0).contains(&nats) && bytes < finer_bytes, "{wire}: {report}");

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use super::fields::paths;
 use super::{Interfaces, command, other_binary};
-use crate::support::{MODEL, QUESTION, fixture, get, guarded, run};
+use crate::support::{MODEL, QUESTION, eventually, eventually_some, fixture, get, guarded, run};
 
 const POLL: Duration = Duration::from_millis(100);
 const NODE_FLAGS: &str = "--api 127.0.0.1:0 --listen /ip4/127.0.0.1/tcp/0 --mdns false --memory 512MiB --kv-tokens 512";
@@ -47,26 +47,17 @@ async fn start(words: &str, variable: (&str, &str), data: &Path) -> (Process, St
     let mut up = command(&format!("coel {words} {NODE_FLAGS}"));
     up.envs([variable]).arg("--data").arg(data);
     let mut node = Process::start(up, &log).unwrap();
-    let api = guarded(async {
-        loop {
-            assert_eq!(node.ended(), None, "{}", std::fs::read_to_string(&log).unwrap());
-            if let Ok(file) = std::fs::read(data.join("node.json")) {
-                return serde_json::from_slice::<Value>(&file).unwrap()["api"].as_str().unwrap().to_owned();
-            }
-            tokio::time::sleep(POLL).await;
-        }
+    let api = eventually_some(async || {
+        assert_eq!(node.ended(), None, "{}", std::fs::read_to_string(&log).unwrap());
+        let file = std::fs::read(data.join("node.json")).ok()?;
+        Some(serde_json::from_slice::<Value>(&file).unwrap()["api"].as_str().unwrap().to_owned())
     })
     .await;
     (node, api)
 }
 
 async fn until_ready(api: &str) {
-    guarded(async {
-        while get(&format!("{api}/readyz")).await.0 != 200 {
-            tokio::time::sleep(POLL).await;
-        }
-    })
-    .await;
+    eventually(async || get(&format!("{api}/readyz")).await.0 == 200).await;
 }
 
 pub async fn exposed() -> Interfaces {

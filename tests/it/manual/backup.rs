@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::root;
 use crate::adapters::random_adapter;
 use crate::commands::Detached;
-use crate::support::{Copy, POLL, QUESTION, fixture, guarded, run, turn, unloaded};
+use crate::support::{Copy, QUESTION, eventually, fixture, run, turn, unloaded};
 
 const REPOSITORY: &str = "coel/tiny";
 const NODE_FLAGS: &str = "--listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --priority normal";
@@ -100,12 +100,7 @@ async fn the_small_backup_restores_every_model_and_adapter() {
 
     for line in restore.lines() {
         if line.contains("# once `coel ls` shows") {
-            guarded(async {
-                while shell.models().await.iter().any(|model| model["size_bytes"].is_null()) {
-                    tokio::time::sleep(POLL).await;
-                }
-            })
-            .await;
+            eventually(async || shell.models().await.iter().all(|model| !model["size_bytes"].is_null())).await;
         }
         shell.line(line).await;
     }

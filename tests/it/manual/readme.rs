@@ -6,14 +6,13 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use coel_node::control::NodeFile;
 use tempfile::TempDir;
 use tokio::process::Child;
 
 use super::root;
-use crate::support::{QUESTION, exclusive_turn, fixture, get, guarded, program, run, unloaded};
+use crate::support::{QUESTION, eventually, exclusive_turn, fixture, get, program, run, unloaded};
 
 const HUB_MODEL: &str = "ibm-granite/granite-3.1-1b-a400m-instruct";
 /// The README's placeholder for an invite.
@@ -62,16 +61,10 @@ impl Machine {
         let mut command = tokio::process::Command::from(self.coel(args));
         command.stdout(Stdio::null()).stderr(std::fs::File::create(&log).unwrap()).kill_on_drop(true);
         let mut node = command.spawn().unwrap();
-        guarded(async {
-            loop {
-                assert!(node.try_wait().unwrap().is_none(), "{args:?}: {}", std::fs::read_to_string(&log).unwrap());
-                if let Some(file) = NodeFile::read(&self.data())
-                    && get(&format!("{}/readyz", file.api)).await.0 == 200
-                {
-                    return;
-                }
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
+        eventually(async || {
+            assert!(node.try_wait().unwrap().is_none(), "{args:?}: {}", std::fs::read_to_string(&log).unwrap());
+            let Some(file) = NodeFile::read(&self.data()) else { return false };
+            get(&format!("{}/readyz", file.api)).await.0 == 200
         })
         .await;
         self.node = Some(node);
