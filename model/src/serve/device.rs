@@ -1,6 +1,6 @@
 //! Device selection and memory queries.
 //!
-//! [`select`] resolves the requested [`Device`] to a working one, and [`open_with`] starts its kernels. A machine
+//! [`select`] resolves the requested [`Device`] to a working one, and [`open_kernels`] starts its kernels. A machine
 //! without a GPU uses its CPU without a warning.
 
 use coel_gpu::pools::Pools;
@@ -12,7 +12,11 @@ pub(crate) use super::{
     device_name::{Device, DeviceError},
     drivers::memory,
 };
-use super::{drivers::open_with, error::EngineError, setup::ExecutorKind};
+use super::{
+    drivers::{DriverError, open_kernels},
+    error::EngineError,
+    setup::ExecutorKind,
+};
 
 mod choice;
 mod error;
@@ -28,12 +32,12 @@ impl Device {
     }
 }
 
-/// The tuned kernels of a [resolved](Device::resolve) device; see [`open_with`].
+/// The tuned kernels of a [resolved](Device::resolve) device; see [`open_kernels`].
 ///
 /// # Errors
-/// A message, if the device cannot be opened.
-pub fn open(device: Device, threads: usize) -> Result<Box<dyn DynKernels>, String> {
-    open_with(device, ExecutorKind::Tuned, threads)
+/// [`DriverError`].
+pub fn open(device: Device, threads: usize) -> Result<Box<dyn DynKernels>, DriverError> {
+    open_kernels(device, ExecutorKind::Tuned, threads)
 }
 
 /// The reason to skip the GPU on which a load failed, or the `error` itself if it would occur on any device.
@@ -100,6 +104,6 @@ mod tests {
             error.starts_with(&format!("{WGPU_API}:0 cannot be used: the burn executor runs only on CUDA and the CPU")),
             "{error}"
         );
-        assert!(open_with(Device::Vulkan(0), ExecutorKind::Burn, 1).is_err());
+        assert!(open_kernels(Device::Vulkan(0), ExecutorKind::Burn, 1).is_err());
     }
 }

@@ -35,7 +35,7 @@ const SOFTWARE_LIMIT: Duration = Duration::from_secs(3600);
 
 /// The reason that a device cannot be queried or opened.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(crate) enum DriverError {
+pub enum DriverError {
     #[error(transparent)]
     Limit(#[from] BadLimit),
     #[error(transparent)]
@@ -133,13 +133,8 @@ pub(super) fn supports(executor: ExecutorKind, device: Device) -> Result<(), Dri
 /// threads, or one per core if that is 0. An emulated device computes nothing, and ignores the executor.
 ///
 /// # Errors
-/// A message, if the device cannot be opened.
-pub fn open_with(device: Device, executor: ExecutorKind, threads: usize) -> Result<Box<dyn DynKernels>, String> {
-    open_kernels(device, executor, threads).map_err(|error| error.to_string())
-}
-
-/// [`open_with`], with a typed error.
-pub(crate) fn open_kernels(
+/// [`DriverError`].
+pub fn open_kernels(
     device: Device,
     executor: ExecutorKind,
     threads: usize,
@@ -171,7 +166,7 @@ pub(crate) fn open_kernels(
     })
 }
 
-/// Records that this thread has dropped all its allocations on `device`. The next [`memory`] or [`open_with`] call
+/// Records that this thread has dropped all its allocations on `device`. The next [`memory`] or [`open_kernels`] call
 /// frees them.
 pub(crate) fn retire_this_thread(device: Device) {
     if let Some(gpu) = device.gpu() {

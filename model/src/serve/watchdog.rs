@@ -33,13 +33,13 @@ pub(crate) const WORK_LIMIT: Duration = Duration::from_secs(180);
 /// An invalid value of [`VARIABLE`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{VARIABLE}={text} is not a positive number of seconds")]
-pub(crate) struct BadLimit {
+pub struct BadLimit {
     text: String,
 }
 
 /// The reason that a call on a driver's thread returned no result.
 #[derive(Clone, Debug, thiserror::Error)]
-pub(crate) enum CallError {
+pub enum CallError {
     #[error(transparent)]
     Spawn(Arc<io::Error>),
     #[error("the driver did not respond within {} s ({VARIABLE} sets this limit)", .limit.as_secs_f64())]

@@ -20,7 +20,7 @@ use coel_model::{
     serve::{
         block_on::block_on,
         device_name::Device,
-        drivers::{memory, open_with},
+        drivers::{memory, open_kernels},
         engine::Engine,
         lineage::Lineage,
         options::EngineSettings,
@@ -120,7 +120,7 @@ fn a_gpu_refuses_the_handles_of_another_and_goes_on() {
 /// Checks that the kernels of `user` refuse each kind of handle created by the kernels of `owner`.
 fn refuses(owner: Device, user: Device, executor: ExecutorKind) {
     const WIDTH: usize = 32;
-    let [theirs, mut kernels] = [owner, user].map(|device| open_with(device, executor, 1).unwrap());
+    let [theirs, mut kernels] = [owner, user].map(|device| open_kernels(device, executor, 1).unwrap());
     let weight = || Weight::from(Matrix::new(vec![0; 4 * WIDTH * WIDTH].into(), DType::F32, WIDTH, WIDTH).unwrap());
     let [foreign, own] = [&theirs, &kernels].map(|kernels| kernels.upload(vec![1.0; WIDTH], WIDTH));
     let (matrix, vector) = (theirs.matrix(weight()), theirs.vector(vec![1.0; WIDTH]));
