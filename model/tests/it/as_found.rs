@@ -16,30 +16,16 @@ use safetensors::Dtype;
 use serde_json::{Value, json};
 
 use crate::{
-    synth::{self, Stored},
-    whole::{fixture, local_model},
+    synth::{self, Stored, folder},
+    whole::{check_names, fixture, local_model},
 };
 
 const POINTER: &str = "version https://git-lfs.github.com/spec/v1\n\
     oid sha256:4d7a214614ab2935c943f9e0ff69d22eadbb8f32b1258daaa5e2ca24d17e2393\nsize 12345\n";
 
-/// A small checkpoint with `changes` to its configuration, and tensors that `change` has edited.
-fn folder(changes: Value, change: impl FnOnce(&mut Vec<Stored>)) -> tempfile::TempDir {
-    let dir = tempfile::tempdir().unwrap();
-    let json = synth::config(changes);
-    fs::write(dir.path().join("config.json"), json.to_string()).unwrap();
-    let mut tensors = synth::weights(&ModelSpec::parse(&json.to_string()).unwrap(), DType::BF16, 1);
-    change(&mut tensors);
-    synth::write_tensors(&dir.path().join("model.safetensors"), &tensors);
-    dir
-}
-
 #[track_caller]
 fn check_refused(dir: &Path, words: &[&str]) {
-    let message = Checkpoint::open(dir).unwrap_err().to_string();
-    for word in words {
-        assert!(message.contains(word), "{message:?} does not name {word:?}");
-    }
+    check_names(Checkpoint::open(dir).unwrap_err(), words);
 }
 
 #[test]

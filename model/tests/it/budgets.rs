@@ -7,16 +7,14 @@ use coel_model::{
 };
 use coel_weights::{checkpoint::Checkpoint, memory::WeightBytes, tensors::Tensors};
 
-use crate::whole::checkpoint;
+use crate::whole::{checkpoint, loaded_engine};
 
 /// The largest disk cache buffer of one expert of the bundled model: three page-aligned runs.
 const EXPERT: u64 = 3 * (96 * 256 * 2 + 2 * 4096);
 
 fn start(checkpoint: &Checkpoint) -> Engine {
     let settings = EngineSettings { kv_tokens: 256, predictor: PredictorMode::Lookahead, ..EngineSettings::default() };
-    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).expect("the CPU is always available");
-    block_on(engine.load_checkpoint(checkpoint)).unwrap();
-    engine
+    loaded_engine(Device::Cpu, checkpoint, settings)
 }
 
 fn logits(engine: &Engine) -> Vec<f32> {

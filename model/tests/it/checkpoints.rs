@@ -12,26 +12,12 @@ use serde_json::{Value, json};
 
 use crate::{
     synth::{self, Stored},
-    whole::{Whole, checkpoint, fixture},
+    whole::{Whole, check_names, checkpoint, fixture},
 };
 
 /// Writes a small checkpoint with tensors that `change` has edited, and opens it.
 fn open_changed(change: impl FnOnce(&mut Vec<Stored>)) -> Result<Checkpoint, LoadError> {
-    let dir = tempfile::tempdir().unwrap();
-    let json = synth::config(json!({}));
-    fs::write(dir.path().join("config.json"), json.to_string()).unwrap();
-    let mut tensors = synth::weights(&ModelSpec::parse(&json.to_string()).unwrap(), DType::BF16, 1);
-    change(&mut tensors);
-    synth::write_tensors(&dir.path().join("model.safetensors"), &tensors);
-    Checkpoint::open(dir.path())
-}
-
-#[track_caller]
-fn check_names(error: LoadError, words: &[&str]) {
-    let message = error.to_string();
-    for word in words {
-        assert!(message.contains(word), "{message:?} does not name {word:?}");
-    }
+    Checkpoint::open(synth::folder(json!({}), change).path())
 }
 
 const SOME: &str = "model.layers.1.mlp.experts.3.up_proj.weight";

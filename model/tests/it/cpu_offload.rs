@@ -23,7 +23,7 @@ use coel_weights::{checkpoint::Checkpoint, isa::Isa, layout::ExpertId, slices::P
 use crate::{
     families::family,
     gpu::{counts_of_a_token, device, gpu, reference_file},
-    whole::{self, checkpoint},
+    whole::{self, checkpoint, load_paged, loaded_engine},
 };
 
 /// The bytes of one expert of the bundled model, at exact precision.
@@ -113,8 +113,7 @@ fn a_long_prompt_streams_experts_with_few_round_trips() {
     let prefill = |engine: &Engine, tokens: &[u32]| {
         block_on(engine.open_session(tokens.len()).unwrap().advance(tokens, Want::Last)).unwrap()
     };
-    let cpu = Engine::launch(Device::Cpu, checkpoint().spec().clone(), EngineSettings::default()).unwrap();
-    block_on(cpu.load_checkpoint(&checkpoint())).unwrap();
+    let cpu = loaded_engine(Device::Cpu, &checkpoint(), EngineSettings::default());
     let engine = with_capacity(&checkpoint(), EXPERTS / 3);
     // The device's counts are published after a batch.
     prefill(&engine, &[1]);
@@ -147,8 +146,7 @@ fn long_prompts_of_other_families_match_the_cpu() {
         let tokens = Vec::from_iter((0..270).map(|index| (index * index * 7 + index * 31) % vocab));
         let prefill = |device: Device, device_expert_bytes: Option<u64>| {
             let settings = EngineSettings { kv_tokens: 2048, device_expert_bytes, ..EngineSettings::default() };
-            let engine = Engine::launch(device, checkpoint.spec().clone(), settings).unwrap();
-            block_on(engine.load_checkpoint(&checkpoint)).unwrap();
+            let engine = loaded_engine(device, &checkpoint, settings);
             let advanced = block_on(engine.open_session(tokens.len()).unwrap().advance(&tokens, Want::Last)).unwrap();
             (advanced, engine)
         };
@@ -182,8 +180,7 @@ fn the_newer_families_match_transformers_with_a_third_on_the_gpu() {
         let expert_bytes = whole::local_model(&dir, Device::Cpu).engine.memory().expert_bytes;
         let settings =
             EngineSettings { kv_tokens: 128, device_expert_bytes: Some(expert_bytes / 3), ..EngineSettings::default() };
-        let engine = Engine::launch(device(), checkpoint.spec().clone(), settings).unwrap();
-        block_on(engine.load_checkpoint(&checkpoint)).unwrap();
+        let engine = loaded_engine(device(), &checkpoint, settings);
         let model = LocalModel { text: TextModel::open(&checkpoint).unwrap(), engine };
         let report = eval_reference(&model, &dir.join("reference.safetensors")).unwrap();
         assert!(report.max_rel_logit_error <= 1e-4 && report.passed, "{name}: {report:?}");
@@ -287,10 +284,7 @@ fn disk_and_cpu_offload_together() {
     // All experts are on disk; memory has space for a sixth of them at a time, and the GPU for a third.
     let (in_memory, on_device) = (EXPERTS / 6, EXPERTS / 3);
     let engine = start(Some(on_device * EXPERT), in_memory * EXPERT_BUFFER);
-    block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
-    for id in checkpoint.spec().experts() {
-        block_on(engine.load_expert_tensors_on_disk(id, checkpoint.expert(id))).unwrap();
-    }
+    load_paged(&engine, &checkpoint);
     for _ in 0..3 {
         check_close(&follow(&engine), &expected, 1e-4);
         check_budget(&engine, on_device);

@@ -17,7 +17,7 @@ use coel_weights::{
     slicing::slice_checkpoint,
 };
 
-use crate::whole::checkpoint;
+use crate::whole::{checkpoint, load_paged};
 
 /// The largest disk cache buffer of one expert of the bundled model: three page-aligned runs.
 const EXPERT: u64 = 3 * (96 * 256 * 2 + 2 * 4096);
@@ -51,10 +51,7 @@ fn on_disk(checkpoint: &Checkpoint, experts: u64) -> Engine {
 
 fn on_disk_with(checkpoint: &Checkpoint, experts: u64, settings: EngineSettings) -> Engine {
     let engine = start_with(checkpoint, EngineSettings { disk_cache_bytes: experts * EXPERT, ..settings });
-    block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
-    for id in checkpoint.spec().experts() {
-        block_on(engine.load_expert_tensors_on_disk(id, checkpoint.expert(id))).unwrap();
-    }
+    load_paged(&engine, checkpoint);
     engine
 }
 

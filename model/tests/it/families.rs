@@ -42,7 +42,7 @@ use tempfile::TempDir;
 
 use crate::{
     synth::{self, Stored},
-    whole::{Whole, local_model},
+    whole::{Whole, engine_at, loaded_engine, local_model},
 };
 
 /// The largest accepted error of a logit, relative to the largest logit. Both sides compute in float32, so only the
@@ -147,21 +147,9 @@ fn quantized_safetensors_match_transformers() {
     }
 }
 
-/// A checkpoint on the tuned CPU kernels, with its matrices at `precision`.
-fn engine_at(checkpoint: &Checkpoint, precision: Precision) -> Engine {
-    let settings = EngineSettings { kv_tokens: 128, threads: 1, ..EngineSettings::default() };
-    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
-    let sliced = |tensors: Tensors| tensors.sliced(precision).expect("widths are whole groups");
-    block_on(engine.load_trunk_tensors(sliced(checkpoint.trunk()))).unwrap();
-    for id in checkpoint.spec().experts() {
-        block_on(engine.load_expert_tensors(id, sliced(checkpoint.expert(id)))).unwrap();
-    }
-    engine
-}
-
 /// The logits of 24 tokens, computed `step` at a time on an engine that has cached nothing.
 fn logits_at(checkpoint: &Checkpoint, precision: Precision, step: usize) -> Vec<f32> {
-    let engine = engine_at(checkpoint, precision);
+    let engine = engine_at(checkpoint, precision, 128);
     let mut session = engine.open_session(32).unwrap();
     let tokens: Vec<u32> = (0..24).map(|index| index * 13 + 3).collect();
     tokens.chunks(step).flat_map(|chunk| block_on(session.advance(chunk, Want::All)).unwrap().logits).collect()
@@ -377,8 +365,7 @@ fn expert_counts_agree_everywhere() {
 fn a_dense_layer_has_no_experts_to_load_or_count() {
     let checkpoint = open("qwen3-moe-step-2");
     let settings = EngineSettings { kv_tokens: 64, ..EngineSettings::default() };
-    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
-    block_on(engine.load_checkpoint(&checkpoint)).unwrap();
+    let engine = loaded_engine(Device::Cpu, &checkpoint, settings);
     assert_eq!(engine.held().len(), 12);
     let d = checkpoint.spec().hidden_size();
     let refused = block_on(engine.run_experts(2, vec![0.0; d], vec![(0, vec![0])])).unwrap_err();
@@ -438,13 +425,7 @@ fn a_random_checkpoint_of_another_depth_has_its_familys_tensors() {
 
 /// A small checkpoint of a family, changed before it is opened.
 fn open_changed(changes: &Value, change: impl FnOnce(&mut Vec<Stored>)) -> Result<Checkpoint, LoadError> {
-    let dir = tempfile::tempdir().unwrap();
-    let json = synth::config(changes.clone());
-    fs::write(dir.path().join("config.json"), json.to_string()).unwrap();
-    let mut tensors = synth::weights(&ModelSpec::parse(&json.to_string()).unwrap(), DType::BF16, 1);
-    change(&mut tensors);
-    synth::write_tensors(&dir.path().join("model.safetensors"), &tensors);
-    Checkpoint::open(dir.path())
+    Checkpoint::open(synth::folder(changes.clone(), change).path())
 }
 
 /// Checks that each tensor is needed, and that an extra one with a suffix to its name is refused.

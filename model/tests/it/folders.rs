@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 
 use crate::{
     synth,
-    whole::{checkpoint, fixture},
+    whole::{check_names, checkpoint, fixture},
 };
 
 const SLICED: [Precision; 2] = [Precision::Q4, Precision::Q8];
@@ -43,13 +43,6 @@ fn small(seed: u64) -> tempfile::TempDir {
     });
     synth::write_checkpoint(dir.path(), &synth::config(changes), DType::BF16, seed);
     dir
-}
-
-fn check_names(error: impl std::error::Error, words: &[&str]) {
-    let message = error.to_string();
-    for word in words {
-        assert!(message.contains(word), "{message:?} does not name {word:?}");
-    }
 }
 
 fn names(dir: &Path) -> Vec<String> {

@@ -8,7 +8,7 @@ use std::{
 
 use coel_model::{
     nn::batch::Want,
-    serve::{block_on::block_on, device_name::Device, engine::Engine, options::EngineSettings, setup::ExecutorKind},
+    serve::{block_on::block_on, device_name::Device, options::EngineSettings, setup::ExecutorKind},
 };
 use coel_weights::{
     checkpoint::Checkpoint,
@@ -23,6 +23,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use crate::families::{compare, family};
+use crate::whole::loaded_engine;
 
 /// The files of llama.cpp's converter, each named after its checkpoint.
 const CONVERTED: [&str; 23] = [
@@ -164,8 +165,7 @@ fn tables_and_stream_mixers_may_be_quantized_too() {
 /// The logits of 24 tokens, computed `step` tokens at a time.
 fn logits(checkpoint: &Checkpoint, executor: ExecutorKind, step: usize) -> Vec<f32> {
     let settings = EngineSettings { executor, kv_tokens: 128, ..EngineSettings::default() };
-    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
-    block_on(engine.load_checkpoint(checkpoint)).unwrap();
+    let engine = loaded_engine(Device::Cpu, checkpoint, settings);
     let (mut session, tokens) = (engine.open_session(32).unwrap(), Vec::from_iter(3..27));
     tokens.chunks(step).flat_map(|chunk| block_on(session.advance(chunk, Want::All)).unwrap().logits).collect()
 }

@@ -18,6 +18,7 @@ use serde_json::Value;
 use crate::{
     families::family,
     stages::{Chain, Route, advance, every_boundary, tokens},
+    whole::{load_paged, loaded_engine},
 };
 
 const LENGTH: usize = 90;
@@ -35,10 +36,7 @@ fn settings() -> EngineSettings {
 }
 
 fn start(checkpoint: &Checkpoint, settings: EngineSettings, executor: ExecutorKind) -> Engine {
-    let engine =
-        Engine::launch(Device::Cpu, checkpoint.spec().clone(), EngineSettings { executor, ..settings }).unwrap();
-    block_on(engine.load_checkpoint(checkpoint)).unwrap();
-    engine
+    loaded_engine(Device::Cpu, checkpoint, EngineSettings { executor, ..settings })
 }
 
 fn last(session: &mut Session, tokens: &[u32]) -> Vec<f32> {
@@ -152,10 +150,7 @@ fn prefetching_from_disk_does_not_advance_the_state() {
             ..settings()
         };
         let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
-        block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
-        for id in checkpoint.spec().experts() {
-            block_on(engine.load_expert_tensors_on_disk(id, checkpoint.expert(id))).unwrap();
-        }
+        load_paged(&engine, &checkpoint);
         case.check(&mut engine.open_session(LENGTH).unwrap(), 60..70);
         let stats = engine.offload_stats();
         assert!(stats.misses > 0 && !stats.recall.is_empty(), "{}: {stats:?}", case.name);

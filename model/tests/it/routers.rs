@@ -15,6 +15,7 @@ use coel_model::{
 use coel_weights::checkpoint::Checkpoint;
 
 use crate::stages::tokens;
+use crate::whole::load_paged;
 
 const LENGTH: usize = 48;
 
@@ -127,10 +128,7 @@ fn packed_and_biased_experts_on_disk_have_the_same_bits_and_are_predicted() {
         let settings = EngineSettings { disk_cache_bytes: 16 << 20, measure_recall: true, ..EngineSettings::default() };
         let engine = start(&checkpoint, ExecutorKind::Tuned, settings);
         engine.predictor().select(PredictorMode::Trained);
-        block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
-        for id in checkpoint.spec().experts() {
-            block_on(engine.load_expert_tensors_on_disk(id, checkpoint.expert(id))).unwrap();
-        }
+        load_paged(&engine, &checkpoint);
         assert!(run(&engine) == run(&whole), "{path}");
         if checkpoint.spec().sparse_layers().count() < 2 {
             continue;

@@ -37,7 +37,8 @@ use serde_json::json;
 
 use crate::{
     gpu::{device, gpu},
-    synth, whole,
+    synth,
+    whole::{self, loaded_engine},
 };
 
 /// Set in a child process to its number.
@@ -131,8 +132,7 @@ fn broken_background_copies_are_replaced_by_blocking_ones() {
     let tokens = Vec::from_iter(5..45);
     let prefill = |device: Device, device_expert_bytes: Option<u64>| {
         let settings = EngineSettings { kv_tokens: 64, device_expert_bytes, ..EngineSettings::default() };
-        let engine = Engine::launch(device, model.spec().clone(), settings).unwrap();
-        block_on(engine.load_checkpoint(&model)).unwrap();
+        let engine = loaded_engine(device, &model, settings);
         let advanced = block_on(engine.open_session(tokens.len()).unwrap().advance(&tokens, Want::Last)).unwrap();
         (advanced.logits, engine.offload_stats().device.promoted)
     };

@@ -33,7 +33,7 @@ use coel_weights::{
     slices::Weight,
 };
 
-use crate::whole;
+use crate::whole::{self, loaded_engine};
 
 /// Set in a child process that has two software devices.
 const IS_CHILD: &str = "COEL_TEST_HAS_TWO_LAVAPIPES";
@@ -58,9 +58,7 @@ fn two_devices(test: &str) -> Option<[Device; 2]> {
 
 fn start(model: &Checkpoint, device: Device, layers: Range<usize>) -> Engine {
     let settings = EngineSettings { layers: Some(layers), kv_tokens: 64, threads: 1, ..EngineSettings::default() };
-    let engine = Engine::launch(device, model.spec().clone(), settings).unwrap();
-    block_on(engine.load_checkpoint(model)).unwrap();
-    engine
+    loaded_engine(device, model, settings)
 }
 
 /// The logits after a prompt and after one more token.

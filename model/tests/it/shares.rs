@@ -21,34 +21,21 @@ use coel_model::{
     },
     serve::{
         block_on::block_on,
-        device_name::Device,
         engine::Engine,
-        expert_source::{Arrangement, ExpertRequest, ExpertSource},
-        options::EngineSettings,
+        expert_source::{ExpertRequest, ExpertSource},
         verify::Verify,
     },
 };
-use coel_weights::{checkpoint::Checkpoint, layout::ExpertId, slices::Precision, tensors::Tensors};
+use coel_weights::{checkpoint::Checkpoint, layout::ExpertId, slices::Precision};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use crate::{families::family, hybrid::checkpoints, stages::tokens};
+use crate::{families::family, hybrid::checkpoints, stages::tokens, whole::engine_at};
 
+const KV_TOKENS: usize = 256;
 const LENGTH: usize = 32;
 /// A token that is not among [`tokens`].
 const WRONG: u32 = 318;
-
-fn engine_at(checkpoint: &Checkpoint, precision: Precision) -> Engine {
-    let settings = EngineSettings { kv_tokens: 256, threads: 1, ..EngineSettings::default() };
-    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
-    let at =
-        |tensors: Tensors| if precision == Precision::Exact { tensors } else { tensors.sliced(precision).unwrap() };
-    block_on(engine.load_trunk_tensors(at(checkpoint.trunk()))).unwrap();
-    for id in checkpoint.spec().experts() {
-        block_on(engine.load_expert_tensors(id, at(checkpoint.expert(id)))).unwrap();
-    }
-    engine
-}
 
 /// Statistics of one home's links.
 #[derive(Default)]
@@ -144,10 +131,6 @@ impl ExpertSource for Helpers {
         unreachable!("the home has every expert");
     }
 
-    fn arrangement(&self) -> Arrangement {
-        Arrangement::default()
-    }
-
     fn helpers(&self) -> Option<Arc<dyn HelperSource>> {
         Some(Arc::new(self.clone()))
     }
@@ -156,12 +139,12 @@ impl ExpertSource for Helpers {
 /// Decodes a text with right and wrong drafts on a home with `helpers`, and compares each row with one pass without.
 fn decode(name: &str, checkpoint: &Checkpoint, precision: Precision, helpers: Vec<Engine>, seed: u64) -> Arc<Seen> {
     let text = tokens(LENGTH, 1);
-    let alone = engine_at(checkpoint, precision);
+    let alone = engine_at(checkpoint, precision, KV_TOKENS);
     let expected = block_on(alone.open_session(LENGTH).unwrap().advance(&text, Want::All)).unwrap().logits;
     let expected = Vec::from_iter(expected.chunks(checkpoint.spec().vocab_size()));
     let mut random = ChaCha8Rng::seed_from_u64(seed);
     let seen = Arc::new(Seen::default());
-    let home = engine_at(checkpoint, precision);
+    let home = engine_at(checkpoint, precision, KV_TOKENS);
     home.set_source(Arc::new(Helpers {
         engines: helpers,
         random: Arc::new(random.clone().into()),
@@ -182,7 +165,7 @@ fn decode(name: &str, checkpoint: &Checkpoint, precision: Precision, helpers: Ve
 }
 
 fn check(name: &str, checkpoint: &Checkpoint, precision: Precision, seed: u64) {
-    let helper = engine_at(checkpoint, precision);
+    let helper = engine_at(checkpoint, precision, KV_TOKENS);
     let seen = decode(name, checkpoint, precision, vec![helper.clone(), helper], seed);
     assert!(seen.used.load(Ordering::Relaxed) > 10 && seen.late.load(Ordering::Relaxed) > 0, "{name}");
     let calls = seen.calls.lock().unwrap();
@@ -207,7 +190,7 @@ fn quantized_weights_keep_their_bits() {
     let dense = Checkpoint::open(&family("llama")).unwrap();
     for precision in [Precision::Q4, Precision::Q8] {
         check("the fixture", &fixture, precision, 2);
-        let seen = decode("llama", &dense, precision, vec![engine_at(&dense, precision)], 3);
+        let seen = decode("llama", &dense, precision, vec![engine_at(&dense, precision, KV_TOKENS)], 3);
         let is_int8 = |call: &PartCall| matches!(&call.part, MatmulPart::Product(part) if part.is_output_int8);
         assert!(seen.calls.lock().unwrap().iter().any(is_int8), "no hidden rows were shared");
     }
@@ -216,7 +199,7 @@ fn quantized_weights_keep_their_bits() {
 #[test]
 fn only_equal_weights_are_shared() {
     let checkpoint = crate::whole::checkpoint();
-    let helper = engine_at(&checkpoint, Precision::Q4);
+    let helper = engine_at(&checkpoint, Precision::Q4, KV_TOKENS);
     for id in checkpoint.spec().experts().filter(|id| id.layer == 1) {
         block_on(helper.load_expert_tensors(id, checkpoint.expert(id))).unwrap();
     }
@@ -236,7 +219,7 @@ fn only_equal_weights_are_shared() {
 #[test]
 fn a_helper_refuses_calls_that_do_not_fit() {
     let checkpoint = Checkpoint::open(&family("qwen3-moe-dense-first")).unwrap();
-    let helper = engine_at(&checkpoint, Precision::Exact);
+    let helper = engine_at(&checkpoint, Precision::Exact, KV_TOKENS);
     let seen = decode("qwen3", &checkpoint, Precision::Exact, vec![helper.clone()], 1);
     for mut call in seen.calls.lock().unwrap().clone() {
         let valid = call.part.clone();

@@ -19,7 +19,7 @@ use coel_model::{
 use coel_weights::{checkpoint::Checkpoint, layout::ExpertId, memory::WeightBytes, parts::parts, slices::Precision};
 
 pub use self::route::Route;
-use crate::{families::family, gpu, part_blobs::blob};
+use crate::{families::family, gpu, part_blobs::blob, whole::loaded_engine};
 
 mod route;
 
@@ -46,9 +46,7 @@ impl Chain {
         let bounds = [&[0], splits, &[model.spec().layers().len()]].concat();
         let engines = bounds.windows(2).map(|pair| {
             let settings = EngineSettings { executor: kind, layers: Some(pair[0]..pair[1]), ..settings.clone() };
-            let engine = Engine::launch(device, model.spec().clone(), settings).unwrap();
-            block_on(engine.load_checkpoint(model)).unwrap();
-            engine
+            loaded_engine(device, model, settings)
         });
         Self(engines.collect())
     }

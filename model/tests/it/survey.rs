@@ -6,7 +6,7 @@ use coel_kernels::kv::KvPrecision;
 use coel_model::{
     lossy::LossySettings,
     nn::batch::Want,
-    serve::{block_on::block_on, device_name::Device, engine::Engine, options::EngineSettings},
+    serve::{block_on::block_on, device_name::Device, options::EngineSettings},
     text::model::TextModel,
     tools::{
         popularity::{CALIBRATION_TEXT, WINDOW_TOKENS, route_popularity},
@@ -17,7 +17,11 @@ use coel_weights::{
     checkpoint::Checkpoint, error::LoadError, layout::ExpertId, packed::Encoding, slices::Precision, tensors::Tensors,
 };
 
-use crate::{families::family, ladder::rung, whole::checkpoint};
+use crate::{
+    families::family,
+    ladder::rung,
+    whole::{checkpoint, loaded_engine},
+};
 
 /// A checkpoint that slices its experts when asked, and records each request.
 struct Slicing<'a> {
@@ -68,8 +72,7 @@ fn a_survey_counts_what_an_engine_routes_and_asks_for_each_expert_once() {
     let mut source = Slicing::of(&checkpoint);
     let found = run(&mut source, &tokens, 2).unwrap();
     let settings = EngineSettings { kv_tokens: WINDOW_TOKENS, ..EngineSettings::default() };
-    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
-    block_on(engine.load_checkpoint(&checkpoint)).unwrap();
+    let engine = loaded_engine(Device::Cpu, &checkpoint, settings);
     let counted = block_on(route_popularity(&engine, "text", &tokens)).unwrap();
     assert_eq!((found.tokens, &found.counts), (counted.tokens, &counted.counts));
 
@@ -102,8 +105,7 @@ fn models_with_several_streams_or_latent_experts_are_calibrated_on_the_routes_of
             .unwrap()
             .survey;
         let settings = EngineSettings { kv_tokens: WINDOW_TOKENS, kv: KvPrecision::F32, ..EngineSettings::default() };
-        let engine = Engine::launch(Device::Cpu, spec.clone(), settings).unwrap();
-        block_on(engine.load_checkpoint(&checkpoint)).unwrap();
+        let engine = loaded_engine(Device::Cpu, &checkpoint, settings);
         assert_eq!(found.counts, block_on(route_popularity(&engine, "text", tokens)).unwrap().counts, "{name}");
         for (count, loss) in found.counts.iter().flatten().zip(found.losses.iter().flatten()) {
             assert_eq!(*count > 0, loss.is_some_and(|loss| 0.0 < loss.q8 && loss.q8 < loss.q4), "{name}: {loss:?}");
@@ -223,8 +225,7 @@ fn an_engine_counts_the_same_rows_and_gate_weights_in_prefill_and_decode() {
     let found =
         Calibration::measure(spec.clone(), &checkpoint.trunk(), tokens, 2, &mut Slicing::of(&checkpoint)).unwrap();
     let settings = EngineSettings { kv_tokens: WINDOW_TOKENS, ..EngineSettings::default() };
-    let engine = Engine::launch(Device::Cpu, spec.clone(), settings).unwrap();
-    block_on(engine.load_checkpoint(&checkpoint)).unwrap();
+    let engine = loaded_engine(Device::Cpu, &checkpoint, settings);
     let mut session = engine.open_session(tokens.len()).unwrap();
     for tokens in [&tokens[..39], &tokens[39..]] {
         block_on(session.advance(tokens, Want::Last)).unwrap();

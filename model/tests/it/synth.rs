@@ -74,3 +74,14 @@ pub fn write_checkpoint(dir: &Path, config: &Value, dtype: DType, seed: u64) {
     fs::write(dir.join("config.json"), config.to_string()).expect("a writable folder");
     write_tensors(&dir.join("model.safetensors"), &weights(&parsed, dtype, seed));
 }
+
+/// A checkpoint folder with `changes` to the [configuration](config), and tensors that `change` has edited.
+pub fn folder(changes: Value, change: impl FnOnce(&mut Vec<Stored>)) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let json = config(changes).to_string();
+    fs::write(dir.path().join("config.json"), &json).unwrap();
+    let mut tensors = weights(&ModelSpec::parse(&json).unwrap(), DType::BF16, 1);
+    change(&mut tensors);
+    write_tensors(&dir.path().join("model.safetensors"), &tensors);
+    dir
+}

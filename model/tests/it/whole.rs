@@ -18,13 +18,13 @@ use coel_model::{
         kv_cache::KvCache,
         trunk::{Trunk, expert_weights},
     },
-    serve::{device_name::Device, options::EngineSettings},
+    serve::{block_on::block_on, device_name::Device, engine::Engine, options::EngineSettings},
     tools::local::{
         LocalModel,
         settings::{LocalSettings, Purpose},
     },
 };
-use coel_weights::{checkpoint::Checkpoint, config::LayerSpec, layout::ExpertId, tensors::Tensors};
+use coel_weights::{checkpoint::Checkpoint, config::LayerSpec, layout::ExpertId, slices::Precision, tensors::Tensors};
 
 pub fn fixture() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/fixture"))
@@ -38,6 +38,42 @@ pub fn checkpoint() -> Checkpoint {
 pub fn local_model(dir: &Path, device: Device) -> LocalModel {
     let settings = LocalSettings { device, ..LocalSettings::default() };
     LocalModel::load(dir, &settings, Purpose::Any).expect("the model loads")
+}
+
+/// An engine with all weights of `checkpoint` in memory.
+pub fn loaded_engine(device: Device, checkpoint: &Checkpoint, settings: EngineSettings) -> Engine {
+    let engine = Engine::launch(device, checkpoint.spec().clone(), settings).unwrap();
+    block_on(engine.load_checkpoint(checkpoint)).unwrap();
+    engine
+}
+
+/// An engine on one thread of the tuned CPU kernels, with the matrices of `checkpoint` at `precision`.
+pub fn engine_at(checkpoint: &Checkpoint, precision: Precision, kv_tokens: usize) -> Engine {
+    let settings = EngineSettings { kv_tokens, ..one_thread() };
+    let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
+    let sliced = |tensors: Tensors| tensors.sliced(precision).expect("widths are whole groups");
+    block_on(engine.load_trunk_tensors(sliced(checkpoint.trunk()))).unwrap();
+    for id in checkpoint.spec().experts() {
+        block_on(engine.load_expert_tensors(id, sliced(checkpoint.expert(id)))).unwrap();
+    }
+    engine
+}
+
+/// Loads the trunk of `checkpoint`, and leaves all its experts on disk.
+pub fn load_paged(engine: &Engine, checkpoint: &Checkpoint) {
+    block_on(engine.load_trunk_tensors(checkpoint.trunk())).unwrap();
+    for id in checkpoint.spec().experts() {
+        block_on(engine.load_expert_tensors_on_disk(id, checkpoint.expert(id))).unwrap();
+    }
+}
+
+/// Asserts that the message of `error` has all these words.
+#[track_caller]
+pub fn check_names(error: impl std::error::Error, words: &[&str]) {
+    let message = error.to_string();
+    for word in words {
+        assert!(message.contains(word), "{message:?} does not name {word:?}");
+    }
 }
 
 pub fn one_thread() -> EngineSettings {

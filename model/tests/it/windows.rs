@@ -11,7 +11,12 @@ use coel_model::{
 use coel_weights::checkpoint::Checkpoint;
 use serde_json::Value;
 
-use crate::{families::family, gpu, stages::tokens, whole::Whole};
+use crate::{
+    families::family,
+    gpu,
+    stages::tokens,
+    whole::{Whole, loaded_engine},
+};
 
 /// A copy of a family's checkpoint, with a context many times longer than its sliding-window page pool can hold.
 fn lengthened(name: &str) -> (Checkpoint, tempfile::TempDir) {
@@ -25,9 +30,7 @@ fn lengthened(name: &str) -> (Checkpoint, tempfile::TempDir) {
 
 fn start(device: Device, executor: ExecutorKind, checkpoint: &Checkpoint, settings: EngineSettings) -> Engine {
     let settings = EngineSettings { executor, threads: 1, ..settings };
-    let engine = Engine::launch(device, checkpoint.spec().clone(), settings).unwrap();
-    block_on(engine.load_checkpoint(checkpoint)).unwrap();
-    engine
+    loaded_engine(device, checkpoint, settings)
 }
 
 /// The logits of every position.
