@@ -29,7 +29,6 @@ pub(crate) struct Description {
     pub context_limit: Option<usize>,
     pub capabilities: Vec<String>,
     /// Whether a member has replaced the checkpoint's chat template.
-    #[serde(default)]
     pub custom_template: bool,
     pub holders: Vec<Holder>,
 }

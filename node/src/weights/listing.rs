@@ -22,27 +22,20 @@ pub struct Listing {
     pub model: String,
     /// The name of the node that made this listing.
     pub node: String,
-    #[serde(default)]
     pub node_id: Option<NodeId>,
     /// The display label of each member.
-    #[serde(default)]
     pub labels: BTreeMap<NodeId, String>,
     /// One row per slice, in manifest order.
     pub slices: Vec<SliceRow>,
     /// Covers all models. Empty for a stopped node.
-    #[serde(default)]
     pub single_copies: Vec<SingleCopy>,
     /// The size of this node's files that belong to no model.
-    #[serde(default)]
     pub leftover_bytes: u64,
     /// The size of the model's files in this node's data folder. `None` for a model that the log does not list.
-    #[serde(default)]
     pub disk_bytes: Option<u64>,
     /// The model's name.
-    #[serde(default)]
     pub name: Option<String>,
     /// The ids of the mesh's other models, sorted by name.
-    #[serde(default)]
     pub other_models: Vec<String>,
 }
 
@@ -70,13 +63,10 @@ pub struct SliceRow {
     /// The sources of that download.
     pub from: Vec<String>,
     /// In the order of `others`.
-    #[serde(default)]
     pub other_ids: Vec<NodeId>,
     /// In the order of `from`; empty for the cloud.
-    #[serde(default)]
     pub from_ids: Vec<NodeId>,
     /// Whether only one disk has its part at the needed precision.
-    #[serde(default)]
     pub single_copy: bool,
     /// For a ladder, the quantization type of the rung that the slice belongs to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
