@@ -63,6 +63,12 @@ impl ParseIdError {
     }
 }
 
+/// The nodes with these numbers.
+#[cfg(test)]
+pub(crate) fn node_set(ids: &[u64]) -> std::collections::BTreeSet<NodeId> {
+    ids.iter().copied().map(NodeId).collect()
+}
+
 /// Lower-case hex of `bytes`.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     HEXLOWER.encode(bytes)

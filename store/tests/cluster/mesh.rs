@@ -185,11 +185,16 @@ impl Mesh {
 
     /// Waits until all nodes have the same state.
     pub async fn until_equal(&self) {
-        self.until("all states are equal", |mesh| {
-            let states: Vec<_> = mesh.nodes.keys().map(|name| mesh.state(name)).collect();
-            states.windows(2).all(|pair| pair[0] == pair[1])
-        })
-        .await;
+        self.until("all states are equal", Self::are_states_equal).await;
+    }
+
+    pub async fn until_equal_after_reconcile(&self, down: &BTreeSet<NodeId>) {
+        self.reconcile_until("all states are equal", down, Self::are_states_equal).await;
+    }
+
+    fn are_states_equal(&self) -> bool {
+        let states: Vec<_> = self.nodes.keys().map(|name| self.state(name)).collect();
+        states.windows(2).all(|pair| pair[0] == pair[1])
     }
 
     pub async fn stop(&mut self, name: &str) {
@@ -219,16 +224,6 @@ impl Mesh {
         for name in self.nodes.keys().cloned().collect::<Vec<_>>() {
             self.stop(&name).await;
         }
-    }
-}
-
-impl Mesh {
-    pub async fn until_equal_after_reconcile(&self, down: &BTreeSet<NodeId>) {
-        self.reconcile_until("all states are equal", down, |mesh| {
-            let states: Vec<_> = mesh.nodes.keys().map(|name| mesh.state(name)).collect();
-            states.windows(2).all(|pair| pair[0] == pair[1])
-        })
-        .await;
     }
 }
 

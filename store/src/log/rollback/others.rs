@@ -126,9 +126,9 @@ impl PeerRecords {
 mod tests {
     use super::*;
     use crate::disk::Disk;
+    use crate::ids::node_set as set;
     use crate::log::raft::sled_log::SledLog;
     use crate::log::rollback::history::tests::{KEPT, applied};
-    use crate::log::rollback::standing::tests::set;
     use crate::state::apply::MEMBERS_MAX;
 
     #[test]

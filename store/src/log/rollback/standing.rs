@@ -266,13 +266,10 @@ impl Contradiction {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
+    use crate::ids::node_set as set;
     use crate::log::rollback::history::tests::applied;
-
-    pub fn set(ids: &[u64]) -> BTreeSet<NodeId> {
-        ids.iter().copied().map(NodeId).collect()
-    }
 
     const FOUND: Durable = Durable { term: 3, index: 40 };
 

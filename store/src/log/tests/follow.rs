@@ -1,7 +1,7 @@
 //! The published status after a restart during a membership change, and after a panic in openraft.
 
 use crate::disk::Disk;
-use crate::ids::{MeshId, NodeId, Peer};
+use crate::ids::{MeshId, NodeId, Peer, node_set as set};
 use crate::log::raft::sled_log::{Identity, SledLog};
 use crate::log::raft::types::{Entry, Membership, Payload, RaftNode, entry_id};
 use crate::log::{Log, ProposeError, Timing, Transport, Unreachable};
@@ -21,10 +21,6 @@ impl Transport for Nobody {
     fn call(&self, _: Peer, _: NodeId, _: Vec<u8>) -> BoxFuture<'static, Result<Vec<u8>, Unreachable>> {
         async { Err(Unreachable("nobody is there".into())) }.boxed()
     }
-}
-
-fn set(ids: &[u64]) -> BTreeSet<NodeId> {
-    ids.iter().copied().map(NodeId).collect()
 }
 
 /// Starts a log with these `configurations`, committed up to index `agreed`, and returns its current and settled

@@ -270,6 +270,7 @@ impl Election {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::node_set as set;
     use rand::SeedableRng;
     use rand::rngs::SmallRng;
 
@@ -277,10 +278,6 @@ mod tests {
 
     fn ms(ms: u64) -> Duration {
         Duration::from_millis(ms)
-    }
-
-    fn set(ids: &[u64]) -> BTreeSet<NodeId> {
-        ids.iter().copied().map(NodeId).collect()
     }
 
     struct World {

@@ -183,11 +183,8 @@ impl Turnout {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::node_set as set;
     use proptest::prelude::*;
-
-    fn set(ids: &[u64]) -> BTreeSet<NodeId> {
-        ids.iter().copied().map(NodeId).collect()
-    }
 
     /// All of `members` are steadily up, except `lost`.
     fn without(members: &[u64], lost: &[u64]) -> Presence {
