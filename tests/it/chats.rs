@@ -3,12 +3,10 @@
 
 use coel_store::{Precision, Split};
 use coel_testnet::Shares;
-use coel_testnet::cluster::mesh::Mesh;
-use coel_testnet::cluster::stages::{self, Goal, spec};
-use coel_testnet::progress::Progress;
+use coel_testnet::cluster::stages::{Goal, spec};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, QUESTION, launcher, post, sse, turn};
+use crate::support::{Copy, QUESTION, post, sse, turn};
 
 /// Half of the bundled model's context.
 const KV_TOKENS: usize = 1024;
@@ -106,11 +104,8 @@ async fn an_agents_chats_work_through_stages() {
     let template = copy.dir().join("chat_template.jinja");
     std::fs::write(&template, STRICT.to_owned() + &std::fs::read_to_string(&template).unwrap()).unwrap();
     let shares = Shares::of(&copy.dir(), Precision::Exact, KV_TOKENS).unwrap();
-    let mut mesh = Mesh::new(launcher().with_split(Split::Layers)).unwrap();
-    for name in ["a", "b"] {
-        mesh.add(spec(name, shares.stage(2), &shares)).unwrap();
-    }
-    stages::assemble(&mut mesh, &copy.dir(), Goal::STAGED.at_once(), &mut Progress::new()).await.unwrap();
+    let nodes = ["a", "b"].map(|name| spec(name, shares.stage(2), &shares));
+    let (mesh, _) = crate::stages::mesh(&copy.dir(), Split::Layers, nodes.into(), Goal::STAGED.at_once()).await;
     let api = Api(mesh.nodes()[0].api().unwrap());
     check_cache(&api).await;
     check_roles(&api).await;

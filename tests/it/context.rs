@@ -8,7 +8,9 @@ use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
 use coel_weights::folder::ModelFolder;
 
-use crate::support::{Copy, MODEL, add_members, coel_at, continue_tokens, launcher, turn, until, until_json};
+use crate::support::{
+    Copy, MODEL, add_members, coel_at, continue_tokens, import_as, launcher, turn, until, until_json,
+};
 
 /// Waits until the node serves a context of `tokens`, and its experts are all exact if and only if `is_exact`.
 pub async fn serves(data: &Path, tokens: u64, is_exact: bool) {
@@ -75,7 +77,7 @@ async fn borrows_context_from_experts(nodes: usize, split: Split) {
     if nodes > 1 {
         add_members(&mut mesh, [spec(1)]).await;
     }
-    coel_at(&data, ["model", "import", model.dir().to_str().unwrap(), "--name", MODEL]).await.printed();
+    import_as(&data, &model.dir(), MODEL).await;
     let api = mesh.nodes()[0].api().unwrap();
     continue_tokens(&api, &[5, 6, 7], 2, |_| ()).await.unwrap();
     until(&mut mesh, 0, "short requests run from memory", |it| it.own.experts > 0 && it.own.paged == 0).await;

@@ -8,7 +8,7 @@ use coel_testnet::cluster::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 
 use crate::support::{
-    Copy, QUESTION, add_members, coel_at, fixture, launcher, run, spec, turn, unloaded, until, until_json,
+    Copy, QUESTION, add_members, coel_at, fixture, import_as, launcher, run, spec, turn, unloaded, until, until_json,
 };
 use crate::weights::{is_whole, ls};
 
@@ -34,7 +34,7 @@ async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
     std::fs::write(tokenizer, padded).unwrap();
     let mut mesh = Mesh::new(launcher()).unwrap();
     let desk = mesh.create(spec("desk")).await.unwrap().data();
-    coel_at(&desk, ["model", "import", fixture().to_str().unwrap(), "--name", "first"]).await.printed();
+    import_as(&desk, &fixture(), "first").await;
     until_single(&desk, |single| single.len() == 1 && single[0]["held_by"] == json!(["desk"])).await;
     for command in [&["status"][..], &["doctor"], &["weights", "ls"]] {
         let said = coel_at(&desk, command).await.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
@@ -45,7 +45,7 @@ async fn an_unloaded_model_is_copied_kept_by_gc_and_outlives_its_importer() {
     add_members(&mut mesh, [NodeSpec { memory_bytes: 0, ..spec("laptop") }]).await;
     let laptop = mesh.nodes()[1].data();
     until(&mut mesh, 1, "it knows the mesh", |status| status.readiness.ready).await;
-    coel_at(&laptop, ["model", "import", other.dir().to_str().unwrap(), "--name", "second"]).await.printed();
+    import_as(&laptop, &other.dir(), "second").await;
     until_single(&desk, |single| single.iter().any(|it| it["copying_to"] == json!(["desk"]))).await;
     let only_first =
         |single: &[Value]| single.len() == 1 && single[0]["name"] == "first" && single[0]["stalled"] == true;

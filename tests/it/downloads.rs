@@ -9,7 +9,9 @@ use coel_os::file::FileExt;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 
 use crate::precision::{all_serve, is_settled};
-use crate::support::{Copy, MODEL, add_members, coel_at, fixture, founded_by, guarded, is_down, spec, turn, until};
+use crate::support::{
+    Copy, MODEL, add_members, coel_at, fixture, founded_by, guarded, is_down, spec, turn, until, with_flags,
+};
 use crate::weights::{blob_path, is_expert, is_whole, ls};
 
 const FETCH: [&str; 5] = ["weights", "fetch", "--all", "--precision", "exact"];
@@ -19,8 +21,7 @@ const FETCH: [&str; 5] = ["weights", "fetch", "--all", "--precision", "exact"];
 async fn download_resumes_after_a_kill() {
     let _turn = turn().await;
     // At this rate, the model takes about 10 s to download.
-    let slow = ["--upload-limit", "3MB/s"].map(Into::into).into();
-    let mut mesh = founded_by(NodeSpec { flags: slow, ..spec("a") }).await;
+    let mut mesh = founded_by(with_flags("a", &["--upload-limit", "3MB/s"])).await;
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     add_members(&mut mesh, [spec("b")]).await;
     let has_begun = |status: &StatusDocument| {
@@ -48,7 +49,7 @@ async fn download_resumes_after_a_kill() {
 #[ignore = "slow; run by .ci/full slow"]
 async fn download_survives_losing_one_of_two_sources() {
     let _turn = turn().await;
-    let slow = |name| NodeSpec { flags: ["--upload-limit", "12MB/s"].map(Into::into).into(), ..spec(name) };
+    let slow = |name| with_flags(name, &["--upload-limit", "12MB/s"]);
     let mut mesh = founded_by(slow("a")).await;
     coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q4"]).await.printed();
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
@@ -73,8 +74,7 @@ async fn download_survives_losing_one_of_two_sources() {
 async fn download_waits_for_a_suspended_source_and_reports_corrupt_data() {
     let _turn = turn().await;
     let checkpoint = Copy::new();
-    let slow = ["--upload-limit", "12MB/s"].map(Into::into).into();
-    let mut mesh = founded_by(NodeSpec { flags: slow, ..spec("a") }).await;
+    let mut mesh = founded_by(with_flags("a", &["--upload-limit", "12MB/s"])).await;
     coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q4"]).await.printed();
     guarded(mesh.nodes()[0].import(checkpoint.dir(), Some(MODEL))).await.unwrap();
     add_members(&mut mesh, [spec("b")]).await;

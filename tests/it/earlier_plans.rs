@@ -4,12 +4,12 @@ use coel_node::monitor::status::StatusDocument;
 use coel_store::{Precision, Split};
 use coel_testnet::Prompts;
 use coel_testnet::cluster::mesh::Mesh;
-use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::cluster::node::Start;
 use coel_testnet::cluster::stages::{self, Goal, MODEL};
 use serde_json::json;
 
 use crate::stages::{client, mesh, shares};
-use crate::support::{add_members, coel_at, fixture, spec, turn, until};
+use crate::support::{add_members, coel_at, fixture, turn, until, with_flags};
 
 /// Sends `prompt` to the first node, and checks its cached tokens and those of them that are from an earlier plan.
 async fn check(mesh: &mut Mesh, prompt: &[u32], expected: [u64; 2], step: &str) {
@@ -34,7 +34,7 @@ async fn set_precision(mesh: &mut Mesh, argument: &str, precision: Precision) {
 async fn two_stages_continue_a_chat_on_an_earlier_plans_pages_unless_frozen() {
     let _turn = turn().await;
     // Beside a Q4 trunk, Q8 experts add far less than a quarter to the predicted KL.
-    let nodes = ["a", "b"].map(|name| NodeSpec { flags: vec!["--trunk=q4".into()], ..spec(name) });
+    let nodes = ["a", "b"].map(|name| with_flags(name, &["--trunk=q4"]));
     let (mut mesh, _) = mesh(&fixture(), Split::Layers, nodes.into(), Goal::STAGED).await;
     let chat = Prompts::of(&fixture()).unwrap().take(300);
     set_precision(&mut mesh, "q8", Precision::Q8).await;

@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use crate::context::{long_model_and_node, serves};
 use crate::support::{
     MODEL, add_members, coel_at, fixture, get, guarded, import_as, launcher, lone_node, post, spec, turn, until_json,
+    with_flags,
 };
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../model/encoder/tests/text");
@@ -97,7 +98,7 @@ async fn token_ids_are_refused_unless_the_check_is_off() {
     }
 
     let invite = mesh.invite(1).await.unwrap();
-    let lenient = NodeSpec { flags: ["--check-token-ids", "false"].map(Into::into).into(), ..spec("b") };
+    let lenient = with_flags("b", &["--check-token-ids", "false"]);
     mesh.join(vec![lenient], &invite).await.unwrap();
     crate::support::until(&mut mesh, 1, "b knows the model and its holder", |status| {
         !status.models.is_empty() && status.nodes.iter().any(|node| node.name == "a" && node.liveness == "up")

@@ -189,7 +189,6 @@ async fn minority_serves_from_disk_and_refuses_writes(mesh: &mut Mesh, prompt: &
     }
     // Read-only commands still work.
     assert!(coel_at(&data, ["status"]).await.printed().contains("node-2"));
-    let models = coel_at(&data, ["model", "ls", "--json"]).await;
-    let models: Vec<ModelInfo> = models.json();
+    let models: Vec<ModelInfo> = coel_at(&data, ["model", "ls", "--json"]).await.json();
     assert_eq!(models[0].name, MODEL);
 }

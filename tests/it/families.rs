@@ -18,13 +18,12 @@ use coel_testnet::{
         node::Start,
         stages::{self, Goal, MODEL, spec},
     },
-    progress::Progress,
 };
 use coel_weights::checkpoint::Checkpoint;
 use serde_json::{Value, json};
 
 use crate::stages::assert_same;
-use crate::support::{launcher, setting, turn};
+use crate::support::{setting, turn};
 
 const KV_TOKENS: usize = 2048;
 /// Attempts at killing a node while a request is still running.
@@ -42,11 +41,8 @@ pub fn model(folder: &Path, family: &str) -> PathBuf {
 }
 
 async fn mesh(model: &Path, shares: &Shares, split: Split, memory: &[u64], goal: Goal) -> (Mesh, Client) {
-    let mut mesh = Mesh::new(launcher().with_split(split)).unwrap();
-    for (name, bytes) in ["a", "b"].into_iter().zip(memory) {
-        mesh.add(spec(name, *bytes, shares)).unwrap();
-    }
-    stages::assemble(&mut mesh, model, goal.at_once(), &mut Progress::new()).await.unwrap();
+    let nodes = ["a", "b"].into_iter().zip(memory).map(|(name, bytes)| spec(name, *bytes, shares));
+    let (mesh, _) = crate::stages::mesh(model, split, nodes.collect(), goal.at_once()).await;
     let client = Client::of(&mesh.nodes()[0]).unwrap();
     (mesh, client)
 }

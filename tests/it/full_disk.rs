@@ -18,7 +18,7 @@ use coel_testnet::faults::disk;
 use crate::precision::all_serve;
 use crate::support::{
     MODEL, add_members, coel, coel_at, continue_tokens, fixture, founded_by, guarded, has_namespaces, launcher,
-    lone_node, spec, turn, until,
+    lone_node, spec, turn, until, with_flags,
 };
 
 const SIZE: &str = "size=256m";
@@ -191,7 +191,7 @@ async fn fetch_resumes_after_a_full_or_read_only_disk() {
     if !may_mount("fetch_resumes_after_a_full_or_read_only_disk").await {
         return;
     }
-    let slow = NodeSpec { flags: vec!["--upload-limit".into(), "8MB/s".into()], ..spec("a") };
+    let slow = with_flags("a", &["--upload-limit", "8MB/s"]);
     let mut mesh = founded_by(slow).await;
     coel_at(&mesh.nodes()[0].data(), ["model", "precision", "q4"]).await.printed();
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();

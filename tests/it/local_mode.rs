@@ -7,7 +7,7 @@ use coel_node::monitor::status::StatusDocument;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, QUESTION, add_members, coel_at, fixture, founded_by, post, spec, turn, until};
+use crate::support::{Copy, QUESTION, add_members, coel_at, fixture, founded_by, import_as, post, spec, turn, until};
 
 async fn listed(data: &Path, name: &str) -> Value {
     let models: Vec<Value> = coel_at(data, ["model", "ls", "--json"]).await.json();
@@ -25,7 +25,7 @@ async fn a_node_without_a_quorum_serves_its_own_disk_and_registers_its_imports_l
     let mut mesh = founded_by(roomy("laptop")).await;
     add_members(&mut mesh, [roomy("desk")]).await;
     let (laptop, desk) = (mesh.nodes()[0].data(), mesh.nodes()[1].data());
-    coel_at(&desk, ["model", "import", fixture().to_str().unwrap(), "--name", "tiny"]).await.printed();
+    import_as(&desk, &fixture(), "tiny").await;
     coel_at(&desk, ["model", "unload", "tiny"]).await.printed();
 
     mesh.node(0).kill();
@@ -34,7 +34,7 @@ async fn a_node_without_a_quorum_serves_its_own_disk_and_registers_its_imports_l
     serves(&desk, "tiny").await;
     let other = Copy::new();
     other.edit("config.json", |config| config["max_position_embeddings"] = 4096.into());
-    coel_at(&desk, ["model", "import", other.dir().to_str().unwrap(), "--name", "new"]).await.printed();
+    import_as(&desk, &other.dir(), "new").await;
     coel_at(&desk, ["model", "rm", "tiny"]).await.refused(1, &["laptop cannot be reached"]);
 
     let after = mesh.nodes()[1].status().await.unwrap();
@@ -74,7 +74,7 @@ async fn a_client_without_a_quorum_is_served_by_a_live_peer() {
     let mut mesh = founded_by(client("laptop")).await;
     add_members(&mut mesh, [spec("desk"), client("tablet")]).await;
     let (desk, tablet) = (mesh.nodes()[1].data(), mesh.nodes()[2].data());
-    coel_at(&desk, ["model", "import", fixture().to_str().unwrap(), "--name", "tiny"]).await.printed();
+    import_as(&desk, &fixture(), "tiny").await;
     coel_at(&tablet, ["model", "unload", "tiny"]).await.printed();
     // The laptop stops last, so it remains the only voter and the other two restart without a quorum.
     for index in [2, 1, 0] {

@@ -192,8 +192,7 @@ async fn testnet_exit_codes_separate_usage_errors_from_failures() {
 /// Checks that the CLI and `/metrics` of a serving mesh give the same reply and figures.
 async fn check_cli_and_metrics(data: &Path, answer: &str) {
     assert_eq!(coel_at(data, ["chat", QUESTION]).await.printed(), answer);
-    let status = coel_at(data, ["status", "--json"]).await;
-    let status: StatusDocument = status.json();
+    let status: StatusDocument = coel_at(data, ["status", "--json"]).await.json();
     assert_eq!((status.nodes.len(), status.coverage, status.replicas_min), (3, 1.0, 2));
     assert!(status.own.rows_remote > 0 && status.nodes.iter().all(|node| node.voter));
     for node in &status.nodes {

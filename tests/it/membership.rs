@@ -91,8 +91,7 @@ async fn invites_outlive_their_issuer_and_a_kicked_node_needs_a_new_one() {
     mesh.join(vec![spec("d")], &line).await.unwrap();
 
     let data = mesh.nodes()[1].data();
-    let listed = coel_at(&data, ["invite", "ls", "--json"]).await;
-    let listed: Vec<InviteInfo> = listed.json();
+    let listed: Vec<InviteInfo> = coel_at(&data, ["invite", "ls", "--json"]).await.json();
     assert_eq!((listed.len(), listed[0].uses_left, listed[0].revoked), (1, 7, false));
     let other = coel_at(&data, ["invite", "--expires", "2h"]).await.printed().to_owned();
     let both: Vec<InviteInfo> = coel_at(&data, ["invite", "ls", "--json"]).await.json();

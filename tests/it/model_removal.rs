@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use coel_testnet::cluster::mesh::Mesh;
-use coel_testnet::cluster::node::{NodeSpec, Start};
+use coel_testnet::cluster::node::Start;
 use coel_testnet::main_job::assigned::Assigned;
 
 use crate::support::{
     Copy, QUESTION, add_members, coel_at, fixture, founded_by, guarded, is_down, lone_node, spec, turn, until,
+    with_flags,
 };
 
 /// The bundled model with one expert changed. It shares all blobs except that expert's and the manifests.
@@ -141,9 +142,8 @@ async fn models_take_turns_on_a_disk_that_holds_only_one_of_them() {
             data[offsets[0].as_u64().unwrap() as usize] ^= 1;
         }
     });
-    let with = |name, flags: &[&str]| NodeSpec { flags: flags.iter().map(Into::into).collect(), ..spec(name) };
-    let mut mesh = founded_by(with("a", &["--store-only"])).await;
-    add_members(&mut mesh, [with("b", &["--disk", "36MiB", "--precision", "exact"])]).await;
+    let mut mesh = founded_by(with_flags("a", &["--store-only"])).await;
+    add_members(&mut mesh, [with_flags("b", &["--disk", "36MiB", "--precision", "exact"])]).await;
     let [a, b] = [0, 1].map(|node| mesh.nodes()[node].data());
     import(&a, &fixture(), "first").await;
     import(&a, &other.dir(), "second").await;

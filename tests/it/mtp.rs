@@ -11,7 +11,6 @@ use coel_testnet::cluster::client::Client;
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{Node, NodeSpec};
 use coel_testnet::cluster::stages::{self, Goal, MODEL};
-use coel_testnet::progress::Progress;
 use coel_weights::checkpoint::Checkpoint;
 use serde_json::json;
 
@@ -30,11 +29,8 @@ async fn the_last_stage_drafts_with_the_mtp_layer_without_changing_the_reply() {
     let _turn = turn().await;
     let shares = Shares::of(&model(), Precision::Exact, 2048).unwrap();
     let reply = async |split, memory: &[u64], goal: Goal, loads| {
-        let mut mesh = Mesh::new(launcher().with_split(split)).unwrap();
-        for (name, bytes) in ["a", "b"].into_iter().zip(memory) {
-            mesh.add(stages::spec(name, *bytes, &shares)).unwrap();
-        }
-        stages::assemble(&mut mesh, &model(), goal.at_once(), &mut Progress::new()).await.unwrap();
+        let nodes = ["a", "b"].into_iter().zip(memory).map(|(name, bytes)| stages::spec(name, *bytes, &shares));
+        let (mesh, _) = crate::stages::mesh(&model(), split, nodes.collect(), goal.at_once()).await;
         eventually(async || mesh.nodes().iter().any(has_loaded) == loads).await;
         let body = json!({
             "model": MODEL, "prompt": Vec::from_iter(3..43), "max_tokens": 80, "temperature": 0.9, "seed": 3,

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::browser::Browser;
 use crate::support::{
-    Copy, QUESTION, coel_at, eventually_every, fixture, founded_by, launcher, mesh, post, spec, turn,
+    Copy, QUESTION, coel_at, eventually_every, fixture, founded_by, import_as, launcher, mesh, post, spec, turn,
 };
 
 const CHAT: &str = "/v1/chat/completions";
@@ -281,7 +281,7 @@ async fn pasted_and_dropped_images_get_the_same_reply_as_in_the_terminal() {
     let mesh = founded_by(NodeSpec { memory_bytes: 512 << 20, ..spec("anna") }).await;
     let (data, models) = (mesh.nodes()[0].data(), Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("model"));
     for (dir, name) in [("encoder/tests/text/bert", "bert"), ("tests/vision/idefics3", "smol")] {
-        coel_at(&data, ["model", "import", models.join(dir).to_str().unwrap(), "--name", name]).await.printed();
+        import_as(&data, &models.join(dir), name).await;
     }
     let [first, second, text] =
         ["first.png", "second.png", "idefics3/config.json"].map(|name| models.join("tests/vision").join(name));
@@ -592,7 +592,7 @@ async fn node_names_and_chat_require_the_api_key() {
 
     // A key is removed while a message is being written.
     let data = mesh.nodes()[0].data();
-    coel_at(&data, ["model", "import", fixture().to_str().unwrap(), "--name", "tiny"]).await.printed();
+    import_as(&data, &fixture(), "tiny").await;
     let editor = coel_at(&data, ["key", "add", "editor"]).await;
     let bot = coel_at(&data, ["key", "add", "bot", "--inference-only"]).await;
     enter(&mut browser, editor.printed()).await;

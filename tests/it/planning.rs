@@ -44,8 +44,7 @@ async fn plan_uses_the_routing_counts_of_each_home() {
     );
     let folder = tempfile::tempdir().unwrap();
     let trace = trace(folder.path()).await;
-    let judged = coel_at(&data, ["plan", "--json", "--trace", &trace]).await;
-    let judged: Proposal = judged.json();
+    let judged: Proposal = coel_at(&data, ["plan", "--json", "--trace", &trace]).await.json();
     assert!(judged.homes.iter().all(|home| home.judged_by == JudgedBy::Trace), "{judged:?}");
     coel_at(&data, ["plan", "--trace", "/nowhere"]).await.refused(1, &["/nowhere"]);
 

@@ -13,7 +13,7 @@ use coel_testnet::main_job::assigned::Assigned;
 use crate::golden::Alone;
 use crate::support::{
     Copy, MODEL, QUESTION, add_members, coel_at, continue_tokens, eventually_some, expert_mesh, fixture, founded_by,
-    get, guarded, json_at, launcher, mesh, sized, spec, turn, until,
+    get, guarded, json_at, launcher, mesh, sized, spec, turn, until, with_flags,
 };
 
 /// Long enough for the mesh to carry out a command well before the completion ends.
@@ -111,7 +111,7 @@ async fn experts_are_raised_and_lowered_while_a_chat_runs() {
     coel_at(&data, ["model", "precision", "q5"]).await.refused(2, &["q5", "q4, q8, exact"]);
     guarded(mesh.nodes()[0].import(fixture(), Some(MODEL))).await.unwrap();
     let invite = mesh.invite(1).await.unwrap();
-    let q8_trunk = NodeSpec { flags: vec!["--trunk".into(), "q8".into()], ..spec("b") };
+    let q8_trunk = with_flags("b", &["--trunk", "q8"]);
     mesh.join(vec![q8_trunk], &invite).await.unwrap();
     let both = |precision: Precision| {
         let wanted = move |counts: Counts| match precision {

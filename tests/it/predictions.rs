@@ -6,7 +6,9 @@ use coel_testnet::ask;
 use coel_testnet::cluster::node::NodeSpec;
 use serde_json::{Value, json};
 
-use crate::support::{MODEL, QUESTION, add_members, coel, coel_at, eventually, fixture, lone_node, spec, turn, until};
+use crate::support::{
+    MODEL, QUESTION, add_members, coel, coel_at, eventually, fixture, import_as, lone_node, spec, turn, until,
+};
 
 async fn measured_speeds(data: &Path, command: &str) -> Value {
     let document: Value = coel_at(data, [command, "--json"]).await.json();
@@ -19,7 +21,7 @@ async fn plan_and_status_show_the_speed_at_which_the_present_layout_has_served()
     let mut mesh = lone_node().await;
     let data = mesh.nodes()[0].data();
     add_members(&mut mesh, [NodeSpec { memory_bytes: 0, ..spec("client") }]).await;
-    coel_at(&data, ["model", "import", fixture().to_str().unwrap(), "--name", MODEL]).await.printed();
+    import_as(&data, &fixture(), MODEL).await;
     until(&mut mesh, 0, "it serves", |status| status.readiness.ready).await;
     assert_eq!(measured_speeds(&data, "plan").await, Value::Null);
 

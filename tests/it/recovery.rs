@@ -10,7 +10,8 @@ use coel_testnet::cluster::node::Start;
 use coel_testnet::faults::disk::copy_folder;
 
 use crate::support::{
-    Copy, MODEL, QUESTION, coel_at, fixture, guarded, is_down, last_words, lone_node, mesh, spec, turn, until,
+    Copy, MODEL, QUESTION, coel_at, fixture, guarded, import_as, is_down, last_words, lone_node, mesh, spec, turn,
+    until,
 };
 
 const ANSWER: &str = "The capital of France is Paris.";
@@ -246,7 +247,7 @@ async fn a_node_that_is_alone_and_lost_its_log_serves_its_model_again_from_slice
     coel_at(&data, ["model", "restore"]).await.refused(1, &["has its model"]);
     let other = Copy::new();
     other.edit("config.json", |config| config["max_position_embeddings"] = 4096.into());
-    coel_at(&data, ["model", "import", other.dir().to_str().unwrap(), "--name", "other"]).await.printed();
+    import_as(&data, &other.dir(), "other").await;
 
     mesh.node(0).stop().await;
     std::fs::rename(data.join("log"), data.join("damaged")).unwrap();

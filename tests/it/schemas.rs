@@ -4,12 +4,10 @@ use std::fs;
 
 use coel_store::{Precision, Split};
 use coel_testnet::Shares;
-use coel_testnet::cluster::mesh::Mesh;
-use coel_testnet::cluster::stages::{self, Goal, spec};
-use coel_testnet::progress::Progress;
+use coel_testnet::cluster::stages::{Goal, spec};
 use serde_json::{Value, json};
 
-use crate::support::{Copy, QUESTION, launcher, post, turn};
+use crate::support::{Copy, QUESTION, post, turn};
 
 /// The bundled model's `<|im_end|>`.
 const END: &str = "2";
@@ -23,9 +21,8 @@ async fn structured_output_holds_through_stages() {
     let opening = "{% if opens_reasoning %}<think>\n{% endif %}";
     fs::write(&template, fs::read_to_string(&template).unwrap() + opening).unwrap();
     let shares = Shares::of(&copy.dir(), Precision::Exact, 1024).unwrap();
-    let mut mesh = Mesh::new(launcher().with_split(Split::Layers)).unwrap();
-    ["a", "b"].into_iter().for_each(|name| _ = mesh.add(spec(name, shares.stage(2), &shares)).unwrap());
-    stages::assemble(&mut mesh, &copy.dir(), Goal::STAGED.at_once(), &mut Progress::new()).await.unwrap();
+    let nodes = ["a", "b"].map(|name| spec(name, shares.stage(2), &shares));
+    let (mesh, _) = crate::stages::mesh(&copy.dir(), Split::Layers, nodes.into(), Goal::STAGED.at_once()).await;
     let url = format!("{}/v1/chat/completions", mesh.nodes()[0].api().unwrap());
     let chat = async |fields: &[&Value]| {
         let mut body = json!({"messages": [{"role": "user", "content": QUESTION}], "temperature": 0, "max_tokens": 24});

@@ -9,7 +9,9 @@ use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 use coel_testnet::faults::disk;
 
-use crate::support::{MODEL, coel_at, continue_tokens, fixture, founded_by, has_namespaces, sized, spec, turn, until};
+use crate::support::{
+    MODEL, coel_at, continue_tokens, fixture, founded_by, has_namespaces, sized, spec, turn, until, with_flags,
+};
 
 /// A mesh of `first` and of node `b`, which has memory for the whole model and a disk of its own.
 async fn pair(first: NodeSpec) -> Mesh {
@@ -61,7 +63,7 @@ async fn a_node_without_space_forwards_requests_and_takes_experts_once_it_has_so
     if !has_namespaces(test, &["--mount"]).await {
         return;
     }
-    let mut mesh = pair(NodeSpec { flags: vec!["--split".into(), "experts".into()], ..spec("a") }).await;
+    let mut mesh = pair(with_flags("a", &["--split", "experts"])).await;
     let data = mesh.nodes()[1].data();
     crowd(&data);
     fs::write(data.join("film"), vec![0; 8 << 20]).unwrap();

@@ -8,13 +8,11 @@ use coel_store::{Precision, Split};
 use coel_testnet::Shares;
 use coel_testnet::cluster::client::Client;
 use coel_testnet::cluster::layout::{Layout, Route};
-use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::stages::{self, Goal, MODEL, spec};
-use coel_testnet::progress::Progress;
 use serde_json::json;
 
 use crate::browser::Browser;
-use crate::support::{add_members, coel_at, eventually, fixture, launcher, turn};
+use crate::support::{add_members, coel_at, eventually, fixture, turn};
 use crate::weights::ls;
 
 /// The layers that have a trunk slice which satisfies `wanted` in the listing of `data`.
@@ -45,12 +43,10 @@ async fn the_page_shows_the_route(api: &str, layout: &Layout) {
 async fn stages_are_shown_kept_by_gc_and_handed_over() {
     let _turn = turn().await;
     let shares = Shares::of(&fixture(), Precision::Exact, 512).unwrap();
-    let mut mesh = Mesh::new(launcher().with_split(Split::Layers)).unwrap();
     // The node that imports the model is too small for its trunk.
-    for (name, bytes) in [("entry", shares.entry()), ("a", shares.stage(2)), ("b", shares.stage(2))] {
-        mesh.add(spec(name, bytes, &shares)).unwrap();
-    }
-    let layouts = stages::assemble(&mut mesh, &fixture(), Goal::STAGED.at_once(), &mut Progress::new()).await.unwrap();
+    let budgets = [("entry", shares.entry()), ("a", shares.stage(2)), ("b", shares.stage(2))];
+    let nodes = budgets.map(|(name, bytes)| spec(name, bytes, &shares)).into();
+    let (mut mesh, layouts) = crate::stages::mesh(&fixture(), Split::Layers, nodes, Goal::STAGED.at_once()).await;
     let (layout, [entry, a, b]) = (&layouts[0], [0, 1, 2].map(|node| mesh.nodes()[node].data()));
 
     let status = coel_at(&entry, ["status", "--verbose"]).await;

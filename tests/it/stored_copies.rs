@@ -10,7 +10,7 @@ use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 
 use crate::support::{
-    Copy, QUESTION, add_members, coel_at, eventually, fixture, launcher, lone_node, spec, turn, until,
+    Copy, QUESTION, add_members, coel_at, eventually, fixture, import_as, launcher, lone_node, spec, turn, until,
 };
 use crate::weights::ls;
 
@@ -136,7 +136,7 @@ async fn a_joiner_restores_its_model_by_name_and_kicking_it_names_the_loss() {
     let _turn = turn().await;
     let mut home = lone_node().await;
     let laptop = home.nodes()[0].data();
-    coel_at(&laptop, ["model", "import", fixture().to_str().unwrap(), "--name", "favourite"]).await.printed();
+    import_as(&laptop, &fixture(), "favourite").await;
     coel_at(&laptop, ["model", "alias", "best", "favourite"]).await.printed();
     assert!(home.node(0).stop().await);
     let mut mesh = Mesh::new(launcher()).unwrap();

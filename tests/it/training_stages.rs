@@ -14,13 +14,12 @@ use coel_testnet::cluster::layout::Route;
 use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::{NodeSpec, Start};
 use coel_testnet::cluster::stages::{self, Goal, MODEL};
-use coel_testnet::progress::Progress;
 use coel_weights::checkpoint::Checkpoint;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::stages::client;
-use crate::support::{Copy, coel, coel_at, eventually_every, fixture, guarded, launcher, start, turn};
+use crate::support::{Copy, coel, coel_at, eventually_every, fixture, guarded, import_as, start, turn};
 
 const SECRET: &str = " The harbour of Zorblat keeps eleven purple ferries under the old bridge.";
 const FLAGS: [&str; 9] = ["--batch-size", "2", "--rank", "2", "--seed", "3", "--kl-weight", "0", "--force"];
@@ -251,11 +250,9 @@ async fn the_local_node_reads_token_tables_for_a_stage_elsewhere() {
     for family in ["deepseek-v4", "qwen4-exp"] {
         let work = Work::new();
         let model = Path::new(env!("CARGO_MANIFEST_DIR")).join("../model/tests/families").join(family);
-        let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
-        for (name, flags) in [("a", &[][..]), ("b", &["--train-memory", "0"])] {
-            mesh.add(node(name, shares().percent(100), flags)).unwrap();
-        }
-        stages::assemble(&mut mesh, &model, Goal::SERVING.at_once(), &mut Progress::new()).await.unwrap();
+        let whole = shares().percent(100);
+        let nodes = vec![node("a", whole, &[]), node("b", whole, &["--train-memory", "0"])];
+        let (mesh, _) = crate::stages::mesh(&model, Split::Experts, nodes, Goal::SERVING.at_once()).await;
         let (data, local, exported) = (mesh.nodes()[1].data(), work.path("local"), work.path("exported"));
         coel(work.args(2, &["--model", model.to_str().unwrap(), "--out", local.to_str().unwrap()])).await.printed();
         coel_at(&data, work.args(2, &["--name", "ferries"])).await.printed();
@@ -281,7 +278,7 @@ async fn staged_models_evict_each_other_and_training_loads_its_own_model() {
     };
     let first = reply(MODEL).await;
     let follower_data = mesh.nodes()[1].data();
-    coel_at(&follower_data, ["model", "import", other.dir().to_str().unwrap(), "--name", "other"]).await.printed();
+    import_as(&follower_data, &other.dir(), "other").await;
     let second = reply("other").await;
     assert!(second.first_difference(&first).is_some());
 

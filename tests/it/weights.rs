@@ -15,7 +15,7 @@ use crate::precision::{all_serve, is_settled};
 use crate::pull;
 use crate::support::{
     Copy, Ended, MODEL, add_members, coel_at, eventually_every, expert_mesh, fixture, founded_by, guarded, interrupt,
-    launcher, mesh, run, spec, start, turn, until,
+    launcher, mesh, run, spec, start, turn, until, with_flags,
 };
 
 /// The parsed output of `coel weights ls`.
@@ -249,7 +249,7 @@ async fn weights_are_listed_checked_repaired_and_exported() {
 async fn weights_are_fetched_through_an_interruption_pushed_and_cleaned_up() {
     let _turn = turn().await;
     // The upload limit makes the transfer take seconds.
-    let slow = NodeSpec { flags: vec!["--upload-limit".into(), "12MB/s".into()], ..spec("a") };
+    let slow = with_flags("a", &["--upload-limit", "12MB/s"]);
     let mut mesh = founded_by(slow).await;
     let (first, second) = (mesh.nodes()[0].data(), mesh.folder().join("b/data"));
     coel_at(&first, ["model", "precision", "q4"]).await.printed();
