@@ -9,7 +9,6 @@ use futures::FutureExt;
 use rand::{Rng, TryRng};
 use simulation::Simulation;
 use std::convert::Infallible;
-use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::OnceLock;
@@ -168,24 +167,17 @@ pub enum JoinHandle<T> {
 }
 
 /// The task ended without an output.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub enum JoinError {
+    #[error(transparent)]
     Tokio(tokio::task::JoinError),
+    #[error("the task was killed")]
     Killed,
 }
 
 impl JoinError {
     pub fn is_panic(&self) -> bool {
         matches!(self, Self::Tokio(error) if error.is_panic())
-    }
-}
-
-impl fmt::Display for JoinError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Tokio(error) => error.fmt(f),
-            Self::Killed => f.write_str("the task was killed"),
-        }
     }
 }
 
