@@ -4,7 +4,7 @@
 //! The home holds the most used experts of each layer. The others are on one host, or alternate between a fast host and
 //! a slow one.
 
-use std::{error::Error, fs, path::Path};
+use std::{error::Error, path::Path};
 
 use coel_model::{
     gate::{Fitter, SAMPLE_TOKENS, evaluate},
@@ -27,7 +27,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let count: usize = rest.first().map_or(Ok(4), |count| count.parse())?;
     let settings = LocalSettings { trunk: Precision::Q8, experts: Precision::Q8, ..LocalSettings::default() };
     let LocalModel { engine, text: words } = LocalModel::load(Path::new(model), &settings, Purpose::Any)?;
-    let tokens = words.tokenizer.encode(&fs::read_to_string(text)?, false)?;
+    let tokens = words.tokenizer.encode(&coel_weights::input::text::read(Path::new(text))?, false)?;
     let samples = |first| tokens.chunks(SAMPLE_TOKENS).skip(first).step_by(2).take(count).map(<[u32]>::to_vec);
     let [fitted_on, unseen]: [Vec<_>; 2] = [0, 1].map(|first| samples(first).collect());
 
