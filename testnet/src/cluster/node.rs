@@ -22,6 +22,7 @@ use coel_os::child::Signal;
 use serde::de::DeserializeOwned;
 
 use crate::cluster::requests;
+use crate::faults::disk::copy_or_link;
 use crate::network::Host;
 use crate::system::linux;
 use crate::system::process::{self, Launcher, Process, describe};
@@ -435,24 +436,8 @@ impl Node {
 
 /// Copies a stopped node's data folder. Blobs, which are named by their hash and never change, are linked if possible.
 pub(crate) fn clone_data(from: &Path, to: &Path) -> Result<()> {
-    std::fs::create_dir_all(to)?;
-    for entry in std::fs::read_dir(from)? {
-        let entry = entry?;
-        let kind = entry.file_type()?;
-        let from = entry.path();
-        let to = to.join(entry.file_name());
-        // A blob's name is its hash in hex.
-        let is_blob = entry.file_name().len() == 2 * blake3::OUT_LEN;
-        if kind.is_dir() {
-            clone_data(&from, &to)?;
-        } else if kind.is_file() {
-            let is_linked = is_blob && std::fs::hard_link(&from, &to).is_ok();
-            if !is_linked {
-                std::fs::copy(&from, &to).with_context(|| format!("cannot copy {}", from.display()))?;
-            }
-        }
-    }
-    Ok(())
+    // A blob's name is its hash in hex.
+    copy_or_link(from, to, |name| name.len() == 2 * blake3::OUT_LEN)
 }
 
 /// A port that is free for TCP and UDP on loopback. It is below the ephemeral range, so that it stays free while the

@@ -3,6 +3,7 @@
 //! Mounting needs root in a mount namespace (`unshare --user --map-root-user --mount`). Filling and freeing a disk
 //! touch only the filler file.
 
+use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::Path;
@@ -51,6 +52,11 @@ pub fn fill(folder: &Path) -> Result<()> {
 /// # Errors
 /// An I/O error.
 pub fn copy_folder(from: &Path, to: &Path) -> Result<()> {
+    copy_or_link(from, to, |_| false)
+}
+
+/// Like [`copy_folder`], but links the files whose names `may_link` accepts, if the file system allows it.
+pub(crate) fn copy_or_link(from: &Path, to: &Path, may_link: fn(&OsStr) -> bool) -> Result<()> {
     fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
     for entry in fs::read_dir(from).with_context(|| format!("cannot read {}", from.display()))? {
         let entry = entry?;
@@ -58,9 +64,12 @@ pub fn copy_folder(from: &Path, to: &Path) -> Result<()> {
         let from = entry.path();
         let to = to.join(entry.file_name());
         if kind.is_dir() {
-            copy_folder(&from, &to)?;
+            copy_or_link(&from, &to, may_link)?;
         } else if kind.is_file() {
-            fs::copy(&from, &to).with_context(|| format!("cannot copy {}", from.display()))?;
+            let is_linked = may_link(&entry.file_name()) && fs::hard_link(&from, &to).is_ok();
+            if !is_linked {
+                fs::copy(&from, &to).with_context(|| format!("cannot copy {}", from.display()))?;
+            }
         }
     }
     Ok(())
