@@ -7,14 +7,12 @@ use coel_model::serve::requests::SessionOptions;
 use coel_model::tools::local::LocalModel;
 use coel_store::Split;
 use coel_testnet::cluster::client::Client;
-use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
-use coel_testnet::cluster::stages::{self, Goal};
+use coel_testnet::cluster::stages::Goal;
 use coel_testnet::load_on_cpu;
-use coel_testnet::progress::Progress;
 use serde_json::json;
 
-use crate::support::{coel, eventually_some, fixture, launcher, sized, turn};
+use crate::support::{coel, eventually_some, fixture, sized, turn};
 
 const KL_MAX: f64 = 0.02;
 
@@ -74,12 +72,11 @@ async fn a_fitted_gate_avoids_the_slow_host_and_leaves_other_sessions_alone() {
 #[tokio::test]
 async fn a_node_fits_its_gate_to_its_own_requests() {
     let _turn = turn().await;
-    // Force the expert split, because the gate applies only to remote expert calls.
-    let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     let flags = vec!["--precision=exact".into(), format!("--gate-kl={KL_MAX}").into()];
-    mesh.add(NodeSpec { flags, ..sized("gated", 60) }).unwrap();
-    mesh.add(NodeSpec { flags: vec!["--precision=exact".into()], ..sized("host", 60) }).unwrap();
-    stages::assemble(&mut mesh, &fixture(), Goal::SERVING, &mut Progress::new()).await.unwrap();
+    let gated = NodeSpec { flags, ..sized("gated", 60) };
+    let host = NodeSpec { flags: vec!["--precision=exact".into()], ..sized("host", 60) };
+    // Force the expert split, because the gate applies only to remote expert calls.
+    let (mesh, _) = crate::stages::mesh(&fixture(), Split::Experts, vec![gated, host], Goal::SERVING).await;
 
     let samples = samples(&open().await);
     let client = Client::of(&mesh.nodes()[0]).unwrap();

@@ -14,18 +14,16 @@ use coel_model::serve::options::EngineSettings;
 use coel_model::serve::requests::SessionOptions;
 use coel_store::Split;
 use coel_testnet::cluster::client::Client;
-use coel_testnet::cluster::mesh::Mesh;
 use coel_testnet::cluster::node::NodeSpec;
-use coel_testnet::cluster::stages::{self, Goal};
+use coel_testnet::cluster::stages::Goal;
 use coel_testnet::load_on_cpu;
-use coel_testnet::progress::Progress;
 use coel_weights::checkpoint::Checkpoint;
 use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
-use crate::support::{coel, fixture, launcher, seed, sized, turn};
+use crate::support::{coel, fixture, seed, sized, turn};
 
 /// Similar lines, which produce some similar rows.
 fn log(lines: usize, rng: &mut StdRng) -> String {
@@ -165,16 +163,15 @@ async fn eval_compares_each_setting_with_rounding_alone() {
 #[tokio::test]
 async fn a_node_counts_the_rows_that_it_fuses_and_prunes() {
     let _turn = turn().await;
-    // Force the expert split, because only the rows of expert calls are fused and pruned.
-    let mut mesh = Mesh::new(launcher().with_split(Split::Experts)).unwrap();
     // The plan decides which layers are remote, and no threshold prunes some but not all rows of every layer. One node
     // therefore only fuses, and another prunes every row that it may.
     let flags = |flags: &str| flags.split(' ').map(Into::into).collect();
     let env = vec![("COEL_PRUNE".into(), "1".into())];
-    mesh.add(NodeSpec { flags: flags("--precision=exact --wire=int8 --fuse=0.8"), ..sized("fuses", 45) }).unwrap();
-    mesh.add(NodeSpec { flags: flags("--precision=exact --wire=int8"), env, ..sized("prunes", 45) }).unwrap();
-    mesh.add(NodeSpec { flags: flags("--precision=exact"), ..sized("default", 45) }).unwrap();
-    stages::assemble(&mut mesh, &fixture(), Goal::SERVING, &mut Progress::new()).await.unwrap();
+    let fuses = NodeSpec { flags: flags("--precision=exact --wire=int8 --fuse=0.8"), ..sized("fuses", 45) };
+    let prunes = NodeSpec { flags: flags("--precision=exact --wire=int8"), env, ..sized("prunes", 45) };
+    let default = NodeSpec { flags: flags("--precision=exact"), ..sized("default", 45) };
+    // Force the expert split, because only the rows of expert calls are fused and pruned.
+    let (mesh, _) = crate::stages::mesh(&fixture(), Split::Experts, vec![fuses, prunes, default], Goal::SERVING).await;
 
     let request = json!({"prompt": log(30, &mut StdRng::seed_from_u64(1)), "max_tokens": 4, "temperature": 0});
     for (node, reduced) in [(0, Some("rows_fused")), (1, Some("rows_pruned")), (2, None)] {

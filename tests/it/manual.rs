@@ -5,10 +5,3 @@ pub mod help;
 mod links;
 mod readme;
 mod reference;
-
-use std::path::Path;
-
-/// The root of the repository.
-fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
-}

@@ -9,10 +9,10 @@ use coel_cloud::testing::Hub;
 use coel_weights::checkpoint::Checkpoint;
 use serde_json::Value;
 
-use super::root;
 use crate::adapters::random_adapter;
 use crate::commands::Detached;
 use crate::support::{Copy, QUESTION, eventually, fixture, run, turn, unloaded};
+use crate::tidy::root;
 
 const REPOSITORY: &str = "coel/tiny";
 const NODE_FLAGS: &str = "--listen /ip4/127.0.0.1/tcp/0 --api 127.0.0.1:0 --mdns false --device cpu --priority normal";

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::root;
+use crate::tidy::root;
 
 /// The Markdown files below `folder`, without hidden folders and build output.
 fn pages(folder: &Path) -> Vec<PathBuf> {
@@ -69,7 +69,7 @@ fn broken_links(page: &Path) -> Vec<String> {
 
 #[test]
 fn all_links_resolve() {
-    let pages = pages(root());
+    let pages = pages(&root());
     assert!(pages.contains(&root().join("docs/design/placement.md")), "{pages:?}");
     let broken: Vec<_> =
         pages.iter().map(|page| (page, broken_links(page))).filter(|(_, links)| !links.is_empty()).collect();

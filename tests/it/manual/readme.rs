@@ -11,8 +11,8 @@ use coel_node::control::NodeFile;
 use tempfile::TempDir;
 use tokio::process::Child;
 
-use super::root;
 use crate::support::{QUESTION, eventually, exclusive_turn, fixture, get, program, run, unloaded};
+use crate::tidy::root;
 
 const HUB_MODEL: &str = "ibm-granite/granite-3.1-1b-a400m-instruct";
 /// The README's placeholder for an invite.

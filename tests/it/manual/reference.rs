@@ -7,8 +7,8 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use super::help::{Entry, Help};
-use super::root;
 use crate::support::{get, launcher, mesh, program, run, turn};
+use crate::tidy::root;
 
 const MARKER: &str = "<!-- The rest of this page is generated. See CONTRIBUTING.md to update it. -->\n";
 /// The home folder that the binaries see. The pages show it as `~`.
