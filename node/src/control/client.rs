@@ -72,9 +72,23 @@ impl Scope<'_> {
     pub async fn converse<T: DeserializeOwned>(
         self,
         request: ControlRequest,
-        heard: impl FnMut(Reply),
+        mut heard: impl FnMut(Reply),
     ) -> Result<T, ControlError> {
-        self.exchange(request, heard).await.map_err(explain_older)
+        let has_messages = request.reports_messages();
+        let is_retry = |what: &str, done, total| matches!(decode(what, done, total, has_messages), Report::Retry(_));
+        let (node, stream) = self.connect(request).await?;
+        let are_waits_logged = node.pid == std::process::id() && Wait::is_logged();
+        let mut lines = BufReader::new(stream).lines();
+        while let Some(line) = lines.next_line().await.map_err(broken)? {
+            match serde_json::from_str(&line).map_err(broken)? {
+                // A node in this process has already logged the retry notice to the same stderr.
+                Reply::Progress { what, done, total } if are_waits_logged && is_retry(&what, done, total) => {}
+                reply @ (Reply::Progress { .. } | Reply::Step(_)) => heard(reply),
+                Reply::Done(value) => return serde_json::from_value(value).map_err(broken),
+                Reply::Failed(reason) => return Err(explain_older(ControlError::Refused(reason))),
+            }
+        }
+        Err(broken("it closed the connection before it responded"))
     }
 
     /// The node's status. If the node has just joined, briefly waits until it knows the mesh.
@@ -88,12 +102,9 @@ impl Scope<'_> {
         self.ask(ControlRequest::Status).await
     }
 
-    /// Opens a temporary node to the network. One of an earlier release is open from its start.
+    /// Opens a temporary node to the network.
     pub(crate) async fn open_to_network(self) -> Result<(), ControlError> {
-        match self.exchange(ControlRequest::OpenToNetwork, drop).await {
-            Err(ControlError::Refused(why)) if is_unknown_request(&why) => Ok(()),
-            opened => opened,
-        }
+        self.ask(ControlRequest::OpenToNetwork).await
     }
 
     /// Connects to the node, and sends the request line.
@@ -120,29 +131,6 @@ impl Scope<'_> {
             _ => not_running(),
         })?;
         Ok((node, stream))
-    }
-
-    /// Like [`Self::converse`], but leaves every refusal as the node worded it.
-    pub async fn exchange<T: DeserializeOwned>(
-        self,
-        request: ControlRequest,
-        mut heard: impl FnMut(Reply),
-    ) -> Result<T, ControlError> {
-        let has_messages = request.reports_messages();
-        let is_retry = |what: &str, done, total| matches!(decode(what, done, total, has_messages), Report::Retry(_));
-        let (node, stream) = self.connect(request).await?;
-        let are_waits_logged = node.pid == std::process::id() && Wait::is_logged();
-        let mut lines = BufReader::new(stream).lines();
-        while let Some(line) = lines.next_line().await.map_err(broken)? {
-            match serde_json::from_str(&line).map_err(broken)? {
-                // A node in this process has already logged the retry notice to the same stderr.
-                Reply::Progress { what, done, total } if are_waits_logged && is_retry(&what, done, total) => {}
-                reply @ (Reply::Progress { .. } | Reply::Step(_)) => heard(reply),
-                Reply::Done(value) => return serde_json::from_value(value).map_err(broken),
-                Reply::Failed(reason) => return Err(ControlError::Refused(reason)),
-            }
-        }
-        Err(broken("it closed the connection before it responded"))
     }
 }
 
