@@ -9,7 +9,7 @@ use coel_testnet::cluster::node::Start;
 use coel_testnet::main_job::assigned::Assigned;
 
 use crate::support::{
-    Copy, QUESTION, add_members, coel_at, fixture, founded_by, guarded, is_down, lone_node, spec, turn, until,
+    Copy, QUESTION, add_members, coel_at, fixture, founded_by, guarded, is_down, json_at, lone_node, spec, turn, until,
     with_flags,
 };
 
@@ -117,8 +117,7 @@ async fn a_leaving_node_hands_over_the_last_copy_of_an_unloaded_model() {
     coel_at(&b, ["model", "unload", "second"]).await.printed();
     until_known(&mut mesh, 0, 2).await;
     // Node `a` may have loaded the model briefly, and so may have some of its blobs.
-    let lacks = coel_at(&a, ["weights", "ls", "--model", "second", "--json"]).await;
-    let manifest = lacks.json::<serde_json::Value>()["model"].clone();
+    let manifest = json_at(&a, "weights ls --model second").await["model"].clone();
     let model = Assigned::read(&a, manifest.as_str().unwrap()).unwrap();
     for id in own.iter().filter(|id| model.manifest().blob(&id.parse().unwrap()).is_some()) {
         let _ = std::fs::remove_file(blob_path(&a, id));
