@@ -9,7 +9,7 @@ use coel_model::offload::trained::PredictorMode;
 use coel_model::serve::block_on::block_on;
 use coel_model::serve::device_name::Device;
 use coel_model::serve::engine::Engine;
-use coel_model::serve::expert_source::{ExpertOutputs, ExpertRequest, ExpertSource};
+use coel_model::serve::expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource};
 use coel_model::serve::options::EngineSettings;
 use coel_model::serve::requests::SessionOptions;
 use coel_store::Split;
@@ -43,6 +43,10 @@ struct Remote {
 impl ExpertSource for Remote {
     fn ask(&self, request: ExpertRequest) {
         self.requests.send(request).unwrap();
+    }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
     }
 
     fn reduction(&self) -> Reduction {

@@ -22,10 +22,8 @@ pub trait ExpertSource: Send + Sync {
     fn ask(&self, request: ExpertRequest);
 
     /// The arrangement of remote experts. While it is unchanged, each expert's usual host uses the same kernels and
-    /// precision. Called for every batch. The default is only for a source whose experts never change.
-    fn arrangement(&self) -> Arrangement {
-        Arrangement::default()
-    }
+    /// precision. Called for every batch.
+    fn arrangement(&self) -> Arrangement;
 
     /// The token fusion and pruning for a prompt that begins now. A prompt is the first advance of a
     /// [`Session`](super::session::Session). The result is ignored unless pages and batches hold whole

@@ -20,7 +20,7 @@ use coel_model::{
         block_on::block_on,
         device_name::Device,
         engine::Engine,
-        expert_source::{ExpertOutputs, ExpertRequest, ExpertSource},
+        expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource},
         lineage::Lineage,
         options::EngineSettings,
         requests::SessionOptions,
@@ -362,6 +362,10 @@ impl ExpertSource for Peer {
         self.adapters.lock().unwrap().push(reply.adapters().len());
         let sums = block_on(self.host.sum_adapted_experts(call, self.format, reply.adapters())).unwrap().sums;
         reply.answer(Ok(ExpertOutputs { sums, shares: Vec::new() }));
+    }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
     }
 }
 

@@ -11,7 +11,7 @@ use coel_model::{
         block_on::block_on,
         device_name::Device,
         engine::Engine,
-        expert_source::{ExpertOutputs, ExpertRequest, ExpertSource},
+        expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource},
         lineage::Lineage,
         options::EngineSettings,
         setup::ExecutorKind,
@@ -193,6 +193,10 @@ impl ExpertSource for Peer {
     fn ask(&self, ExpertRequest { call, reply }: ExpertRequest) {
         let sums = block_on(self.host.sum_experts(call, RowFormat::F32)).unwrap().sums;
         reply.answer(Ok(ExpertOutputs { sums, shares: Vec::new() }));
+    }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
     }
 
     fn is_batch_invariant(&self) -> bool {

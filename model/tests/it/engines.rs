@@ -10,7 +10,7 @@ use coel_model::{
         device_name::{Device, DeviceError},
         engine::Engine,
         error::EngineError,
-        expert_source::{ExpertRequest, ExpertSource},
+        expert_source::{Arrangement, ExpertRequest, ExpertSource},
         options::EngineSettings,
     },
     system::guest::Yields,
@@ -253,6 +253,10 @@ struct NeverAsked;
 impl ExpertSource for NeverAsked {
     fn ask(&self, _: ExpertRequest) {
         unreachable!("all experts are local");
+    }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
     }
 }
 

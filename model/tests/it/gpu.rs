@@ -15,7 +15,7 @@ use coel_model::{
         block_on::block_on,
         device_name::Device,
         engine::Engine,
-        expert_source::{ExpertOutputs, ExpertRequest, ExpertSource},
+        expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource},
         options::EngineSettings,
         setup::ExecutorKind,
         verify::Verify,
@@ -222,6 +222,10 @@ impl ExpertSource for NormedHost {
         assert_eq!(Vec::from_iter(steps), call.steps, "the device and the host choose the same steps");
         let sums = block_on(self.0.sum_experts(call, RowFormat::F32)).unwrap().sums;
         reply.answer(Ok(ExpertOutputs { sums, shares: Vec::new() }));
+    }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
     }
 }
 

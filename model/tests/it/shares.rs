@@ -22,7 +22,7 @@ use coel_model::{
     serve::{
         block_on::block_on,
         engine::Engine,
-        expert_source::{ExpertRequest, ExpertSource},
+        expert_source::{Arrangement, ExpertRequest, ExpertSource},
         verify::Verify,
     },
 };
@@ -129,6 +129,10 @@ impl HelperSource for Helpers {
 impl ExpertSource for Helpers {
     fn ask(&self, _: ExpertRequest) {
         unreachable!("the home has every expert");
+    }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
     }
 
     fn helpers(&self) -> Option<Arc<dyn HelperSource>> {

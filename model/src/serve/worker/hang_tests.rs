@@ -9,7 +9,7 @@ use crate::{
     nn::batch::Want,
     serve::{
         engine::{Engine, block_on},
-        expert_source::{ExpertRequest, ExpertSource},
+        expert_source::{Arrangement, ExpertRequest, ExpertSource},
         jobs::JobQueue,
         options::EngineSettings,
         setup::ExecutorKind,
@@ -44,6 +44,10 @@ impl ExpertSource for Trap {
     fn ask(&self, _: ExpertRequest) {
         self.0.wait();
         self.0.wait();
+    }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
     }
 }
 

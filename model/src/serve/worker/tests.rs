@@ -35,7 +35,7 @@ use crate::{
     },
     serve::{
         engine::Engine,
-        expert_source::{ExpertOutputs, ExpertRequest, ExpertSource, Share, SourceError},
+        expert_source::{Arrangement, ExpertOutputs, ExpertRequest, ExpertSource, Share, SourceError},
         jobs::JobQueue,
         options::EngineSettings,
         requests::RemoteCall,
@@ -302,6 +302,10 @@ struct Held(Mutex<Vec<ExpertRequest>>);
 impl ExpertSource for Held {
     fn ask(&self, request: ExpertRequest) {
         self.0.lock().unwrap().push(request);
+    }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
     }
 }
 

@@ -115,6 +115,10 @@ impl ExpertSource for CountingSource {
     fn ask(&self, request: ExpertRequest) {
         self.0.send(request.call.rows.len() / request.call.hidden).unwrap();
     }
+
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
+    }
 }
 
 #[test]

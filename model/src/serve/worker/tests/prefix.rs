@@ -5,10 +5,7 @@ use std::sync::atomic::AtomicU64;
 use coel_weights::folder::ModelFolder;
 
 use super::*;
-use crate::serve::{
-    expert_source::Arrangement,
-    lineage::{RemoteExpert, RemoteExperts, kernels_name},
-};
+use crate::serve::lineage::{RemoteExpert, RemoteExperts, kernels_name};
 
 /// Runs `tokens` in a new session, bypassing the prefix cache if `cold`. `answer` serves any pending remote expert
 /// calls.

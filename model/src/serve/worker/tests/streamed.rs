@@ -290,6 +290,10 @@ impl ExpertSource for NearPeer {
         self.0.ask(request);
     }
 
+    fn arrangement(&self) -> Arrangement {
+        Arrangement::default()
+    }
+
     fn faster_than_disk(&self, _: u16, misses: &[(u16, usize)]) -> Vec<u16> {
         misses.iter().map(|(index, _)| *index).collect()
     }
