@@ -358,8 +358,7 @@ async fn up_opens_a_temporary_node_to_peers_and_makes_it_permanent() {
     run(launch).await.refused(7, &[]);
 
     run(command(data, &["up", "--detach", "--name", "lasting"], LOOPBACK)).await.printed();
-    until_at(data, |status| status.readiness.ready && status.nodes[0].addresses.iter().any(|it| it.contains("quic")))
-        .await;
+    eventually(async || ready(data).await.nodes[0].addresses.iter().any(|address| address.contains("quic"))).await;
 
     terminal.exchange(&format!("{QUESTION}\r"), PARIS).await;
     terminal.child.kill().await.unwrap();

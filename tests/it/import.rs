@@ -14,8 +14,7 @@ use crate::support::{
 
 /// A mesh of one node without the calibration cache, so that its imports last long enough to be interrupted.
 async fn calibrating_node() -> Mesh {
-    let mesh = founded_by(NodeSpec { env: vec![(CALIBRATIONS.into(), "".into())], ..spec("a") }).await;
-    mesh
+    founded_by(NodeSpec { env: vec![(CALIBRATIONS.into(), "".into())], ..spec("a") }).await
 }
 
 /// Imports a folder on a node, without giving a name.

@@ -285,9 +285,7 @@ async fn requests_continue_while_the_split_changes_from_experts_to_layers() {
     let asking = [0, 1].map(|node| ask_until_staged(client(&mesh, node)));
     let mut newcomer = spec("c", shares.entry(), &shares);
     newcomer.flags.extend(["--split".into(), "layers".into()]);
-    let change = async {
-        add_members(&mut mesh, [newcomer]).await;
-    };
+    let change = add_members(&mut mesh, [newcomer]);
     guarded(async { tokio::join!(futures::future::join_all(asking), change) }).await;
     stages::wait_for(&mut mesh, Goal::STAGED.at_once()).await.unwrap();
     assert_own_trunks(&mesh, &shares).await;
@@ -318,9 +316,7 @@ async fn nodes_with_room_read_no_weights_during_the_pause_of_a_join_or_a_leave()
     };
 
     let asking = ask_until(client(&mesh, 0), 2);
-    let join = async {
-        add_members(&mut mesh, [second]).await;
-    };
+    let join = add_members(&mut mesh, [second]);
     guarded(async { tokio::join!(asking, join) }).await;
     for node in mesh.nodes() {
         assert_reads_nothing(&node.log());
