@@ -24,6 +24,7 @@ pub(crate) struct RemovalPreview {
     /// One sentence for each loss.
     pub losses: Vec<String>,
     /// The names of the API keys that it added.
+    #[serde(default)]
     pub keys: Vec<String>,
 }
 
