@@ -79,10 +79,6 @@ impl FrameStream {
         self.peer
     }
 
-    pub fn protocol(&self) -> Protocol {
-        self.protocol
-    }
-
     /// Whether the stream has a socket of its own, which the task that uses the stream reads and writes.
     pub fn is_direct(&self) -> bool {
         is_direct(self.framed.io_ref())

@@ -10,7 +10,7 @@ use burn::tensor::{Tensor, backend::Backend};
 use coel_kernels::{
     kv::{CacheShape, Span},
     low_rank::AdaptedRows,
-    recurrent::{StateShape, StateSpan},
+    recurrent::StateSpan,
 };
 use coel_weights::{
     config::{ConfigError, LayerSpec, ModelSpec},
@@ -25,7 +25,6 @@ use crate::{
     layer::{self, Layer, Parameters},
     pages::Pages,
     platform::{Plain, Platform},
-    states::States,
     weights::{Adapted, Weights},
 };
 
@@ -67,16 +66,6 @@ impl<B: Backend> Decoder<B> {
     /// An empty KV cache on this decoder's device.
     pub fn cache(&self, shape: CacheShape) -> Cache<B> {
         Pages::new(&*self.platform, shape).into()
-    }
-
-    /// An empty cache for layers with latent attention.
-    pub fn latent_cache(&self, shape: CacheShape) -> Cache<B> {
-        Pages::latent(&*self.platform, shape).into()
-    }
-
-    /// A pool for the state of recurrent layers.
-    pub fn state_cache(&self, shape: StateShape) -> Cache<B> {
-        States::new(&*self.platform, shape).into()
     }
 
     /// The residual stream for rows of the embedding table.

@@ -5,14 +5,13 @@
 //! token has routes in every layer that has experts.
 
 use std::{
-    collections::HashMap,
-    io::{self, Write},
+    io,
     ops::Deref,
     path::{Path, PathBuf},
 };
 
-use coel_weights::input::{bytes::read_bytes, fault, target};
-use safetensors::{Dtype, SafeTensors, tensor::TensorView};
+use coel_weights::input::{bytes::read_bytes, fault};
+use safetensors::{Dtype, SafeTensors};
 
 /// Maximum experts per layer, since indices have 16 bits.
 const EXPERTS_MAX: usize = 1 << 16;
@@ -34,7 +33,7 @@ pub struct RouteTrace {
     pub weights: Vec<f32>,
 }
 
-/// Why a trace cannot be written or read.
+/// Why a trace cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum TraceError {
     #[error("{}: {why}", file.display())]
@@ -83,30 +82,7 @@ impl RouteTrace {
         counts
     }
 
-    /// Writes the trace to a file.
-    ///
-    /// # Errors
-    /// If the file cannot be written.
-    pub fn write(&self, path: &Path) -> Result<(), TraceError> {
-        let shape = vec![self.tokens(), self.layers.len(), self.num_experts_per_tok];
-        let experts: Vec<u8> = self.experts.iter().flat_map(|expert| expert.to_le_bytes()).collect();
-        let weights: Vec<u8> = self.weights.iter().flat_map(|weight| weight.to_le_bytes()).collect();
-        let format = |error: safetensors::SafeTensorError| TraceError::Format(error.to_string());
-        let tensors = [
-            ("experts", TensorView::new(Dtype::U16, shape.clone(), &experts).map_err(format)?),
-            ("weights", TensorView::new(Dtype::F32, shape, &weights).map_err(format)?),
-        ];
-        let layers: Vec<_> = self.layers.iter().map(u16::to_string).collect();
-        let metadata = HashMap::from([
-            ("layers".to_owned(), layers.join(",")),
-            ("num_experts".to_owned(), self.num_experts.to_string()),
-        ]);
-        let bytes = safetensors::serialize(tensors, Some(metadata)).map_err(format)?;
-        target::create_file(path)?.write_all(&bytes).map_err(fault::at(path))?;
-        Ok(())
-    }
-
-    /// Reads a trace that was [written](Self::write).
+    /// Reads a trace file.
     ///
     /// # Errors
     /// [`TraceError`], naming the file, if it is unreadable, malformed or inconsistent.

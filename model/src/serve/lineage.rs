@@ -35,12 +35,6 @@ impl Lineage {
     pub const UNCACHEABLE: Self = Self(0);
     /// The input of the first stage.
     pub const TOKENS: Self = Self(1);
-
-    /// The lineage of a sequence with rows of both lineages: uncacheable unless they are equal.
-    #[must_use]
-    pub fn and(self, other: Self) -> Self {
-        if self == other { self } else { Self::UNCACHEABLE }
-    }
 }
 
 /// A BLAKE3 hash of `parts`, each preceded by its length.

@@ -45,16 +45,6 @@ impl LocalModel {
         self.run(self.sequence(prompt, params)?.starting_text().chat_reply(), show)
     }
 
-    /// Continues `prompt`. `show` is called for every step.
-    pub fn generate(
-        &self,
-        prompt: Vec<u32>,
-        params: GenerateParams,
-        show: impl FnMut(&Emitted),
-    ) -> Result<Generation, LocalError> {
-        self.run(self.sequence(prompt, params)?, show)
-    }
-
     fn sequence(&self, prompt: Vec<u32>, params: GenerateParams) -> Result<Sequence, LocalError> {
         let context = self.engine.spec().max_position_embeddings().min(self.engine.kv_tokens());
         Ok(Sequence::new(prompt, params, context, self.text.tokenizer.clone())?)

@@ -71,8 +71,8 @@ pub(crate) fn record_windows<'a>(
     }
 }
 
-/// Writes the trace of `files` to `out`, as [`RouteTrace::write`] would, without holding it in memory. Returns the
-/// number of tokens. `out` is not touched until all text has been traced.
+/// Writes the trace of `files` to `out` without holding it in memory. Returns the number of tokens.
+/// `out` is not touched until all text has been traced.
 ///
 /// # Errors
 /// [`EvalError`], including when there is no text.

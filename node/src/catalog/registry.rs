@@ -53,8 +53,6 @@ pub struct ModelMeta {
     pub sizes: Arc<ModelSizes>,
     /// Tokenizer and chat template.
     pub text: TextModel,
-    /// Length in bytes of the longest token. A text longer than `token_bytes_max * context length` cannot fit.
-    pub token_bytes_max: usize,
 }
 
 /// An error in obtaining a model's metadata.
@@ -109,11 +107,9 @@ impl ModelMeta {
         let config = files.get("config.json").ok_or(MetadataError::NoConfig)?;
         let spec = ModelSpec::from_bytes(config)?;
         let text = text.map_or_else(|| TextModel::load(&spec, files), Ok)?;
-        let tokens = 0..text.tokenizer.vocab_size() as u32;
-        let token_bytes_max = tokens.map(|token| text.tokenizer.token_bytes(token).len()).max().unwrap_or(1);
         let sizes = Arc::new(ModelSizes::of(&manifest, manifest_bytes, &spec));
         let manifest = Arc::new(manifest);
-        Ok(Self { id, manifest, manifest_bytes, sizes, text, token_bytes_max })
+        Ok(Self { id, manifest, manifest_bytes, sizes, text })
     }
 
     /// Includes the source manifest, the attached manifest and the announced slices in the sizes, so that plans do not

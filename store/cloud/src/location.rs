@@ -160,17 +160,6 @@ impl Location {
         location
     }
 
-    /// Makes a local path absolute, for a process with another working directory.
-    ///
-    /// # Errors
-    /// An I/O error, for example if the working directory is unavailable.
-    pub fn absolute(self) -> std::io::Result<Self> {
-        match self.0 {
-            Place::Folder(path) => Ok(std::path::absolute(path)?.into()),
-            _ => Ok(self),
-        }
-    }
-
     /// The path of a local folder or GGUF file.
     pub fn folder(&self) -> Option<&Path> {
         match &self.0 {

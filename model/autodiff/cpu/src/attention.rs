@@ -4,9 +4,6 @@
 
 use std::ops::Range;
 
-use self::heads::Heads;
-use crate::Threads;
-
 pub mod heads;
 
 /// Queries in a block.
@@ -35,18 +32,6 @@ pub struct Attention {
     /// The sliding window in positions, including the query's own.
     pub window: Option<usize>,
     pub scale: f32,
-}
-
-impl Attention {
-    /// The result for `q [n, heads * head_dim]`, and `k` and `v`, `[n, kv_heads * head_dim]`.
-    pub fn forward(&self, threads: &Threads, forest: &Forest, qkv: [&[f32]; 3]) -> Vec<f32> {
-        Heads { shape: *self, forest, sinks: &[], masks: Vec::new() }.forward(threads, qkv)
-    }
-
-    /// The gradients of `qkv` from that of the result.
-    pub fn backward(&self, threads: &Threads, forest: &Forest, qkv: [&[f32]; 3], d: &[f32]) -> [Vec<f32>; 3] {
-        Heads { shape: *self, forest, sinks: &[], masks: Vec::new() }.backward(threads, qkv, d)
-    }
 }
 
 /// The row of each position of the sequence that ends with `segment`.

@@ -131,14 +131,6 @@ impl TowerConfig {
         serde_json::from_str::<Self>(json).map_err(TowerConfigError::Json)?.validated()
     }
 
-    pub fn family(&self) -> &'static str {
-        match self.family {
-            Family::Qwen { .. } => "qwen3_vl",
-            Family::Idefics { .. } => "idefics3",
-            Family::Gemma { .. } => "gemma4",
-        }
-    }
-
     /// The number of extra outputs. Output `i` is added to the hidden state after the language model's layer `i`.
     pub fn deepstack(&self) -> usize {
         self.taps.len()

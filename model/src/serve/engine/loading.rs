@@ -69,14 +69,8 @@ impl Engine {
     /// Registers expert `id` on disk, to be loaded on demand into the cache of
     /// [`EngineSettings::disk_cache_bytes`](super::EngineSettings::disk_cache_bytes). Replaces any copy already held.
     ///
-    /// The blobs must be whole files, [mapped sparsely](coel_weights::memory::WeightBytes::map_sparsely). They do not
-    /// stay mapped.
-    pub async fn load_expert_on_disk(&self, id: ExpertId, blobs: impl Into<PartBlobs>) -> Result<(), EngineError> {
-        let tensors = Tensors::parse_part(blobs.into(), &id.to_string())?;
-        self.load_expert_tensors_on_disk(id, tensors).await
-    }
-
-    /// Registers expert `id` on disk, from file-backed tensors.
+    /// The tensors must be in whole files, [mapped sparsely](coel_weights::memory::WeightBytes::map_sparsely). They do
+    /// not stay mapped.
     pub async fn load_expert_tensors_on_disk(&self, id: ExpertId, tensors: Tensors) -> Result<(), EngineError> {
         self.check_expert(id)?;
         self.queue.ask(|reply| Job::LoadExpertOnDisk { id, tensors, reply }).await

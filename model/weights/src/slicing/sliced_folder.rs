@@ -124,10 +124,6 @@ impl SlicedFolder {
         }
     }
 
-    pub fn dir(&self) -> &Path {
-        &self.dir
-    }
-
     /// The full description of the model.
     pub fn spec(&self) -> &ModelSpec {
         &self.spec
