@@ -170,7 +170,8 @@ impl Detector {
     }
 
     /// `None` for a peer that is not monitored.
-    pub fn liveness(&self, peer: &PeerId) -> Option<Liveness> {
+    #[cfg(test)]
+    pub(crate) fn liveness(&self, peer: &PeerId) -> Option<Liveness> {
         self.watched.get(peer).map(|watched| watched.liveness)
     }
 

@@ -143,12 +143,8 @@ pub struct ExpertSpeed {
 }
 
 impl ExpertSpeed {
-    pub fn measure(kernels: &mut dyn DynKernels, token: TokenExperts) -> Self {
-        Self::measure_encoded(kernels, token, None)
-    }
-
-    /// Like [`measure`](Self::measure). With an `encoding`, decode reads exact weights of that type, whose kernel may
-    /// be several times slower than another's.
+    /// Measures `kernels`. With an `encoding`, decode reads exact weights of that type, whose kernel may be
+    /// several times slower than another's.
     pub fn measure_encoded(kernels: &mut dyn DynKernels, token: TokenExperts, encoding: Option<Encoding>) -> Self {
         let mut decode_bytes_s = |expert: Option<Gated<Weight>>| Some(token.decode_bytes_s(kernels, &expert?));
         let packed =
@@ -241,7 +237,8 @@ mod tests {
     fn measured_speed_does_not_exceed_the_emulated_rate() {
         let token =
             TokenExperts { layers: 2, per_layer: 2, hidden_size: 64, intermediate_size: 128, dtype: DType::BF16 };
-        let ExpertSpeed { bytes_s, rows_s } = ExpertSpeed::measure(&mut EmulatedKernels::new(20e6, 1e9), token);
+        let ExpertSpeed { bytes_s, rows_s } =
+            ExpertSpeed::measure_encoded(&mut EmulatedKernels::new(20e6, 1e9), token, None);
         assert!(bytes_s.iter().all(|bytes_s| (0.0..25e6).contains(bytes_s) && *bytes_s > 0.0), "{bytes_s:?}");
         let row_flop = 2.0 * 3.0 * 64.0 * 128.0;
         assert!((0.0..1.25e9).contains(&(rows_s * row_flop)) && rows_s > 0.0, "{rows_s}");

@@ -78,7 +78,8 @@ pub enum ChatError {
 
 impl ChatError {
     /// Whether the request caused the error, and not the checkpoint.
-    pub fn is_callers_fault(&self) -> bool {
+    #[cfg(test)]
+    pub(crate) fn is_callers_fault(&self) -> bool {
         matches!(self, Self::NoMessages | Self::Refused(_))
     }
 }

@@ -4,7 +4,7 @@
 //! grammar. Invariant: every token that [`Constraint::allowed`] allows can be continued to a valid output, and the
 //! completion can end only when its output is valid. A completion can end inside its reasoning only after a complete
 //! tool call. An invalid [`Form`] is refused with the cause. Schema keywords that cannot be enforced are left out, and
-//! [`Form::unenforced`] lists them.
+//! [`Form::try_unenforced`] lists them.
 //!
 //! The module does not use logits, so masks can be computed during the forward pass.
 
@@ -180,13 +180,10 @@ impl Form {
     }
 
     /// The schema keywords that output of this form may violate, by path: `schema.properties.tags.uniqueItems`, or
-    /// `tools.NAME.properties.path.format`. Empty for a form that is refused. This call takes as long as compiling the
-    /// form.
-    pub fn unenforced(&self) -> Vec<String> {
-        self.try_unenforced().unwrap_or_default()
-    }
-
-    /// Like [`unenforced`](Self::unenforced), with an error for a form that is too large or has an invalid schema.
+    /// `tools.NAME.properties.path.format`. This call takes as long as compiling the form.
+    ///
+    /// # Errors
+    /// If the form is too large or has an invalid schema.
     pub fn try_unenforced(&self) -> Result<Vec<String>, GrammarError> {
         self.check_size()?;
         let schemas: Vec<_> = match self {

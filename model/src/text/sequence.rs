@@ -93,12 +93,6 @@ pub struct Usage {
     pub completion_tokens: usize,
 }
 
-impl Usage {
-    pub fn total_tokens(self) -> usize {
-        self.prompt_tokens + self.completion_tokens
-    }
-}
-
 /// One generation.
 pub struct Sequence {
     tokenizer: Arc<Tokenizer>,

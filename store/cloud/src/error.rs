@@ -184,12 +184,14 @@ impl Error {
     }
 
     /// Whether there is no such repository or file.
-    pub fn is_missing(&self) -> bool {
+    #[cfg(test)]
+    pub(crate) fn is_missing(&self) -> bool {
         self.problem == Problem::Missing
     }
 
     /// The delay that the server requested before the next attempt.
-    pub fn retry_after(&self) -> Option<Duration> {
+    #[cfg(test)]
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
         match self.problem {
             Problem::Busy { wait, .. } => wait,
             _ => None,

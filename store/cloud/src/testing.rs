@@ -211,7 +211,8 @@ impl Hub {
     }
 
     /// Sends the SHA-256 of a file when it is resolved. The file is read each time, so this is off by default.
-    pub fn send_hashes(&self) {
+    #[cfg(test)]
+    pub(crate) fn send_hashes(&self) {
         self.shared.state().sends_hashes = true;
     }
 

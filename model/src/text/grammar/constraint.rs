@@ -119,7 +119,8 @@ impl PartialEq for Allowed {
 
 impl Allowed {
     /// Sets the scores of disallowed tokens to negative infinity.
-    pub fn apply(&self, scores: &mut [f32]) {
+    #[cfg(test)]
+    pub(crate) fn apply(&self, scores: &mut [f32]) {
         for (token, score) in scores.iter_mut().enumerate() {
             if !self.contains(token) {
                 *score = f32::NEG_INFINITY;

@@ -73,7 +73,7 @@ pub(super) struct Rewritten {
     pub unenforced: Vec<String>,
 }
 
-/// Whether output can fail validation because of this entry of [`Form::unenforced`](super::Form::unenforced).
+/// Whether output can fail validation because of this entry of [`super::Form::try_unenforced`].
 pub fn is_assertion(path: &str) -> bool {
     let keyword = path.rsplit('.').next().unwrap_or(path);
     keyword.starts_with(MORE) || ASSERTIONS.split(' ').any(|assertion| assertion == keyword)

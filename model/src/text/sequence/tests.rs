@@ -91,7 +91,7 @@ fn input_is_the_prompt_and_then_one_token_at_a_time() {
     assert_eq!(sequence.next_input(), [10, 11, 12, 50, 51]);
     assert_eq!((sequence.prompt(), sequence.completion()), ([10, 11, 12].as_slice(), [50, 51].as_slice()));
     let usage = sequence.usage();
-    assert_eq!((usage.prompt_tokens, usage.completion_tokens, usage.total_tokens()), (3, 2, 5));
+    assert_eq!((usage.prompt_tokens, usage.completion_tokens), (3, 2));
 }
 
 #[test]

@@ -288,7 +288,8 @@ impl OwnOffer {
     }
 
     /// Sets the ledger's limit, in bytes.
-    pub fn set_memory(&self, memory_bytes: u64) {
+    #[cfg(test)]
+    pub(crate) fn set_memory(&self, memory_bytes: u64) {
         self.base().change(|offer| offer.memory_bytes = memory_bytes);
     }
 

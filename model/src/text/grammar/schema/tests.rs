@@ -11,7 +11,10 @@ use crate::text::grammar::tests::{admits, grammars};
 fn check(schema: Value, unenforced: &[&str], valid: &str, invalid: &str) {
     let form = Form::Json(schema);
     let constraint = grammars().constrain(&form).unwrap();
-    assert_eq!(form.unenforced(), unenforced.iter().map(|path| format!("schema.{path}")).collect::<Vec<_>>());
+    assert_eq!(
+        form.try_unenforced().unwrap(),
+        unenforced.iter().map(|path| format!("schema.{path}")).collect::<Vec<_>>()
+    );
     valid.split("; ").for_each(|text| assert!(admits(&constraint, text), "{text} should be valid"));
     invalid.split("; ").for_each(|text| assert!(!admits(&constraint, text), "{text} should be invalid"));
 }
@@ -37,7 +40,10 @@ fn unenforced_keywords_are_listed_and_the_rest_are_enforced() {
     check(json!({"type": "array", "minLength": 1}), &[], "[]", "1");
     check(json!({"type": "array", "uniqueItems": false, "maxItems": 2147483647, "enum": null}), &[], "[1, 1]", "1");
     let tools = vec![("tag".to_owned(), json!({"properties": {"tags": {"uniqueItems": true}}}))];
-    assert_eq!(Form::Calls { tools, several: true }.unenforced(), ["tools.tag.properties.tags.uniqueItems"]);
+    assert_eq!(
+        Form::Calls { tools, several: true }.try_unenforced().unwrap(),
+        ["tools.tag.properties.tags.uniqueItems"]
+    );
 }
 
 #[test]
