@@ -407,12 +407,6 @@ mod tests {
     }
 
     #[test]
-    fn the_table_names_roles() {
-        let table = run().table().to_string();
-        assert!(table.contains("node-1 (leader)") && table.contains("node-3 (asked)"), "{table}");
-    }
-
-    #[test]
     fn the_json_report_has_its_required_fields() {
         let document = serde_json::to_value(run()).unwrap();
         for field in ["answer", "tokens_per_s", "epoch", "leader", "coverage", "replicas_min", "nodes"] {

@@ -1,11 +1,9 @@
-//! The main job's report, as JSON and as a table.
+//! The main job's report, as JSON and as a summary.
 //!
 //! Its figures come from the nodes' statuses, except for `rss_bytes` and `bytes_assigned`, which are measured
 //! independently. `checks` evaluates them.
 
 use coel_node::monitor::status::{Counts, StatusDocument};
-use coel_placement::size::Size;
-use comfy_table::{CellAlignment, ColumnConstraint, Table, presets};
 use serde::{Deserialize, Serialize};
 
 use crate::ask::Answer;
@@ -117,53 +115,6 @@ impl Report {
             nodes: statuses.iter().map(|(status, outside)| NodeReport::new(status, outside)).collect(),
             rows_rejected: 0,
         }
-    }
-
-    /// A table with one row per node.
-    pub fn table(&self) -> Table {
-        const HEADER: [&str; 9] = [
-            "node",
-            "experts",
-            "precision",
-            "from peers",
-            "memory",
-            "budget",
-            "local rows",
-            "remote rows",
-            "served rows",
-        ];
-        let mut table = Table::new();
-        table.load_style(presets::UTF8_FULL_CONDENSED).set_header(HEADER);
-        for node in &self.nodes {
-            let mut roles = Vec::new();
-            if self.home == node.name {
-                roles.push("asked");
-            }
-            if self.leader.as_deref().unwrap_or_default() == node.name {
-                roles.push("leader");
-            }
-            let marks = roles.join(", ");
-            let name = if marks.is_empty() { node.name.clone() } else { format!("{} ({marks})", node.name) };
-            table.add_row([
-                name,
-                node.experts.to_string(),
-                node.precisions.to_string(),
-                Size(node.bytes_fetched).to_string(),
-                Size(node.memory_bytes).to_string(),
-                Size(node.memory_budget_bytes).to_string(),
-                node.rows_local.to_string(),
-                node.rows_remote.to_string(),
-                node.rows_served.to_string(),
-            ]);
-        }
-        for (column, title) in table.column_iter_mut().zip(HEADER).skip(1) {
-            column.set_cell_alignment(CellAlignment::Right);
-            let is_about_experts = matches!(title, "experts" | "precision") || title.ends_with("rows");
-            if self.is_dense() && is_about_experts {
-                column.set_constraint(ColumnConstraint::Hidden);
-            }
-        }
-        table
     }
 
     pub(crate) fn is_dense(&self) -> bool {
