@@ -23,7 +23,6 @@ use coel_weights::slices::SliceError;
 use coel_weights::slicing::ReadAt;
 use coel_weights::slicing::part_slices::{check_part, part_bytes, write_part};
 use tokio::sync::Semaphore;
-use tokio::sync::mpsc::unbounded_channel;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
 
@@ -166,30 +165,11 @@ impl PartPuller {
         part.tensors.iter().any(|tensor| self.damaged.contains(&tensor.file))
     }
 
-    /// Pulls a part and returns its blobs. `came` is called with the size of each piece received.
+    /// Pulls parts, whose neighboring ranges share requests, and returns their blobs. `came` is called with the size of
+    /// each piece received.
     ///
     /// # Errors
     /// [`PullError`]. The next attempt resumes after the last complete chunk.
-    pub async fn pull(
-        &self,
-        checkpoint: &Arc<CloudCheckpoint>,
-        index: usize,
-        mut came: impl FnMut(u64),
-    ) -> Result<Slices, PullError> {
-        let (sender, mut sizes) = unbounded_channel();
-        let pulling = async move {
-            self.pull_parts(checkpoint, &[&checkpoint.parts()[index]], &move |bytes| _ = sender.send(bytes)).await
-        };
-        let reporting = async {
-            while let Some(bytes) = sizes.recv().await {
-                came(bytes);
-            }
-        };
-        let (pulled, ()) = tokio::join!(pulling, reporting);
-        Ok(pulled?.remove(0))
-    }
-
-    /// Like [`Self::pull`] for several parts, whose neighboring ranges share requests.
     pub(in crate::import) async fn pull_parts(
         &self,
         checkpoint: &CloudCheckpoint,
@@ -359,9 +339,32 @@ mod tests {
     use coel_cloud::testing::Hub;
     use coel_cloud::{Cloud, Environment, Limits};
     use coel_store::CHUNK_BYTES;
+    use tokio::sync::mpsc::unbounded_channel;
 
     use super::*;
     use crate::catalog::cloud::checkpoint::{HeaderRead, is_model_file};
+
+    impl PartPuller {
+        /// Pulls one part. `came` is called with the size of each piece received.
+        async fn pull(
+            &self,
+            checkpoint: &Arc<CloudCheckpoint>,
+            index: usize,
+            mut came: impl FnMut(u64),
+        ) -> Result<Slices, PullError> {
+            let (sender, mut sizes) = unbounded_channel();
+            let pulling = async move {
+                self.pull_parts(checkpoint, &[&checkpoint.parts()[index]], &move |bytes| _ = sender.send(bytes)).await
+            };
+            let reporting = async {
+                while let Some(bytes) = sizes.recv().await {
+                    came(bytes);
+                }
+            };
+            let (pulled, ()) = tokio::join!(pulling, reporting);
+            Ok(pulled?.remove(0))
+        }
+    }
 
     #[tokio::test]
     async fn cancelled_pull_resumes_after_the_last_chunk() {
