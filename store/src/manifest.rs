@@ -302,12 +302,12 @@ impl BlobHasher {
     }
 
     /// Bytes hashed so far.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// The non-root hashes of the complete chunks so far.
-    pub fn chunks(&self) -> &[ChunkValue] {
+    pub(crate) fn chunks(&self) -> &[ChunkValue] {
         &self.chunks
     }
 
@@ -384,7 +384,7 @@ impl Manifest {
     }
 
     /// Checks that the manifest is consistent.
-    pub fn check(&self) -> Result<(), ManifestError> {
+    pub(crate) fn check(&self) -> Result<(), ManifestError> {
         if !(OLDEST_FORMAT..=FORMAT).contains(&self.format) {
             return Err(ManifestError::Format(self.format));
         }

@@ -41,7 +41,7 @@ impl Progress {
     }
 
     /// Begins a step.
-    pub fn step(&mut self, step: impl Into<String>) {
+    pub(crate) fn step(&mut self, step: impl Into<String>) {
         self.clear();
         self.step = single_line(&step.into()).into_owned();
         self.begun = Instant::now();
@@ -57,7 +57,7 @@ impl Progress {
     }
 
     /// Updates the progress of the current step.
-    pub fn detail(&mut self, detail: &str) {
+    pub(crate) fn detail(&mut self, detail: &str) {
         if let Some(spinner) = &self.spinner {
             spinner.set_message(cut(&format!("{}: {detail}", self.step)));
         } else if self.printed_at.elapsed() >= REPEAT {
@@ -85,14 +85,14 @@ impl Progress {
     }
 
     /// Ends the step successfully.
-    pub fn done(&mut self, result: &str) {
+    pub(crate) fn done(&mut self, result: &str) {
         let seconds = self.begun.elapsed().as_secs_f64();
         self.clear();
         note(wrapped(&format!("✓ {result} ({seconds:.1} s)")));
     }
 
     /// Removes the spinner.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         if let Some(spinner) = self.spinner.take() {
             spinner.finish_and_clear();
         }

@@ -132,14 +132,14 @@ impl Connections {
 
     /// Peers with several connections, one of which is due for a probe. Traffic on one connection says nothing about
     /// the others.
-    pub fn due(&self, now: Instant) -> Vec<PeerId> {
+    pub(crate) fn due(&self, now: Instant) -> Vec<PeerId> {
         let is_due = |connection: &Connection| now >= connection.last_answer + PING_OVERDUE;
         self.0.iter().filter(|(_, all)| all.len() > 1 && all.iter().any(is_due)).map(|(peer, _)| *peer).collect()
     }
 
     /// Records that one end of the `affected` connections lost its address. Returns the connections to probe: all of
     /// the peer's, even those that answered recently.
-    pub fn moved(&mut self, peer: &PeerId, affected: &[ConnectionId], now: Instant) -> Vec<ConnectionId> {
+    pub(crate) fn moved(&mut self, peer: &PeerId, affected: &[ConnectionId], now: Instant) -> Vec<ConnectionId> {
         let start_probe = |connection: &mut Connection| {
             connection.probed = Some(now);
             connection.moved |= affected.contains(&connection.id);
@@ -194,7 +194,7 @@ impl Connections {
 
     /// The peer's connections that should take new streams. One that lags behind another's answer takes none, and
     /// spares do only if all others lag.
-    pub fn preferred(&self, peer: &PeerId) -> Vec<ConnectionId> {
+    pub(crate) fn preferred(&self, peer: &PeerId) -> Vec<ConnectionId> {
         let connections = self.0.get(peer).map_or(&[][..], Vec::as_slice);
         let mut regular = Vec::new();
         let mut spares = Vec::new();
@@ -210,16 +210,16 @@ impl Connections {
     }
 
     /// Whether the peer is connected, and every connection has an unanswered probe.
-    pub fn is_silent(&self, peer: &PeerId, now: Instant) -> bool {
+    pub(crate) fn is_silent(&self, peer: &PeerId, now: Instant) -> bool {
         self.0.get(peer).is_some_and(|all| all.iter().all(|connection| connection.has_pending_probe(now)))
     }
 
-    pub fn has_tcp(&self, peer: &PeerId) -> bool {
+    pub(crate) fn has_tcp(&self, peer: &PeerId) -> bool {
         self.0.get(peer).into_iter().flatten().any(|connection| is_tcp(&connection.remote))
     }
 
     /// Whether the peer has a direct TCP connection, which breaks at once if its process exits.
-    pub fn has_direct_tcp(&self, peer: &PeerId) -> bool {
+    pub(crate) fn has_direct_tcp(&self, peer: &PeerId) -> bool {
         self.0.get(peer).into_iter().flatten().any(|it| is_tcp(&it.remote) && !is_relayed(&it.remote))
     }
 
@@ -235,17 +235,17 @@ impl Connections {
         self.0.iter().flat_map(|(peer, all)| all.iter().map(|connection| (*peer, connection.id)))
     }
 
-    pub fn remote(&self, peer: &PeerId, id: ConnectionId) -> Option<&Multiaddr> {
+    pub(crate) fn remote(&self, peer: &PeerId, id: ConnectionId) -> Option<&Multiaddr> {
         self.0.get(peer)?.iter().find(|connection| connection.id == id).map(|connection| &connection.remote)
     }
 
     /// The remote address of the peer's newest connection.
-    pub fn latest(&self, peer: &PeerId) -> Option<&Multiaddr> {
+    pub(crate) fn latest(&self, peer: &PeerId) -> Option<&Multiaddr> {
         self.0.get(peer)?.last().map(|connection| &connection.remote)
     }
 
     /// Whether any connection has this remote address.
-    pub fn leads_to(&self, address: &Multiaddr) -> bool {
+    pub(crate) fn leads_to(&self, address: &Multiaddr) -> bool {
         self.0.values().flatten().any(|connection| split_peer(&connection.remote).0 == *address)
     }
 

@@ -76,7 +76,7 @@ pub enum Step {
 
 /// The meaning of an address at which a peer observes this node.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Seen {
+pub(crate) enum Seen {
     /// The peer connected to this listen address.
     Reached(Multiaddr),
     /// The NAT maps this external address to the listen port.
@@ -186,11 +186,11 @@ impl Paths {
     }
 
     /// Adds a direct listen address.
-    pub fn add_own(&mut self, address: &Multiaddr) {
+    pub(crate) fn add_own(&mut self, address: &Multiaddr) {
         self.own.insert(address.clone());
     }
 
-    pub fn remove_own(&mut self, address: &Multiaddr) {
+    pub(crate) fn remove_own(&mut self, address: &Multiaddr) {
         self.own.remove(address);
         self.reached.remove(address);
         // Forget observations of the old address, which would now look like a NAT.
@@ -223,7 +223,7 @@ impl Paths {
 
     /// Whether the member is only known to be reachable through relays. A refusal at its address then comes from
     /// another device.
-    pub fn is_relay_only(&self, peer: &PeerId) -> bool {
+    pub(crate) fn is_relay_only(&self, peer: &PeerId) -> bool {
         self.has_circuit(peer) && !self.directly_reachable.contains(peer)
     }
 
@@ -260,7 +260,7 @@ impl Paths {
     }
 
     /// The peer's connections that are known to have an end at the IP of `address`.
-    pub fn ending_at(&self, peer: &PeerId, address: &Multiaddr) -> Vec<ConnectionId> {
+    pub(crate) fn ending_at(&self, peer: &PeerId, address: &Multiaddr) -> Vec<ConnectionId> {
         let ends_there = |connection: &&Connection| {
             connection.seen.iter().chain([connection.end.get_remote_address()]).any(|end| ip(end) == ip(address))
         };
@@ -268,12 +268,12 @@ impl Paths {
     }
 
     /// Resets the dial-back state, because a new process does not know that it is reachable.
-    pub fn restarted(&mut self, peer: &PeerId) {
+    pub(crate) fn restarted(&mut self, peer: &PeerId) {
         self.dialled_back.remove(peer);
         self.dial_back_backoff.remove(peer);
     }
 
-    pub fn answered(&mut self, peer: &PeerId, id: ConnectionId, now: Instant) {
+    pub(crate) fn answered(&mut self, peer: &PeerId, id: ConnectionId, now: Instant) {
         for connection in self.connections.get_mut(peer).into_iter().flatten() {
             if connection.id == id {
                 connection.answered = Some(now);
@@ -283,7 +283,13 @@ impl Paths {
 
     /// Handles an identify message: `seen` is the observed address of this node, and `listens` are the peer's
     /// addresses.
-    pub fn identified(&mut self, peer: PeerId, id: ConnectionId, seen: &Multiaddr, listens: &[Multiaddr]) -> Seen {
+    pub(crate) fn identified(
+        &mut self,
+        peer: PeerId,
+        id: ConnectionId,
+        seen: &Multiaddr,
+        listens: &[Multiaddr],
+    ) -> Seen {
         let circuits = self.usable(peer, listens);
         if !circuits.is_empty()
             && let Some(known) = self.circuits.get_mut(&peer)
@@ -315,18 +321,18 @@ impl Paths {
     }
 
     /// Records a pending reservation.
-    pub fn reserving(&mut self, relay: PeerId, reservation: ListenerId) {
+    pub(crate) fn reserving(&mut self, relay: PeerId, reservation: ListenerId) {
         self.reservations.insert(relay, reservation);
     }
 
     /// Handles a closed listener. Returns whether it was a reservation.
-    pub fn released(&mut self, listener: ListenerId) -> bool {
+    pub(crate) fn released(&mut self, listener: ListenerId) -> bool {
         let reservations = self.reservations.len();
         self.reservations.retain(|_, reservation| *reservation != listener);
         self.reservations.len() < reservations
     }
 
-    pub fn path(&self, peer: &PeerId) -> Path {
+    pub(crate) fn path(&self, peer: &PeerId) -> Path {
         let Some(connections) = self.connections.get(peer) else { return Path::Direct };
         if connections.iter().any(|connection| !connection.end.is_relayed()) {
             return Path::Direct;

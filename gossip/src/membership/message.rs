@@ -88,7 +88,7 @@ pub struct Stamp {
 
 impl Stamp {
     /// The key that orders status and liveness updates.
-    pub fn load(&self) -> (u64, Liveness) {
+    pub(crate) fn load(&self) -> (u64, Liveness) {
         (self.status, self.liveness)
     }
 }
@@ -102,7 +102,7 @@ pub struct Part {
 }
 
 impl Part {
-    pub const DEPTH_MAX: u8 = 8;
+    pub(crate) const DEPTH_MAX: u8 = 8;
 
     pub fn contains(self, peer: &PeerId) -> bool {
         (tag(peer) ^ u32::from(self.index)) & ((1 << self.depth) - 1) == 0

@@ -43,17 +43,17 @@ pub fn steps(age: Duration) -> u8 {
 }
 
 impl News {
-    pub fn age_ms(&self) -> u32 {
+    pub(crate) fn age_ms(&self) -> u32 {
         u32::from(self.age) * AGE_STEP_MS as u32
     }
 
     /// Reconstructs the full version: the one nearest to `known` with the same low 16 bits.
-    pub fn version_after(&self, known: u64) -> u64 {
+    pub(crate) fn version_after(&self, known: u64) -> u64 {
         let ahead = self.version.wrapping_sub(known as u16).cast_signed();
         known.saturating_add_signed(ahead.into())
     }
 
-    pub fn put(&self, out: &mut impl BufMut) {
+    pub(crate) fn put(&self, out: &mut impl BufMut) {
         out.put_u32_le(self.member);
         out.put_u16_le(self.process);
         out.put_u16_le(self.version);
@@ -62,7 +62,7 @@ impl News {
     }
 
     /// Reads [`NEWS_BYTES`] bytes. `None` if the liveness bits are invalid.
-    pub fn get(bytes: &mut impl Buf) -> Option<News> {
+    pub(crate) fn get(bytes: &mut impl Buf) -> Option<News> {
         let member = bytes.get_u32_le();
         let process = bytes.get_u16_le();
         let version = bytes.get_u16_le();

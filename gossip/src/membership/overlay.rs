@@ -53,7 +53,7 @@ impl Overlay {
     }
 
     /// Whether the mesh is fully connected.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.rings.is_empty()
     }
 

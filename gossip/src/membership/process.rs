@@ -38,12 +38,12 @@ impl Incarnation {
     }
 
     /// A hash of the incarnation.
-    pub fn mark(self) -> u64 {
+    pub(crate) fn mark(self) -> u64 {
         digest(&[self.rank, self.process.started_ms, self.process.nonce])
     }
 
     /// The lowest-ranked incarnation of `process` that outranks this one. `None` if the rank would overflow.
-    pub fn outranked_by(self, process: Process) -> Option<Incarnation> {
+    pub(crate) fn outranked_by(self, process: Process) -> Option<Incarnation> {
         Some(Incarnation { rank: self.rank.checked_add(1)?, process })
     }
 }
@@ -57,13 +57,13 @@ pub struct Sighting {
 
 impl Sighting {
     /// Signs that process `by` has seen process `of`.
-    pub fn sign(identity: &Identity, by: Process, of: Process) -> Sighting {
+    pub(crate) fn sign(identity: &Identity, by: Process, of: Process) -> Sighting {
         let signature = identity.keypair().sign(&signed(by, of)).expect("ed25519 signs anything");
         Sighting { of, signature: signature.try_into().expect("an ed25519 signature has 64 bytes") }
     }
 
     /// Verifies that process `by` of the node with this key signed the sighting.
-    pub fn is_of(&self, key: &PublicKey, by: Process) -> bool {
+    pub(crate) fn is_of(&self, key: &PublicKey, by: Process) -> bool {
         key.verify(&signed(by, self.of), &self.signature)
     }
 }

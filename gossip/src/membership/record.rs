@@ -39,7 +39,7 @@ pub struct Record {
 
 /// The effect of a merge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Change {
+pub(crate) enum Change {
     Nothing,
     /// Only the status or liveness changed.
     Load,
@@ -60,7 +60,7 @@ impl<T: Clone> Said<T> {
 }
 
 impl Record {
-    pub fn stamp(&self) -> Stamp {
+    pub(crate) fn stamp(&self) -> Stamp {
         Stamp {
             incarnation: self.incarnation,
             status: self.status.as_ref().map_or(0, |status| status.version),
@@ -70,7 +70,7 @@ impl Record {
     }
 
     /// The whole record as an advert.
-    pub fn advert(&self, origin: PeerId, now: Instant) -> Advert {
+    pub(crate) fn advert(&self, origin: PeerId, now: Instant) -> Advert {
         Advert {
             origin,
             incarnation: self.incarnation,
@@ -82,7 +82,7 @@ impl Record {
     }
 
     /// The part of this record that is newer than `known`.
-    pub fn newer_than(&self, origin: PeerId, known: Stamp, now: Instant) -> Option<Advert> {
+    pub(crate) fn newer_than(&self, origin: PeerId, known: Stamp, now: Instant) -> Option<Advert> {
         let own = self.stamp();
         if self.incarnation < known.incarnation {
             return None;
@@ -107,7 +107,7 @@ impl Record {
     }
 
     /// Merges the newer parts of `advert`.
-    pub fn merge(&mut self, advert: Advert, now: Instant) -> Change {
+    pub(crate) fn merge(&mut self, advert: Advert, now: Instant) -> Change {
         let mut change = Change::Nothing;
         if advert.incarnation < self.incarnation {
             return change;
@@ -132,7 +132,7 @@ impl Record {
     }
 
     /// A hash of the origin and the stamp.
-    pub fn mark(&self, origin: &PeerId) -> u32 {
+    pub(crate) fn mark(&self, origin: &PeerId) -> u32 {
         let Stamp { incarnation, status, liveness, facts } = self.stamp();
         digest(&[tag(origin).into(), incarnation.mark(), status, liveness as u64, facts]) as u32
     }

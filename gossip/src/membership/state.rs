@@ -174,7 +174,7 @@ impl State {
     }
 
     /// The goodbye message to send at shutdown.
-    pub fn farewell(&self) -> Message {
+    fn farewell(&self) -> Message {
         Message::Bye { incarnation: self.own.incarnation }
     }
 

@@ -26,7 +26,7 @@ impl Status {
     }
 
     /// Memory in the high byte, compute in the low one.
-    pub const fn to_bits(self) -> u16 {
+    pub(crate) const fn to_bits(self) -> u16 {
         (self.memory as u16) << 8 | self.compute as u16
     }
 

@@ -87,7 +87,7 @@ impl<B: Backend> Array<B> {
     }
 
     /// The transpose of a matrix, stored row by row.
-    pub fn transposed(self) -> Self {
+    pub(crate) fn transposed(self) -> Self {
         let [rows, cols] = self.dims();
         if rows == 1 || cols == 1 {
             self.reshape([cols, rows])
@@ -105,7 +105,7 @@ impl<B: Backend> Array<B> {
 
     /// Reorders a matrix whose rows are `[outer, inner]` to `[inner, outer]`. Flex does this faster than a swap in
     /// three dimensions.
-    pub fn regroup(self, outer: usize, inner: usize) -> Self {
+    pub(crate) fn regroup(self, outer: usize, inner: usize) -> Self {
         if outer == 1 || inner == 1 {
             return self;
         }
@@ -134,7 +134,7 @@ impl<B: Backend> Array<B> {
     }
 
     /// The maximum of each row of a matrix, `[n, 1]`.
-    pub fn row_maxima(self) -> Self {
+    pub(crate) fn row_maxima(self) -> Self {
         Self(B::float_max_dim(self.0, 1))
     }
 
@@ -173,7 +173,7 @@ impl<B: Backend> Array<B> {
         Self(B::float_round(self.0))
     }
 
-    pub fn sigmoid(self) -> Self {
+    pub(crate) fn sigmoid(self) -> Self {
         Self(B::sigmoid(self.0))
     }
 }

@@ -87,7 +87,7 @@ impl<B: Backend> Decoder<B> {
     }
 
     /// Like [`mix`](Self::mix), for a recurrent layer. `None` for any other.
-    pub fn recurrent_mix(
+    pub(crate) fn recurrent_mix(
         &self,
         layer: usize,
         residual: Tensor<B, 2>,
@@ -135,12 +135,12 @@ impl<B: Backend> Decoder<B> {
     }
 
     /// The router's logits, `[n, experts]`, from the results of [`mix`](Self::mix). Panics for a dense layer.
-    pub fn scores(&self, layer: usize, residual: Tensor<B, 2>, normed: Tensor<B, 2>) -> Tensor<B, 2> {
+    pub(crate) fn scores(&self, layer: usize, residual: Tensor<B, 2>, normed: Tensor<B, 2>) -> Tensor<B, 2> {
         self.with_layer(layer, &[], |layer| layer.scores(residual.into(), normed.into())).into()
     }
 
     /// The best experts of each row, with the weights of their outputs. Ties go to the lower index.
-    pub fn choose(&self, layer: usize, scores: Tensor<B, 2>) -> Vec<Vec<(u16, f32)>> {
+    pub(crate) fn choose(&self, layer: usize, scores: Tensor<B, 2>) -> Vec<Vec<(u16, f32)>> {
         self.with_layer(layer, &[], |layer| layer.choose(scores.into()))
     }
 

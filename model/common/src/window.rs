@@ -43,7 +43,7 @@ impl Window {
 
     /// Whether this is a short window that needs more memory per position than the full pool does. The pool of such a
     /// window is kept small.
-    pub fn is_costly(self) -> bool {
+    pub(crate) fn is_costly(self) -> bool {
         self.is_costly
     }
 

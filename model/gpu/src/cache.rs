@@ -7,7 +7,7 @@ mod transfer;
 
 /// The KV pages or recurrent state of some layers, for all sessions on one device.
 #[derive(Debug)]
-pub struct GpuCache(pub(crate) Contents);
+pub(crate) struct GpuCache(pub(crate) Contents);
 
 #[derive(Debug)]
 pub(crate) enum Contents {

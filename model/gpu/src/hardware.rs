@@ -73,7 +73,7 @@ pub fn overcommits() -> bool {
 }
 
 /// Whether the PCI bus has an NVIDIA GPU, with or without a driver. Always false outside Linux.
-pub fn has_nvidia_gpu() -> bool {
+pub(crate) fn has_nvidia_gpu() -> bool {
     const NVIDIA: &str = "0x10de";
     const DISPLAY: &str = "0x03";
     let devices = fs::read_dir("/sys/bus/pci/devices").into_iter().flatten().flatten();

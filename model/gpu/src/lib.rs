@@ -52,7 +52,7 @@ mod launch;
 #[cfg(feature = "gpu")]
 mod matmul;
 #[cfg(feature = "gpu")]
-pub mod matrix;
+mod matrix;
 #[cfg(feature = "gpu")]
 mod planted;
 pub mod pools;

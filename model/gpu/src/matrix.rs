@@ -162,7 +162,7 @@ impl Id {
 
 /// A matrix on the device.
 #[derive(Debug)]
-pub struct GpuMatrix {
+pub(crate) struct GpuMatrix {
     pub(crate) id: Id,
     pub(crate) rows: usize,
     pub(crate) cols: usize,
@@ -455,7 +455,7 @@ fn cut(rows: usize, block_rows: usize, block_bytes: usize, bytes_max: usize) -> 
 
 /// A small f32 vector on the device.
 #[derive(Debug)]
-pub struct GpuVector {
+pub(crate) struct GpuVector {
     pub(crate) id: Id,
     pub(crate) words: Words,
     /// The host copy, from which a bias is written into its matrix's table.

@@ -102,7 +102,7 @@ fn listed() -> &'static [GpuInfo] {
 }
 
 /// Checks that device `number` exists.
-pub fn probe(number: usize) -> Result<(), String> {
+fn probe(number: usize) -> Result<(), String> {
     pick(listed().len(), number).map_err(|error| error.to_string())
 }
 

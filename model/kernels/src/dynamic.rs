@@ -93,7 +93,7 @@ impl DeviceRows {
     }
 
     /// Unwraps the tensor. If this is its only handle, an operation can then work in place.
-    pub fn into_tensor<K: Kernels>(self) -> Rows<K> {
+    fn into_tensor<K: Kernels>(self) -> Rows<K> {
         let tensor: Arc<Rows<K>> = self.tensor.downcast().expect(OTHER_DEVICE);
         Arc::unwrap_or_clone(tensor)
     }

@@ -60,7 +60,7 @@ pub fn tanh(x: f32) -> f32 {
 
 /// GELU in its tanh approximation.
 #[inline(always)]
-pub fn gelu_tanh(x: f32) -> f32 {
+pub(crate) fn gelu_tanh(x: f32) -> f32 {
     // (1 + tanh(y)) / 2 is sigmoid(2 y), which does not cancel for negative y.
     const TWICE_SQRT_2_OVER_PI: f32 = 1.595_769;
     x * sigmoid(TWICE_SQRT_2_OVER_PI * (x + 0.044_715 * (x * x * x)))

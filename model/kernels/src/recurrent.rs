@@ -117,7 +117,7 @@ impl<'a, V> DeltaNet<'a, V> {
     }
 
     /// The key head that `value_head` uses.
-    pub fn key_head(&self, shape: DeltaShape, value_head: usize) -> usize {
+    pub(crate) fn key_head(&self, shape: DeltaShape, value_head: usize) -> usize {
         if self.tiled { value_head % shape.key_heads } else { value_head / (shape.value_heads / shape.key_heads) }
     }
 }

@@ -40,7 +40,7 @@ pub enum Fit {
 
 /// The division of host memory when the GPU has its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct HostFit {
+pub(crate) struct HostFit {
     /// The disk cache's size in bytes, or `None` if all experts fit in GPU and host memory together.
     pub disk_cache: Option<u64>,
     pub embedding_on_disk: bool,
@@ -122,7 +122,7 @@ impl Needs {
     }
 
     /// Divides the host `budget`, given that the GPU has `device` bytes for experts.
-    pub fn fit_host(&self, budget: u64, device: u64) -> Result<HostFit, TooSmall> {
+    pub(crate) fn fit_host(&self, budget: u64, device: u64) -> Result<HostFit, TooSmall> {
         let experts = self.experts.saturating_sub(device);
         // During a swap with the GPU, both experts are briefly in host memory.
         let exchange = if experts > 0 { self.expert } else { 0 };

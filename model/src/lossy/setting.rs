@@ -196,7 +196,7 @@ impl Reduction {
     }
 
     /// Whether replies can change.
-    pub fn is_lossy(self) -> bool {
+    pub(crate) fn is_lossy(self) -> bool {
         self.merges_from().is_some() || self.effect.is_some()
     }
 

@@ -84,7 +84,7 @@ impl LoadedAdapter {
     }
 
     /// Whether all of `layers` are loaded.
-    pub fn covers(&self, mut layers: Range<usize>) -> bool {
+    pub(crate) fn covers(&self, mut layers: Range<usize>) -> bool {
         layers.all(|layer| self.loaded.contains(&layer))
     }
 
@@ -99,7 +99,7 @@ impl LoadedAdapter {
     }
 
     /// An upper bound on the memory of its GPU copy.
-    pub fn device_bytes(&self) -> u64 {
+    pub(crate) fn device_bytes(&self) -> u64 {
         self.bytes() / 3 * 2
     }
 

@@ -238,12 +238,12 @@ impl Batch {
     }
 
     /// The layer whose experts are awaited.
-    pub fn layer(&self) -> u16 {
+    pub(crate) fn layer(&self) -> u16 {
         self.layer as u16
     }
 
     /// Each row's pending experts, ascending. Empty after the last layer.
-    pub fn routes(&self) -> &[Vec<Route>] {
+    pub(crate) fn routes(&self) -> &[Vec<Route>] {
         &self.routes
     }
 
@@ -265,7 +265,7 @@ impl Batch {
     }
 
     /// The chunks, in row order.
-    pub fn chunks(&self) -> &[SequenceChunk] {
+    pub(crate) fn chunks(&self) -> &[SequenceChunk] {
         &self.chunks
     }
 }

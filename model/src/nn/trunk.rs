@@ -50,7 +50,7 @@ impl Trunk {
 
     /// Loads the layers in `range`. `tensors` must hold their [`range_tensors`](layout::range_tensors), their n-gram
     /// tables and nothing else.
-    pub fn load_range(
+    pub(crate) fn load_range(
         kernels: &dyn DynKernels,
         spec: &ModelSpec,
         range: Range<usize>,
@@ -85,7 +85,7 @@ impl Trunk {
     }
 
     /// The layers that are loaded.
-    pub fn range(&self) -> Range<usize> {
+    pub(crate) fn range(&self) -> Range<usize> {
         self.range.clone()
     }
 
@@ -96,7 +96,7 @@ impl Trunk {
 
     /// Switches to reading embeddings from disk, unless the table is also this trunk's output head. Returns whether
     /// they are on disk.
-    pub fn embed_from_disk(&mut self) -> Result<bool, ReadError> {
+    pub(crate) fn embed_from_disk(&mut self) -> Result<bool, ReadError> {
         let is_head = self.spec.tie_word_embeddings() && self.has_head();
         if !is_head && let Some(Embedding::InMemory(weight)) = &self.embed {
             let bytes = weight.bytes() as u64;

@@ -44,7 +44,7 @@ impl Recent {
     }
 
     /// The mean amount per second.
-    pub fn per_s(self, now: Instant) -> Option<f64> {
+    pub(crate) fn per_s(self, now: Instant) -> Option<f64> {
         self.mean(now).filter(|(_, seconds)| *seconds > 0.0).map(|(amount, seconds)| amount / seconds)
     }
 

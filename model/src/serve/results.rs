@@ -49,7 +49,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    pub fn add(&mut self, other: &Self) {
+    pub(crate) fn add(&mut self, other: &Self) {
         self.precisions.extend(&other.precisions);
         let new_classes: Vec<_> = other.classes.iter().filter(|class| !self.classes.contains(class)).cloned().collect();
         self.classes.extend(new_classes);

@@ -252,7 +252,7 @@ impl Sequence {
     }
 
     /// The tokens chosen so far, end-of-text included.
-    pub fn completion(&self) -> &[u32] {
+    pub(crate) fn completion(&self) -> &[u32] {
         &self.tokens[self.prompt_tokens..]
     }
 
@@ -291,7 +291,7 @@ impl Sequence {
     }
 
     /// The tokenizer, to spell out the tokens of [`Logprobs`].
-    pub fn tokenizer(&self) -> &Tokenizer {
+    pub(crate) fn tokenizer(&self) -> &Tokenizer {
         &self.tokenizer
     }
 
@@ -310,7 +310,11 @@ impl Sequence {
     }
 
     /// Like [`accept`](Self::accept), among the tokens that are allowed.
-    pub fn accept_allowed(&mut self, logits: &[f32], allowed: Option<&Allowed>) -> Result<Emitted, SequenceError> {
+    pub(crate) fn accept_allowed(
+        &mut self,
+        logits: &[f32],
+        allowed: Option<&Allowed>,
+    ) -> Result<Emitted, SequenceError> {
         self.check_open()?;
         let closing = self.closing_mask(allowed);
         let allowed = closing.as_ref().or(allowed);
@@ -321,7 +325,7 @@ impl Sequence {
     }
 
     /// The number of top logits that decide the next step. `None` if it needs all.
-    pub fn top(&self) -> Option<usize> {
+    pub(crate) fn top(&self) -> Option<usize> {
         let is_masked = self.budget.as_ref().is_some_and(Budget::is_closing);
         let top = self.sampler.top().filter(|_| self.logprobs.is_none() && !is_masked)?;
         Some(top.saturating_add(self.tokenizer.suppressed.len()))
@@ -329,7 +333,7 @@ impl Sequence {
 
     /// Like [`accept`](Self::accept), from the `logits` of only the tokens in `shortlist`. These must be ascending and
     /// include the [`top`](Self::top) ones.
-    pub fn accept_among(&mut self, logits: &[f32], shortlist: &[u32]) -> Result<Emitted, SequenceError> {
+    pub(crate) fn accept_among(&mut self, logits: &[f32], shortlist: &[u32]) -> Result<Emitted, SequenceError> {
         self.check_open()?;
         let kept = logits.iter().zip(shortlist).filter(|(_, token)| !self.tokenizer.suppressed.contains(*token));
         let (kept_logits, kept): (Vec<f32>, Vec<u32>) = kept.map(|(logit, token)| (*logit, *token)).unzip();

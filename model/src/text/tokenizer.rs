@@ -200,7 +200,7 @@ impl Tokenizer {
     }
 
     /// Adds the end-of-text ids from `config.json` or `generation_config.json` to the tokenizer's own.
-    pub fn with_eos_tokens(mut self, tokens: impl IntoIterator<Item = u32>) -> Self {
+    pub(crate) fn with_eos_tokens(mut self, tokens: impl IntoIterator<Item = u32>) -> Self {
         self.eos.extend(tokens);
         self
     }

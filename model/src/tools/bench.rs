@@ -83,7 +83,7 @@ impl<'a> Bench<'a> {
     }
 
     /// Prefill speed in tokens per second for a prompt of `n` tokens. The time includes the last token's logits.
-    pub fn prefill(&mut self, n: usize) -> Result<f64, EngineError> {
+    pub(crate) fn prefill(&mut self, n: usize) -> Result<f64, EngineError> {
         self.prefill_at(0, n)
     }
 

@@ -259,7 +259,7 @@ impl Checkpoint {
     }
 
     /// Warnings about slow tensor types. Always empty, since every type that is read has a packed kernel.
-    pub fn notices(&self) -> Vec<String> {
+    pub(crate) fn notices(&self) -> Vec<String> {
         Vec::new()
     }
 

@@ -258,7 +258,7 @@ impl Matrix {
 
     /// A copy of the given rows in the given order, in the same encoding and with their part of the bias. `None` if one
     /// is out of bounds.
-    pub fn select_rows(&self, rows: impl IntoIterator<Item = usize>) -> Option<Self> {
+    pub(crate) fn select_rows(&self, rows: impl IntoIterator<Item = usize>) -> Option<Self> {
         let rows: Vec<usize> = rows.into_iter().map(|row| (row < self.rows).then_some(row)).collect::<Option<_>>()?;
         let bytes = rows.iter().map(|row| self.rows_bytes(*row..row + 1)).collect::<Vec<_>>().concat();
         let elements = match &self.elements {

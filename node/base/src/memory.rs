@@ -135,7 +135,7 @@ impl MemoryLedger {
     }
 
     /// Counts `bytes` if they fit the free memory or the [slack](Self::SLACK_BYTES).
-    pub fn try_reserve(&self, purpose: MemoryUse, bytes: u64) -> Option<Charge> {
+    fn try_reserve(&self, purpose: MemoryUse, bytes: u64) -> Option<Charge> {
         let is_admitted = self.0.send_if_modified(|balances| {
             let is_admitted = balances.admits(purpose, bytes);
             if is_admitted {

@@ -92,7 +92,7 @@ pub struct CallTimes {
 
 impl CallTimes {
     /// Records a call. `took` is its total latency, and `at_host` is the part that the host reports having spent on it.
-    pub fn note(&mut self, pairs: usize, bytes: usize, took: Duration, at_host: Duration) {
+    pub(crate) fn note(&mut self, pairs: usize, bytes: usize, took: Duration, at_host: Duration) {
         let at_host = at_host.min(took);
         self.link.note(bytes as f64, (took - at_host).as_secs_f64());
         self.host.note(pairs as f64, at_host.as_secs_f64());

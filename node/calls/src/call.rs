@@ -127,7 +127,7 @@ pub enum HostFailure {
 
 impl HostFailure {
     /// Whether the failure is transient, so that a retry on the same host may succeed.
-    pub fn is_passing(&self) -> bool {
+    fn is_passing(&self) -> bool {
         match self {
             Self::Late(_) | Self::Transport(_) | Self::NotHeld => true,
             Self::InvalidReply(_) | Self::Unasked | Self::Refused(_) => false,

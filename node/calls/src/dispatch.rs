@@ -89,12 +89,12 @@ impl LayerReplicas {
     }
 
     /// Whether the node is the home or a live peer.
-    pub fn is_live(&self, node: NodeId) -> bool {
+    pub(crate) fn is_live(&self, node: NodeId) -> bool {
         node == self.home || self.live.contains_key(&node)
     }
 
     /// The round trip to a peer, if it is live and has been measured.
-    pub fn round_trip(&self, node: NodeId) -> Option<Duration> {
+    pub(crate) fn round_trip(&self, node: NodeId) -> Option<Duration> {
         self.live.get(&node).copied().flatten()
     }
 
@@ -104,17 +104,17 @@ impl LayerReplicas {
     }
 
     /// The highest precision at which a live node has the expert ready.
-    pub fn usual_precision(&self, expert: u16) -> Option<Precision> {
+    pub(crate) fn usual_precision(&self, expert: u16) -> Option<Precision> {
         self.of(expert).filter(|(node, _)| self.is_live(*node)).map(|(_, precision)| precision).max()
     }
 
     /// The nodes that hold the expert or are assigned it.
-    pub fn placed(&self, expert: u16) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn placed(&self, expert: u16) -> impl Iterator<Item = NodeId> + '_ {
         self.of(expert).map(|(node, _)| node).chain(self.loading.get(&expert).into_iter().flatten().copied())
     }
 
     /// Whether every expert has a ready replica on a live node.
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.holders.values().all(|nodes| nodes.keys().any(|&node| self.is_live(node)))
     }
 }

@@ -109,7 +109,7 @@ impl CallTotals {
 
 /// The timing of a successful call.
 #[derive(Debug, Clone, Copy)]
-pub struct Answered {
+pub(crate) struct Answered {
     /// Rows of the call.
     pub rows: usize,
     /// This home's rows that were already in flight at the host when the call was sent.
@@ -135,12 +135,12 @@ impl HostTable {
     }
 
     /// Records that a call of `rows` rows was sent.
-    pub fn sent(&mut self, node: NodeId, rows: usize) {
+    pub(crate) fn sent(&mut self, node: NodeId, rows: usize) {
         self.records.entry(node).or_default().rows_in_flight += rows;
     }
 
     /// Records that a call of `rows` rows has succeeded, failed or been cancelled.
-    pub fn settled(&mut self, node: NodeId, rows: usize) {
+    pub(crate) fn settled(&mut self, node: NodeId, rows: usize) {
         if let Some(host) = self.records.get_mut(&node) {
             host.rows_in_flight = host.rows_in_flight.saturating_sub(rows);
         }
@@ -148,19 +148,19 @@ impl HostTable {
 
     /// Records that the host asked for unquantized rows: some of its experts read floats, for example because its
     /// precision is higher than the log says.
-    pub fn wanted_rows(&mut self, node: NodeId, now: Instant) {
+    pub(crate) fn wanted_rows(&mut self, node: NodeId, now: Instant) {
         self.records.entry(node).or_default().wanted_rows_at = Some(now);
     }
 
     /// Whether the host has recently asked for unquantized rows.
-    pub fn wants_rows(&self, node: NodeId, now: Instant) -> bool {
+    pub(crate) fn wants_rows(&self, node: NodeId, now: Instant) -> bool {
         let wanted = self.records.get(&node).and_then(|host| host.wanted_rows_at);
         wanted.is_some_and(|at| now.saturating_duration_since(at) < ROWS_WANTED_FOR)
     }
 
     /// Records a successful call. Its time beyond the round trip is divided among all of this home's rows that were in
     /// flight at the host, so that queueing does not make the host look slow.
-    pub fn answered(&mut self, node: NodeId, answered: Answered) {
+    pub(crate) fn answered(&mut self, node: NodeId, answered: Answered) {
         let Answered { rows, rows_ahead, took, round_trip } = answered;
         let computing = took.saturating_sub(round_trip.unwrap_or_default());
         let row_s = computing.as_secs_f64() / (rows_ahead + rows).max(1) as f64;
@@ -180,7 +180,7 @@ impl HostTable {
 
     /// Records a link sample. `bytes` counts both directions, and `took` excludes the ping round trip and the host's
     /// compute time.
-    pub fn travelled(&mut self, node: NodeId, rows: usize, bytes: usize, took: Duration, now: Instant) {
+    pub(crate) fn travelled(&mut self, node: NodeId, rows: usize, bytes: usize, took: Duration, now: Instant) {
         let host = self.records.entry(node).or_default();
         host.way.note(rows, bytes, took.as_secs_f64(), now);
         host.answered_at = Some(now);
@@ -210,7 +210,7 @@ impl HostTable {
 
     /// Marks the measurements of hosts without a recent reply as stale, so that a host that was once slow is tried
     /// again.
-    pub fn age(&mut self, now: Instant) {
+    pub(crate) fn age(&mut self, now: Instant) {
         let is_stale = |at: Instant| now.saturating_duration_since(at) > STALE_AFTER;
         for host in self.records.values_mut() {
             // A host with rows in flight is not stale: it has not replied because it is still computing.
@@ -253,31 +253,31 @@ impl HostTable {
     }
 
     /// The measured call overhead and bandwidth of the link to each host.
-    pub fn ways(&self, now: Instant) -> BTreeMap<NodeId, WayReport> {
+    pub(crate) fn ways(&self, now: Instant) -> BTreeMap<NodeId, WayReport> {
         self.records.iter().filter_map(|(&node, host)| Some((node, host.way.report(now)?))).collect()
     }
 
     /// Records a failed call, which starts the host's cooldown.
-    pub fn failed(&mut self, node: NodeId, now: Instant) {
+    pub(crate) fn failed(&mut self, node: NodeId, now: Instant) {
         let host = self.records.entry(node).or_default();
         host.failed_at = Some(now);
         host.totals.failures += 1;
     }
 
     /// This home's rows that the host has not answered yet.
-    pub fn rows_in_flight(&self, node: NodeId) -> usize {
+    pub(crate) fn rows_in_flight(&self, node: NodeId) -> usize {
         self.records.get(&node).map_or(0, |host| host.rows_in_flight)
     }
 
     /// Whether the host has failed recently, so that others are preferred.
-    pub fn is_cooling_down(&self, node: NodeId, now: Instant) -> bool {
+    pub(crate) fn is_cooling_down(&self, node: NodeId, now: Instant) -> bool {
         let failed_at = self.records.get(&node).and_then(|host| host.failed_at);
         failed_at.is_some_and(|at| now.saturating_duration_since(at) < COOL_DOWN)
     }
 
     /// The expected latency of a call of `rows` rows sent now: a round trip, plus these rows and those in flight at the
     /// measured speed. An unmeasured host is assumed to have the mean speed of the others.
-    pub fn estimate(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Duration {
+    pub(crate) fn estimate(&self, node: NodeId, round_trip: Option<Duration>, rows: usize) -> Duration {
         self.latency(node, self.round_trip(node, round_trip), rows, self.row_s(node))
     }
 
@@ -310,12 +310,18 @@ impl HostTable {
     /// Whether a host with this [estimate](Self::estimate) is overloaded, in which case a healthy host of lower
     /// precision is preferred. A host with no rows in flight is never overloaded, however slow its last reply was, so
     /// that another call can measure it again.
-    pub fn is_overloaded(&self, node: NodeId, estimate: Duration) -> bool {
+    pub(crate) fn is_overloaded(&self, node: NodeId, estimate: Duration) -> bool {
         self.rows_in_flight(node) > 0 && estimate > OVERLOADED_AFTER
     }
 
     /// The timeout for a call of `rows` rows sent now. `has_spares` says whether other replicas could compute them all.
-    pub fn deadline(&self, node: NodeId, round_trip: Option<Duration>, rows: usize, has_spares: bool) -> Duration {
+    pub(crate) fn deadline(
+        &self,
+        node: NodeId,
+        round_trip: Option<Duration>,
+        rows: usize,
+        has_spares: bool,
+    ) -> Duration {
         if !has_spares || self.ignores_timings {
             return DEADLINE_LAST_REPLICA;
         }
@@ -340,7 +346,7 @@ impl HostTable {
 
     /// Interns a kernel class that the host reported. At most 64 are stored per host. For any further one, the result
     /// names only its precisions.
-    pub fn intern_class(&mut self, node: NodeId, class: &str) -> Arc<str> {
+    pub(crate) fn intern_class(&mut self, node: NodeId, class: &str) -> Arc<str> {
         let classes = &mut self.records.entry(node).or_default().classes;
         if let Some(known) = classes.iter().find(|known| ***known == *class) {
             return known.clone();

@@ -22,7 +22,7 @@ fn memory_limit_by(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
 }
 
 /// The folders of this process's group and of its ancestors, in every hierarchy that may have `controller`.
-pub fn folders(controller: &str) -> Vec<PathBuf> {
+pub(crate) fn folders(controller: &str) -> Vec<PathBuf> {
     folders_by(controller, |file| crate::procfs::read(file))
 }
 

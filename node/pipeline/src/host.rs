@@ -269,7 +269,7 @@ impl Host {
     }
 
     /// The number of sessions that are not standbys.
-    pub fn load(&self) -> usize {
+    fn load(&self) -> usize {
         self.sessions.values().filter(|session| !session.is_standby).count()
     }
 

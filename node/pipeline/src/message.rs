@@ -42,7 +42,7 @@ impl RequestId {
 
     /// Sessions with lower values are evicted last. All stages use the same order, so two requests cannot keep evicting
     /// each other on different stages.
-    pub const fn priority(self) -> u64 {
+    pub(crate) const fn priority(self) -> u64 {
         (self.nonce >> 64) as u64
     }
 }
@@ -259,7 +259,7 @@ pub struct Reuse {
 
 impl Reuse {
     #[must_use]
-    pub fn and(self, other: Self) -> Self {
+    fn and(self, other: Self) -> Self {
         Self {
             disk_tokens: self.disk_tokens.max(other.disk_tokens),
             earlier_tokens: self.earlier_tokens.max(other.earlier_tokens),

@@ -47,7 +47,7 @@ impl Plan {
     }
 
     /// Bytes of the experts that the plan gives to `node`.
-    pub fn bytes_on(&self, experts: &ExpertSizes, node: NodeId) -> u64 {
+    pub(crate) fn bytes_on(&self, experts: &ExpertSizes, node: NodeId) -> u64 {
         let held = self.replicas.iter().filter_map(|(expert, nodes)| Some((expert, *nodes.get(&node)?)));
         held.filter_map(|(expert, precision)| experts.get(expert)?.bytes(precision)).sum()
     }

@@ -163,7 +163,7 @@ impl Imports {
     }
 
     /// Whether an import runs, here or on a member that this node helps.
-    pub fn is_running(&self) -> bool {
+    pub(crate) fn is_running(&self) -> bool {
         self.0.turn.try_lock().is_err() || self.helping().is_some()
     }
 
@@ -208,7 +208,7 @@ impl Imports {
     }
 
     /// The progress of the local import, or else of the pull that this node helps with.
-    pub fn progress(&self) -> Option<ImportProgress> {
+    pub(crate) fn progress(&self) -> Option<ImportProgress> {
         let (source, step) = self.running().or_else(|| self.helping())?;
         Some(ImportProgress::of(source, &step))
     }

@@ -55,7 +55,7 @@ impl Phase {
     }
 
     /// A phase that counts bytes.
-    pub fn bytes(name: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn bytes(name: impl Into<Cow<'static, str>>) -> Self {
         Self { name: name.into(), unit: Some(Unit::Bytes) }
     }
 
@@ -65,16 +65,16 @@ impl Phase {
     }
 
     /// The phase with another name and the same unit.
-    pub fn renamed(&self, name: String) -> Self {
+    pub(crate) fn renamed(&self, name: String) -> Self {
         Self { name: name.into(), unit: self.unit.clone() }
     }
 
-    pub fn counts_bytes(&self) -> bool {
+    pub(crate) fn counts_bytes(&self) -> bool {
         self.unit == Some(Unit::Bytes)
     }
 
     /// Reads the text of a phase. The result has the same text.
-    pub fn parse(text: &str) -> Self {
+    pub(crate) fn parse(text: &str) -> Self {
         match text.rsplit_once(UNIT_SEPARATOR) {
             Some((name, unit)) => Self { name: name.to_owned().into(), unit: Some(Unit::parse(unit)) },
             None => Self::new(text.to_owned()),
@@ -122,7 +122,7 @@ impl Report {
     }
 
     /// The text, the units done and the total.
-    pub fn encode(&self) -> (String, u64, u64) {
+    pub(crate) fn encode(&self) -> (String, u64, u64) {
         match self {
             Self::Step { done, total, .. } => (self.to_string(), *done, *total),
             Self::Note(_) | Self::Retry(_) | Self::Message(_) => (self.to_string(), 0, 0),
@@ -130,7 +130,7 @@ impl Report {
     }
 
     /// The inverse of [`Self::encode`], for every report but a [`Self::Message`].
-    pub fn decode(text: &str, done: u64, total: u64) -> Self {
+    pub(crate) fn decode(text: &str, done: u64, total: u64) -> Self {
         if let Some(note) = text.strip_prefix(NOTE_PREFIX) {
             return Self::Note(note.to_owned());
         }

@@ -57,7 +57,7 @@ pub struct ModelMeta {
 
 /// An error in obtaining a model's metadata.
 #[derive(Debug, thiserror::Error)]
-pub enum RegistryError {
+pub(crate) enum RegistryError {
     /// Its files could not be fetched from peers. Retryable.
     #[error(transparent)]
     Fetch(#[from] FetchError),
@@ -237,7 +237,7 @@ impl ModelRegistry {
 
     /// Keeps a copy of each model's extra files in this folder, so that it can be restored without the log.
     #[must_use]
-    pub fn with_data_dir(self, dir: impl Into<PathBuf>) -> Self {
+    pub(crate) fn with_data_dir(self, dir: impl Into<PathBuf>) -> Self {
         Self { data_dir: Some(dir.into()), ..self }
     }
 
@@ -305,7 +305,7 @@ impl ModelRegistry {
     }
 
     /// Notifies when a model becomes known, or its files on this disk turn out to be unusable.
-    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<ModelId, Arc<ModelMeta>>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeMap<ModelId, Arc<ModelMeta>>> {
         self.models.subscribe()
     }
 
@@ -416,7 +416,7 @@ impl ModelRegistry {
     ///
     /// # Errors
     /// [`RegistryError`]; fetched files are kept.
-    pub async fn obtain(
+    pub(crate) async fn obtain(
         &self,
         id: ModelId,
         registered: &Model,

@@ -68,7 +68,7 @@ const THREADS_MAX: usize = 256;
 
 /// The `--data DIR` flag of every command that runs a node or talks to one.
 #[derive(Debug, Clone, Args)]
-pub struct DataArgs {
+pub(crate) struct DataArgs {
     /// Data folder of the node; required if neither XDG_DATA_HOME nor HOME is set.
     #[arg(id = "data", long, env = "COEL_DATA", value_name = "DIR")]
     #[arg(default_value = Resettable::from(folder::usual().map(|usual| OsStr::from(usual.as_os_str()))))]
@@ -84,7 +84,7 @@ pub fn size<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<
 /// How the node computes beside other programs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Priority {
+pub(crate) enum Priority {
     /// Always yield to other programs. The machine stays responsive, but inference is much slower while it is busy.
     #[default]
     Low,
@@ -103,7 +103,7 @@ impl Priority {
 
 /// A validated configuration.
 #[derive(Debug, Clone)]
-pub struct NodeConfig {
+pub(crate) struct NodeConfig {
     /// Data folder, absolute.
     pub data: PathBuf,
     /// Listen addresses for peers.
@@ -178,7 +178,7 @@ pub struct NodeConfig {
 
 /// An invalid configuration. The message names the offending values.
 #[derive(Debug, thiserror::Error)]
-pub enum ConfigError {
+pub(crate) enum ConfigError {
     /// A configuration file cannot be read or is invalid.
     #[error("{}: {message}", .path.display())]
     File { path: PathBuf, message: String },
@@ -338,7 +338,7 @@ impl File {
 
 impl NodeConfig {
     /// Whether `limits.kv_tokens` is the default, which the node may raise, rather than the user's choice.
-    pub fn kv_tokens_is_default(&self) -> bool {
+    pub(crate) fn kv_tokens_is_default(&self) -> bool {
         self.kv_tokens_is_default
     }
 
@@ -354,32 +354,32 @@ impl NodeConfig {
     }
 
     /// Whether `--memory` was left to its default, a share of the host's memory.
-    pub fn memory_is_default(&self) -> bool {
+    pub(crate) fn memory_is_default(&self) -> bool {
         self.memory_is_default
     }
 
     /// The devices of `--device`, in order; at least one. A stage's `Slot::device` is an index into them.
-    pub fn devices(&self) -> &[Device] {
+    pub(crate) fn devices(&self) -> &[Device] {
         &self.devices
     }
 
     /// Whether long requests to this node keep an idle replica of each stage warm.
-    pub fn keeps_standby(&self) -> bool {
+    pub(crate) fn keeps_standby(&self) -> bool {
         self.keeps_standby
     }
 
     /// The limit of `--train-memory`.
-    pub fn train_memory_bytes(&self) -> Option<u64> {
+    pub(crate) fn train_memory_bytes(&self) -> Option<u64> {
         self.train_memory_bytes
     }
 
-    pub fn executor(&self) -> ExecutorKind {
+    pub(crate) fn executor(&self) -> ExecutorKind {
         self.engine.executor
     }
 
     /// The KL budget of `--wire auto`. The wire mode that meets it depends on the model, and `quality` holds only the
     /// mode for the bundled model.
-    pub fn kl_budget(&self) -> Option<KlBudget> {
+    pub(crate) fn kl_budget(&self) -> Option<KlBudget> {
         self.kl_budget
     }
 
@@ -389,12 +389,12 @@ impl NodeConfig {
     }
 
     /// Whether the node gives up experts while other programs load the machine.
-    pub fn sheds(&self) -> bool {
+    pub(crate) fn sheds(&self) -> bool {
         self.sheds
     }
 
     /// Whether any layer has a routing bias towards local experts.
-    pub fn is_gate_biased(&self) -> bool {
+    pub(crate) fn is_gate_biased(&self) -> bool {
         self.gate_bias.iter().any(|strength| *strength > 0.0)
     }
 

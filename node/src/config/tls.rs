@@ -17,13 +17,13 @@ const CERT_FLAG: &str = "--tls-cert";
 const KEY_FLAG: &str = "--tls-key";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TlsFiles {
+pub(crate) struct TlsFiles {
     pub cert: PathBuf,
     pub key: PathBuf,
 }
 
 #[derive(Debug, thiserror::Error)]
-pub enum TlsFileError {
+pub(crate) enum TlsFileError {
     /// `cause` names the file.
     #[error("{flag} {cause}; if HTTPS is remembered and no longer wanted, pass `--reset tls-cert,tls-key`")]
     Unreadable { flag: &'static str, cause: io::Error },
@@ -51,11 +51,11 @@ impl TlsFiles {
     }
 
     /// Whether either is a pipe, which can be read only once. Opening it again may block.
-    pub fn has_pipe(&self) -> bool {
+    pub(crate) fn has_pipe(&self) -> bool {
         [&self.cert, &self.key].iter().any(|path| path.exists() && !path.is_file())
     }
 
-    pub fn load(&self) -> Result<Tls, TlsFileError> {
+    pub(crate) fn load(&self) -> Result<Tls, TlsFileError> {
         let chain = read(CERT_FLAG, &self.cert)?;
         let key = read(KEY_FLAG, &self.key)?;
         Tls::from_pem(&chain, &key).map_err(|cause| {
@@ -65,7 +65,7 @@ impl TlsFiles {
     }
 
     /// Fails if `tls`, which was loaded from these files, is outside its period of validity.
-    pub fn check_dates(&self, tls: &Tls) -> Result<(), TlsFileError> {
+    pub(crate) fn check_dates(&self, tls: &Tls) -> Result<(), TlsFileError> {
         let path = self.cert.clone();
         match tls.out_of_date() {
             Some(OutOfDate::Expired { at }) => Err(TlsFileError::Expired { path, at }),

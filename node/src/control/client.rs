@@ -92,7 +92,7 @@ impl Scope<'_> {
     }
 
     /// The node's status. If the node has just joined, briefly waits until it knows the mesh.
-    pub async fn status(self) -> Result<StatusDocument, ControlError> {
+    pub(crate) async fn status(self) -> Result<StatusDocument, ControlError> {
         let status: StatusDocument = self.ask(ControlRequest::Status).await?;
         if status.has_joined() {
             return Ok(status);

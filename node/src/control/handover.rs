@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use coel_store::{Deployment, MeshState, ModelId, NodeId, Placement};
 
 /// The leaving node's view of the model.
-pub struct Handover<'a> {
+pub(crate) struct Handover<'a> {
     pub node: NodeId,
     pub placement: &'a Placement,
     pub deployment: &'a Deployment,
@@ -13,21 +13,21 @@ pub struct Handover<'a> {
 
 impl Handover<'_> {
     /// Whether the node has experts or a stage, now or in a pending layout.
-    pub fn is_assigned(&self) -> bool {
+    pub(crate) fn is_assigned(&self) -> bool {
         let Self { node, placement, deployment } = self;
         let is_pending = deployment.pending.iter().any(|pending| pending.layout.nodes().any(|other| other == *node));
         is_pending || placement.of(*node).next().is_some() || deployment.stages_of(*node).next().is_some()
     }
 
     /// Whether requests may pass through the node's layers.
-    pub fn runs_layers(&self) -> bool {
+    fn runs_layers(&self) -> bool {
         self.deployment.has_loaded(self.placement, self.node) || self.deployment.stages_of(self.node).next().is_some()
     }
 
     /// Whether other nodes that are not `down` have loaded all `layers` and every expert. Having no assignment is not
     /// enough to leave. A new layout unassigns the leaving node at once, even if that node still has the only copy of a
     /// part.
-    pub fn is_covered(&self, layers: usize, down: &BTreeSet<NodeId>) -> bool {
+    fn is_covered(&self, layers: usize, down: &BTreeSet<NodeId>) -> bool {
         let mut absent = down.clone();
         absent.insert(self.node);
         self.deployment.is_serving(self.placement, layers as u16, &absent)

@@ -85,7 +85,7 @@ impl NodeFile {
     }
 
     /// Removes the file when the node stops. Errors are ignored.
-    pub fn remove(data: &Path) {
+    pub(crate) fn remove(data: &Path) {
         let _ = std::fs::remove_file(Self::path(data));
     }
 }

@@ -181,12 +181,12 @@ pub enum ControlRequest {
 
 impl ControlRequest {
     /// An import, with a tag that nodes without ladders refuse if it has rungs.
-    pub fn import(import: Import) -> Self {
+    pub(crate) fn import(import: Import) -> Self {
         if import.rungs.is_empty() { Self::Import(import) } else { Self::ImportLadder(import) }
     }
 
     /// Whether every step of the request has a total, so that a report without one is a message.
-    pub fn reports_messages(&self) -> bool {
+    pub(crate) fn reports_messages(&self) -> bool {
         matches!(self, Self::ModelLoad { .. } | Self::ModelUnload | Self::ModelRemove)
     }
 

@@ -18,13 +18,13 @@ impl<'a> From<&'a Path> for Scope<'a> {
 }
 
 impl<'a> Scope<'a> {
-    pub fn new(data: &'a Path, model: &'a str) -> Self {
+    pub(crate) fn new(data: &'a Path, model: &'a str) -> Self {
         Self { data, model: Some(model) }
     }
 
     /// Splits `[MODEL:]NAME[@VERSION]` into a scope and the rest of the reference. If the scope already names a model,
     /// both are returned unchanged.
-    pub fn of_adapter(self, reference: &'a str) -> (Self, &'a str) {
+    pub(crate) fn of_adapter(self, reference: &'a str) -> (Self, &'a str) {
         match reference.rsplit_once(':') {
             Some((model, rest)) if self.model.is_none() => (Self::new(self.data, model), rest),
             _ => (self, reference),

@@ -47,7 +47,7 @@ pub(crate) const PROPOSE_DEADLINE: Duration = Duration::from_secs(15);
 
 /// Why a proposal failed.
 #[derive(Debug, thiserror::Error)]
-pub enum ProposalError {
+pub(crate) enum ProposalError {
     /// The command is invalid, and retrying does not help.
     #[error("{refusal}; {}", .refusal.remedy())]
     Refused { refusal: Refusal },

@@ -30,7 +30,7 @@ pub enum RoleKind {
 
 /// What gossip adds to the log about a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Condition {
+pub(crate) enum Condition {
     /// It is up, or only the log is known.
     Computing,
     Down,
@@ -50,7 +50,7 @@ pub struct Role {
 }
 
 impl Role {
-    pub fn of(record: &ModelRecord, node: NodeId, condition: Condition) -> Self {
+    pub(crate) fn of(record: &ModelRecord, node: NodeId, condition: Condition) -> Self {
         let empty = |kind| Self::new(kind, Vec::new(), 0);
         match condition {
             Condition::Down => return empty(RoleKind::Down),
@@ -91,7 +91,7 @@ impl Role {
     }
 
     /// The role without its experts, whose number changes more often.
-    pub fn headline(&self) -> String {
+    pub(crate) fn headline(&self) -> String {
         match self.kind {
             RoleKind::Down => "down".into(),
             RoleKind::Storage => "storage only".into(),
@@ -103,7 +103,7 @@ impl Role {
         }
     }
 
-    pub fn runs_layers(&self) -> bool {
+    pub(crate) fn runs_layers(&self) -> bool {
         matches!(self.kind, RoleKind::AllLayers | RoleKind::Layers)
     }
 }

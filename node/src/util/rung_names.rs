@@ -32,7 +32,7 @@ pub(crate) fn source_type(sizes: &ModelSizes) -> Option<String> {
 }
 
 impl RungNames {
-    pub fn of(rungs: &Rungs) -> Self {
+    pub(crate) fn of(rungs: &Rungs) -> Self {
         Self(rungs.iter().map(|(slot, rung)| (slot, rung.name.clone())).collect())
     }
 
@@ -40,17 +40,17 @@ impl RungNames {
         self.0.is_empty()
     }
 
-    pub fn name(&self, precision: Precision) -> &str {
+    pub(crate) fn name(&self, precision: Precision) -> &str {
         self.0.get(&precision).map_or(precision.name(), String::as_str)
     }
 
     /// The rung names as a list, such as `Q2_K, Q4_K_M, Q8_0`. `None` if the model has no ladder.
-    pub fn list(&self) -> Option<String> {
+    pub(crate) fn list(&self) -> Option<String> {
         self.0.values().cloned().reduce(|list, name| format!("{list}, {name}"))
     }
 
     /// Formats `bounds` in the syntax of [`parse`](Self::parse).
-    pub fn bounds_text(&self, bounds: Bounds) -> String {
+    pub(crate) fn bounds_text(&self, bounds: Bounds) -> String {
         map_ends(&bounds.to_string(), |end| end.parse().ok().map(|slot| self.name(slot)))
     }
 

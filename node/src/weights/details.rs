@@ -29,14 +29,14 @@ pub struct Details {
 }
 
 impl Details {
-    pub fn add_sources(&mut self, sources: &BTreeMap<String, u64>) {
+    pub(crate) fn add_sources(&mut self, sources: &BTreeMap<String, u64>) {
         for (source, bytes) in sources {
             *self.sources.entry(source.clone()).or_default() += bytes;
         }
     }
 
     /// Accounts for all the bytes that `report` counts as fetched. Call it once `sources` is complete.
-    pub fn count_resumed(&mut self, report: &Report) {
+    pub(crate) fn count_resumed(&mut self, report: &Report) {
         let downloaded_bytes = self.sources.values().sum();
         self.resumed_bytes = report.size(Did::Fetched).0.checked_sub(downloaded_bytes).filter(|bytes| *bytes > 0);
     }

@@ -233,7 +233,7 @@ impl<'a> Rows<'a> {
 
 /// Slices of one kind with the same status, shown as one row.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Group {
+pub(crate) struct Group {
     /// The count and kind of the parts, such as `1 trunk part` or `64 experts`.
     pub what: String,
     /// The combined row, with summed lengths and the oldest verification time.
@@ -242,7 +242,7 @@ pub struct Group {
 
 impl Listing {
     /// Groups the files, trunk parts and experts that have the same holders.
-    pub fn groups(&self) -> Vec<Group> {
+    pub(crate) fn groups(&self) -> Vec<Group> {
         let mut groups: Vec<Group> = Vec::new();
         // For each key, the index of its group and its number of rows.
         let mut found = BTreeMap::new();

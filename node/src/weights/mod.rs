@@ -172,7 +172,7 @@ pub enum Did {
 
 impl Did {
     /// The label in the command's output.
-    pub fn words(self) -> &'static str {
+    pub(crate) fn words(self) -> &'static str {
         match self {
             Self::Verified => "verified",
             Self::Fetched => "fetched",

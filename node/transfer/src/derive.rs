@@ -63,14 +63,14 @@ impl Derived {
     }
 
     /// The id of the exact blob.
-    pub fn exact(&self) -> BlobId {
+    pub(crate) fn exact(&self) -> BlobId {
         self.exact.id
     }
 }
 
 /// A failure to derive a chunk.
 #[derive(Debug, thiserror::Error)]
-pub enum DeriveError {
+pub(crate) enum DeriveError {
     #[error(transparent)]
     Blob(#[from] BlobError),
     #[error(transparent)]
@@ -99,7 +99,7 @@ pub struct Deriver {
 
 impl Deriver {
     /// Starts the worker thread.
-    pub fn start(blobs: Arc<Blobs>) -> Self {
+    pub(crate) fn start(blobs: Arc<Blobs>) -> Self {
         Self { background: spawn(blobs, false), foreground: None }
     }
 
@@ -113,7 +113,7 @@ impl Deriver {
     ///
     /// # Errors
     /// [`DeriveError`].
-    pub async fn chunk(&self, wanted: Derived, chunk: u32) -> Result<Bytes, DeriveError> {
+    pub(crate) async fn chunk(&self, wanted: Derived, chunk: u32) -> Result<Bytes, DeriveError> {
         let (reply, response) = oneshot::channel();
         let foreground = self.foreground.as_ref().filter(|(_, foreground)| foreground.is_active());
         let thread = foreground.map_or(&self.background, |(thread, _)| thread);

@@ -70,7 +70,7 @@ impl Uploads {
     }
 
     /// Waits for running calls to finish, with a timeout.
-    pub async fn give_way(&self) {
+    pub(crate) async fn give_way(&self) {
         let mut calls = self.0.calls.subscribe();
         let _ = timeout(YIELD_MAX, calls.wait_for(|calls| calls.running == 0)).await;
     }

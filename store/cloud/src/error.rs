@@ -116,7 +116,7 @@ pub enum Problem {
 
 impl Problem {
     /// Its retry class.
-    pub fn kind(&self) -> Kind {
+    pub(crate) fn kind(&self) -> Kind {
         match self {
             Self::Unreachable(_) | Self::Stalled(_) | Self::BrokenOff { .. } | Self::Busy { .. } => Kind::Retryable,
             Self::Denied { .. }

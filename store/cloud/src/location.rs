@@ -117,7 +117,7 @@ impl Location {
     }
 
     /// Whether its tag is `auto`, which leaves the choice of quantizations to the mesh.
-    pub fn is_auto(&self) -> bool {
+    fn is_auto(&self) -> bool {
         self.1.as_ref().is_some_and(Choice::is_auto)
     }
 

@@ -336,7 +336,7 @@ impl Simulation {
     }
 
     /// Sleeps until `deadline` on the calling process's clock.
-    pub fn sleep_until(&self, deadline: Instant) -> Sleep {
+    pub(crate) fn sleep_until(&self, deadline: Instant) -> Sleep {
         let mut world = lock(&self.0.world);
         world.last_number += 1;
         let at = world.clock().reaches(deadline.saturating_duration_since(self.0.origin)).max(world.elapsed);

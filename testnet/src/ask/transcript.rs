@@ -82,7 +82,7 @@ impl Transcript {
     ///
     /// # Errors
     /// The error that ended an incomplete reply.
-    pub fn complete(mut self) -> Result<Self, AskError> {
+    pub(crate) fn complete(mut self) -> Result<Self, AskError> {
         self.error.take().map_or(Ok(self), Err)
     }
 

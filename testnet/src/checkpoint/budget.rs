@@ -79,13 +79,13 @@ impl Budget {
     }
 
     /// The number of whole experts that fit into `bytes`.
-    pub fn experts_in(&self, bytes: u64) -> usize {
+    pub(crate) fn experts_in(&self, bytes: u64) -> usize {
         (bytes.saturating_sub(self.fixed_bytes) / self.expert_bytes.max(1)) as usize
     }
 
     /// Replicas per expert that nodes with these budgets can hold, capped at 2. For a dense model, each node with
     /// enough memory is one replica.
-    pub fn replicas_within(&self, memories: impl IntoIterator<Item = u64>) -> usize {
+    pub(crate) fn replicas_within(&self, memories: impl IntoIterator<Item = u64>) -> usize {
         if self.experts == 0 {
             return memories.into_iter().filter(|bytes| *bytes >= self.fixed_bytes).count().min(2);
         }
@@ -94,7 +94,7 @@ impl Budget {
     }
 
     /// Like [`replicas_within`](Self::replicas_within), for `nodes` nodes that each hold `percent` of the expert bytes.
-    pub fn replicas_wanted(&self, nodes: usize, percent: u64) -> usize {
+    pub(crate) fn replicas_wanted(&self, nodes: usize, percent: u64) -> usize {
         self.replicas_within(std::iter::repeat_n(self.bytes(percent), nodes))
     }
 }

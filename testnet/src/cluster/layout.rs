@@ -86,7 +86,7 @@ impl Layout {
     }
 
     /// Whether the stages on the other nodes still form a complete route if `node` fails.
-    pub fn survives(&self, node: &str) -> bool {
+    pub(crate) fn survives(&self, node: &str) -> bool {
         let mut others: Vec<_> = self.stages.iter().filter(|stage| stage.node != node).collect();
         others.sort_by_key(|stage| stage.layers);
         // The layers at which a chain of stages from layer 0 can end.

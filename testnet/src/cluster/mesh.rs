@@ -78,7 +78,7 @@ impl Mesh {
     }
 
     /// Leaves the folder behind when the mesh ends.
-    pub fn keep(&mut self) {
+    pub(crate) fn keep(&mut self) {
         self.folder.disable_cleanup(true);
     }
 

@@ -141,7 +141,7 @@ impl Node {
     }
 
     /// Assigns it to the machine of another node.
-    pub fn place_beside(&mut self, host: Option<Arc<Host>>) {
+    pub(crate) fn place_beside(&mut self, host: Option<Arc<Host>>) {
         self.host = host;
         self.shares_host = true;
     }
@@ -172,7 +172,7 @@ impl Node {
     }
 
     /// Makes it measure the real machine from the next start on. By default it reports no outside load.
-    pub fn sense_load(&mut self) {
+    pub(crate) fn sense_load(&mut self) {
         self.senses_load = true;
     }
 
@@ -382,7 +382,7 @@ impl Node {
     }
 
     /// Gives its threads idle priority. Only on Linux.
-    pub fn give_way(&self) {
+    pub(crate) fn give_way(&self) {
         self.pid().into_iter().for_each(linux::give_way);
     }
 

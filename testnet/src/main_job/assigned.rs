@@ -42,7 +42,7 @@ impl Assigned {
     }
 
     /// Total size of the blobs that the placement in `status` assigns to `node`.
-    pub fn bytes(&self, status: &StatusDocument, node: NodeId) -> u64 {
+    pub(crate) fn bytes(&self, status: &StatusDocument, node: NodeId) -> u64 {
         let held = status.placement.iter().filter_map(|(expert, replicas)| {
             let replica = replicas.iter().find(|replica| replica.node == node)?;
             Some((expert.parse::<ExpertId>().ok()?, replica.precision))

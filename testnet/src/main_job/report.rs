@@ -122,7 +122,7 @@ impl Report {
     }
 
     /// One line below the table.
-    pub fn summary(&self) -> String {
+    pub(crate) fn summary(&self) -> String {
         if self.is_dense() {
             return format!("{:.1} tokens/s; a dense model, whole on {} node(s)", self.tokens_per_s, self.replicas_min);
         }

@@ -26,7 +26,7 @@ pub struct Traffic {
 
 impl Traffic {
     /// The traffic since an earlier snapshot.
-    pub fn since(self, earlier: Self) -> Self {
+    pub(crate) fn since(self, earlier: Self) -> Self {
         Self {
             bytes: self.bytes - earlier.bytes,
             packets: self.packets - earlier.packets,
@@ -105,7 +105,7 @@ impl Switch {
     }
 
     /// Returns and resets the histogram of lateness.
-    pub fn take_lateness(&mut self) -> Lateness {
+    pub(crate) fn take_lateness(&mut self) -> Lateness {
         std::mem::take(&mut self.lateness)
     }
 }
@@ -133,7 +133,7 @@ fn receiver(packet: &[u8]) -> Option<usize> {
 
 /// A histogram of delivery lateness, with power-of-two buckets.
 #[derive(Debug, Clone, Default)]
-pub struct Lateness {
+pub(crate) struct Lateness {
     /// Bucket `n` counts lateness below `2^n` microseconds that is not in an earlier bucket.
     counts: [u64; 32],
 }
@@ -146,7 +146,7 @@ impl Lateness {
     }
 
     /// An upper bound on the `share` quantile.
-    pub fn bound(&self, share: f64) -> Duration {
+    pub(crate) fn bound(&self, share: f64) -> Duration {
         let rank = (self.counts.iter().sum::<u64>() as f64 * share).ceil() as u64;
         let mut cumulative = 0;
         let reaches_rank = |count: &u64| {

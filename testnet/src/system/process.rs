@@ -39,7 +39,7 @@ impl Launcher {
     ///
     /// # Errors
     /// If its path cannot be determined.
-    pub fn this_program() -> io::Result<Self> {
+    pub(crate) fn this_program() -> io::Result<Self> {
         Ok(Self::of(std::env::current_exe()?))
     }
 
@@ -116,7 +116,7 @@ impl Launcher {
     }
 
     /// The path of the executable.
-    pub fn program(&self) -> &Path {
+    pub(crate) fn program(&self) -> &Path {
         &self.program
     }
 }
@@ -171,7 +171,7 @@ impl Process {
     }
 
     /// Resident memory in bytes; `None` once it has exited.
-    pub fn rss_bytes(&self) -> Option<u64> {
+    pub(crate) fn rss_bytes(&self) -> Option<u64> {
         rss_bytes(self.pid())
     }
 

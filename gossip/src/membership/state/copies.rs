@@ -77,7 +77,7 @@ pub(super) struct Processes {
 
 impl State {
     /// Whether the member's record recently alternated between two processes.
-    pub fn alternates(&self, peer: &PeerId, now: Instant) -> bool {
+    pub(crate) fn alternates(&self, peer: &PeerId, now: Instant) -> bool {
         let last = self.processes.get(peer).and_then(|processes| processes.alternated);
         last.is_some_and(|last| now.saturating_duration_since(last) < DUPLICATE_FLAG_TTL)
     }

@@ -25,16 +25,16 @@ pub struct Linear<'a> {
 }
 
 impl Linear<'_> {
-    pub fn inputs(&self) -> usize {
+    pub(crate) fn inputs(&self) -> usize {
         self.weights[0].cols()
     }
 
-    pub fn outputs(&self) -> usize {
+    pub(crate) fn outputs(&self) -> usize {
         self.weights.iter().map(Weight::rows).sum()
     }
 
     /// The number of values in the update.
-    pub fn parameters(&self) -> usize {
+    pub(crate) fn parameters(&self) -> usize {
         self.update.map_or(0, |update| update.values.len())
     }
 

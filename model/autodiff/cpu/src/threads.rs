@@ -11,7 +11,7 @@ pub struct Threads(Option<ThreadPool>);
 
 impl Threads {
     /// The calling thread alone.
-    pub const SERIAL: &Self = &Self(None);
+    pub(crate) const SERIAL: &Self = &Self(None);
 
     pub fn new(count: usize) -> Result<Self, ThreadPoolBuildError> {
         let helpers = count.saturating_sub(1);
@@ -21,7 +21,7 @@ impl Threads {
         Ok(Self((helpers > 0).then(|| builder.build()).transpose()?))
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         1 + self.0.as_ref().map_or(0, ThreadPool::current_num_threads)
     }
 

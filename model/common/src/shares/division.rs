@@ -23,7 +23,7 @@ pub struct HelperPace {
 }
 
 impl HelperPace {
-    pub fn reply_s(&self, pieces: usize) -> f64 {
+    pub(crate) fn reply_s(&self, pieces: usize) -> f64 {
         self.latency_s + pieces as f64 * self.piece_s
     }
 }

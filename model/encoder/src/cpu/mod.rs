@@ -47,14 +47,14 @@ impl Cpu {
         Self::with_isa(Isa::best(), threads)
     }
 
-    pub fn with_isa(isa: Isa, threads: usize) -> Self {
+    pub(crate) fn with_isa(isa: Isa, threads: usize) -> Self {
         let pool = Pool::new(threads);
         let lines = matmul::SCRATCH_LINES.max(attention::SCRATCH_LINES);
         let scratch = (0..pool.threads()).map(|_| Mutex::new(vec![Line::ZERO; lines])).collect();
         Self { simd: Simd::new(isa), pool, scratch }
     }
 
-    pub fn threads(&self) -> usize {
+    fn threads(&self) -> usize {
         self.pool.threads()
     }
 

@@ -65,7 +65,7 @@ mod tensor_cores;
 mod terms;
 
 /// The backend whose tensors the kernels take.
-pub type Backend<R> = CubeBackend<R, f32, i32, u32>;
+pub(crate) type Backend<R> = CubeBackend<R, f32, i32, u32>;
 /// A tensor's buffer holds its floats, optionally followed by their int8 form.
 type Rows<R> = Tensor<Backend<R>, 2>;
 
@@ -73,7 +73,7 @@ type Rows<R> = Tensor<Backend<R>, 2>;
 type TableMemo<T> = Memo<Vec<Option<Id>>, T>;
 
 /// The GPU kernels on one device.
-pub struct GpuKernels<R: CubeRuntime> {
+pub(crate) struct GpuKernels<R: CubeRuntime> {
     device: R::Device,
     tag: DeviceTag,
     queue: Queue<R>,

@@ -159,7 +159,7 @@ pub struct View<'a> {
 
 impl Quantized {
     /// Resizes to `rows` rows of `cols` values, a multiple of [`GROUP`]. The content is then unspecified.
-    pub fn reset(&mut self, rows: usize, cols: usize) {
+    pub(crate) fn reset(&mut self, rows: usize, cols: usize) {
         assert!(cols.is_multiple_of(GROUP));
         self.rows = rows;
         self.groups = cols / GROUP;

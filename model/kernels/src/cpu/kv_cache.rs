@@ -27,7 +27,7 @@ use crate::{
 
 /// Keys or values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Half {
+pub(crate) enum Half {
     Keys,
     Values,
 }
@@ -93,7 +93,7 @@ impl CpuCache {
     }
 
     /// One head of a page: `page_tokens` stored rows.
-    pub fn head(&self, page: u32, layer: usize, half: Half, head: usize) -> &[u8] {
+    pub(crate) fn head(&self, page: u32, layer: usize, half: Half, head: usize) -> &[u8] {
         let at = self.at(page, layer, half, head);
         &self.bytes.as_slice()[at..at + self.shape.page_tokens * self.shape.precision.row_bytes(self.shape.head_dim)]
     }
@@ -138,7 +138,7 @@ impl CpuCache {
     }
 
     /// Stores `rows [n, kv_heads * head_dim]`, the rows of `spans`.
-    pub fn store(&mut self, layer: usize, half: Half, spans: &[Span<'_>], rows: &[f32]) {
+    pub(crate) fn store(&mut self, layer: usize, half: Half, spans: &[Span<'_>], rows: &[f32]) {
         self.store_on(RowPool::default(), layer, half, spans, rows);
     }
 

@@ -147,7 +147,7 @@ impl Pool {
     }
 
     /// Calls `task(worker)` on the caller (worker 0) and on every helper that enters before the caller is done.
-    pub fn run(&mut self, task: Task<'_>) {
+    pub(crate) fn run(&mut self, task: Task<'_>) {
         if self.helpers.is_empty() {
             return task(0);
         }

@@ -41,7 +41,7 @@ pub enum Horizon {
 impl Horizon {
     pub(crate) const ALL: [Self; 4] = [Self::One, Self::OneWithAttention, Self::Two, Self::Four];
 
-    pub const fn layers(self) -> usize {
+    pub(crate) const fn layers(self) -> usize {
         match self {
             Self::One | Self::OneWithAttention => 1,
             Self::Two => 2,
@@ -65,7 +65,7 @@ pub struct Recall {
 
 impl Recall {
     /// `top_k` times 1.5, rounded up.
-    pub const fn widened(top_k: usize) -> usize {
+    pub(crate) const fn widened(top_k: usize) -> usize {
         top_k + top_k.div_ceil(2)
     }
 

@@ -82,7 +82,7 @@ impl PredictorHandle {
         self.lock().shape.as_ref().map_or(0, Shape::bytes)
     }
 
-    pub fn mode(&self) -> PredictorMode {
+    pub(crate) fn mode(&self) -> PredictorMode {
         self.lock().mode
     }
 

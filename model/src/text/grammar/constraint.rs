@@ -49,7 +49,7 @@ impl Constraint {
     }
 
     /// Whether it is known without computing a mask that any token may come next.
-    pub fn allows_all(&self) -> bool {
+    pub(crate) fn allows_all(&self) -> bool {
         self.branches.iter().any(Branch::allows_all)
     }
 

@@ -16,7 +16,7 @@ pub struct Streams {
 }
 
 impl Streams {
-    pub const COUNT_MAX: usize = 8;
+    pub(crate) const COUNT_MAX: usize = 8;
 }
 
 /// The formulas for a block's `input`, `post` and `carry`. `Norm` is the block's `InputNorm` or `FeedForwardNorm`, or

@@ -32,7 +32,7 @@ impl Keys<'_> {
         }
     }
 
-    pub fn float(&self, key: &str) -> Result<Option<f64>, KeyError> {
+    pub(crate) fn float(&self, key: &str) -> Result<Option<f64>, KeyError> {
         self.finite(key, self.metadata.get_float(&self.name(key))?)
     }
 
@@ -48,7 +48,7 @@ impl Keys<'_> {
     }
 
     /// A float for which 0 means that it is not set.
-    pub fn nonzero(&self, key: &str) -> Result<Option<f64>, KeyError> {
+    pub(crate) fn nonzero(&self, key: &str) -> Result<Option<f64>, KeyError> {
         Ok(self.float(key)?.filter(|value| *value != 0.0))
     }
 
@@ -56,12 +56,12 @@ impl Keys<'_> {
         self.metadata.get_boolean(&self.name(key))
     }
 
-    pub fn is_array(&self, key: &str) -> bool {
+    pub(crate) fn is_array(&self, key: &str) -> bool {
         self.metadata.get(&self.name(key)).is_some_and(super::Value::is_array)
     }
 
     /// A count for each of the first `layers` layers: an array, or one value for all.
-    pub fn per_layer(&self, key: &str, layers: usize) -> Result<Option<Vec<usize>>, KeyError> {
+    pub(crate) fn per_layer(&self, key: &str, layers: usize) -> Result<Option<Vec<usize>>, KeyError> {
         if !self.is_array(key) {
             return Ok(self.count(key)?.map(|count| vec![count; layers]));
         }
@@ -73,7 +73,11 @@ impl Keys<'_> {
     }
 
     /// The value shared by all `values`, which came from `key`. `None` if there are no values.
-    pub fn common<T: PartialEq>(&self, key: &str, values: impl IntoIterator<Item = T>) -> Result<Option<T>, KeyError> {
+    pub(crate) fn common<T: PartialEq>(
+        &self,
+        key: &str,
+        values: impl IntoIterator<Item = T>,
+    ) -> Result<Option<T>, KeyError> {
         let mut values = values.into_iter();
         let first = values.next();
         if values.all(|value| Some(value) == first) {
@@ -84,17 +88,17 @@ impl Keys<'_> {
     }
 
     /// A count that may be given per layer, but is the same in all.
-    pub fn uniform(&self, key: &str, layers: usize) -> Result<Option<usize>, KeyError> {
+    pub(crate) fn uniform(&self, key: &str, layers: usize) -> Result<Option<usize>, KeyError> {
         self.common(key, self.per_layer(key, layers)?.unwrap_or_default())
     }
 
     /// Like [`uniform`](Self::uniform), but ignores the zeros of layers that lack the block.
-    pub fn where_present(&self, key: &str, layers: usize) -> Result<Option<usize>, KeyError> {
+    pub(crate) fn where_present(&self, key: &str, layers: usize) -> Result<Option<usize>, KeyError> {
         self.common(key, self.per_layer(key, layers)?.into_iter().flatten().filter(|count| *count > 0))
     }
 
     /// Like [`uniform`](Self::uniform), for a float.
-    pub fn uniform_float(&self, key: &str) -> Result<Option<f64>, KeyError> {
+    pub(crate) fn uniform_float(&self, key: &str) -> Result<Option<f64>, KeyError> {
         if !self.is_array(key) {
             return self.float(key);
         }
@@ -103,7 +107,7 @@ impl Keys<'_> {
     }
 
     /// A required array of `length` integers from 0 to 2^63 - 1.
-    pub fn list(&self, key: &str, length: usize) -> Result<Vec<u64>, KeyError> {
+    pub(crate) fn list(&self, key: &str, length: usize) -> Result<Vec<u64>, KeyError> {
         let name = self.name(key);
         let values = self.metadata.get_integers(&name)?.ok_or_else(|| self.missing(key))?;
         if values.len() != length {
@@ -114,7 +118,7 @@ impl Keys<'_> {
         values.into_iter().map(unsigned).collect()
     }
 
-    pub fn missing(&self, key: &str) -> KeyError {
+    pub(crate) fn missing(&self, key: &str) -> KeyError {
         KeyError::Missing { key: self.name(key) }
     }
 

@@ -130,17 +130,17 @@ impl Encoding {
     }
 
     /// The inverse of [`Self::name`].
-    pub fn from_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|encoding| encoding.name() == name)
     }
 
     /// The type's number in a GGUF file.
-    pub const fn ggml_type(self) -> Option<u32> {
+    pub(crate) const fn ggml_type(self) -> Option<u32> {
         self.row().ggml_type
     }
 
     /// `None` for float types and for block types that coel cannot decode.
-    pub fn from_ggml_type(number: u32) -> Option<Self> {
+    pub(crate) fn from_ggml_type(number: u32) -> Option<Self> {
         Self::ALL.iter().copied().find(|encoding| encoding.ggml_type() == Some(number))
     }
 

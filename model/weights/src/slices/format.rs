@@ -23,7 +23,7 @@ pub enum Slice {
 }
 
 impl Slice {
-    pub const ALL: [Slice; 2] = [Slice::Base, Slice::Refine];
+    pub(crate) const ALL: [Slice; 2] = [Slice::Base, Slice::Refine];
 
     /// The name in metadata and file names.
     pub const fn name(self) -> &'static str {
@@ -34,7 +34,7 @@ impl Slice {
     }
 
     /// Bytes of a cell.
-    pub const fn cell(self) -> usize {
+    pub(crate) const fn cell(self) -> usize {
         match self {
             Slice::Base => BASE_CELL,
             Slice::Refine => REFINE_CELL,

@@ -95,7 +95,7 @@ impl<'a> Selected<'a> {
     }
 
     /// Every model, then the current version of every adapter.
-    pub fn all(models: &'a [ModelInfo], adapters: &'a [AdapterInfo]) -> impl Iterator<Item = Self> {
+    pub(crate) fn all(models: &'a [ModelInfo], adapters: &'a [AdapterInfo]) -> impl Iterator<Item = Self> {
         let bases = models.iter().map(|model| Self { model, adapter: None });
         bases.chain(adapters.iter().filter_map(|adapter| Self::of(models, adapter, None)))
     }

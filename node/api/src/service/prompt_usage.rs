@@ -37,7 +37,7 @@ impl PromptUsage {
     }
 
     /// Prompt tokens that were found in the prefix cache.
-    pub fn cached_tokens(&self) -> usize {
+    pub(crate) fn cached_tokens(&self) -> usize {
         self.cached_tokens.load(Ordering::Relaxed)
     }
 

@@ -130,7 +130,7 @@ impl SizeByPrecision {
     }
 
     /// Restricts the sizes to the precisions for which `kept` is true.
-    pub fn only(self, kept: impl Fn(Precision) -> bool) -> Self {
+    pub(crate) fn only(self, kept: impl Fn(Precision) -> bool) -> Self {
         Self { bytes: Precision::ALL.map(|precision| self.bytes(precision).filter(|_| kept(precision))), ..self }
     }
 
@@ -145,7 +145,7 @@ impl SizeByPrecision {
     }
 
     /// The precisions that take fewer bytes than every higher one, ascending.
-    pub fn sensible(self) -> impl Iterator<Item = Precision> {
+    pub(crate) fn sensible(self) -> impl Iterator<Item = Precision> {
         let saves_bytes = move |precision: &Precision| {
             let higher = Precision::ALL.into_iter().filter(|other| other > precision);
             let mut higher_sizes = higher.filter_map(|other| self.bytes(other));
@@ -426,7 +426,7 @@ impl ModelSizes {
     }
 
     /// Bytes of the n-gram tables for a trunk at this precision. They stay on disk.
-    pub fn table_bytes(&self, precision: Precision) -> u64 {
+    pub(crate) fn table_bytes(&self, precision: Precision) -> u64 {
         self.tables.iter().map(|(_, shard)| shard.nearest(precision)).sum()
     }
 
@@ -592,7 +592,7 @@ impl ModelSizes {
     /// Bytes of expert blobs that a node with this offer may store; `None` without a disk budget, in which case it
     /// never pages. A node that already stores every blob (`has_all`) can hold every expert. Other nodes keep headroom
     /// for a precision change, during which an expert is stored twice.
-    pub fn offered_disk(&self, offer: &Offer, has_all: bool) -> Option<u64> {
+    pub(crate) fn offered_disk(&self, offer: &Offer, has_all: bool) -> Option<u64> {
         let disk_bytes = offer.disk_bytes?;
         if has_all {
             return Some(self.experts_bytes(Precision::Exact));
@@ -606,7 +606,7 @@ impl ModelSizes {
 
     /// A node's capacity for experts in bytes, as (in memory, in total with paging). The second is 0 if it cannot page.
     /// Both are 0 if it accepts none of the precisions in the mesh's `wanted` bounds.
-    pub fn offered_room(&self, offer: &Offer, has_all: bool, wanted: Bounds) -> (u64, u64) {
+    pub(crate) fn offered_room(&self, offer: &Offer, has_all: bool, wanted: Bounds) -> (u64, u64) {
         let Some(accepts) = self.expert_bounds(offer.accepts, wanted) else { return (0, 0) };
         let memory = self.offered_memory(offer).unwrap_or(0);
         let disk = self.offered_disk(offer, has_all);

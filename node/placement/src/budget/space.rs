@@ -125,7 +125,7 @@ pub fn trunk_in_space(sizes: &ModelSizes, limits: &Limits, space_bytes: u64) -> 
 impl ModelSizes {
     /// The disk space to offer, given that the model's files and `held_bytes` of its weights are already stored.
     /// Returns the `last` offer if that is still within the margin.
-    pub fn space_to_offer(&self, free_bytes: u64, held_bytes: u64, last: Option<u64>) -> u64 {
+    pub(crate) fn space_to_offer(&self, free_bytes: u64, held_bytes: u64, last: Option<u64>) -> u64 {
         // Add `files_bytes` back, since the planner subtracts it. That size is an estimate until the manifest lists the
         // slices.
         let all = held_bytes.saturating_add(free_bytes).saturating_add(self.files_bytes());

@@ -35,7 +35,7 @@ impl Load {
     /// Sets the load to `answers` concurrent requests, spread over as many of the `nodes` as possible in proportion to
     /// their recent tokens.
     #[must_use]
-    pub fn with_answers(mut self, answers: f64, nodes: &[NodeId]) -> Self {
+    pub(crate) fn with_answers(mut self, answers: f64, nodes: &[NodeId]) -> Self {
         let others = (answers - 1.0).max(0.0) / (nodes.len().max(2) - 1) as f64;
         let weights = crate::usage::written::weights(nodes, &self.written);
         self.busy = nodes.iter().zip(weights).map(|(&node, weight)| (node, (others * weight).min(1.0))).collect();
@@ -43,7 +43,7 @@ impl Load {
     }
 
     /// The mean number of concurrent requests, given that one of the `nodes` is decoding.
-    pub fn answers(&self, nodes: &[NodeId]) -> f64 {
+    pub(crate) fn answers(&self, nodes: &[NodeId]) -> f64 {
         let busy: f64 = nodes.iter().filter_map(|node| self.busy.get(node)).sum();
         1.0 + busy * (nodes.len().max(1) - 1) as f64 / nodes.len().max(1) as f64
     }

@@ -67,7 +67,7 @@ pub(crate) struct Held {
 
 impl Speeds {
     /// Combines the startup benchmarks in `offered` with the homes' later `reports`, which take precedence.
-    pub fn measured(
+    pub(crate) fn measured(
         offered: impl IntoIterator<Item = (NodeId, SpeedReport)>,
         reports: &BTreeMap<NodeId, HomeReport>,
     ) -> Self {
@@ -172,7 +172,7 @@ impl Speeds {
 
     /// Seconds for one row through one expert on `node`. Assumes an exact expert of `bytes` if its holdings are
     /// unknown.
-    pub fn expert_s(&self, node: NodeId, bytes: f64) -> f64 {
+    pub(crate) fn expert_s(&self, node: NodeId, bytes: f64) -> f64 {
         self.held_expert_s.get(&node).copied().unwrap_or_else(|| self.trunk_s(node, bytes))
     }
 
@@ -222,7 +222,7 @@ impl Speeds {
     }
 
     /// Mean response time of `node`, in seconds, when another of the `nodes` calls one expert of `bytes`.
-    pub fn answer_s(&self, node: NodeId, nodes: &[NodeId], bytes: f64) -> f64 {
+    pub(crate) fn answer_s(&self, node: NodeId, nodes: &[NodeId], bytes: f64) -> f64 {
         let others = nodes.iter().filter(|other| **other != node);
         let total_link_s = others.clone().map(|&other| self.link_s(other, node)).sum::<f64>();
         self.expert_s(node, bytes) + total_link_s / others.count().max(1) as f64
@@ -230,7 +230,7 @@ impl Speeds {
 
     /// Seconds of a layer at `home`, indexed by how many of a token's `chosen` experts are remote: `[chosen + 1]`.
     /// Assumes that each of the `others` holds every expert.
-    pub fn layer_s(&self, home: NodeId, others: &[NodeId], chosen: usize, bytes: f64) -> Vec<f64> {
+    pub(crate) fn layer_s(&self, home: NodeId, others: &[NodeId], chosen: usize, bytes: f64) -> Vec<f64> {
         let mean = |of: &dyn Fn(NodeId) -> f64| {
             others.iter().map(|&other| of(other)).sum::<f64>() / others.len().max(1) as f64
         };

@@ -170,7 +170,7 @@ impl ExpectedLoss {
     }
 
     /// Sets the user's preferred minimum precision of some experts.
-    pub fn preferring(self, preferred: BTreeMap<ExpertId, Precision>) -> Self {
+    fn preferring(self, preferred: BTreeMap<ExpertId, Precision>) -> Self {
         Self { preferred, ..self }
     }
 
@@ -213,7 +213,7 @@ impl ExpectedLoss {
     }
 
     /// A plan's total loss. Each expert counts with the mean of its replicas, since any of them may be called.
-    pub fn of_plan(&self, plan: &Plan) -> f64 {
+    pub(crate) fn of_plan(&self, plan: &Plan) -> f64 {
         self.sum(plan, |_, _| true)
     }
 
@@ -227,7 +227,7 @@ impl ExpectedLoss {
 
     /// Whether the loss of `plan` is lower than that of `other` by more than the fraction `share`. Experts below their
     /// preferred precision are compared first, then all experts.
-    pub fn saves(&self, plan: &Plan, other: &Plan, share: f64) -> bool {
+    pub(crate) fn saves(&self, plan: &Plan, other: &Plan, share: f64) -> bool {
         let loss_below_preferred =
             |plan| self.sum(plan, |expert, precision| self.is_below_preferred(expert, precision));
         let plan_below = loss_below_preferred(plan);

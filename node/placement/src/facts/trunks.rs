@@ -218,7 +218,7 @@ impl PlanFacts {
     /// The trunk precision for this node, which has these `limits`; `None` until the model is known, and on a node that
     /// is leaving. Members that are `gone` count only if nothing can be served without them. A member with an unknown
     /// offer is assumed to be like this node.
-    pub fn trunk_precision(&self, limits: &Limits, gone: &BTreeSet<NodeId>) -> Option<Precision> {
+    pub(crate) fn trunk_precision(&self, limits: &Limits, gone: &BTreeSet<NodeId>) -> Option<Precision> {
         let (registered, ModelFacts { id, sizes, .. }) = self.served()?;
         let loss = ExpectedLoss::new(Popularity::new(registered.popularity.clone()), registered.sensitivity.clone());
         let resident = self.resident();

@@ -101,7 +101,7 @@ impl ResidencyFacts {
 
     /// Whether the live members or a source outside the mesh have the weights of `model`. Also true while that is
     /// unknown.
-    pub fn can_obtain(&self, model: ModelId) -> bool {
+    pub(crate) fn can_obtain(&self, model: ModelId) -> bool {
         self.disks(model).is_none_or(|disks| disks.is_obtainable())
     }
 

@@ -76,7 +76,7 @@ impl Traffic {
     }
 
     /// Whether the sample is valid for a model with these experts. Peers' samples are untrusted.
-    pub fn is_of(&self, experts: &ExpertSizes, experts_per_token: usize) -> bool {
+    pub(crate) fn is_of(&self, experts: &ExpertSizes, experts_per_token: usize) -> bool {
         let mut counts = BTreeMap::<u16, usize>::new();
         experts.keys().for_each(|expert| *counts.entry(expert.layer).or_default() += 1);
         let is_sound = |(layer, routes): (&u16, &Vec<u16>)| {
@@ -92,7 +92,7 @@ impl Traffic {
     }
 
     /// Mean remote rounds per token for a home that `keeps` these experts.
-    pub fn remote_rounds(&self, keeps: impl Fn(ExpertId) -> bool) -> f64 {
+    pub(crate) fn remote_rounds(&self, keeps: impl Fn(ExpertId) -> bool) -> f64 {
         let rounds = self.routes.iter().map(|(&layer, routes)| {
             let is_remote = |chosen: &&[u16]| chosen.iter().any(|&index| !keeps(ExpertId { layer, index }));
             let tokens = routes.chunks_exact(self.experts_per_token);
@@ -108,7 +108,7 @@ impl Traffic {
     }
 
     /// The choices in each layer that has experts, `[tokens, experts_per_token]`.
-    pub fn routes(&self) -> impl Iterator<Item = &Vec<u16>> {
+    pub(crate) fn routes(&self) -> impl Iterator<Item = &Vec<u16>> {
         self.routes.values()
     }
 }

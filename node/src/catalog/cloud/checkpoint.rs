@@ -195,7 +195,7 @@ impl CloudCheckpoint {
     }
 
     /// The version tag of each weight file, by name.
-    pub fn states(&self) -> BTreeMap<String, String> {
+    pub(crate) fn states(&self) -> BTreeMap<String, String> {
         self.weight_files.iter().cloned().zip(self.states.iter().cloned()).collect()
     }
 
@@ -221,18 +221,18 @@ impl CloudCheckpoint {
     }
 
     /// The parts, in the same order on every node.
-    pub fn parts(&self) -> &[Part] {
+    pub(crate) fn parts(&self) -> &[Part] {
         &self.parts
     }
 
     /// Looks up a part by its kind. A chat model's vision tower is found too, although it is not among its `parts`.
-    pub fn part(&self, kind: &PartKind) -> Option<&Part> {
+    pub(crate) fn part(&self, kind: &PartKind) -> Option<&Part> {
         let tower = || Some(&self.encoder()?.part).filter(|part| part.kind == *kind);
         self.positions.get(kind).map(|index| &self.parts[*index]).or_else(tower)
     }
 
     /// Cache key for a part's blobs in the current slice format. A changed file affects only the keys of its own parts.
-    pub fn part_key(&self, part: &Part) -> PartKey {
+    pub(crate) fn part_key(&self, part: &Part) -> PartKey {
         let mut key = blake3::Hasher::new();
         key.update(format!("{FORMAT}\0{}\0{}\0", self.location(), part.kind).as_bytes()).update(&part.header());
         for tensor in &part.tensors {

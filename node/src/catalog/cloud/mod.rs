@@ -113,7 +113,7 @@ enum Origin {
 
 impl CloudModels {
     /// Takes endpoints and credentials from the process environment. Headers and file versions are kept in `folder`.
-    pub fn new(folder: PathBuf) -> Self {
+    pub(crate) fn new(folder: PathBuf) -> Self {
         let cloud = Cloud::new(Environment::of_process(), Limits::default());
         // Headers from earlier runs are fetched again on demand.
         let _ = std::fs::remove_dir_all(folder.join(HEADERS));
@@ -138,7 +138,7 @@ impl CloudModels {
     }
 
     /// Bytes that this node has received from the cloud.
-    pub fn bytes_read(&self) -> u64 {
+    pub(crate) fn bytes_read(&self) -> u64 {
         self.client.cloud.as_ref().map_or(0, Cloud::bytes_read)
     }
 
@@ -202,7 +202,7 @@ impl CloudModels {
     }
 
     /// Drops the cached checkpoint of an unpinned location, whose content may have changed.
-    pub fn forget(&self, location: &Location) {
+    pub(crate) fn forget(&self, location: &Location) {
         if !location.is_pinned() {
             self.opened().remove(location);
         }
@@ -262,7 +262,7 @@ impl CloudModels {
     }
 
     /// Adds a temporary location for the model's blobs, until the result is dropped.
-    pub fn borrow_from(&self, location: Location, manifest: &Manifest) -> BorrowedCloud {
+    pub(crate) fn borrow_from(&self, location: Location, manifest: &Manifest) -> BorrowedCloud {
         // Ids start at 1, because 0 is `Place::ORIGIN`.
         let place = Place(self.node.borrowed.fetch_add(1, Ordering::Relaxed) + 1);
         self.places().insert(place, Arc::new(CloudModel::new(self.client.clone(), location, manifest, None)));
@@ -357,7 +357,7 @@ impl CloudModel {
 }
 
 /// A temporary location, which is unregistered on drop.
-pub struct BorrowedCloud {
+pub(crate) struct BorrowedCloud {
     cloud: CloudModels,
     pub place: Place,
 }

@@ -22,7 +22,7 @@ impl Checks {
     }
 
     /// The peers that have confirmed a copy of the file.
-    pub fn keepers(&self, judged: &Judged) -> BTreeSet<NodeId> {
+    fn keepers(&self, judged: &Judged) -> BTreeSet<NodeId> {
         judged.copies.iter().filter(|copy| self.0.get(*copy) == Some(&true)).map(|(node, _)| *node).collect()
     }
 
@@ -45,7 +45,7 @@ impl Checks {
     }
 
     /// The file's verdict if only confirmed copies count.
-    pub fn verdict(&self, judged: &Judged) -> Verdict {
+    pub(crate) fn verdict(&self, judged: &Judged) -> Verdict {
         let keepers = self.keepers(judged).len();
         if judged.verdict != Verdict::Elsewhere || keepers >= judged.copies_wanted {
             return judged.verdict;
@@ -58,7 +58,7 @@ impl Checks {
         self.verdict(judged).may_go()
     }
 
-    pub fn without_refuted(&self, mut claims: Claims) -> Claims {
+    pub(crate) fn without_refuted(&self, mut claims: Claims) -> Claims {
         for (node, ids) in &mut claims {
             ids.retain(|id| self.0.get(&(*node, *id)) != Some(&false));
         }

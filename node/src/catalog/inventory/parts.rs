@@ -84,7 +84,7 @@ impl<'a> ModelPart<'a> {
     }
 
     /// Its exact blob.
-    pub fn exact(&self) -> &'a BlobEntry {
+    pub(crate) fn exact(&self) -> &'a BlobEntry {
         self.blob(Slice::Exact).unwrap_or(self.blobs[0].1)
     }
 
@@ -177,7 +177,7 @@ pub(crate) enum SelectionError {
 
 /// A node's assignment in the placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Assigned {
+pub(crate) struct Assigned {
     /// Its experts, each with its precision.
     pub experts: BTreeMap<ExpertId, Precision>,
     /// The precision at which the node holds the trunk.

@@ -18,12 +18,12 @@ pub struct DiskShare(BTreeMap<PartName, BTreeSet<Precision>>);
 
 impl DiskShare {
     /// Only the files that describe the model, which every node has.
-    pub fn files(manifest: &Manifest) -> Self {
+    pub(crate) fn files(manifest: &Manifest) -> Self {
         Self(manifest.files.iter().map(|file| (PartName::File(file.name.clone()), [Precision::Exact].into())).collect())
     }
 
     /// The share of a node that runs all layers.
-    pub fn whole(manifest: &Manifest, assigned: &Assigned) -> Self {
+    pub(crate) fn whole(manifest: &Manifest, assigned: &Assigned) -> Self {
         let mut share = Self::files(manifest);
         share.add_trunk(manifest, assigned.trunk);
         share.add_experts(assigned.experts.clone());
@@ -82,12 +82,12 @@ impl DiskShare {
     }
 
     /// The highest precision of a part, if the share has it.
-    pub fn precision(&self, part: &PartName) -> Option<Precision> {
+    pub(crate) fn precision(&self, part: &PartName) -> Option<Precision> {
         self.0.get(part)?.last().copied()
     }
 
     /// Whether the share includes this slice of a part.
-    pub fn has(&self, part: &ModelPart<'_>, slice: Slice) -> bool {
+    pub(crate) fn has(&self, part: &ModelPart<'_>, slice: Slice) -> bool {
         let mut precisions = self.0.get(&part.name).into_iter().flatten();
         precisions.any(|precision| part.at(*precision).any(|(one, _)| one == slice))
     }
@@ -101,7 +101,7 @@ impl DiskShare {
     }
 
     /// Whether a node with this share should keep the slice. That includes the lowest rung of its parts, as a fallback.
-    pub fn keeps(&self, part: &ModelPart<'_>, slice: Slice) -> bool {
+    pub(crate) fn keeps(&self, part: &ModelPart<'_>, slice: Slice) -> bool {
         self.has(part, slice) || (part.has_rungs() && slice == Slice::Base && self.0.contains_key(&part.name))
     }
 }

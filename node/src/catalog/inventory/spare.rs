@@ -26,7 +26,7 @@ pub enum Verdict {
 
 impl Verdict {
     /// Whether the file can be deleted.
-    pub fn may_go(self) -> bool {
+    pub(crate) fn may_go(self) -> bool {
         self < Self::LastCopy
     }
 }

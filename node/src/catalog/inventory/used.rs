@@ -21,14 +21,14 @@ impl UsedBlobs {
     }
 
     /// Adds the blobs that the log itself lists: the MTP layer, the frame, and a tower or an embedding model.
-    pub fn add_logged(&mut self, details: &ModelDetails) {
+    pub(crate) fn add_logged(&mut self, details: &ModelDetails) {
         self.ids.extend(details.encoder().into_iter().flat_map(|it| it.blobs()).map(|blob| blob.id));
         self.ids.extend(details.mtp.as_ref().map(|blob| blob.id));
         self.ids.extend(details.frame.as_ref().map(|blob| blob.id));
     }
 
     /// Adds the blobs of a ladder's other rungs, which the registered manifest does not list.
-    pub fn add_ladder(&mut self, ladder: Option<&Ladder>) {
+    pub(crate) fn add_ladder(&mut self, ladder: Option<&Ladder>) {
         for (_, rung) in ladder.into_iter().flat_map(Ladder::iter).filter(|(_, rung)| !rung.is_registered) {
             for (part, &bytes) in (0..).zip(rung.lengths()) {
                 match rung.recorded(part) {
@@ -40,13 +40,13 @@ impl UsedBlobs {
     }
 
     /// Whether a file is a used blob, or may be a range whose hash is not in the log yet. Any other file is garbage.
-    pub fn may_have(&self, id: &BlobId, bytes: u64) -> bool {
+    pub(crate) fn may_have(&self, id: &BlobId, bytes: u64) -> bool {
         self.has(id) || self.pending.contains(&bytes)
     }
 
     /// Adds the blobs of `model` that `manifest` does not list: the manifests themselves, its attachments and other
     /// ladder ranges. `details` may be newer than `manifest`, and so have more ranges.
-    pub fn add_unlisted(&mut self, model: ModelId, manifest: &Manifest, details: &ModelDetails) {
+    pub(crate) fn add_unlisted(&mut self, model: ModelId, manifest: &Manifest, details: &ModelDetails) {
         let mut ranges = Self::default();
         ranges.add_ladder(details.ladder.as_deref());
         for blob in manifest.blobs() {

@@ -66,7 +66,7 @@ impl Budget {
     /// With offload, the engine's partition of GPU memory is fixed, so the engine can be kept only if that partition
     /// holds every expert. In that case the caller passes the engine's peak host memory as `host_bytes`, and otherwise
     /// `None`.
-    pub fn moved_into(self, next: Self, peak_bytes: u64, host_bytes: Option<u64>) -> Option<Self> {
+    pub(crate) fn moved_into(self, next: Self, peak_bytes: u64, host_bytes: Option<u64>) -> Option<Self> {
         let moved = Self { granted: Limits { kv_tokens: self.granted.kv_tokens, ..next.granted }, ..self };
         let fits_host = match (self.granted.offload_bytes, next.granted.offload_bytes) {
             (Some(_), Some(host)) => host_bytes.is_some_and(|bytes| bytes <= host),
@@ -81,7 +81,7 @@ impl Budget {
 
     /// The limits minus scratch memory. The planner and hosting divide these among weights, the KV cache and the
     /// buffers that the ledger counts.
-    pub fn net(&self) -> Limits {
+    pub(crate) fn net(&self) -> Limits {
         let Self { granted, scratch_bytes } = *self;
         let scratch_bytes = scratch_bytes.min(device_bytes(&granted));
         Limits {
@@ -102,7 +102,7 @@ impl Budget {
     /// Lowers the budget of a GPU without offload to `ledger_bytes`, which turned out to be the GPU's real capacity.
     /// `ledger_bytes` includes a KV cache of `kv_tokens`. That cache may have grown beyond the configured size and
     /// cannot shrink, so the budget records `kv_tokens` for the planner.
-    pub fn lowered_to(self, ledger_bytes: u64, kv_tokens: usize) -> Self {
+    pub(crate) fn lowered_to(self, ledger_bytes: u64, kv_tokens: usize) -> Self {
         let bytes = self.granted.memory_bytes.min(ledger_bytes + self.scratch_bytes);
         Self { granted: on_gpu(Limits { kv_tokens, ..self.granted }, bytes, None), ..self }
     }
@@ -157,7 +157,7 @@ impl Request {
 
     /// The part of the node's request that applies to one of its devices: all of `--vram`, and an equal share of
     /// `--memory`.
-    pub fn on(&self, device: Device) -> Self {
+    pub(crate) fn on(&self, device: Device) -> Self {
         let limits = match (self.limits.vram_bytes, self.limits.offload_bytes) {
             (Some(vram), Some(host)) => on_gpu(self.limits, vram, Some(host / self.devices)),
             (Some(_), None) => self.limits,
@@ -190,7 +190,7 @@ impl Request {
 
     /// Whether to fall back to the CPU when the GPU is too small for the whole trunk. If not, the GPU is offered for a
     /// stage.
-    pub fn gives_up_gpu(&self, sizes: &ModelSizes, split: Split) -> bool {
+    pub(crate) fn gives_up_gpu(&self, sizes: &ModelSizes, split: Split) -> bool {
         let fits_cpu = || sizes.check_memory("", &self.budget(sizes, None).net()).is_ok();
         let prefers_cpu = || match split {
             Split::Experts => true,
@@ -201,7 +201,7 @@ impl Request {
     }
 
     /// Whether the CPU may replace a GPU that is too small or too slow for the model.
-    pub fn may_use_cpu(&self) -> bool {
+    pub(crate) fn may_use_cpu(&self) -> bool {
         self.device == Device::Auto && self.limits.vram_bytes.is_none()
     }
 
@@ -216,7 +216,7 @@ impl Request {
     }
 
     /// The limits on `gpu`, or on the CPU, independent of any model.
-    pub fn limits_on(&self, gpu: Option<GpuMemory>) -> Limits {
+    pub(crate) fn limits_on(&self, gpu: Option<GpuMemory>) -> Limits {
         let limits = self.limits;
         let Some(gpu) = gpu else { return limits };
         let vram = gpu.budget(limits.vram_bytes);
@@ -255,7 +255,7 @@ impl Request {
     }
 
     /// The budget for a model on `gpu`, or on the CPU. It may be too small; see [`ModelSizes::check_memory`].
-    pub fn budget(&self, sizes: &ModelSizes, gpu: Option<GpuMemory>) -> Budget {
+    pub(crate) fn budget(&self, sizes: &ModelSizes, gpu: Option<GpuMemory>) -> Budget {
         self.budget_within(sizes, gpu, None, 0)
     }
 
@@ -311,7 +311,7 @@ impl Request {
     }
 
     /// Explains why `budget` is too small for the model, if the cause is the free memory of `gpu` rather than a flag.
-    pub fn shortage(&self, sizes: &ModelSizes, budget: &Budget, gpu: GpuMemory) -> Option<String> {
+    pub(crate) fn shortage(&self, sizes: &ModelSizes, budget: &Budget, gpu: GpuMemory) -> Option<String> {
         let Limits { kv_tokens, kv, vram_bytes, .. } = budget.granted;
         let available = vram_bytes?;
         let is_set_by_free_memory = available == gpu.budget(None) && vram_bytes != self.limits.vram_bytes;

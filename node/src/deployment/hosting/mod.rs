@@ -148,7 +148,7 @@ pub(crate) struct Settings {
 
 /// An error that ends a hosting pass early.
 #[derive(Debug, thiserror::Error)]
-pub enum HostingError {
+pub(crate) enum HostingError {
     #[error(transparent)]
     Registry(#[from] RegistryError),
     #[error(transparent)]

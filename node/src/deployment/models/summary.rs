@@ -34,7 +34,7 @@ pub enum ModelState {
 
 impl ModelState {
     /// Its name in JSON and in metrics.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Unloaded => "unloaded",
             Self::Loading => "loading",

@@ -70,7 +70,7 @@ pub struct PartPuller {
 
 impl PartPuller {
     /// A puller into `blobs`.
-    pub fn new(blobs: Arc<Blobs>) -> Self {
+    pub(crate) fn new(blobs: Arc<Blobs>) -> Self {
         Self {
             blobs,
             slicing: Arc::new(Semaphore::new(SLICING_MAX)),
@@ -122,7 +122,7 @@ impl PartPuller {
     }
 
     /// The remaining disk budget; `None` if unlimited.
-    pub fn room_bytes(&self) -> Option<u64> {
+    pub(crate) fn room_bytes(&self) -> Option<u64> {
         self.blobs.usage().room_bytes()
     }
 
@@ -137,7 +137,7 @@ impl PartPuller {
     ///
     /// # Errors
     /// [`BlobError`].
-    pub async fn kept(&self, checkpoint: &Arc<CloudCheckpoint>) -> Result<Vec<u32>, BlobError> {
+    pub(crate) async fn kept(&self, checkpoint: &Arc<CloudCheckpoint>) -> Result<Vec<u32>, BlobError> {
         let takes_cached = self.takes_cached(checkpoint);
         let blobs = self.blobs.clone();
         let checkpoint = checkpoint.clone();

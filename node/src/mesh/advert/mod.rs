@@ -173,7 +173,7 @@ pub(crate) struct StageLoad {
 
 /// Display-only information about a member. The planner does not use it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct About {
+pub(crate) struct About {
     /// The release of coel that it runs.
     pub release: String,
     /// The part of its offered memory that is on a GPU.

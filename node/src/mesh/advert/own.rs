@@ -125,7 +125,7 @@ impl OwnOffer {
     }
 
     /// This node's informational details.
-    pub fn about(&self) -> About {
+    pub(crate) fn about(&self) -> About {
         self.base().about()
     }
 
@@ -135,17 +135,17 @@ impl OwnOffer {
     }
 
     /// Subscribes to changes of the offer.
-    pub fn subscribe(&self) -> watch::Receiver<Arc<Offer>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Offer>> {
         self.base().subscribe()
     }
 
     /// Subscribes to the part of the offer that other programs leave available.
-    pub fn allowance(&self) -> watch::Receiver<Allowance> {
+    pub(crate) fn allowance(&self) -> watch::Receiver<Allowance> {
         self.base().allowance()
     }
 
     /// The precisions that this node's trunk may change to; `None` if its precision is fixed.
-    pub fn trunk_accepts(&self) -> Option<Bounds> {
+    pub(crate) fn trunk_accepts(&self) -> Option<Bounds> {
         self.base().trunk_accepts()
     }
 
@@ -294,12 +294,12 @@ impl OwnOffer {
     }
 
     /// Marks this node as storing weights without computing.
-    pub fn set_store_only(&self) {
+    pub(crate) fn set_store_only(&self) {
         self.base().change(|offer| offer.store_only = true);
     }
 
     /// Sets which of a model's blobs are stored here, and whether that is all of them.
-    pub fn set_inventory(&self, model: ModelId, complete: bool, holds: Option<Holdings>) {
+    pub(crate) fn set_inventory(&self, model: ModelId, complete: bool, holds: Option<Holdings>) {
         // Locked throughout, so that a model's offer that is created concurrently cannot miss the update.
         let mut models = lock(&self.node.models);
         let before = match &holds {

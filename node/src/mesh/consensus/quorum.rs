@@ -9,7 +9,7 @@ use coel_store::{NodeId, NodeLabels, majority};
 
 /// The log's voters, classified by availability.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Quorum {
+pub(crate) struct Quorum {
     /// All voting members.
     pub voters: BTreeSet<NodeId>,
     /// Voters that gossip knows and has not marked down.
@@ -22,12 +22,12 @@ pub struct Quorum {
 
 impl Quorum {
     /// The size of a majority.
-    pub fn needed(&self) -> usize {
+    pub(crate) fn needed(&self) -> usize {
         majority(self.voters.len())
     }
 
     /// Number of further voter failures that can be tolerated. `None` if there is no majority.
-    pub fn spare(&self) -> Option<usize> {
+    pub(crate) fn spare(&self) -> Option<usize> {
         self.up.len().checked_sub(self.needed())
     }
 

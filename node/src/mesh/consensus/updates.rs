@@ -17,7 +17,7 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(5);
 
 /// Why the log did not apply an update.
 #[derive(Debug, thiserror::Error)]
-pub enum UpdateError {
+pub(crate) enum UpdateError {
     /// The update is invalid, and retrying does not help.
     #[error("{0}; {remedy}", remedy = .0.remedy())]
     Refused(UpdateRefusal),
@@ -41,7 +41,7 @@ impl MeshView {
     ///
     /// # Errors
     /// [`UpdateError`]. Fails without waiting for the deadline if the quorum is lost before or during the call.
-    pub async fn update(&self, update: Update) -> Result<(), UpdateError> {
+    pub(crate) async fn update(&self, update: Update) -> Result<(), UpdateError> {
         if let Some(outcome) = self.plan_locally(&update) {
             return outcome.map(drop);
         }

@@ -17,7 +17,7 @@ use crate::mesh::membership::releases::Releases;
 
 impl MeshView {
     /// Subscribes to changes of the view.
-    pub fn changes(&self) -> Changes {
+    pub(crate) fn changes(&self) -> Changes {
         Changes {
             state: self.log.shown_state(),
             leader: self.log.leader(),
@@ -33,7 +33,7 @@ impl MeshView {
 }
 
 /// Waits for changes of a [`MeshView`].
-pub struct Changes {
+pub(crate) struct Changes {
     state: watch::Receiver<Arc<MeshState>>,
     leader: watch::Receiver<Option<NodeId>>,
     peers: watch::Receiver<Arc<BTreeMap<PeerId, PeerView>>>,
@@ -75,7 +75,7 @@ impl Changes {
     }
 
     /// Waits until something has changed since the last call. `false` once the log or the network has stopped.
-    pub async fn changed(&mut self) -> bool {
+    pub(crate) async fn changed(&mut self) -> bool {
         self.next(true).await
     }
 

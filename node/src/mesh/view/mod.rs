@@ -38,7 +38,7 @@ use coel_placement::{HomeReport, Liveness, MemberFacts, MembershipFacts};
 use coel_store::{ExpertId, Log, MeshState, ModelId, NodeId, Placement, Precision};
 use tokio::sync::watch;
 
-pub use self::changes::Changes;
+pub(crate) use self::changes::Changes;
 use self::models::Adverts;
 use self::serving::ServingSignal;
 use super::advert::heard::Heard;
@@ -154,12 +154,12 @@ impl MeshView {
     }
 
     /// The network.
-    pub fn gossip(&self) -> &Handle {
+    pub(crate) fn gossip(&self) -> &Handle {
         &self.gossip
     }
 
     /// This node's id.
-    pub fn node(&self) -> NodeId {
+    pub(crate) fn node(&self) -> NodeId {
         self.log.node_id()
     }
 
@@ -173,19 +173,19 @@ impl MeshView {
     }
 
     /// Whether a member was admitted but has never connected, and is down.
-    pub fn is_awaited(&self, node: NodeId) -> bool {
+    pub(crate) fn is_awaited(&self, node: NodeId) -> bool {
         self.down().contains(&node) && self.mesh().members.get(&node).is_some_and(|member| member.awaited)
     }
 
     /// The leader, if it is known and not down.
-    pub fn leader(&self) -> Option<NodeId> {
+    pub(crate) fn leader(&self) -> Option<NodeId> {
         let leader = *self.log.leader().borrow();
         leader.filter(|leader| !self.down().contains(leader))
     }
 
     /// The explanation and remedy if a member rejects this node. Either the mesh was recovered without this node, or
     /// that member has lost its record of this node.
-    pub fn exclusion(&self) -> Option<String> {
+    pub(crate) fn exclusion(&self) -> Option<String> {
         self.exclusion.borrow().as_ref().map(ToString::to_string)
     }
 
@@ -199,7 +199,7 @@ impl MeshView {
     }
 
     /// Gossip's view of the peers. Those that run another release are listed as down.
-    pub fn peers(&self) -> Arc<BTreeMap<PeerId, PeerView>> {
+    pub(crate) fn peers(&self) -> Arc<BTreeMap<PeerId, PeerView>> {
         let peers = self.gossip.peers().borrow().clone();
         self.releases.split(peers).usable
     }
@@ -285,7 +285,7 @@ impl MeshView {
     }
 
     /// Measured round-trip times to the other members that are not down, in microseconds.
-    pub fn round_trips_us(&self) -> BTreeMap<NodeId, u32> {
+    pub(crate) fn round_trips_us(&self) -> BTreeMap<NodeId, u32> {
         let state = self.mesh();
         let peers = self.peers();
         let each = state.members.iter().filter_map(|(&node, member)| {
@@ -297,7 +297,7 @@ impl MeshView {
     }
 
     /// Suspends or resumes this node's automatic placement proposals.
-    pub fn hold_placement(&self, is_held: bool) {
+    pub(crate) fn hold_placement(&self, is_held: bool) {
         self.is_placement_held.store(is_held, Ordering::Relaxed);
     }
 
@@ -353,7 +353,7 @@ impl MeshView {
     }
 
     /// Members that gossip has marked down or does not know.
-    pub fn down(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn down(&self) -> BTreeSet<NodeId> {
         let state = self.mesh();
         let peers = self.peers();
         let own = self.node();
@@ -375,7 +375,7 @@ impl MeshView {
     }
 
     /// The other members that are up, with their labels.
-    pub fn members_there(&self) -> Vec<(PeerId, String)> {
+    pub(crate) fn members_there(&self) -> Vec<(PeerId, String)> {
         let state = self.mesh();
         let peers = self.peers();
         let others = state.members.iter().filter(|(node, _)| **node != self.node());
@@ -386,7 +386,7 @@ impl MeshView {
 
     /// For each expert, the number of nodes that could compute it now: this node if the expert is in `held`, and each
     /// live peer with a ready replica.
-    pub fn live_replicas(
+    pub(crate) fn live_replicas(
         &self,
         placement: &Placement,
         held: &BTreeMap<ExpertId, Precision>,

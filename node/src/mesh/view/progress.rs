@@ -54,18 +54,18 @@ pub struct WorkStatus {
 }
 
 impl WorkStatus {
-    pub fn is_for(&self, kind: WorkKind, model_id: &str) -> bool {
+    pub(crate) fn is_for(&self, kind: WorkKind, model_id: &str) -> bool {
         self.kind == kind && self.model_id.as_deref() == Some(model_id)
     }
 
     /// Whether this is an import that is likely to register a model of this name.
-    pub fn may_register(&self, name: &str) -> bool {
+    pub(crate) fn may_register(&self, name: &str) -> bool {
         let name = name.trim_start_matches("hf.co/").split(':').next().unwrap_or_default().to_lowercase();
         self.kind == WorkKind::Import && !name.is_empty() && self.model.to_lowercase().contains(&name)
     }
 
     /// A number that changes whenever a load of the model advances on any member.
-    pub fn advance(all: &[Self], model_id: &str) -> u64 {
+    pub(crate) fn advance(all: &[Self], model_id: &str) -> u64 {
         all.iter().filter(|work| work.is_for(WorkKind::Load, model_id)).map(|work| work.done).fold(0, u64::wrapping_add)
     }
 
@@ -76,14 +76,14 @@ impl WorkStatus {
 
     /// The load step that a single progress bar shows: the largest transfer, or the largest other step if nothing is
     /// being transferred.
-    pub fn leading<'a>(all: &'a [Self], model_id: &str) -> Option<&'a Self> {
+    pub(crate) fn leading<'a>(all: &'a [Self], model_id: &str) -> Option<&'a Self> {
         let loads = all.iter().filter(|work| work.is_for(WorkKind::Load, model_id) && work.total > 0);
         loads.max_by_key(|work| (work.phase == TRANSFERRING.name, work.total))
     }
 
     /// Formats the status with its model, as in `importing /models/a: hashing weights on desk, 45 % of 14.0 GiB, about
     /// 12 s left`.
-    pub fn with_model(&self) -> String {
+    pub(crate) fn with_model(&self) -> String {
         let importing = if self.kind == WorkKind::Import { "importing " } else { "" };
         format!("{importing}{}: {self}", single_line(&self.model))
     }

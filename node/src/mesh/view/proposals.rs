@@ -21,14 +21,14 @@ const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
 
 impl MeshView {
     /// The voters, classified by gossip's liveness.
-    pub fn quorum(&self) -> Quorum {
+    pub(crate) fn quorum(&self) -> Quorum {
         let voters = self.log.voters().borrow().clone();
         self.quorum_of(voters)
     }
 
     /// The quorum that tolerates the fewest further failures. During a change of voters, a commit also needs a quorum
     /// of the old voters, which may be the weaker one.
-    pub fn weakest_quorum(&self) -> Quorum {
+    pub(crate) fn weakest_quorum(&self) -> Quorum {
         let all = self.quorum();
         let old = self.quorum_of(self.log.settled_voters());
         if !old.voters.is_empty() && old.spare() < all.spare() { old } else { all }
@@ -64,7 +64,7 @@ impl MeshView {
     }
 
     /// Explains a lost quorum and how to restore it. `None` unless the quorum is lost.
-    pub fn quorum_lost(&self) -> Option<String> {
+    pub(crate) fn quorum_lost(&self) -> Option<String> {
         if let Some(why) = self.only_voter_lost() {
             return Some(why);
         }
@@ -134,7 +134,7 @@ impl MeshView {
     ///
     /// # Errors
     /// [`ProposalError`].
-    pub async fn propose_for_person(&self, command: Command) -> Result<Outcome, ProposalError> {
+    pub(crate) async fn propose_for_person(&self, command: Command) -> Result<Outcome, ProposalError> {
         tokio::select! {
             proposed = self.propose(command) => proposed,
             why = self.until_too_few_answer() => Err(ProposalError::QuorumLost { why }),
@@ -145,7 +145,7 @@ impl MeshView {
     ///
     /// # Errors
     /// [`ProposalError`]; at once if the quorum is lost, or as soon as it is.
-    pub async fn propose(&self, command: Command) -> Result<Outcome, ProposalError> {
+    pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposalError> {
         self.with_quorum(self.log.propose(command, PROPOSE_DEADLINE)).await
     }
 
@@ -168,7 +168,7 @@ impl MeshView {
     }
 
     /// Whether this node is the only voter.
-    pub fn votes_alone(&self) -> bool {
+    pub(crate) fn votes_alone(&self) -> bool {
         let voters = self.log.voters();
         let voters = voters.borrow();
         voters.len() == 1 && voters.contains(&self.node())

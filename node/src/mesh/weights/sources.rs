@@ -18,7 +18,7 @@ const TRUNK: &str = "the trunk";
 
 impl MeshView {
     /// The other members that are not down, and whether one of them has every blob of the model.
-    pub fn others(&self, model: ModelId) -> (BTreeSet<NodeId>, bool) {
+    pub(crate) fn others(&self, model: ModelId) -> (BTreeSet<NodeId>, bool) {
         let members = self.members(&self.mesh(), model);
         let there = members.iter().filter(|(node, facts)| **node != self.node() && facts.liveness != Liveness::Down);
         let complete = |facts: &MemberFacts| facts.offer.as_ref().is_some_and(|offer| offer.has_all_of(model));

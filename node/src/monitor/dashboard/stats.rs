@@ -64,7 +64,7 @@ pub struct ExpertStats {
 
 /// The storage tier of an expert on a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Tier {
+pub(crate) enum Tier {
     /// Host memory.
     Memory = 0,
     Disk = 1,
@@ -88,7 +88,7 @@ impl ExpertStats {
     }
 
     /// The expert's tier; [`Tier::Memory`] if none was reported.
-    pub fn tier(&self, expert: ExpertId) -> Tier {
+    pub(crate) fn tier(&self, expert: ExpertId) -> Tier {
         match self.tiers.get(&expert.layer).and_then(|row| row.get(usize::from(expert.index))) {
             Some(1) => Tier::Disk,
             Some(2) => Tier::Gpu,

@@ -216,7 +216,7 @@ impl StatusDocument {
 
     /// The model that the document describes. A node of an older release omits `selected_model`, but has only one
     /// model.
-    pub fn selected_model(&self) -> Option<&ModelInfo> {
+    pub(crate) fn selected_model(&self) -> Option<&ModelInfo> {
         let only = self.models.first().filter(|_| self.model_details.is_empty());
         self.selected_model.as_ref().or(self.model.as_ref()).or(only)
     }
@@ -232,14 +232,14 @@ impl StatusDocument {
     }
 
     /// The selected model's entry in the list of models.
-    pub fn selected_summary(&self) -> Option<&ModelSummary> {
+    pub(crate) fn selected_summary(&self) -> Option<&ModelSummary> {
         let selected = self.selected_model()?;
         self.model_details.iter().find(|model| model.id == selected.id)
     }
 
     /// Summaries of all models. A node of an older release sends none, so a summary of its only model is built from the
     /// other fields.
-    pub fn model_list(&self) -> Vec<ModelSummary> {
+    pub(crate) fn model_list(&self) -> Vec<ModelSummary> {
         let Some(only) = self.selected_model().filter(|_| self.selected_model.is_none()) else {
             return self.model_details.clone();
         };

@@ -52,7 +52,7 @@ impl GpuFallback {
         avoided.chain(simpler).chain(draft).collect()
     }
 
-    pub fn keeps_gpu(&self) -> bool {
+    pub(crate) fn keeps_gpu(&self) -> bool {
         self.uses.as_ref() == Some(&self.device)
     }
 }

@@ -48,7 +48,7 @@ impl MemoryStatus {
     }
 
     /// The excess, and what it means for the user.
-    pub fn describe_excess(&self) -> String {
+    pub(crate) fn describe_excess(&self) -> String {
         format!(
             "this node uses {} more than its memory budget. That is harmless if the machine has as much to spare; \
              otherwise lower --memory",

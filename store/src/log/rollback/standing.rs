@@ -39,7 +39,7 @@ impl Durable {
     }
 
     /// Whether the term or the index exceeds that of `now`, which implies a rollback.
-    pub fn is_beyond(self, now: Self) -> bool {
+    fn is_beyond(self, now: Self) -> bool {
         self.term > now.term || self.index > now.index
     }
 }

@@ -13,7 +13,7 @@ impl CloudCheckpoint {
     ///
     /// # Errors
     /// [`CloudError::Checkpoint`] if they differ.
-    pub async fn check_head(&self) -> Result<(), CloudError> {
+    pub(crate) async fn check_head(&self) -> Result<(), CloudError> {
         let Some([head, embeddings]) = self.headers().copied_head() else { return Ok(()) };
         let stream = |view: &TensorView| {
             let range = view.offset..view.offset + view.bytes.len() as u64;

@@ -24,7 +24,7 @@ impl CloudCheckpoint {
     ///
     /// # Errors
     /// [`coel_cloud::Error`].
-    pub async fn read_file(&self, name: &str, range: Range<u64>) -> Result<Bytes, coel_cloud::Error> {
+    pub(crate) async fn read_file(&self, name: &str, range: Range<u64>) -> Result<Bytes, coel_cloud::Error> {
         let generated = self.decoder().and_then(|it| it.generated_files().iter().find(|(made, _)| made == name));
         let Some(content) = generated.map(|(_, content)| content).or_else(|| self.encoder()?.files.get(name)) else {
             return self.repository.read(name, range).await;
@@ -37,7 +37,7 @@ impl CloudCheckpoint {
     ///
     /// # Errors
     /// [`coel_cloud::Error`].
-    pub async fn read_whole(&self, part: &Part, range: Range<u64>) -> Result<Bytes, coel_cloud::Error> {
+    pub(crate) async fn read_whole(&self, part: &Part, range: Range<u64>) -> Result<Bytes, coel_cloud::Error> {
         let mut whole = Vec::with_capacity((range.end - range.start) as usize);
         let mut reader = self.read(part, range);
         while let Some(bytes) = reader.next().await? {

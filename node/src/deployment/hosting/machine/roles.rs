@@ -25,7 +25,7 @@ pub enum Role {
 
 impl Role {
     /// The role that runs `stage`, or [`Role::NoLayers`] if the stage's layer range is invalid for the model.
-    pub fn of(stage: &Stage, spec: &ModelSpec) -> Self {
+    pub(crate) fn of(stage: &Stage, spec: &ModelSpec) -> Self {
         let layers = usize::from(stage.layers.start)..usize::from(stage.layers.end);
         if !layers.is_empty() && layers.end <= spec.layers().len() { Self::Stage(layers) } else { Self::NoLayers }
     }
