@@ -331,6 +331,16 @@ impl Engine {
         Ok(measured)
     }
 
+    /// The benchmark's result, if it also holds for an engine with other layers.
+    pub fn baseline(&self) -> Option<super::pace::Baseline> {
+        self.queue.state.pace(|pace| pace.baseline())
+    }
+
+    /// Takes an earlier engine's [result](Self::baseline) instead of a benchmark.
+    pub fn set_baseline(&self, baseline: super::pace::Baseline) {
+        self.queue.state.pace(|pace| pace.set_baseline(baseline));
+    }
+
     /// See [`Job::CheckFiles`].
     pub(crate) async fn check_files(&self) -> Result<(), EngineError> {
         self.queue.ask(|reply| Job::CheckFiles { reply }).await

@@ -60,6 +60,13 @@ pub struct OffloadBenchmark {
     pub host_speedup: [f64; 2],
 }
 
+/// A benchmark's result, which a later engine of the same model on the same device can start from.
+#[derive(Clone, Copy, Debug)]
+pub struct Baseline {
+    speed: ExpertSpeed,
+    prefill_speedup: [f64; 2],
+}
+
 /// The startup benchmark and the throughput observed since.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Pace {
@@ -102,6 +109,17 @@ impl Pace {
         };
         let Self { reading, rows, .. } = Self::default();
         *self = Self { measured: Some(fastest), reading, rows, ..*self };
+    }
+
+    /// `None` before the benchmark, and with CPU offload, whose mean speed depends on the engine's layers.
+    pub(crate) fn baseline(&self) -> Option<Baseline> {
+        let speed = self.measured.filter(|_| self.offload.is_none())?;
+        Some(Baseline { speed, prefill_speedup: self.prefill_speedup })
+    }
+
+    pub(crate) fn set_baseline(&mut self, Baseline { speed, prefill_speedup }: Baseline) {
+        self.prefill_speedup = prefill_speedup;
+        self.set_measured(speed);
     }
 
     /// Records that `work` took `seconds`.
@@ -185,9 +203,20 @@ mod tests {
     }
 
     #[test]
-    fn the_prefill_rate_is_normalized_to_exact_weights() {
-        let (mut pace, now) = (Pace { prefill_speedup: [4.0, 2.0], ..Pace::default() }, Instant::now());
-        pace.set_measured(ExpertSpeed { bytes_s: [1.0; 3], rows_s: 10.0 });
+    fn a_benchmark_with_offload_is_no_baseline() {
+        let speed = ExpertSpeed { bytes_s: [1.0; 3], rows_s: 10.0 };
+        let offload = Some(OffloadBenchmark { gpu: speed, host: speed, host_speedup: [1.0; 2] });
+        let mut pace = Pace { offload, ..Pace::default() };
+        pace.set_measured(speed);
+        assert!(pace.baseline().is_none());
+    }
+
+    #[test]
+    fn the_prefill_rate_is_normalized_to_exact_weights_by_an_earlier_engines_benchmark() {
+        let mut earlier = Pace { prefill_speedup: [4.0, 2.0], ..Pace::default() };
+        earlier.set_measured(ExpertSpeed { bytes_s: [1.0; 3], rows_s: 10.0 });
+        let (mut pace, now) = (Pace::default(), Instant::now());
+        pace.set_baseline(earlier.baseline().unwrap());
         let work = Work::default().with(1.0, Precision::Q4, 1.0, 64).with(1.0, Precision::Q8, 1.0, 64);
         (0..CALLS_MIN).for_each(|_| pace.note(work, 1.0, now));
         assert!((pace.speed(now).unwrap().rows_s - (16.0 + 32.0)).abs() < 1e-9);

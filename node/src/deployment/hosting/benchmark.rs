@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use coel_model::serve::device_name::Device;
-use coel_model::serve::pace::OffloadBenchmark;
+use coel_model::serve::pace::{Baseline, OffloadBenchmark};
 use coel_placement::OffloadSpeeds;
 use coel_placement::budget::DeviceOffer;
 
@@ -35,6 +35,8 @@ pub(super) fn offload_speeds(OffloadBenchmark { gpu, host, host_speedup }: Offlo
 pub(super) struct Benchmark {
     pub device: Device,
     pub offer: DeviceOffer,
+    /// Spares the device's later engines the benchmark, which takes longer than loading a small model.
+    pub baseline: Option<Baseline>,
     repeats_left: u8,
     /// The number of runs under outside load. They use up no repeat, so one is left for when the load ends.
     loaded_runs: u8,
@@ -45,7 +47,7 @@ pub(super) struct Benchmark {
 impl Benchmark {
     pub fn new(device: Device, offer: DeviceOffer, has_outside_load: bool, ended_at: Instant) -> Self {
         let repeats_left = if offer.is_disturbed { REPEATS_MAX } else { 0 };
-        Self { device, offer, repeats_left, loaded_runs: u8::from(has_outside_load), ended_at }
+        Self { device, offer, baseline: None, repeats_left, loaded_runs: u8::from(has_outside_load), ended_at }
     }
 
     pub fn needs_repeat(&self) -> bool {

@@ -265,10 +265,9 @@ impl Loaded {
         &self.0.kv_holds
     }
 
-    /// The measured speed of the engine on `device`, or else the benchmark result of an earlier engine on that device.
+    /// The measured speed of the engine on `device`.
     pub(crate) fn speed_of(&self, device: u8) -> Option<SpeedReport> {
-        let measured = self.0.engines.borrow().get(&device)?.engine.speed().map(SpeedReport::from);
-        measured.or_else(|| self.0.remembered.borrow().speeds.get(&device)?.offer.speed)
+        self.0.engines.borrow().get(&device)?.engine.speed().map(SpeedReport::from)
     }
 
     /// The latest benchmark of `device`.

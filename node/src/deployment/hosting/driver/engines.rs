@@ -120,18 +120,7 @@ impl Driver {
     }
 
     pub(super) async fn start_engine(&self, start: EngineStart) -> Result<Event, Stop> {
-        let EngineStart {
-            index,
-            device,
-            role,
-            sizes,
-            trunk,
-            limits,
-            kv_tokens,
-            gpu_expert_bytes,
-            slot_cut,
-            reuses_speed,
-        } = start;
+        let EngineStart { index, device, role, sizes, trunk, limits, kv_tokens, gpu_expert_bytes, slot_cut } = start;
         let node = &self.node;
         let meta = self.meta()?;
         let failed = |error| self.load_fault(device, "the trunk", error);
@@ -163,14 +152,7 @@ impl Driver {
         if kv_tokens > 0 {
             resize_kv(&model.engine, kv_tokens).await.map_err(failed)?;
         }
-        let last_benchmark = node.loaded.remembered().speeds.remove(&index);
-        match last_benchmark.filter(|known| known.device == device && reuses_speed) {
-            Some(known) => Ok(Event::Started(known.offer)),
-            None => {
-                let _weights = self.charge_benchmark(&model);
-                self.measure(&model, None).await.map(Event::Started).map_err(failed)
-            }
-        }
+        self.first_speed(&model).await.map(Event::Started).map_err(failed)
     }
 
     /// Stops all engines, and waits until their memory is free.

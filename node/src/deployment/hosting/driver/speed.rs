@@ -15,9 +15,6 @@ use super::super::machine::Role;
 use super::{Driver, Hosted};
 use crate::util::beat;
 
-/// An engine that reused an earlier speed measurement runs its own benchmark after this many batches. It needs that
-/// benchmark before it can track its speed under load.
-const BATCHES_UNMEASURED_MAX: u64 = 4096;
 /// A benchmark is disturbed if it waits for a CPU for more than this share of its time.
 const WAIT_SHARE_MAX: f64 = 0.25;
 /// A node is idle once it has used less than `IDLE_SHARE` of a CPU for `IDLE_PERIOD`. The period is shorter than
@@ -29,7 +26,20 @@ const IDLE_PERIOD: Duration = Duration::from_millis(750);
 static REPEATING: Mutex<()> = Mutex::const_new(());
 
 impl Driver {
-    pub(super) async fn measure(
+    /// The speed of a new engine. Only the device's first engine is benchmarked, unless the speed depends on the layers.
+    pub(super) async fn first_speed(&self, model: &Hosted) -> Result<DeviceOffer, EngineError> {
+        if let Some(known) = self.node.loaded.remembered().speeds.remove(&model.device)
+            && known.device == model.engine.device()
+            && let Some(baseline) = known.baseline
+        {
+            model.engine.set_baseline(baseline);
+            return Ok(known.offer);
+        }
+        let _weights = self.charge_benchmark(model);
+        self.measure(model, None).await
+    }
+
+    async fn measure(
         &self,
         Hosted { device, engine, .. }: &Hosted,
         earlier: Option<Benchmark>,
@@ -41,6 +51,7 @@ impl Driver {
         offer.is_disturbed = has_outside_load || engine.benchmark_wait_share() > WAIT_SHARE_MAX;
         tracing::debug!(device, speed = ?offer.speed, is_disturbed = offer.is_disturbed, "benchmark");
         let mut run = Benchmark::new(engine.device(), offer.clone(), has_outside_load, Instant::now());
+        run.baseline = engine.baseline();
         if let Some(earlier) = earlier {
             run = earlier.merged(run);
         }
@@ -88,14 +99,13 @@ impl Driver {
     fn next_benchmark(&self) -> Option<Hosted> {
         let known = self.node.loaded.remembered().speeds;
         self.node.loaded.hosted().into_iter().find(|Hosted { device, engine, .. }| {
-            let is_unmeasured = engine.speed().is_none() && engine.activity().batches > BATCHES_UNMEASURED_MAX;
             let needs_repeat = known.get(device).is_some_and(Benchmark::needs_repeat);
             let fits = || {
                 let cache_bytes = engine.offload_stats().budget_bytes;
                 let budget_bytes = self.node.limits.memory_bytes;
                 benchmark::fits(resident_bytes(), budget_bytes, cache_bytes, benchmark_bytes(engine.spec()))
             };
-            is_unmeasured || (needs_repeat && fits())
+            needs_repeat && fits()
         })
     }
 

@@ -175,19 +175,7 @@ impl Machine {
             info!(requests = cut.sessions, freed = %Size(cut.freed_bytes), "fewer recurrent slots, for more experts on the GPU");
         }
         let role = role.clone();
-        let reuses_speed = !survey.is_offered;
-        let start = EngineStart {
-            index,
-            device,
-            role,
-            sizes,
-            trunk,
-            limits,
-            kv_tokens,
-            gpu_expert_bytes,
-            slot_cut,
-            reuses_speed,
-        };
+        let start = EngineStart { index, device, role, sizes, trunk, limits, kv_tokens, gpu_expert_bytes, slot_cut };
         Some(Action::Start(Box::new(start)))
     }
 

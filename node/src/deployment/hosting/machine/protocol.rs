@@ -284,8 +284,6 @@ pub struct EngineStart {
     pub gpu_expert_bytes: Option<u64>,
     /// The slots of recurrent state that were given up for `gpu_expert_bytes`.
     pub slot_cut: Option<SlotCut>,
-    /// Whether a speed from an earlier load may be reused. Measuring takes longer than loading a small model.
-    pub reuses_speed: bool,
 }
 
 /// The outcome of an action.
