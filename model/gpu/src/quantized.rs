@@ -92,6 +92,13 @@ impl<R: CubeRuntime> QuantizedMatrix<R> {
         Self { layout, parts }
     }
 
+    /// The memory that [`upload`](Self::upload) takes, if allocations are multiples of `alignment` bytes.
+    pub fn bytes(weight: &Weight, alignment: usize) -> u64 {
+        let mut bytes = 0;
+        lay_out(weight, |words, _| bytes += (4 * words as usize).next_multiple_of(alignment) as u64);
+        bytes
+    }
+
     /// The uploaded weight, bit for bit. `read` returns the bytes of a tensor.
     pub fn download(&self, read: impl Fn(&CubeTensor<R>) -> Vec<u8>) -> Weight {
         let stored = self.parts.iter().map(|part| read(part).split_off(4 * HEADER_WORDS as usize));
