@@ -150,7 +150,7 @@ fn prefetching_from_disk_does_not_advance_the_state() {
             ..settings()
         };
         let engine = Engine::launch(Device::Cpu, checkpoint.spec().clone(), settings).unwrap();
-        load_paged(&engine, &checkpoint);
+        load_paged(&engine, checkpoint);
         case.check(&mut engine.open_session(LENGTH).unwrap(), 60..70);
         let stats = engine.offload_stats();
         assert!(stats.misses > 0 && !stats.recall.is_empty(), "{}: {stats:?}", case.name);

@@ -256,6 +256,7 @@ mod tests {
     /// Prints the time to read a row from the page cache, for the row sizes of an n-gram table and of Gemma 4 E2B.
     #[test]
     #[ignore = "a benchmark"]
+    #[expect(clippy::print_stdout)]
     fn row_speed() {
         const ROWS: u32 = 20_000;
         let dir = tempfile::tempdir().unwrap();
