@@ -89,11 +89,6 @@ impl Decimal {
         let power = 10u128.checked_pow(self.exponent.unsigned_abs());
         self.exponent >= 0 || power.map_or(self.digits, |power| self.digits % power) == 0
     }
-
-    /// The nearest float.
-    pub fn to_f64(self) -> f64 {
-        format!("{}e{}", self.digits, self.exponent).parse().expect("this is the syntax of a float")
-    }
 }
 
 /// Whether a character can only separate thousands.
