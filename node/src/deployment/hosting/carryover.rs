@@ -175,7 +175,9 @@ impl ModelHosting {
         for (what, blob) in unread {
             reads.push(self.fetcher.held(what, blob, Preload::read_ahead));
         }
-        let results: Vec<_> = stream::iter(reads).buffer_unordered(LOADS_MAX).collect().await;
+        // Each reader displaces a compute thread, for which the others wait at every barrier.
+        let readers = if self.view.serving_signal().is_serving() { 1 } else { LOADS_MAX };
+        let results: Vec<_> = stream::iter(reads).buffer_unordered(readers).collect().await;
         if let Some(error) = results.into_iter().find_map(Result::err) {
             debug!(%error, "cannot read all weights of the next layout ahead");
         }
