@@ -61,7 +61,7 @@ pub(super) fn read(
         repetition_penalty: repeat.map(|penalty| penalty.max(MAX.recip())),
         frequency_penalty: clamped(options, "frequency_penalty", -MAX, MAX)?,
         presence_penalty: clamped(options, "presence_penalty", -MAX, MAX)?,
-        penalty_window: None,
+        penalty_window: integer(options, "repeat_last_n")?.map(sampling::penalty_window),
     };
 
     // Reads `seed`, `stop`, and any options given under the names that the other APIs use.
@@ -70,9 +70,6 @@ pub(super) fn read(
     if let Some(limit) = integer(options, "num_predict")?.filter(|limit| *limit > 0) {
         params.max_tokens = Some(limit as usize);
     }
-    // A negative window means the whole context.
-    preferences.penalty_window =
-        integer(options, "repeat_last_n")?.map(|count| usize::try_from(count).unwrap_or(usize::MAX));
     let window = preferences.penalty_window.unwrap_or(REPEAT_LAST_N);
     if window == 0 {
         // A window of 0 disables all penalties. The neutral value overrides the model's default, which lets the engine

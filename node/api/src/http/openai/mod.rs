@@ -49,6 +49,7 @@ const UNSUPPORTED: &[&str] = &[
     "function_call",
     "functions",
     "include_stop_str_in_output",
+    "lora",
     "min_tokens",
     "mirostat",
     "moderation",
@@ -65,6 +66,10 @@ const UNSUPPORTED: &[&str] = &[
 
 /// Likewise, with 1 as the neutral value.
 const UNSUPPORTED_UNLESS_ONE: &[&str] = &["length_penalty", "tfs_z", "typical_p"];
+
+/// llama.cpp's default `samplers`, the only chain that a request may name.
+const SAMPLERS: [&str; 9] =
+    ["penalties", "dry", "top_n_sigma", "top_k", "typ_p", "top_p", "min_p", "xtc", "temperature"];
 
 /// Reads the body of `POST /v1/chat/completions`.
 pub(super) fn read_chat(body: &[u8], seed: u64, takes_images: TakesImages<'_>) -> Result<Submission, ApiError> {
@@ -137,7 +142,7 @@ pub(super) fn read_completion(body: &[u8], seed: u64) -> Result<Submission, ApiE
         // Hide it from `common`. The limit is set below.
         fields.consume(&["max_tokens"]);
     }
-    let has_limit = fields.contains("max_tokens");
+    let has_limit = sampling::LIMITS.iter().any(|name| fields.contains(name));
     let (mut asked, include_progress) = common(&mut fields, seed)?;
     asked.prompts = prompts;
     asked.echo = echo;
@@ -214,6 +219,8 @@ pub(super) fn finish(mut asked: ParsedRequest, mut fields: Fields) -> Result<Par
     for name in UNSUPPORTED_UNLESS_ONE {
         fields.unsupported(name, |value| value.as_f64() == Some(1.0))?;
     }
+    fields.unsupported("top_n_sigma", |value| value.as_f64().is_some_and(|sigmas| sigmas <= 0.0))?;
+    fields.unsupported("samplers", |chain| is_unset(chain) || *chain == serde_json::json!(SAMPLERS))?;
     fields.labels(LABELS);
     fields.no_effect("service_tier", |tier| tier == "auto" || tier == "default");
     fields.no_effect("cache_prompt", |value| *value == true);

@@ -15,6 +15,9 @@ pub(in crate::http) const MAX_TOKENS_MAX: i64 = u32::MAX as i64;
 /// The most entries in `logit_bias`.
 pub(in crate::http) const BIASES_MAX: usize = 4096;
 
+/// Field names for the completion's length: OpenAI's, then llama.cpp's. The smaller limit applies.
+pub(super) const LIMITS: [&str; 2] = ["max_tokens", "n_predict"];
+
 /// Field names for a reasoning budget: three from llama.cpp, then one from vLLM.
 pub(in crate::http) const BUDGETS: [&str; 4] =
     ["thinking_budget_tokens", "reasoning_budget_tokens", "reasoning_budget", "thinking_token_budget"];
@@ -36,7 +39,7 @@ pub(in crate::http) fn read(fields: &mut Fields, seed: u64) -> Result<(GenerateP
         repetition_penalty: fields.number("repetition_penalty", "above 0 and at most 10", is_factor)?.or(repeat),
         frequency_penalty: fields.number("frequency_penalty", "from -2 to 2", is_offset)?,
         presence_penalty: fields.number("presence_penalty", "from -2 to 2", is_offset)?,
-        penalty_window: None,
+        penalty_window: fields.integer("repeat_last_n", -1, MAX_TOKENS_MAX)?.map(penalty_window),
     };
     let sampling = SamplingParams {
         frequency_penalty: preferences.frequency_penalty.unwrap_or_default(),
@@ -45,14 +48,23 @@ pub(in crate::http) fn read(fields: &mut Fields, seed: u64) -> Result<(GenerateP
         seed: read_seed(fields)?.unwrap_or(seed),
         ..SamplingParams::default()
     };
+    let mut limits = Vec::new();
+    for name in LIMITS {
+        limits.extend(token_limit(fields, name)?);
+    }
     let params = GenerateParams {
         sampling,
-        max_tokens: token_limit(fields, "max_tokens")?,
+        max_tokens: limits.into_iter().min(),
         stop: stops(fields, "stop")?,
         ignore_eos: fields.boolean("ignore_eos")?.unwrap_or(false),
         ..GenerateParams::default()
     };
     Ok((params, preferences))
+}
+
+/// The tokens that penalties look at. A negative `repeat_last_n` means the whole context.
+pub(in crate::http) fn penalty_window(repeat_last_n: i64) -> usize {
+    usize::try_from(repeat_last_n).unwrap_or(usize::MAX)
 }
 
 /// A sampling or stop field that a request would be refused for.

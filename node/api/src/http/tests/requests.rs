@@ -240,12 +240,26 @@ fn logprobs_of_a_completion() {
 }
 
 #[test]
+fn llama_servers_length_and_penalty_window_apply() {
+    for parse in [chat, text] {
+        assert_eq!(parse(json!({"n_predict": 40})).params.max_tokens, Some(40));
+        assert_eq!(parse(json!({"n_predict": 40, "max_tokens": 3})).params.max_tokens, Some(3));
+        assert_eq!(parse(json!({"n_predict": -1})).params.max_tokens, None);
+        assert_eq!(parse(json!({"repeat_last_n": 8})).sampling.penalty_window, Some(8));
+        assert_eq!(parse(json!({"repeat_last_n": -1})).sampling.penalty_window, Some(usize::MAX));
+    }
+}
+
+#[test]
 fn unsupported_fields_are_refused_by_name() {
     for (name, value) in [
         ("best_of", json!(2)),
         ("min_tokens", json!(5)),
         ("mirostat", json!(2)),
         ("typical_p", json!(0.5)),
+        ("top_n_sigma", json!(1.5)),
+        ("samplers", json!(["top_k"])),
+        ("lora", json!([{"id": 0}])),
         ("stop_token_ids", json!([5])),
         ("web_search_options", json!({"search_context_size": "low"})),
     ] {
