@@ -152,7 +152,7 @@ impl Driver {
         if kv_tokens > 0 {
             resize_kv(&model.engine, kv_tokens).await.map_err(failed)?;
         }
-        self.first_speed(&model).await.map(Event::Started).map_err(failed)
+        self.first_speed(&model, gpu_expert_bytes.is_some()).await.map(Event::Started).map_err(failed)
     }
 
     /// Stops all engines, and waits until their memory is free.

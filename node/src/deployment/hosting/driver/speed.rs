@@ -26,10 +26,11 @@ const IDLE_PERIOD: Duration = Duration::from_millis(750);
 static REPEATING: Mutex<()> = Mutex::const_new(());
 
 impl Driver {
-    /// The speed of a new engine. Only the device's first engine is benchmarked, unless the speed depends on the layers.
-    pub(super) async fn first_speed(&self, model: &Hosted) -> Result<DeviceOffer, EngineError> {
+    /// The speed of a new engine. Later engines of a device reuse its benchmark, unless either `offloads` experts.
+    pub(super) async fn first_speed(&self, model: &Hosted, offloads: bool) -> Result<DeviceOffer, EngineError> {
         if let Some(known) = self.node.loaded.remembered().speeds.remove(&model.device)
             && known.device == model.engine.device()
+            && !offloads
             && let Some(baseline) = known.baseline
         {
             model.engine.set_baseline(baseline);
