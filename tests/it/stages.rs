@@ -347,7 +347,9 @@ async fn auto_chooses_stages_on_a_slow_link() {
     // The other node shows the request too, with a row for each machine and link.
     let id = reply.usage["coel"]["request_id"].as_str().unwrap();
     let data = mesh.nodes()[1].data();
-    assert!(coel_at(&data, ["requests"]).await.printed().contains(&id[..8]));
+    let list = coel_at(&data, ["requests"]).await;
+    assert!(list.printed().lines().skip(1).all(|line| line.starts_with(char::is_alphanumeric)), "{}", list.printed());
+    assert!(list.printed().contains(&id[..8]));
     let timeline = coel_at(&data, ["requests", id]).await;
     for row in ["  a (layer", "  b (layer", "  link a -> b ", "  link b -> a "] {
         let (_, rows) = timeline.printed().split_once("per step").unwrap();

@@ -88,7 +88,8 @@ fn list(out: &mut impl Write, nodes: &[NodeCache]) -> io::Result<()> {
         ]
     }));
     if !rows.is_empty() {
-        writeln!(out, "{}", print::table(&["node", "model", "entries", "tokens", "size", "last used"], 2, rows))?;
+        let table = print::table(&["node", "model", "entries", "tokens", "size", "last used"], 2, rows);
+        writeln!(out, "{}", super::listing::text(table))?;
     }
     for node in nodes {
         let name = single_line(&node.name);

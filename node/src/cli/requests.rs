@@ -50,7 +50,8 @@ impl Requests {
             return Ok(());
         };
         let header = ["request", "started", "node", "key", "model", "state", "tokens", "total", "spent on"];
-        writeln!(io::stdout(), "{}", print::table(&header, header.len(), listed.iter().map(|record| row(record))))?;
+        let table = print::table(&header, header.len(), listed.iter().map(|record| row(record)));
+        writeln!(io::stdout(), "{}", super::listing::text(table))?;
         note(format_args!("For a timeline by machine, run `coel requests {}`.", single_line(&short_id(first))));
         Ok(())
     }

@@ -267,7 +267,7 @@ async fn list(client: &ScopedArgs, task: Task, row_per_slice: bool, verbose: boo
             writeln!(out, "model     {}", single_line(name))?;
         }
         let listing = listing.labelled();
-        writeln!(out, "{}", summary::table(&listing, row_per_slice, verbose, now_ms()))?;
+        writeln!(out, "{}", super::listing::text(summary::table(&listing, row_per_slice, verbose, now_ms())))?;
         summary::disk_lines(&listing).iter().try_for_each(|line| writeln!(out, "{}", single_line(line)))
     };
     let single_copies = SingleCopy::at_risk(&first.single_copies).map(|single| single.message.clone());
