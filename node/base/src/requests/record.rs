@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 /// A summary names a phase that took at least one part in this many of the request's time, and a link that took as much
 /// of the prefill and the decode.
 const NOTABLE_PARTS: u32 = 10;
+/// It names one of several machines if that took more than this share of the prefill and the decode.
+const SLOW_MACHINE_SHARE: f64 = 0.6;
 
 /// A duration that is a number of milliseconds in JSON, with a resolution of one microsecond.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -245,7 +247,7 @@ pub struct Record {
     /// Those that peers computed.
     pub rows_remote: u64,
     pub times: Times,
-    /// The phases that took most of its time, any failover, and then the links that took much of those.
+    /// The phases that took most of its time, any failover, and then the links and machines that took much of those.
     pub summary: String,
     /// In the order in which it took them.
     pub routes: Vec<Vec<RouteStage>>,
@@ -272,14 +274,18 @@ pub(super) fn summarize(times: &Times, spans: &[Span]) -> String {
     }
     let phases = clauses.join(", ");
 
-    let mut links = BTreeMap::<&str, Millis>::new();
-    for link in spans.iter().flat_map(Span::links) {
-        *links.entry(link.text.as_str()).or_default() += link.time_ms;
+    let mut parts = BTreeMap::<&str, (Millis, bool)>::new();
+    // A route of one machine has nothing to compare it with.
+    for part in spans.iter().filter(|span| span.links().next().is_some()).flat_map(|span| &span.parts) {
+        parts.entry(part.text.as_str()).or_insert((Millis::default(), part.from.is_some())).0 += part.time_ms;
     }
-    // A long load or failover must not hide a slow link.
+    // A long load or failover must not hide a slow link or machine.
     let computing = times.prefill_ms.0 + times.decode_ms.0;
-    let mut links = Vec::from_iter(links.into_iter().filter(|(_, time)| is_notable(*time, computing)));
-    links.sort_by_key(|(_, time)| Reverse(*time));
-    let links = Vec::from_iter(links.iter().map(|(link, time)| format!("{link} {time}")));
-    if links.is_empty() { phases } else { format!("{phases}; the phases include {}", links.join(", ")) }
+    let stands_out = |&(time, is_link): &(Millis, bool)| {
+        if is_link { is_notable(time, computing) } else { time.0 > computing.mul_f64(SLOW_MACHINE_SHARE) }
+    };
+    let mut parts = Vec::from_iter(parts.into_iter().filter(|(_, part)| stands_out(part)));
+    parts.sort_by_key(|(_, (time, _))| Reverse(*time));
+    let parts = Vec::from_iter(parts.iter().map(|(text, (time, _))| format!("{text} {time}")));
+    if parts.is_empty() { phases } else { format!("{phases}; the phases include {}", parts.join(", ")) }
 }

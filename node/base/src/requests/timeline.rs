@@ -263,6 +263,18 @@ mod tests {
     }
 
     #[test]
+    fn a_machine_that_takes_most_of_the_time_shows_in_the_summary() {
+        let summary = |times_ms| {
+            let mut timeline = Timeline::default();
+            timeline.routed("a", route("b"), ms(0));
+            step(&mut timeline, times_ms, 100);
+            timeline.record(ms(100)).summary
+        };
+        assert_eq!(summary([0, 18, 1, 80, 1]), "prefill 100 ms; the phases include b (layers 2-3) 80 ms");
+        assert_eq!(summary([0, 44, 1, 54, 1]), "prefill 100 ms");
+    }
+
+    #[test]
     fn a_step_has_neither_the_opening_message_nor_a_discount_for_overlap() {
         let mut timeline = Timeline::default();
         timeline.routed("a", route("b"), ms(0));

@@ -555,6 +555,7 @@ impl Client {
         let (Break::Fault(hop, _) | Break::Link(hop) | Break::Silent(hop, _) | Break::Gone(hop)) = broken;
         let slot = hops[hop].slot;
         let stage = cx.router.topology.describe(&hops[hop]);
+        let unreachable = hops.get(hop + 1).filter(|_| matches!(broken, Break::Fault(_, Fault::Unreachable)));
         let wait = match broken {
             Break::Fault(_, Fault::ExpertsAway(_)) => Wait::Experts,
             Break::Fault(_, Fault::Evicted) => Wait::Memory,
@@ -581,7 +582,10 @@ impl Client {
             }
         };
         cx.stats.retries += 1;
-        let cause = format!("{stage}: {why}");
+        let cause = match unreachable {
+            Some(next) => format!("{}: the stage before cannot reach it", cx.router.topology.describe(next)),
+            None => format!("{stage}: {why}"),
+        };
         cx.effects.push(EntryEffect::Interrupted { request: self.id, cause: cause.clone() });
         self.failures += 1;
         let backoff = match self.failures.checked_sub(IMMEDIATE_RETRIES + 1) {
