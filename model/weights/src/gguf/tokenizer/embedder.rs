@@ -84,11 +84,14 @@ impl Tokens<'_> {
         let vocab: Vec<_> = self.texts.iter().zip(scores.ok_or_else(|| missing("scores"))?).collect();
         let prepend =
             if self.metadata.get_boolean(&key("add_space_prefix"))? == Some(false) { "never" } else { "always" };
+        let mut pre_tokenizers = vec![json!({"type": "Metaspace", "replacement": SPACE, "prepend_scheme": prepend})];
+        if self.metadata.get_boolean(&key("remove_extra_whitespaces"))? != Some(false) {
+            pre_tokenizers.insert(0, json!({"type": "WhitespaceSplit"}));
+        }
         Ok(json!({
             "added_tokens": self.added_tokens(),
             "normalizer": self.character_map()?.map(|map| json!({"type": "Precompiled", "precompiled_charsmap": map})),
-            "pre_tokenizer": {"type": "Sequence", "pretokenizers": [{"type": "WhitespaceSplit"},
-                {"type": "Metaspace", "replacement": SPACE, "prepend_scheme": prepend}]},
+            "pre_tokenizer": {"type": "Sequence", "pretokenizers": pre_tokenizers},
             "post_processor": {"type": "RobertaProcessing", "cls": self.special("<s>", "bos_token_id")?,
                 "sep": self.special("</s>", "eos_token_id")?, "trim_offsets": false, "add_prefix_space": false},
             "model": {"type": "Unigram", "unk_id": self.special("<unk>", "unknown_token_id")?.1, "vocab": vocab},
@@ -113,5 +116,25 @@ impl Tokens<'_> {
         }
         let tokenizer = super::files(self.metadata)?.into_iter().find(|(name, _)| *name == "tokenizer.json");
         tokenizer.map(|(_, bytes)| bytes).ok_or_else(|| missing("model"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_unigram_tokenizer_collapses_spaces_unless_its_file_forbids_that() {
+        let mut metadata = Metadata::default();
+        metadata.insert(key("model"), "t5");
+        metadata.insert(key("tokens"), ["<s>", "</s>", "<unk>"].map(String::from).to_vec());
+        metadata.insert(key("scores"), vec![0_f32; 3]);
+        let first_step = |metadata: &Metadata| {
+            let file: Value = serde_json::from_slice(&embedder_tokenizer(metadata).unwrap()).unwrap();
+            file["pre_tokenizer"]["pretokenizers"][0]["type"].clone()
+        };
+        assert_eq!(first_step(&metadata), "WhitespaceSplit");
+        metadata.insert(key("remove_extra_whitespaces"), false);
+        assert_eq!(first_step(&metadata), "Metaspace");
     }
 }
