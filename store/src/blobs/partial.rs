@@ -117,11 +117,6 @@ impl Partial {
         Ok((file, have))
     }
 
-    /// The blob's manifest entry.
-    pub fn entry(&self) -> &BlobEntry {
-        &self.entry
-    }
-
     /// The missing chunks, in ascending order.
     pub fn missing(&self) -> Vec<u32> {
         (0u32..).zip(&self.have).filter(|(_, have)| !**have).map(|(chunk, _)| chunk).collect()
