@@ -392,7 +392,9 @@ impl Hosting {
                 driver.scene.truth().count("batches paged");
                 self.change(|it| it.paged.extend(experts.iter().map(|(expert, _)| expert)));
             }
-            Action::BeginPaging(_, experts, budget) => {
+            Action::BeginPaging(_, experts, budget)
+                if !experts.is_empty() || budget.cache_bytes(&self.engine().ledger, 0) != self.engine().cache_bytes =>
+            {
                 self.change(|it| it.paged.extend(experts.iter().map(|(expert, _)| expert)));
                 self.change(|it| it.cache_bytes = budget.cache_bytes(&it.ledger, 0));
             }

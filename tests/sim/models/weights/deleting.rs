@@ -55,9 +55,10 @@ impl Driver {
         let peers = self.reachable().into_iter().filter_map(|machine| Self::of(&self.scene, machine));
         let is_importing = peers.chain([self.clone()]).any(|node| node.guards().imports > 0);
         let claims = self.claims(&models);
+        let is_restorable = |model: &ModelId| fate(&state, *model, self.log.node_id(), None) != Fate::Removed;
         DiskLedger {
             tenants: tenants.collect(),
-            reserved: blobs_of(spared),
+            reserved: blobs_of(state.removed.keys().copied().filter(is_restorable).chain(spared)),
             is_importing,
             claims,
             ..DiskLedger::default()
@@ -161,7 +162,7 @@ impl Driver {
         let fate = fate(&self.whole(), model, self.log.node_id(), None);
         let Fate::ReplacedBy(new) = fate else { return fate == Fate::Removed };
         let mut live: BTreeSet<_> = self.claims(&[new]).into_values().flatten().collect();
-        live.extend(self.disk(|disk| disk.files()).iter().filter(|file| file.is_whole).map(|file| file.id));
+        live.extend(&self.disk(|disk| disk.scan(new)).held);
         is_whole(&catalog::facts(new).manifest, &live)
     }
 

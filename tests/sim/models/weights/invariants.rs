@@ -108,9 +108,10 @@ impl Truth {
         }
     }
 
-    /// The bytes in a machine's store that belong to no registered model.
+    /// The bytes in a machine's store that belong neither to a registered model nor to an old version that stays.
     pub fn orphaned_bytes(&self, machine: usize) -> u64 {
-        let used = self.latest.models.keys().flat_map(|model| catalog::facts(*model).manifest.blobs());
+        let kept = self.latest.removed.keys().filter(|model| !self.must_go(model));
+        let used = self.latest.models.keys().chain(kept).flat_map(|model| catalog::facts(*model).manifest.blobs());
         let used = BTreeSet::from_iter(used.map(|blob| blob.id));
         self.machines[machine].disk.files().iter().filter(|file| !used.contains(&file.id)).map(|file| file.bytes).sum()
     }
