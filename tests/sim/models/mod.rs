@@ -378,6 +378,8 @@ fn rare_histories_keep_every_invariant() {
         (5871, "a lagging follower imports a model again while its purge waits for the log"),
         (9335, "a joiner's welcome is lost, and its inviter leaves"),
         (3986, "a follower purges a model just after the leader has imported it again"),
+        (196, "a paging node keeps trying to load experts that are lost"),
+        (746, "a model is pinned for a moment beside one that pages"),
         (1561, "a placement made for a smaller trunk raises an expert's precision"),
     ] {
         assert_eq!(history(seed, None).0.violation, None, "{what}");

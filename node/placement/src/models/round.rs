@@ -56,7 +56,8 @@ struct Standing {
     requests: usize,
     entries: BTreeSet<NodeId>,
     is_active: bool,
-    is_evictable: bool,
+    is_long_idle: bool,
+    is_pinned: bool,
     /// The disk space that each node offers to it.
     space_bytes: Vec<Option<u64>>,
 }
@@ -339,11 +340,18 @@ impl<'a> Round<'a> {
         !victims.is_empty()
     }
 
-    /// Whether the shares should change from `present` to `next`. Under constant demand, every accepted change
-    /// increases a bounded score, so the shares converge.
+    /// Whether the shares should change from `present` to `next`. Under constant demand and pins, the shares converge:
+    /// demand has no effect on a division with paging, and every other accepted change increases a bounded score.
     fn is_better(&self, present: &BTreeMap<ModelId, Shares>, next: &BTreeMap<ModelId, Shares>) -> bool {
         let quality = |(id, shares): (&ModelId, &Shares)| self.tenants[id].quality(shares, &self.rooms);
         let pairs: Vec<(Quality, Quality)> = present.iter().map(quality).zip(next.iter().map(quality)).collect();
+        // A model that pages has no level to gain. It takes back the memory that a lifted pin no longer holds.
+        let pager_gains = |((id, shares), (before, after)): ((&ModelId, &Shares), &(Quality, Quality))| {
+            before.level.is_none() && after.level.is_none() && is_clearly_more(shares.values(), present[id].values())
+        };
+        if next.iter().zip(&pairs).any(pager_gains) {
+            return true;
+        }
         let rank = |quality: &Quality| quality.level.map_or(0, |level| level as u64 + 1);
         let mut gained = 0;
         let mut lost = 0;
@@ -357,14 +365,10 @@ impl<'a> Round<'a> {
         if self.only_reassigns_spare_memory(next, &pairs) {
             return true;
         }
-        let total_bytes = |all: &BTreeMap<ModelId, Shares>| {
-            all.values().flat_map(Shares::values).map(|bytes| u128::from(*bytes)).sum::<u128>()
-        };
-        let present_bytes = total_bytes(present);
-        let next_bytes = total_bytes(next);
         let none_is_worse = pairs.iter().all(|(before, after)| after >= before);
         let some_are_better = pairs.iter().any(|(before, after)| after > before);
-        let uses_more_memory = next_bytes > present_bytes + present_bytes / 16;
+        let uses_more_memory =
+            is_clearly_more(next.values().flat_map(Shares::values), present.values().flat_map(Shares::values));
         none_is_worse && (some_are_better || uses_more_memory)
     }
 
@@ -546,8 +550,8 @@ impl<'a> Round<'a> {
             let tenant = &self.tenants[id];
             let quality = tenant.quality(&tenant.shares.clone().unwrap_or_default(), &self.rooms);
             let is_active = self.is_active(*id);
-            let is_evictable = self.idle(*id) >= LONG_IDLE && !tenant.is_pinned;
-            let Tenant { weight, copies, requests, ref entries, .. } = *tenant;
+            let is_long_idle = self.idle(*id) >= LONG_IDLE;
+            let Tenant { weight, copies, requests, ref entries, is_pinned, .. } = *tenant;
             let space_bytes = self.facts.demand(*id).map(|(_, demand)| demand.space_bytes).collect();
             Standing {
                 quality,
@@ -556,7 +560,8 @@ impl<'a> Round<'a> {
                 requests,
                 entries: entries.clone(),
                 is_active,
-                is_evictable,
+                is_long_idle,
+                is_pinned,
                 space_bytes,
             }
         };
@@ -637,6 +642,13 @@ impl<'a> Round<'a> {
     fn say(&mut self, reason: String) {
         self.reasons.push(reason);
     }
+}
+
+/// Whether the shares `next` have enough more bytes than `present` to justify a change.
+fn is_clearly_more<'a>(next: impl Iterator<Item = &'a u64>, present: impl Iterator<Item = &'a u64>) -> bool {
+    let next_bytes: u128 = next.copied().map(u128::from).sum();
+    let present_bytes: u128 = present.copied().map(u128::from).sum();
+    next_bytes > present_bytes + present_bytes / 16
 }
 
 fn unused_for(demand: &Demand) -> Option<Duration> {

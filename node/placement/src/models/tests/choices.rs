@@ -261,6 +261,27 @@ fn a_model_that_pages_leaves_memory_only_to_small_or_pinned_ones() {
 }
 
 #[test]
+fn a_model_that_pages_gets_its_memory_back_when_a_pin_ends() {
+    let small = Shape { layers: 1, ..SMALL };
+    // A quarter of the memory holds the small model only at a lower precision.
+    let memory_bytes = 2 * (bytes(small, Q4) + bytes(small, Exact));
+    let node = NodeBudget { memory_bytes, disk_bytes: Some(1 << 40), ..holding(1.0, small, Q4) };
+    let mut mesh = Mesh::with([node], &[small, Shape { layers: 48, ..SMALL }]);
+    mesh.request(1, B);
+    assert_eq!(mesh.loaded(), [A, B]);
+    let share_of_pager = |mesh: &Mesh| mesh.residency()[&B].share(NodeId(1));
+    let unpinned = share_of_pager(&mesh);
+
+    // A training run pins a model without a log entry.
+    mesh.demand(1, A).kept = true;
+    mesh.settle();
+    assert!(share_of_pager(&mesh) < unpinned);
+    mesh.demand(1, A).kept = false;
+    mesh.settle();
+    assert_eq!(share_of_pager(&mesh), unpinned);
+}
+
+#[test]
 fn shortage_reports_needed_and_available_bytes() {
     let (node, sizes) = (holding(0.3, DENSE, Q4), DENSE.model().sizes);
     let mut mesh = Mesh::new([node; 3]);
