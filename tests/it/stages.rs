@@ -298,9 +298,12 @@ async fn nodes_with_room_read_no_weights_during_the_pause_of_a_join_or_a_leave()
     let (model, shares) = (fixture(), shares(&fixture()));
     let [first, second] = ["a", "b"].map(|name| spec(name, 2 * shares.whole(), &shares));
     let (mut mesh, _) = mesh(&model, Split::Layers, vec![first], Goal::SERVING.at_once()).await;
-    let body = request(&Prompts::of(&model).unwrap().take(200), 150, json!({"temperature": 0.9, "seed": 5}));
-    let expected = client(&mesh, 0).complete(body.clone()).await.unwrap();
-    let ask_until = async |client: Client, stages: usize| {
+    let mut prompts = Prompts::of(&model).unwrap();
+    let mut ask_once = async |client: Client| {
+        let body = request(&prompts.take(200), 150, json!({"temperature": 0.9, "seed": 5}));
+        (client.complete(body.clone()).await.unwrap(), body)
+    };
+    let repeat_until = async |client: Client, (expected, body): (Transcript, Value), stages: usize| {
         loop {
             let reply = client.start(body.clone()).finish().await.unwrap();
             assert_same(&reply, &expected);
@@ -315,7 +318,7 @@ async fn nodes_with_room_read_no_weights_during_the_pause_of_a_join_or_a_leave()
         assert!(change.contains("to_read=0 B"), "{change}");
     };
 
-    let asking = ask_until(client(&mesh, 0), 2);
+    let asking = repeat_until(client(&mesh, 0), ask_once(client(&mesh, 0)).await, 2);
     let join = add_members(&mut mesh, [second]);
     guarded(async { tokio::join!(asking, join) }).await;
     for node in mesh.nodes() {
@@ -323,8 +326,13 @@ async fn nodes_with_room_read_no_weights_during_the_pause_of_a_join_or_a_leave()
     }
 
     let data = mesh.nodes()[1].data();
-    guarded(async { tokio::join!(ask_until(client(&mesh, 0), 1), coel_at(&data, ["leave"])) }).await;
+    // Only the leaving node has its layers' pages of this prompt.
+    let asking = repeat_until(client(&mesh, 0), ask_once(client(&mesh, 0)).await, 1);
+    guarded(async { tokio::join!(asking, coel_at(&data, ["leave"])) }).await;
     assert_reads_nothing(&mesh.nodes()[0].log());
+    let log = std::fs::read_to_string(mesh.nodes()[0].log()).unwrap();
+    let (_, since_leave) = log.rsplit_once("changing this node's layers").unwrap();
+    assert!(since_leave.contains("copied a cached prefix from peers"), "{since_leave}");
 }
 
 #[tokio::test]

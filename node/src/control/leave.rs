@@ -194,7 +194,13 @@ impl LeaveSteps for Leaving<'_> {
         Box::pin(async move {
             let NodeHandles { view, answers, .. } = self.handles;
             answers.close();
-            if timeout(REQUEST_DRAIN_TIMEOUT, answers.idle()).await.is_err() {
+            // Replies that ran through this node's layers continue from its KV pages, which only a member can send.
+            let models = self.handles.models();
+            let drained = async {
+                answers.idle().await;
+                join_all(models.iter().map(|model| model.deployment.stages.until_files_copied())).await;
+            };
+            if timeout(REQUEST_DRAIN_TIMEOUT, drained).await.is_err() {
                 warn!("leaving while requests are still running");
             }
             view.catch_up().await;

@@ -36,7 +36,7 @@ pub trait LeaveSteps {
     /// Waits for the running imports, and fails after the `limit`, if there is one.
     fn until_imported(&self, limit: Option<Duration>) -> BoxFuture<'_, Result<(), Self::Error>>;
 
-    /// Refuses new requests, and waits for the running ones.
+    /// Refuses new requests, and waits for the running ones and for peers that are copying KV pages.
     fn drain_requests(&self) -> BoxFuture<'_, ()>;
 
     /// Accepts requests again.

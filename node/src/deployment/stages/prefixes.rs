@@ -29,6 +29,7 @@ pub(crate) use holdings::Located;
 use holdings::{GAIN_TOKENS_MIN, Holdings, Piece, Stored, Transfer, will_overrun};
 use recent::RecentPages;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
@@ -60,6 +61,8 @@ const WARM_UP: Duration = Duration::from_secs(60);
 const ADVERT_POLL: Duration = Duration::from_millis(50);
 /// A transfer is abandoned once it has taken this much longer than the prefill would have.
 const TRANSFER_SLACK: Duration = Duration::from_secs(5);
+/// A peer that takes over layers asks for their first file within this time, and so for each further one.
+const COPY_GAP_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Serialize, Deserialize)]
 enum Question {
@@ -107,11 +110,18 @@ pub(super) struct Prefixes {
     recent: Mutex<BTreeMap<u8, RecentPages>>,
     /// Held during a transfer, so that requests with a common prefix copy it once.
     transferring: tokio::sync::Mutex<()>,
+    /// Signalled whenever a file is sent to a peer.
+    exported: Notify,
 }
 
 impl Default for Prefixes {
     fn default() -> Self {
-        Self { created: Instant::now(), recent: Mutex::default(), transferring: Default::default() }
+        Self {
+            created: Instant::now(),
+            recent: Mutex::default(),
+            transferring: Default::default(),
+            exported: Notify::new(),
+        }
     }
 }
 
@@ -202,8 +212,16 @@ impl Stages {
                 let cache = self.cache();
                 let file = run_blocking(move || cache.export(id, layers.start.into()..layers.end.into())).await?;
                 let _turn = self.0.uploads.get()?.turn(file.len()).await;
+                self.0.prefixes.exported.notify_waiters();
                 Some(file)
             }
+        }
+    }
+
+    /// Waits until peers have stopped copying this node's cache files.
+    pub async fn until_files_copied(&self) {
+        if self.0.node.view.prompt_cache().bytes() > 0 {
+            while timeout(COPY_GAP_MAX, self.0.prefixes.exported.notified()).await.is_ok() {}
         }
     }
 
