@@ -518,8 +518,8 @@ mod tests {
     use super::*;
     use crate::nn::batch::Want;
 
-    #[test]
-    fn unmapped_experts_do_not_read_their_file() {
+    /// A copy of a tiny checkpoint, and an engine for it that holds no weights yet.
+    fn empty_engine_for_a_copy() -> (tempfile::TempDir, ModelFolder, Engine) {
         let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families/mixtral");
         let dir = tempfile::tempdir().unwrap();
         for name in ["config.json", "model.safetensors"] {
@@ -528,6 +528,12 @@ mod tests {
         let folder = ModelFolder::open(dir.path()).unwrap();
         let settings = EngineSettings { kv_tokens: 64, threads: 1, ..EngineSettings::default() };
         let engine = Engine::launch(Device::Cpu, folder.spec().clone(), settings).unwrap();
+        (dir, folder, engine)
+    }
+
+    #[test]
+    fn unmapped_experts_do_not_read_their_file() {
+        let (dir, folder, engine) = empty_engine_for_a_copy();
         load_trunk(&engine, copy_to_memory(&folder.trunk(Precision::Exact).unwrap(), false).unwrap(), false).unwrap();
         for id in folder.spec().experts() {
             block_on(engine.load_expert_tensors(id, folder.expert(id, Precision::Exact).unwrap())).unwrap();
@@ -546,14 +552,7 @@ mod tests {
     #[cfg(unix)]
     #[test]
     fn a_changed_file_is_noticed_without_a_further_batch() {
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/families/mixtral");
-        let dir = tempfile::tempdir().unwrap();
-        for name in ["config.json", "model.safetensors"] {
-            fs::write(dir.path().join(name), fs::read(source.join(name)).unwrap()).unwrap();
-        }
-        let folder = ModelFolder::open(dir.path()).unwrap();
-        let settings = EngineSettings { kv_tokens: 64, threads: 1, ..EngineSettings::default() };
-        let engine = Engine::launch(Device::Cpu, folder.spec().clone(), settings).unwrap();
+        let (dir, folder, engine) = empty_engine_for_a_copy();
         load_trunk(&engine, folder.trunk(Precision::Exact).unwrap(), false).unwrap();
         block_on(engine.check_files()).unwrap();
 

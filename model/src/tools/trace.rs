@@ -65,7 +65,7 @@ pub(crate) fn record_windows<'a>(
     loop {
         let tokens = text.take(window_tokens(&model.engine))?;
         if tokens.is_empty() {
-            return Ok(());
+            return Ok(model.check_files()?);
         }
         visit(&tokens, block_on(RouteTrace::record(&model.engine, &tokens))?)?;
     }

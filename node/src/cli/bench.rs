@@ -388,6 +388,7 @@ impl BenchArgs {
             device: CpuOffloadFigures::of(&disk_offload.sums.device, disk_offload.tokens, prefill_uploaded_bytes),
             disk_offload: (model.engine.offload_stats().on_disk > 0).then_some(disk_offload),
         };
+        model.check_files()?;
         let report = self.report(&model, &bench, measured);
         if self.output.json { print::json(&report) } else { report.print() }
     }

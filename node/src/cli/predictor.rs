@@ -133,6 +133,7 @@ impl Train {
         }
         predictor.select(PredictorMode::Trained);
         let training = train(&model, text, self.tokens as usize, progress_of("training", self.tokens))?;
+        model.check_files()?;
         predictor.save(&out)?;
         let tokens = predictor.trained_tokens().unwrap_or(0);
         let bytes = predictor.bytes();
@@ -144,6 +145,7 @@ impl Train {
         let validate =
             || run_texts(&model, &self.validation, self.tokens as usize, progress_of("validating", self.tokens));
         let validation = (!self.validation.is_empty()).then(validate).transpose()?;
+        model.check_files()?;
         if !output.json {
             return print_recall(validation.as_ref().unwrap_or(&training));
         }
@@ -163,6 +165,7 @@ impl Eval {
         }
         model.engine.predictor().freeze(self.frozen);
         let report = run_texts(&model, &self.texts.text, self.tokens as usize, progress_of("measuring", self.tokens))?;
+        model.check_files()?;
         if self.texts.output.json { print::json(&report) } else { print_recall(&report) }
     }
 }
@@ -215,6 +218,7 @@ impl Bench {
             }
         }
         drop(progress);
+        model.check_files()?;
         let lookahead_mean = DecodeFigures::mean(&lookahead);
         let trained_mean = DecodeFigures::mean(&trained);
         let speedup = trained_mean.tokens_per_second / lookahead_mean.tokens_per_second;

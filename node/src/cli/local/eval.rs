@@ -120,8 +120,7 @@ impl Eval {
         let logit_rows = if self.measure.qa.is_some() { 0 } else { LOGIT_ROWS };
         let model = self.local.open_for_texts(kv_tokens, logit_rows, self.recall)?;
         if remote_flag.is_some() {
-            self.with_remote_experts(&model, self.quality.unwrap_or_default())?;
-            return Ok(model.check_files()?);
+            return self.with_remote_experts(&model, self.quality.unwrap_or_default());
         }
         // References come from the exact model. At lower precision the results only measure the distance, with no pass
         // or fail.
@@ -181,16 +180,20 @@ impl Eval {
         let experts = self.local.precision;
         let home =
             Loopback::open(&self.local.model, all_local, LoopbackOptions { held: self.held, trunk, experts, wire })?;
+        let verdict = |report: serde_json::Value, passed: Option<bool>| {
+            all_local.check_files()?;
+            self.verdict(&home.model, &report, passed, "the perplexity is not a number")
+        };
         if let Some(file) = &self.measure.qa {
             home.set_reduction(reductions.first().copied().unwrap_or_default());
-            return self.verdict(&home.model, &eval_qa(&home.model, file)?, None, "");
+            return verdict(serde_json::to_value(eval_qa(&home.model, file)?)?, None);
         }
         if !reductions.is_empty() {
             let mut records = self.lossy.compare(&home, all_local, &self.measure.text, self.window, &reductions)?;
             records.iter_mut().for_each(|record| record["wire"] = wire.to_string().into());
             let passed = records.iter().all(|record| record["passed"] == true);
             let report = if records.len() == 1 { records.remove(0) } else { records.into() };
-            return self.verdict(&home.model, &report, Some(passed), "the perplexity is not a number");
+            return verdict(report, Some(passed));
         }
         let texts = self.measure.text.iter();
         let reports = texts.map(|file| eval_text_against(&home.model, all_local, file, self.window));
@@ -199,7 +202,7 @@ impl Eval {
         let mut fields = serde_json::to_value(&report)?;
         fields["wire"] = wire.to_string().into();
         fields["bytes_per_token"] = (home.bytes() / report.predicted.max(1) as u64).into();
-        self.verdict(&home.model, &fields, Some(report.passed), "the perplexity is not a number")
+        verdict(fields, Some(report.passed))
     }
 
     /// Prints the results, and fails with `otherwise` if they did not pass. If `passed` is `None`, that field is

@@ -75,6 +75,7 @@ impl FitGateBias {
         require_experts(self.local.dir(), "coel model gate-bias")?;
         let model = self.local.open_for_texts(Some(popularity::WINDOW_TOKENS), gate_bias::LOGIT_ROWS, false)?;
         let fitted = gate_bias::fit_text(&model, &self.text, usize::from(self.held), self.kl)?;
+        model.check_files()?;
         if self.output.json {
             return print::json(&serde_json::json!({
                 "strengths": fitted.strengths,

@@ -231,6 +231,8 @@ impl<'a> Bench<'a> {
     fn row(&self, policy: &'static str, model: &LocalModel, raised: usize, text: &TextReport) -> Result<Row, Failure> {
         let closeness = text.closeness.expect("judged against the exact model");
         let accuracy = self.compared.questions.map(|file| eval_qa(model, file)).transpose()?;
+        self.exact.check_files()?;
+        self.mixed.check_files()?;
         Ok(Row {
             policy,
             expert_bytes: model.engine.memory().expert_bytes,
