@@ -1,7 +1,7 @@
 //! Quotes the names and paths in a suggested command, so that it can be pasted into a shell.
 //!
 //! The result is one word that the shell passes on unchanged. On Linux and macOS it has no character that
-//! [`printable`](crate::text::printable) would replace.
+//! [`printable`](crate::text::printable) would replace. `shlex` leaves such characters as they are.
 
 use std::fmt::Write;
 use std::path::Path;

@@ -1,4 +1,6 @@
 //! The user's home, data and cache folders. The XDG variables apply on every system.
+//!
+//! No strategy of `etcetera` gives these paths, and existing data folders must stay where they are.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

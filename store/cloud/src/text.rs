@@ -30,6 +30,7 @@ pub(crate) fn unquote(value: &str) -> &str {
 pub(crate) type Section = BTreeMap<String, String>;
 
 /// The keys of the sections with one of these headers. Lines indented below a key are its sub-settings and are skipped.
+/// `rust-ini` would read them as keys of the section.
 pub(crate) fn section(text: &str, headers: &[&str]) -> Option<Section> {
     let mut found = None::<Section>;
     let mut is_inside = false;

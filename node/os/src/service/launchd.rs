@@ -126,6 +126,7 @@ fn arguments(unit: &Unit) -> Vec<String> {
     words
 }
 
+/// Written as text, because the `plist` crate cannot write the comment with [`HEADING`].
 fn property_list(unit: &Unit, user: Option<&str>, log: &str) -> io::Result<String> {
     let words = arguments(unit);
     if let Some(word) = words.iter().find(|word| word.contains(char::is_control)) {
