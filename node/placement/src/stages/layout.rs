@@ -176,7 +176,8 @@ impl StageInput<'_> {
     pub fn serves(&self, layout: &Layout) -> bool {
         let planner = Planner::new(self);
         let fits = |(stage, peers): &(Fitted, Vec<(usize, f64)>)| {
-            self.devices[stage.device].pages || stage.excess <= remote_share(peers) + EPSILON
+            let can_page = self.devices[stage.device].pages && planner.fits_disk(stage, layout);
+            can_page || stage.excess <= remote_share(peers) + EPSILON
         };
         let observed = planner.devices().filter_map(|device| planner.observe(device, layout)).filter(fits);
         let stages: Vec<Fitted> = observed.map(|(stage, _)| stage).collect();
@@ -260,5 +261,15 @@ impl Planner<'_> {
         let excess = if total > 0.0 { 1.0 - resident / total } else { 0.0 };
         let peers = hosted.into_iter().map(|(peer, bytes)| (peer, bytes / total)).collect();
         Some((Fitted { device, layers, trunk: stage.trunk, fill, excess }, peers))
+    }
+
+    /// Whether the disk of a stage's device holds the stage's experts that `layout` assigns to it.
+    fn fits_disk(&self, stage: &Fitted, layout: &Layout) -> bool {
+        let node = self.node(stage.device);
+        let experts = self.experts_in(&stage.layers);
+        let bytes =
+            experts.filter_map(|(expert, sizes)| Some(sizes.nearest(*layout.replicas.get(expert)?.get(&node)?)));
+        let assigned_bytes: u64 = bytes.sum();
+        self.room(stage.device, &stage.layers, stage.trunk).is_some_and(|room| assigned_bytes <= room.disk_bytes)
     }
 }

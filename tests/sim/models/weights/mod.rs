@@ -309,6 +309,22 @@ fn a_host_that_cannot_store_its_next_trunk_is_planned_around() {
     assert_eq!(history(2046, None).0.violation, None);
 }
 
+/// A paging node's stage outgrows its disk, which has no room to prepare the next layout either.
+#[test]
+fn a_stage_that_does_not_fit_its_disk_is_replaced_at_once() {
+    for seed in [5777, 5937, 6517] {
+        assert_eq!(history(seed, None).0.violation, None, "seed {seed}");
+    }
+}
+
+/// The importer alone has the new version whole, or nobody has.
+#[test]
+fn an_old_version_stays_exactly_until_the_new_one_is_whole() {
+    for seed in [70, 532] {
+        assert_eq!(history(seed, None).0.violation, None, "seed {seed}");
+    }
+}
+
 #[test]
 fn a_leader_that_has_removed_itself_makes_no_further_change() {
     assert_eq!(history(9413, None).0.violation, None);
